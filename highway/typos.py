@@ -103,6 +103,11 @@ def character_mistake(text: str) -> str:
     return ""
 
 
+def looks_like_names(name: str) -> bool:
+    """Return whether a user name or client id was probably meant as several."""
+    return SEPARATOR.search(name) is not None and "=" not in name  # CN=anna,O=plant is one name
+
+
 def filter_mistake(text: str) -> str:
     """Return what is probably wrong with a valid topic filter and what to do, or ""."""
     if "*" in text or text.rpartition("/")[2] in (">", "%", "?"):

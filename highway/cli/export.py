@@ -53,6 +53,8 @@ from highway.storage.checking.directory_view import DirectoryView, look_at
 from highway.storage.log.reader import Lost
 from highway.storage.recovery.log_recovery import RecoveredLog
 
+_FORMATS = ("jsonl", "csv", "parquet")
+
 
 def _parse_fields(_context: click.Context, _option: click.Parameter, texts: tuple[str, ...]) -> list[Column]:
     try:
@@ -98,7 +100,7 @@ def range_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @click.command()
-@click.argument("form", metavar="FORMAT", type=click.Choice(["jsonl", "csv", "parquet"]))
+@click.argument("form", metavar="FORMAT", type=click.Choice(_FORMATS))
 @range_options
 @click.option(
     "-o", "--output", type=click.Path(path_type=Path, dir_okay=False), help="File to write.  [default: stdout]"
@@ -147,6 +149,8 @@ def export(
     partial = None if output is None else partial_of(output)
     if form == "parquet" and partial is None:
         raise click.UsageError("parquet can't go to standard output: name a file with -o")
+    if output is not None and output.suffix[1:].lower() in {*_FORMATS, "xlsx"} - {form}:
+        remark(f"highway: {output} is written as {form}; FORMAT chooses the format, and the file's name doesn't")
     data_dir = options.pop("data_dir")
     refuse_history(options["log"])
     view = _view_of_any_engine(data_dir, options["log"], options["start"])

@@ -21,6 +21,7 @@ FORMS = (
 )
 # As milliseconds, a day without dashes and Unix seconds are times early in 1970.
 _NOT_MILLISECONDS = re.compile(r"@[1-9][0-9]{7,9}")
+_SIGNED_AGE = re.compile(r"(?:now)?-([0-9]+(?:[smhdwy]|mo))")  # as in InfluxDB and Grafana
 
 
 def parse_position(text: str) -> From:
@@ -35,6 +36,8 @@ def _checked(value: Any) -> str:
     try:
         position = parse_position(value)
     except MqttError as error:
+        if age := _SIGNED_AGE.fullmatch(value):
+            raise click.BadParameter(f"{value!r} is refused: an age has no sign; write {age[1]}") from error
         raise click.BadParameter(error.detail) from error
     if _NOT_MILLISECONDS.fullmatch(value):
         say(f"highway: {value} is {rfc3339(position.value)}, because a number after @ is Unix milliseconds", err=True)

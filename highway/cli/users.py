@@ -55,6 +55,7 @@ from highway.config.sources import find_password_file
 from highway.config.text_files import decode_text
 from highway.errors import HighwayError
 from highway.log_lines import counted
+from highway.typos import looks_like_names
 
 _MAX_NAMES_BYTES = 16 * 1024 * 1024
 _MAX_NAMES = 500_000  # about as many as a password file can have
@@ -190,6 +191,8 @@ def generate(names: tuple[str, ...], path: Path, until: str | None, *, replace: 
     if until is not None and not (stored and replace):
         raise click.UsageError("--old-until needs --stored and --replace; in a file, an old secret ends at the reload")
     given = _names_from_input() if names in ((), ("-",)) else _names_in(names)
+    for name in filter(looks_like_names, names):
+        say(f"highway: {name!r} is one name; separate several names with spaces only", err=True)
     if stored:
         _generate_stored(path, given, replace=replace, until=until)
     else:

@@ -91,4 +91,5 @@ class AlarmSection(Section):
             fitting = next(
                 other for other in ("float", "boolean", "text") if CONVERTERS[other](self.equals) is not None
             )
-            raise ValueError(f"no value of the type {kind} equals this: give the field `type: {fitting}`")
+            remedy = f"correct `equals`, or give the field `type: {fitting}`"
+            raise ValueError(f"no value of the type {kind} equals this: {remedy}")

@@ -9,7 +9,7 @@ from highway.config.schema import ConfigFile, TopicSection
 from highway.config.yaml_errors import comment_mistake
 from highway.config.yaml_loader import Document, Node
 from highway.mqtt.topics import intersection
-from highway.typos import SEPARATOR, character_mistake, filter_mistake
+from highway.typos import SEPARATOR, character_mistake, filter_mistake, looks_like_names
 
 _CONDITION = re.compile(r"^([=<>^!]|not )|\*", re.IGNORECASE)
 _ALTERNATIVES = re.compile(r"[,;|]| (or|and) |\w\w ?/ ?\w\w", re.IGNORECASE)  # but not n/a
@@ -162,7 +162,7 @@ def _name_mistake(key: str, name: str) -> str:
         return (
             f"{name!r} is not a pattern, and matches only a {key} of this very name; a rule without `{key}` is for all"
         )
-    if SEPARATOR.search(name) and "=" not in name:  # CN=anna,O=plant is one name
+    if looks_like_names(name):
         or_list = ", or a list such as [anna, ben]" if key == "user" else ""
         return f"{name!r} is one name, not several; write a rule for each {key}{or_list}"
     return ""

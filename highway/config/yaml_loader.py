@@ -262,7 +262,8 @@ class _Reader:
             value = self._read(self._next_event(), depth + 1)
             if section.value and value.raw == "" and _AFTER_COMMA.match(self._text, key.start_mark.index):
                 number = next(reversed(section.value.values()))  # YAML reads {above: 7,5} as 7, and a key 5
-                self._add_wrong_key(number, NO_COMMA, number.mark)
+                is_address = f"{number.raw}{key.value}".count(".") > 1
+                self._add_wrong_key(number, "write '.' instead of the ','" if is_address else NO_COMMA, number.mark)
             elif not is_scalar or not (key.style or isinstance(resolve_plain(key.value), str)):
                 self._add_wrong_key(section, "a key has to be text: put it in quotes", key_mark)
             elif (first := section.value.get(key.value)) is not None:

@@ -34,6 +34,7 @@ def site(tmp_path_factory):
         ("ban probe", "The commands are: address, client"),
         ("alarms list --to 1h", "Did you mean '--until'?"),
         ("export csv cold --since 1h", "Did you mean '--from'?"),
+        ("export csv cold --from -7d", "write 7d"),
         ("devices -silent", "Write '--silent' with two hyphens"),
         ("alarms mute a \u2013for 1h", "Write '--for' with two hyphens"),
         ("alarms mute a 1h", "highway alarms mute cold/box --for 2h"),
@@ -61,10 +62,11 @@ def test_a_usage_error_says_what_was_probably_meant(typed, words, highway):
         ("export csv cold --topic box", "matches --topic 'box'"),
         ("log dump cold --topic clod/+ --from 1h", "matches no known topic"),
         ("export csv cold --field tmep", "no message has a value for 'tmep'"),
+        ("export csv cold -o {}/week.parquet", "is written as csv"),
     ],
 )
-def test_an_unlikely_command_succeeds_with_a_warning(typed, words, site, highway):
-    result = highway(*typed.split(), "--data-dir", site[0])
+def test_an_unlikely_command_succeeds_with_a_warning(typed, words, site, highway, tmp_path):
+    result = highway(*typed.format(tmp_path).split(), "--data-dir", site[0])
     assert result.code == 0
     assert result.err.count(words) == 1
 
@@ -90,6 +92,11 @@ def test_an_empty_period_gets_no_warning_and_no_search_of_the_log(command, site,
     monkeypatch.delattr("highway.cli.data_directory._has_topic")
     result = highway(*command.split(), "cold", "--topic", "cold/+", "--from", "latest", "--data-dir", site[0])
     assert (result.code, result.err) == (0, "")
+
+
+def test_names_joined_by_a_comma_get_a_warning(highway, tmp_path):
+    result = highway("users", "generate", "north,south", "west", "--file", tmp_path / "passwd")
+    assert (result.code, result.err.count("is one name")) == (0, 1)
 
 
 def test_a_refused_login_says_that_the_password_was_the_first_line(tmp_path):

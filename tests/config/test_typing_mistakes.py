@@ -93,6 +93,8 @@ def test_an_ordinary_value_gets_no_warning(right, typed, tmp_path):
         ("sinks:", "  - {topic: a, temp: {unit: C}}\nsinks:", 15, "below a new line `fields:`"),
         ("sinks:", "auth: [{allow: publish, topic: a}]\nsinks:", 15, "the line `acl:` is missing"),
         ("time_field: ts", "alarm: {above: 7}", 3, "it belongs in fields.NAME"),
+        ("type: text", "type: boolean", 12, "correct `equals`, or"),
+        ("http: {", "http: {bind: 127.0.0,1, ", 19, "write '.' instead of the ','"),
         ("below: 3", "below: 3,5", 10, "below: a number can't have a comma"),
         ("above: 7", "above: 7,5", 8, "a number can't have a comma"),
         ("below: 3", "equals: open, ajar", 10, "the comma ends the value of `equals`"),
