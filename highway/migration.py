@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from highway.alarms.silence.device_store import file_as_state
 from highway.broker.history_logs import is_history_log
+from highway.broker.logs.feed import messages_between
 from highway.broker.logs.losses import counts_as_lost
 from highway.broker.stored_descriptions import description_puts
 from highway.callbacks import batch_at, result_of
@@ -63,6 +64,8 @@ if TYPE_CHECKING:
 _BATCH_BYTES = 512 * 1024  # NATS servers accept 1 MiB
 _JOURNAL_BYTES = 8 << 20  # each file of the journal is allocated whole, also for a small copy
 _PUT_BYTES = 256 * 1024
+# A cluster records each run of erased messages as a gap, of about 50 bytes in one NATS message of its checkpoint.
+MAX_ERASED_RUNS = 15_000
 _OF_ENGINE = prefixes_with(Trait.OF_ENGINE)
 _OF_NEW_BROKER = prefixes_with(Trait.OF_NEW_BROKER)
 
@@ -96,6 +99,8 @@ async def migrate(source: Settings, target: Settings, show: Show) -> Moved:
             raise StorageError(f"{location_of(source)} has no messages and no sessions", "check --from")
         check_migration(old)
         _check_logs(old, source, target)
+        if target.storage.engine == "jetstream":
+            await _check_erased_runs(old)
         identity = name_of(source, old)
         await _check_target(target, identity)
         async with _open_to_write(target, old.logs) as new:
@@ -226,6 +231,23 @@ def _check_logs(old: Engine, source: Settings, target: Settings) -> None:
         raise StorageError(f"{', '.join(of_topics)}: the logs of `per_topic: true` can't be moved", hint)
 
 
+async def _check_erased_runs(old: Engine) -> None:
+    """Raise StorageError if erasures have left more runs of offsets without messages than a cluster can record."""
+    runs = 0
+    for log in old.logs.values():
+        totals = log.totals()
+        expected = log.log_start_offset
+        if totals.records >= messages_between(log, expected, totals.end_offset):
+            continue  # no message is missing, so the log needn't be read
+        async for part in _read(old, log, expected):
+            for offset in part.offsets:
+                runs += offset != expected
+                expected = offset + 1
+    if runs > MAX_ERASED_RUNS:
+        why = f"erased messages have left {runs:,} gaps in the logs, and a cluster can record {MAX_ERASED_RUNS:,}"
+        raise StorageError(why, "run a single broker until retention or `highway retention trim` has deleted enough")
+
+
 async def _check_target(target: Settings, identity: str) -> None:
     """Raise StorageError if the target has data, unless it is a copy of the same source."""
     async with _open_to_read(target) as engine:
@@ -311,20 +333,28 @@ async def _copy_logs(old: Engine, new: Engine, show: Show, floors: Mapping[str, 
         # Histories come last. In a running cluster, they then have all that retention has deleted during the copy.
         for name in sorted(old.logs, key=is_history_log):
             log, copy = old.logs[name], new.logs[name]
+            is_empty = not copy.log_end_offset
             async for part in _read(old, log, starts[name], copy.last_ms):
+                if is_empty and part.offsets[0] > skip_gaps(log.gaps, max(starts[name], log.log_start_offset)):
+                    _skip_to(part.offsets[0], log, copy, part.times[0])  # the first messages were erased
+                is_empty = False
                 for batch in _batches(part, min(_BATCH_BYTES, copy.settings.flush_bytes)):
                     copy.append_batch(batch)
                 advance(len(part.offsets))
                 if new.is_behind:
                     await _store(new)
             await _store(new)
-            if not copy.log_end_offset and _has_deleted(log):
-                # An engine takes the offsets before its first moved batch as deleted, and skipped ones as unused.
-                now_ms = new.time.now_ms()
-                copy.append_batch(RecordBatch(log.log_start_offset, 0, now_ms, now_ms, b""))
-            copy.skip_to(log.log_end_offset)
+            _skip_to(log.log_end_offset, log, copy, new.time.now_ms())
             await _store(new)
             _copy_leading_gaps(log, copy)
+
+
+def _skip_to(offset: int, log: Log, copy: Log, time_ms: int) -> None:
+    """Let a copy continue at an offset. Only the offsets below the start of its source count as deleted."""
+    if not copy.log_end_offset and _has_deleted(log):
+        # An engine takes the offsets before its first moved batch as deleted, and skipped ones as unused.
+        copy.append_batch(RecordBatch(log.log_start_offset, 0, time_ms, time_ms, b""))
+    copy.skip_to(offset)
 
 
 def _copy_leading_gaps(log: Log, copy: Log) -> None:

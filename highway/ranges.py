@@ -6,9 +6,16 @@ from typing import Any
 
 def subtract(ranges: Iterable[tuple[int, int]], holes: Iterable[Sequence[Any]]) -> list[tuple[int, int]]:
     """Return the parts of `ranges` outside of all `holes`, which begin with their first offset and their end."""
-    left = [(start, end) for start, end in ranges if start < end]
-    for from_offset, to_offset, *_ in holes:
-        pieces = [(start, min(end, from_offset)) for start, end in left]
-        pieces += [(max(start, to_offset), end) for start, end in left]
-        left = [(start, end) for start, end in pieces if start < end]
-    return sorted(set(left))
+    ordered = sorted((hole[0], hole[1]) for hole in holes)
+    left = []
+    for start, end in ranges:
+        position = start
+        for from_offset, to_offset in ordered:
+            if from_offset >= end:
+                break
+            if position < from_offset:
+                left.append((position, from_offset))
+            position = max(position, to_offset)
+        if position < end:
+            left.append((position, end))
+    return sorted(dict.fromkeys(left))

@@ -398,6 +398,7 @@ class StreamLog(EntryStream):
             after = chunk[0][1]
             for batch, end in chunk:
                 if found and batch.base_offset != found[-1].end_offset:
+                    count = len(found)  # the rest is read again, and an erasure may have left many more gaps
                     break
                 if batch.count and batch.end_offset > offset:
                     found.append(batch)
