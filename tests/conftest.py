@@ -20,6 +20,12 @@ from tests.harness.broker_process import BrokerProcess
 from tests.harness.depth import DEPTH, FIRST_SEED, scaled
 from tests.harness.fork_server import ForkServer
 
+# The failed assertions of these helpers show their values. This has to precede the first import, from any folder.
+pytest.register_assert_rewrite(
+    *(f"tests.releases.{name}" for name in ("details", "operations", "partners", "sensors")),
+    *(f"tests.storage.{name}" for name in ("crash_workload", "damaged_copies", "faulty_workload")),
+)
+
 # Where CI is set, pytest shows all differences of two values. For long lists of payloads, that takes minutes.
 os.environ.pop("CI", None)
 # Advice begins with `sudo` where this is set.
