@@ -18,7 +18,7 @@ from tests.harness.broker_process import free_port
 from tests.harness.depth import seeds
 from tests.harness.raw_client import CONNACK, RawClient
 from tests.harness.raw_client5 import RawClient5
-from tests.importing.installation import Installation
+from tests.importing.installation import Installation, needs_broker
 from tests.importing.sites import (
     FILTERS,
     HAS_FILE_PLUGINS,
@@ -159,6 +159,7 @@ def rights_in_mosquitto(port, name):
         return published, {message.topic for message in client.waiting_messages()}
 
 
+@needs_broker
 @pytest.mark.skipif(ROLE_PLUGIN is None, reason="mosquitto's plugin for dynamic security is not installed")
 @pytest.mark.parametrize("seed", seeds(5))
 def test_random_roles_give_the_topics_that_the_plugin_gives(seed, tmp_path):
