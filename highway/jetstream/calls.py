@@ -55,7 +55,8 @@ class Calls:
         if message.data.startswith(_PART):
             answer = self._parts.pop(message.data.removeprefix(_PART), b"")
         else:
-            # An empty request is a ping from release 0.2.0. The empty reply stops that old node from joining.
+            # A node of release 0.2.0 pings with an empty request. Send an empty reply, which stops that node from
+            # joining the cluster.
             answer = self._encode(await self._handle(message.data)) if message.data else b""
         if len(answer) > self._link.max_message_bytes:
             answer = self._encode({"parts": self._keep_in_parts(answer)})

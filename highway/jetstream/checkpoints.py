@@ -33,7 +33,7 @@ class Checkpoints:
         self._streams = streams
         self._ask_each = ask_each
         self._copying = asyncio.Lock()
-        # For each checkpoint: its monotonic time, and the last sequence number of `HW_state` that it covers.
+        # One pair per checkpoint: (monotonic time, last sequence number of `HW_state` in that checkpoint).
         self._copied: deque[tuple[float, int]] = deque()
 
     async def make(self) -> None:
@@ -70,7 +70,8 @@ class Checkpoints:
         deleted = dict(meta.deleted)
         if len(deleted) <= 1:
             return
-        # Keep a key's tombstone if any node is still waiting to store an older value, for example in a full log.
+        # A node may still be trying to store an older value of a deleted key, for example because a log is full. Keep
+        # the tombstones of such keys.
         last_number, _ = max(deleted.values())
         for keys in await self._ask_each("unstored", last_number):
             for key in keys:

@@ -29,7 +29,8 @@ from .streams import STATE, Streams
 
 _STREAM = "HW_sessions"
 _SUBJECT = "hw.sessions."
-# The node writes a new full checkpoint once its incremental ones together exceed the last full one by this many keys.
+# A node normally checkpoints only the changed keys. It writes a new full checkpoint when the number of keys written in
+# that way exceeds (keys in the last full checkpoint) + _SMALL_KEYS.
 _SMALL_KEYS = 20_000
 _FOREVER = 1 << 63
 
@@ -154,8 +155,10 @@ async def read_clients(
 ) -> dict[bytes, dict[bytes, bytes]]:
     """Recover the sessions and wills that `nodes` have stored. Return {client id: {key: value}}.
 
-    `read_streams` must return the last sequence number of each stream. `reader` is this node. Its append number is
-    raised, so that its future changes count as newer than the recovered ones.
+    `reader` is this node. `read_streams` must return the last sequence number of each stream.
+
+    This function also advances `reader.number`, so that this node's future changes count as newer than the recovered
+    changes.
     """
     link = reader.link
     copies = {node: await _read_copy(link, node) for node in nodes}
@@ -173,7 +176,8 @@ async def read_clients(
                 clients.forget(client)
         for client, keys in clients.items():
             if unfinished_key(client) not in keys:
-                # A client can appear at two nodes if it moves during this read. Merge its keys from both.
+                # If a client moves during this read, its old node and its new node may both have keys for it. Merge
+                # those keys.
                 found[client] = found.get(client, {}) | keys
     return found
 
@@ -209,11 +213,10 @@ async def _changes_after(
 ) -> AsyncIterator[tuple[int, list[Put], list[bytes]]]:
     """Yield what has happened to the clients of `node` since its last checkpoint.
 
-    Each item is (append number, changed keys, ids of the clients that moved away). `node` itself stored the changed
-    keys. A move was stored by the client's new node.
+    Each item is (append number, keys that `node` changed, ids of the clients that another node took over).
 
-    The caller must sort the items by append number. That gives the true order, because a client's new node always uses
-    higher numbers than its previous node.
+    The caller must sort the items by append number to get the order of events. This works across nodes, because a
+    client's new node always uses higher numbers than its previous node.
     """
     for stream, sequence in last.items():
         subject = f"hw.append.{stream}.{'*' if stream == STATE else node}"

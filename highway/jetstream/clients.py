@@ -40,8 +40,8 @@ from .streams import Streams
 # to another NATS server.
 HAND_OVER_S = 6.0
 ABSENT_S = 2.0  # replaces HAND_OVER_S if the other node isn't connected to NATS, usually because it has exited
-# Before replying to a handover request, a node waits this long for its appends to be stored. It then replies AGAIN,
-# because a node that stays silent would be fenced.
+# How long a node waits for its appends to be stored before it answers a handover request. If the time runs out, the
+# node answers AGAIN. It can't keep waiting, because the asking node fences a node that doesn't answer.
 SETTLE_S = 1.0
 _RETRY_S = 0.2
 _AT_ONCE = 200  # clients per request; limits how long the other node is busy closing connections
@@ -81,10 +81,11 @@ class Clients:
     ) -> None:
         """`settings_mark` must return a checksum of the topic entries that this node has applied."""
         self.member: ClusterMember | None = None
-        # The unfinished handovers from this node: {client id: (receiving node, monotonic start time)}.
+        # The clients that this node has offered to another node, which hasn't taken them yet. Each value is (the other
+        # node, monotonic time of the offer).
         self.offered: dict[bytes, tuple[str, float]] = {}
-        # Whether this node is shutting down. It then takes no clients from other nodes, because its successor could
-        # overlook them.
+        # Whether this node is shutting down. A stopping node takes no more clients from other nodes. The node that
+        # inherits its clients could miss such late arrivals.
         self.is_leaving = False
         self._node = node
         self._keys = node.meta.clients
@@ -94,7 +95,8 @@ class Clients:
         self._settings_mark = settings_mark
         self._searches: dict[bytes, _Search] = {}
         self.asking: dict[str, list[_Search]] = {}  # the queued searches, by the node to ask
-        # Clients that can't move, because their messages may be waiting here for disk space.
+        # The clients that were connected when the servers began to refuse appends. These clients must not move to
+        # another node; see `note_refusal`.
         self._bound: set[bytes] = set()
         # The upcoming deletions that block handovers: {log: (end offset, monotonic deadline)}. See `hold`.
         self._held: dict[str, tuple[int, float]] = {}
@@ -165,8 +167,8 @@ class Clients:
     async def _insist(self, node: str, request: Callable[[float], Awaitable[None]]) -> None:
         """Retry a request to `node` until it succeeds. After `HAND_OVER_S`, remove that node from the cluster.
 
-        A stall at this node or at the NATS servers must not use up the other node's time. For example, an attempt with
-        a timeout of 3 seconds counts as about 3 seconds, even if it took 20.
+        The other node isn't to blame if this node or the NATS servers stall. Each attempt therefore uses up little more
+        than its own timeout. For example, a 3-second attempt that stalls for 20 seconds counts as about 3.
 
         Raises StorageError if the other node can't be fenced.
         """
@@ -200,8 +202,8 @@ class Clients:
         self._node.number = max(self._node.number, number)
         try:
             if mark != self._settings_mark():
-                # The two nodes have different topic entries. This call raises an error if this node is the outdated
-                # one.
+                # The two nodes have different topic entries. `read_streams` raises an error if this node's entries are
+                # outdated.
                 await self._node.read_streams()
             await self._streams.follow_to(sequences)
         except StorageError:
@@ -314,15 +316,16 @@ class Clients:
         return member.may_read_below(client_id, {log: end for log, (end, _) in self._held.items()})
 
     def note_refusal(self) -> None:
-        """Pin the connected clients to this node, because the servers have started to refuse appends.
+        """Keep the connected clients from moving to other nodes. Call this when the servers start to refuse appends.
 
-        Refused appends are retried here. If a client resent its messages at another node, they would be stored twice.
+        This node keeps retrying the refused messages. A client that moved would resend the same messages at its new
+        node, and the cluster would store them twice.
         """
         if self.member is not None:
             self._bound.update(client_id.encode() for client_id in self.member.connected_clients())
 
     def _bound_clients(self) -> set[bytes]:
-        """Return the clients that can't move, because their messages or keys are waiting here for disk space."""
+        """Return the clients that must stay at this node, because the servers have refused to store their data."""
         refused = [append for stream in self._streams.refused() for append in stream.unstored]
         if not any(append.batch.count for append in refused):
             self._bound.clear()
@@ -332,8 +335,9 @@ class Clients:
         asker, view, can_take, rows = request
         wishes, bound = [Wish(*row) for row in rows], self._bound_clients()
         can_move = can_take and self._can_store
-        # An unknown id may belong to a device that this stopping node has just disconnected. That login waits until the
-        # oldest node has the device's old will, which the login can then cancel.
+        # `missing` is the answer for an unknown client id. A stopping node answers AGAIN, because a device that it has
+        # just disconnected may return with a new id. AGAIN delays that login until the oldest node has taken over the
+        # device's old will. The login can then cancel the will.
         missing = _NONE if view and view == self._nodes.view() and not self.is_leaving else _AGAIN
         answers: list[Any] = []
         size = 0

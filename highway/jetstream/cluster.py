@@ -72,7 +72,11 @@ class NatsCluster(ReleasedSteps):
             await self._bucket.delete(_SETTINGS)
 
     async def ask_for_copy(self) -> None:
-        """Ask a running node for a fresh checkpoint, because retention may have deleted changes since the last one."""
+        """Ask a running node to write a checkpoint now.
+
+        The previous checkpoint may not be enough, because retention may have deleted the state changes that followed
+        it.
+        """
         for node in await self.nodes.online():
             with suppress(StorageError):
                 await self.call(node, "copy", None, COPY_S)

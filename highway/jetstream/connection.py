@@ -216,11 +216,13 @@ class Connection:
         return time.monotonic() - self.stored_at > SILENT_S
 
     async def _if_better(self, address: str) -> str:
-        """Test whether `address` is worth switching to. Return the address if so, and "" otherwise.
+        """Return `address` if this node should switch to the server there, and "" otherwise.
 
-        The server there must be able to reach the JetStream leader. It must also differ from the current server,
-        because a leader that is cut off from the others still looks healthy for up to 20 seconds. Servers are compared
-        by id, since a load balancer can put several behind one address.
+        The new server must be able to reach the JetStream leader.
+
+        The current server never qualifies: after a network partition, an isolated leader still looks healthy for up to
+        20 seconds. This method recognises the current server by its id, because servers behind a load balancer share an
+        address.
         """
         probe = Connection([address], self._access)
         try:

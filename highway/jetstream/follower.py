@@ -34,9 +34,9 @@ _logger = logging.getLogger(__name__)
 
 
 def _highest_end(known: Position, sequence: int) -> Position:
-    """Return the furthest that the log can have grown by stream message `sequence`.
+    """Return an upper bound for the log's end position after stream message `sequence`.
 
-    The estimate assumes `MAX_RECORDS` records in each stream message after `known`.
+    The bound assumes that each stream message after `known` holds `MAX_RECORDS` records.
     """
     return Position(sequence, known.offset + (sequence - known.sequence) * MAX_RECORDS)
 
@@ -132,7 +132,7 @@ class FollowedStream(ABC):
             end = _highest_end(before, last)
             await self._mark(end)
             start = await position_before(node.link, name, first, [end], self.gaps) or end
-        # This node or another one has skipped offsets, as described above.
+        # This condition holds if any node has stored such a marker, and thereby skipped offsets.
         if start == _highest_end(before, start.sequence):
             # The number of lost records is unknown, so assume one per deleted stream message. For example, 3 deleted
             # stream messages count as 3 lost records. The other skipped offsets become a gap.
@@ -170,4 +170,7 @@ class FollowedStream(ABC):
 
     @abstractmethod
     async def _recover(self, sequences: range) -> None:
-        """Recover what is left of deleted stream messages: the changes that were also stored in `HW_retained`."""
+        """Hook for subclasses: recover the retained messages that retention has deleted from this stream.
+
+        `sequences` identifies the deleted stream messages. `HW_retained` has a copy of their retained-message changes.
+        """

@@ -204,9 +204,10 @@ def decode_entry(data: bytes, where: str) -> Entry:
 
 
 def first_offset(message: Stored, entry: Entry, before: Position | None) -> int | None:
-    """Return the offset of a stream message's first record, or None if it can't be determined.
+    """Return the offset of a stream message's first record.
 
-    The records start where the previous stream message ended. Either `before` or `entry.after` must give that end.
+    The offset follows from the end position of the previous stream message. Return None if neither `before` nor
+    `entry.after` is that position.
     """
     known = [one.offset for one in (entry.after, before) if one is not None and one.sequence + 1 == message.sequence]
     return max(entry.after.offset, entry.floor, *known) if known else None
@@ -217,8 +218,10 @@ def batches(
 ) -> Iterator[tuple[Entry, RecordBatch, Position]]:
     """Decode stream messages, and yield (entry, records, end position) for each.
 
-    A message is skipped if its first offset can't be determined. `sent` is the last message that this node sent, as
-    (bytes, entry). It saves decoding that message again.
+    Skip a message if its first offset can't be determined.
+
+    `sent` is this node's most recent message, both encoded and decoded. If that message is among `messages`, this
+    function reuses the decoded form.
     """
     for message in messages:
         entry = sent[1] if message.data == sent[0] else None
@@ -228,8 +231,8 @@ def batches(
         if offset is None:
             continue
         is_repetition = entry.last_ms and offset > entry.floor
-        # Ignore the records in two cases. Either a resumed migration has stored them a second time, or they were
-        # appended just after the stream lost its newest messages. In the second case, they were never acknowledged.
+        # Ignore the records if a resumed migration has stored them a second time. Also ignore records that a node
+        # appended just after the stream had lost its newest messages. The node never acknowledged those records.
         if is_repetition or entry.after.sequence >= message.sequence:
             entry = entry._replace(records=0, data=b"", topics=None)
         first_ms, last_ms = entry.first_ms or message.time_ms, entry.last_ms or message.time_ms

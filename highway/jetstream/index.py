@@ -54,7 +54,8 @@ PARTS = 32
 BLOCK_BYTES = 4 << 20  # bytes of records per index block; records that aren't indexed yet stay in memory
 BLOCK_MESSAGES = 4096
 GROUP_BYTES = 64 * 1024
-# Stream messages per indexed range. With 16, a block could have 256 ranges, too many to count in one byte.
+# The most stream messages in one range of an index block. A block stores its number of ranges in one byte. A limit of
+# 16 could give 4,096 / 16 = 256 ranges, which doesn't fit.
 _GROUP_MESSAGES = 17
 # A search reads at most this many of an index block's 32 parts. Beyond that, reading the log itself is just as fast.
 _MAX_READ_PARTS = 8
@@ -77,7 +78,10 @@ _logger = logging.getLogger(__name__)
 
 
 def weight_of(batch: RecordBatch) -> int:
-    """Return a batch's size in bytes, but at least 1 KiB, to account for the overhead of each stream message."""
+    """Return how many bytes a batch counts towards filling an index block.
+
+    A small batch counts as 1 KiB, because every stream message has some overhead.
+    """
     return max(size_of(batch), BLOCK_BYTES // BLOCK_MESSAGES)
 
 
@@ -237,8 +241,8 @@ class TopicIndex:
     async def without_block(self, last: int) -> list[tuple[RecordBatch, Position]]:
         """Return the stream messages that aren't indexed yet, up to sequence number `last`.
 
-        If they exceed 1.5 times `BLOCK_BYTES`, extend the index first. If the rest is still too large, return an empty
-        list.
+        The result is limited to 1.5 times `BLOCK_BYTES`. If more data is unindexed, try to extend the index first.
+        Return an empty list if the unindexed data still exceeds the limit.
         """
         found = await self._read_few(last)
         if found is None and not self._is_adding:
@@ -306,7 +310,8 @@ class TopicIndex:
     async def read_before(self, offset: int, topics: frozenset[bytes]) -> RecordBatch | int:
         """Return the last records on `topics` below `offset`.
 
-        If the index finds none, return the offset below which the caller must continue by reading the log.
+        If the index finds none, return the offset at which the search stopped. The caller must then read the log
+        backwards from there.
         """
         end, log_start = offset, self._log.log_start_offset
         while end > log_start and (

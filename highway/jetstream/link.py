@@ -52,9 +52,9 @@ def _stored(message: Msg) -> Stored:
 
 
 def _to_restore(wanted: dict[str, Any], found: dict[str, Any]) -> dict[str, Any]:
-    """Compare a stream's actual settings (`found`) with `wanted`, and return the settings to change back.
+    """Return the settings in `wanted` that differ from the stream's actual settings, `found`.
 
-    A retention limit that was raised stays as it is, because another node may have raised it in a reload.
+    Omit a retention limit if the actual limit is higher. Another node may have raised that limit in a reload.
     """
     lost = {key: value for key, value in wanted.items() if found.get(key) != value}
     return {key: value for key, value in lost.items() if key not in _LIMITS or _is_lower(found.get(key, 0), value)}
@@ -174,8 +174,8 @@ class Link:
         return await self._update(config)
 
     async def _update(self, config: dict[str, Any]) -> dict[str, Any]:
-        # Raises an error if a newer release has upgraded the streams. This node must not overwrite that release's
-        # settings.
+        # `stored_format` raises an error if a newer release has upgraded the streams. That stops this node from
+        # overwriting the newer settings.
         await self.stored_format()
         return await self.request(f"STREAM.UPDATE.{config['name']}", config)
 

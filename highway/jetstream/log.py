@@ -85,12 +85,12 @@ class StreamLog(EntryStream):
         self.writers = self._writers.runs
         self._first = 0  # the sequence number of the oldest stream message; 0 if unknown
         self._was_empty = False  # whether the stream was empty when `_first` was set
-        # Nonzero only if `highway migrate` wrote the oldest stream message. It is then the original commit time of that
-        # message's last record.
+        # If the oldest stream message came from `highway migrate`: the original commit time of its last record.
+        # Otherwise 0.
         self._moved_ms = 0
         self._oldest_ms: int | None = None  # the commit time of the first record, once it is known
-        # Where recent reads ended, so that a reader can continue without a search: {end offset: (position, number of
-        # stream messages to fetch next)}.
+        # Lets a reader continue where its last read ended, without searching the stream. The key is the offset at which
+        # that read ended. The value is (stream position, how many stream messages to fetch next).
         self._ends: dict[int, tuple[Position, int]] = {}
         self._sizes = Sizes(node.link, f"HW_{self.stream}")
         self._times = TimeSearch(node.link, self.stream)
@@ -159,7 +159,7 @@ class StreamLog(EntryStream):
         await super().open()
         end = (await self._index.end()).offset
         if end > self.high_watermark:
-            await self.refresh()  # the index may be ahead only because this node hasn't read the newest records
+            await self.refresh()  # catch up first: the index may cover records that this node hasn't read yet
         if end > self.high_watermark:
             # The index describes records that the servers have lost, and their offsets will be reused.
             await self._index.delete()
@@ -254,7 +254,8 @@ class StreamLog(EntryStream):
         if not self.last_ms and not self._first:
             found_ms = await self._times.newest_ms(state["first_seq"], state["last_seq"])
             self.last_ms = max(self.last_ms, found_ms)
-        # Move the end of the log past any messages that were deleted before this node could read them.
+        # `position` may have skipped messages that were deleted before this node read them. Move the log's end to
+        # match.
         self.high_watermark = self.position.offset
         if state["first_seq"] > self._first or (self._was_empty and state["messages"]):
             await self._begin_after(state["first_seq"])
@@ -285,7 +286,7 @@ class StreamLog(EntryStream):
                 start, moved_ms = Position(end.sequence - 1, batch.base_offset), entry.last_ms
                 oldest_ms = (entry.first_ms or message.time_ms) if batch.count else None
         if self._first <= start.sequence + 1 and start.sequence <= self.position.sequence:
-            # The condition above keeps the log's start from moving backwards if a concurrent call has advanced it.
+            # Only move the log's start forwards. A concurrent call may already have found a later start.
             self._first, self._moved_ms = start.sequence + 1, moved_ms
             self._begin_at(start)
             self._oldest_ms = oldest_ms
@@ -324,8 +325,8 @@ class StreamLog(EntryStream):
             self._node.start(self._index.shorten())
         self.log_start_offset = start.offset
         self._oldest_ms = None
-        # Forget the gaps that retention left below the new start. Readers assume anyway that those offsets were
-        # deleted.
+        # Drop the RETENTION gaps below the log's new start. They are redundant, because readers treat offsets below the
+        # start as deleted.
         needed = [gap for gap in self.gaps if gap.reason != RETENTION or gap.to_offset > start.offset]
         self.gaps = pass_gaps(needed, start.offset)
         self._marks = [start, *(mark for mark in self._marks if mark.sequence > start.sequence)]
@@ -398,7 +399,7 @@ class StreamLog(EntryStream):
             after = chunk[0][1]
             for batch, end in chunk:
                 if found and batch.base_offset != found[-1].end_offset:
-                    count = len(found)  # the rest is read again, and an erasure may have left many more gaps
+                    count = len(found)  # limit the next fetch: reads stop at a gap, and an erasure may leave many
                     break
                 if batch.count and batch.end_offset > offset:
                     found.append(batch)
@@ -511,8 +512,8 @@ class StreamLog(EntryStream):
     async def _start_at(self, wall_ms: int) -> int:
         """Return the first offset stored at or after `wall_ms`.
 
-        Also refresh `log_start_offset`, so that the caller can tell whether retention has deleted records since that
-        time.
+        Also update `log_start_offset`. The caller uses it to check whether retention has deleted any of the requested
+        records.
         """
         offset = await self._offset_at(wall_ms)
         if offset > self.log_start_offset:
@@ -544,7 +545,8 @@ class StreamLog(EntryStream):
         """
         if not self.settings.is_held or isinstance(self._node.fault, DiskFullError):
             return self.high_watermark
-        # Only the oldest node writes the history, so other nodes don't know which messages are still needed.
+        # Only the oldest node knows which messages the history still needs, because that node writes the history. The
+        # other nodes return 0, and delete nothing by age.
         return min(self.kept_from, self.high_watermark) if self._node.leads else 0
 
     @property

@@ -25,7 +25,7 @@ from .owners import Owners
 from .upgrades import earlier_nodes
 
 LEASES = "HW_leases"
-LEASE_S = 15.0  # long enough to outlast the failure of a NATS leader, whose replacement takes up to 9 s
+LEASE_S = 15.0  # a lease must outlast the election of a new NATS leader, which takes up to 9 s
 _STEADY_S = 8.0  # after an outage of the servers, the other nodes have this long to renew their leases
 _MEMBERS = b"members"
 
@@ -90,7 +90,10 @@ class Nodes:
         return self.revision != self._owners.revision(_MEMBERS)
 
     def view(self) -> int:
-        """Return the version of the cluster's node list, or 0 while this node is joining or handling a change to it."""
+        """Return the version of the cluster's node list.
+
+        Return 0 if this node is still joining, or hasn't finished processing the latest version.
+        """
         if self.is_changing:
             self.refresh_soon()
             return 0

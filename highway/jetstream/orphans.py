@@ -65,8 +65,10 @@ class Orphans:
     async def _delete_copies(self, nodes: set[str], number: int) -> None:
         """Delete the checkpoints of `nodes`, whose clients this node has taken over.
 
-        First wait for append `number`, which completes the takeover. A failed deletion is harmless: a node that reads
-        the leftover checkpoint also reads the takeover.
+        First wait until the takeover is stored. `number` is the takeover's last append.
+
+        A failed deletion is harmless. Any node that reads a leftover checkpoint also replays the later appends, which
+        show that the clients have moved.
         """
         await self._streams.state.wait_for(number)
         with suppress(StorageError):

@@ -155,8 +155,8 @@ class Owners:
                 is_changed = await self.put(key, value, revision)
                 break
             except RefusedError:
-                # The NATS servers are full. Keep retrying, but don't make acknowledgements to clients wait for this
-                # update.
+                # The NATS servers are full. Stop counting this update as pending, so that it doesn't hold up
+                # acknowledgements to clients. The loop still retries the update.
                 self._end(number)
             except StorageError as error:
                 self._node.unavailable(error)

@@ -15,8 +15,8 @@ from nats.errors import Error as NatsError
 from .connection import SILENT_S
 
 _FIRST_RETRY_S = 0.2  # several round trips between data centres
-# Each retry waits this much longer than the last, which allows eight attempts in ten seconds. If one of three servers
-# is silent, only 1 read in 6,561 sends all eight to that server.
+# The timeout grows by this factor with each retry. That allows eight attempts in ten seconds. If one of three servers
+# is silent, the chance that all eight attempts go to that server is 1 in 6,561.
 _BACKOFF = 1.5
 _STALLED_S = 1.0  # a replica that pauses this long in the middle of a batch may have lost power
 
@@ -72,8 +72,9 @@ class ReplicaRead:
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 return await self._replies.get()
-        # The reply may only be queued behind other traffic, and a retry would add to that load. To find out, this node
-        # sends itself an empty message. If that message arrives first, no reply was queued.
+        # The reply may be on its way, but queued behind other traffic. A retry would only add to that traffic. This
+        # node therefore sends itself an empty message, which joins the same queue. If the empty message arrives first,
+        # no reply was on its way.
         marker = f"{self._inbox}.marker"
         await self._client.publish(marker)
         reply = await self._replies.get()

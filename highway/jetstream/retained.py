@@ -5,8 +5,8 @@ includes it, for example while all nodes are down. A node therefore also stores 
 acknowledging the PUBLISH. A starting node reads this stream only if retention has deleted a part of the log that the
 node needs.
 
-Each stream message here is an `Entry` with state changes, but no records. Its `after` field says where the log had
-those changes. The changes are numbered by their rank, instead of their append number.
+Each stream message here is an `Entry` with state changes, but no records. Its `after` field is the log position just
+after the original changes. The field for a change's append number holds the change's rank instead.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ async def create_retained_stream(node: Node) -> None:
 
 
 class RetainedChanges:
-    """Duplicates one log's changes to retained messages in `HW_retained`, where retention can't delete them.
+    """Copies a log's retained-message changes to the stream `HW_retained`, where retention can't delete them.
 
     After `add`, the caller must await `store` before acknowledging the PUBLISH.
     """
@@ -72,9 +72,9 @@ class RetainedChanges:
                 await create_retained_stream(node)  # the stream may have been deleted
 
     async def read(self, sequences: range) -> AsyncIterator[tuple[Rank, list[Put]]]:
-        """Yield (rank, changes to retained messages) for a deleted part of the log.
+        """Yield the retained-message changes that the log had at the sequence numbers `sequences`.
 
-        `sequences` are the sequence numbers of that part.
+        Each item is (rank, changes). The changes come from `HW_retained`, because the log no longer has them.
         """
         link, start = self._node.link, 1
         try:

@@ -1,8 +1,10 @@
-"""The retention limits that the nodes enforce, because the NATS servers would delete without warning.
+"""Delete old messages in the cases that can't be left to the NATS servers.
 
-    size limits and built-in ages      messages that offline sessions wait for must be saved first
-    the age of a log with a history    deletion waits for the history writer (`Engine.keep_from`)
-    the age of a history               a shortened `history` setting may have to be postponed
+The servers delete without warning. The nodes therefore enforce these limits themselves:
+
+- Size limits, and Highway's default age limit. The nodes must first save the messages that offline sessions need.
+- The age limit of a log that has a history. The history writer must first read the messages (`Engine.keep_from`).
+- The age limit of the history itself. If the operator lowers `history`, the nodes may have to postpone the deletion.
 
 The oldest node runs each deletion in three steps:
 
@@ -30,8 +32,8 @@ from .cluster import NatsCluster
 from .log import StreamLog
 from .node import Node, called_back
 
-# How long a deletion waits for a node that doesn't answer. Normally, such a node is removed from the cluster much
-# sooner, but that is impossible while the NATS servers are full.
+# How long retention waits for a node that doesn't answer. The other nodes normally expel a silent node much sooner.
+# However, they can't expel a node while the NATS servers are full.
 PATIENCE_S = 45.0
 _CHECK_S = 1.0
 _ANSWER_S = 1.0  # a node that needs longer to prepare for a deletion replies "not ready", and is asked again
@@ -91,13 +93,14 @@ class StreamReaper:
                 request = [log.name, end.offset, reason]
                 is_complete = await self._announce(request)
                 await self._cluster.refresh()
-                # Report the deletion to the broker only if every node has checked which sessions lose messages. The
-                # nodes skip that check when messages reach an age limit that the operator has set.
+                # The `announced` handler assumes that every node has reported which sessions lose messages. That isn't
+                # true if a node didn't answer. Nor is it true if the messages reached an age limit that the operator
+                # configured, because the nodes then skip the check.
                 all_have_looked = is_complete and (reason != AGE or settings.retention_is_built_in)
                 if all_have_looked and (announced := self._cluster.handlers.get("announced")) is not None:
                     await announced((log.name, end.offset))
-            # Check again that the history doesn't need these messages. If a topic's timestamp settings have just
-            # changed, the history writer may have to reread them.
+            # The history writer may need these messages again by now. It may have to reread them after a change to a
+            # topic's timestamp settings.
             is_needed_again = reason == AGE and end.offset > log.expirable_end
             if log.settings == settings and not is_needed_again:
                 await log.delete_before(end)
@@ -122,7 +125,8 @@ class StreamReaper:
             except StorageError as error:
                 answers = [False]
                 if time.monotonic() - answered_at > PATIENCE_S:
-                    # If the NATS servers are the cause, this raises an error and postpones the deletion.
+                    # The fault may lie with the NATS servers, and not with a node. In that case, `refresh` raises an
+                    # error, which postpones the deletion.
                     await cluster.refresh()
                     what = "retention deletes messages that the sessions of a node may wait for: %s"
                     _logger.warning(what, error, extra=about(log=request[0]))
@@ -160,8 +164,9 @@ class StreamReaper:
             if self._node.before_retention is not None:
                 await called_back(partial(self._node.before_retention, name, end, reason))
             with suppress(StorageError):
-                # Wait until the messages saved for offline sessions are stored. If the NATS servers are full, let the
-                # deletion go ahead, which frees space for them.
+                # `before_retention` may have saved messages for offline sessions. Wait until those messages are stored.
+                # If the NATS servers are full, ignore the error: the deletion will free the space that the messages
+                # need.
                 await self._settle()
         finally:
             self._cluster.clients.hold(name, 0, 0)

@@ -134,11 +134,13 @@ class Servers:
             raise UnavailableError(why, "`storage.monitors` needs the monitor of each server")
 
     def silent(self, absent_replicas: Iterable[str]) -> dict[str, str]:
-        """Return the servers that don't answer, each with its warning.
+        """Return {server: warning} for the servers that don't answer.
 
-        If any monitoring endpoints are down, report those. Otherwise, report `absent_replicas`: the servers that a
-        stream's leader can't reach. That list also reveals a server that has no endpoint, or is cut off from the other
-        servers. Using only one list avoids reporting a server twice.
+        There are two sources: the monitoring endpoints that are down, and `absent_replicas`. To avoid reporting a
+        server twice, this method uses `absent_replicas` only while all endpoints are up.
+
+        `absent_replicas` names the servers that a stream's leader can't reach. Such a server may have no monitoring
+        endpoint, or may be cut off only from the other servers.
         """
         now = time.monotonic()
         absent = () if self._silent else absent_replicas

@@ -13,8 +13,8 @@ from .format import Stored
 from .link import READ_MESSAGES, Link
 
 _STEPS = 8  # a deletion frees extra space: an eighth of the limit, or `segment_bytes` if that is less
-# Sizes are summed over consecutive stream messages, instead of being kept for each. If a deletion frees 8 MiB of extra
-# space, each sum covers about 2 MiB.
+# `Sizes` keeps one total for each range of stream messages. This many ranges make up the extra space that a deletion
+# frees (see `_STEPS`). For example, 8 MiB of extra space gives ranges of about 2 MiB.
 _RUNS = 4
 _MESSAGE_BYTES = 120  # the approximate storage overhead of one stream message: subject, headers and framing
 _MAX_READ_BYTES = 256 << 20  # the most data to read from the stream while planning one deletion

@@ -12,8 +12,8 @@ from highway.storage import Gap
 from .format import Entry, Position, decode_entry
 from .link import Link
 
-# How many stream messages the search fetches at once. It usually needs about one per node, because each node has only
-# one write in flight.
+# How many stream messages `position_before` fetches at once. In a cluster of five nodes, the search usually needs about
+# five messages, because each node has only one write in flight.
 _READ_MESSAGES = 16
 
 
@@ -48,8 +48,8 @@ def _count_back(end: int, entries: Sequence[Entry], gaps: Sequence[Gap]) -> int:
     skipped = {gap.to_offset: gap.from_offset for gap in gaps}
     offset = end
     for entry in reversed(entries):
-        # `highway migrate` may have stored these records twice, so counting them is unreliable. Use the offset in their
-        # header.
+        # Only migrated entries have `last_ms`. `highway migrate` may have stored such an entry twice, which would make
+        # the count wrong. Take the start offset from the entry's header instead.
         if entry.last_ms:
             offset = entry.floor
         elif entry.records:

@@ -40,8 +40,8 @@ class State:
         self.clients = ClientKeys()
         self._values: dict[bytes, Value] = {}
         self.uncopied: dict[bytes, Value] = {}  # values that are stored in a stream, but not yet checkpointed
-        # The tombstones that are already in a checkpoint. Each is kept while an older value of its key could still
-        # arrive.
+        # The deleted keys (tombstones) that a checkpoint already includes. A key stays here until no older value for it
+        # can arrive any more.
         self.deleted: dict[bytes, Rank] = {}
         # An index of the keys by their text before the first NUL. It lets `items` find a prefix without scanning all
         # keys.
@@ -101,8 +101,8 @@ class State:
     def forget(self, deleted: Mapping[bytes, Rank]) -> None:
         """Drop the tombstones in `deleted`, except the newest one.
 
-        A starting node continues counting from the highest append number in the state. The newest tombstone may be the
-        only record of that number.
+        The newest tombstone may have the highest append number in the state. A starting node needs that number to
+        initialise its append counter.
         """
         newest = max(deleted, key=deleted.__getitem__, default=None)
         for key, rank in deleted.items():

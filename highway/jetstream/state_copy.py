@@ -24,7 +24,7 @@ from .versions import MARK
 _STREAM = "HW_keys"
 _VALUE = struct.Struct(">QQIi")
 _MESSAGE_BYTES = 256 * 1024  # target size of a checkpoint message; a larger value gets its own message
-# A node writes a new full checkpoint once `HW_keys` exceeds twice the state's size plus this margin.
+# A node writes a new full checkpoint when the size of `HW_keys` exceeds 2 * (size of the state) + _SMALL_BYTES.
 _SMALL_BYTES = 4 << 20
 
 
@@ -111,7 +111,7 @@ class StateCopy:
         await self._read(state.note_copied)
         if self._sequence > known and not self._is_complete:
             return  # another node is writing a checkpoint
-        # Keep the stored positions of new logs that this node doesn't know yet.
+        # The last checkpoint may include new logs that this node doesn't know yet. Keep their positions.
         positions = {**self.positions, **followed()}
         if any(positions[name][0] < copied[0] for name, copied in self.positions.items() if name in positions):
             return

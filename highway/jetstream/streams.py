@@ -79,14 +79,15 @@ class Streams(dict[str, EntryStream]):
                 await self[name].read_to(sequence)
 
     async def _find(self, name: str) -> None:
-        """Check an unknown stream that another node has reported.
+        """Try to open a stream that another node uses, but this node doesn't know yet.
 
-        Raises StorageError if the stream exists, and this node still doesn't know it after catching up.
+        Do nothing if the stream doesn't exist. Raises StorageError if catching up with the cluster doesn't add the
+        stream.
         """
         if await self._node.link.stream_names(f"hw.append.{name}"):
             await self._node.read_streams()  # raises an error while this node's topic entries are outdated
-            # A reload added this log, and another removed it before this node noticed. This node must rejoin the
-            # cluster to open the log.
+            # This node has missed two reloads: the first added the log, and the second removed it from the
+            # configuration. The node can now open the log's stream only by rejoining the cluster.
             if name not in self:
                 self._node.expelled(f"another node has the stream HW_{name}, which no topic entry names")
                 raise UnavailableError(f"this node doesn't know stream HW_{name}")
@@ -98,7 +99,8 @@ class Streams(dict[str, EntryStream]):
             try:
                 await stream.maintain()
             except UnavailableError:
-                # A stream that is out of space (`fault`) keeps changing its leader, so it is often unavailable.
+                # Ignore the error if the stream is out of space (`fault` is set). Such a stream is often unavailable,
+                # because its leader keeps changing.
                 if stream.fault is None:
                     raise
 

@@ -20,8 +20,8 @@ from highway.stored_keys import MESSAGE_COPY
 
 from .feed import SharedFeed
 
-# A saved message is deleted only after no session has needed it for this long. The delay protects a session that is
-# moving between nodes, because neither node reports what that session needs.
+# How long to keep a saved message that no session seems to need. A session that is moving between nodes may still need
+# the message. Neither node reports the session's needs during the move.
 _MOVE_S = 5.0
 
 
@@ -44,8 +44,9 @@ class SharedAwaitedMessages(AwaitedMessages):
     def follow(self, key: bytes, value: bytes | None) -> None:
         """Merge a state change from another node into this node's memory.
 
-        The key holds a saved message or a harmless gap. A gap is harmless if no session needed its deleted messages.
-        If the other node has overwritten data from this node, store the merged value.
+        The change describes either a saved message or a harmless gap (deleted messages that no session needed).
+
+        The other node may have overwritten a value that this node stored. In that case, store the merged value.
         """
         if key.startswith(MESSAGE_COPY):
             self._core.store(self._copies.merge(key, value))
@@ -80,15 +81,16 @@ class SharedAwaitedMessages(AwaitedMessages):
     def _store_losers(self, feed: Feed, end: int, losers: dict[bytes, int]) -> None:  # noqa: ARG002
         """Store `losers`: the topic filters whose subscribers will lose messages in this deletion.
 
-        A single broker also stores that all other filters lose nothing. In a cluster, `_announced` does that later,
-        once every node has reported its losses.
+        Unlike the base class, don't mark the deletion as harmless for the remaining filters. Other nodes may still
+        report losses. `_announced` sets that mark once all nodes have reported.
         """
         self._core.store(self._router.harmless_gaps.exclude_each(feed, losers))
 
     async def _announced(self, deletion: tuple[str, int]) -> None:
-        """Mark a deletion as harmless for every topic filter for which no node has reported a loss.
+        """Record that a deletion is harmless, except for the topic filters that lose messages.
 
-        The engine calls this at one node, after all nodes have reported. `deletion` is the log name and the end offset.
+        The engine calls this at one node, after all nodes have stored those filters with `_store_losers`. `deletion` is
+        (log name, end offset).
         """
         log, end = deletion
         if (feed := self._router.logs.feeds.get(log)) is not None:
@@ -133,8 +135,8 @@ class SharedAwaitedMessages(AwaitedMessages):
             return None
         await wait_for(self._core.storage.when_current)
         await self._wait_for_sessions()
-        # Run this lookup in a queue of its own. The task that asked for it may be blocking the usual queue, which would
-        # deadlock.
+        # Give this lookup its own queue, to avoid a deadlock. The task at the front of the usual queue may be waiting
+        # for this lookup's result.
         queue, task = object(), partial(super()._needs, feed)
         look_up = partial(self._core.lookups.run, queue, task, is_wanted=lambda: not self._is_closed)
         needs: NeededCopies | Exception | None = await answer_to(look_up)

@@ -60,10 +60,11 @@ class Claims(NamedTuple):
         return cls(next_offset, _offsets(free), history_until, claimed, tuple(*writers))
 
     def left_by(self, holders: Iterable[str], key: bytes, state: KeyValues | Mapping[bytes, bytes]) -> list[int]:
-        """Return the offsets that any node may claim after the nodes in `holders` have left the cluster.
+        """Return the offsets that any node may claim once the nodes in `holders` have left the cluster.
 
-        The result has the offsets that were free already, and the offsets that those nodes had claimed. Settled offsets
-        are left out, because they must not be delivered again. `key` is the key under which these claims are stored.
+        The result consists of `free` and the offsets that those nodes had claimed. It omits their settled offsets,
+        which must not be delivered again. This method uses `key`, the key of these claims, to find the settled offsets
+        in `state`.
         """
         free = set(self.free)
         for holder in holders:
@@ -103,9 +104,9 @@ def source_of(key: bytes) -> bytes:
 
 
 def settled_key(node: str, key: bytes) -> bytes:
-    """Return the state key under which `node` stores its settled offsets.
+    """Return the state key for the settled offsets that `node` has in one group and log.
 
-    A node has one such list per group and log. The argument `key` identifies that group and log.
+    The argument `key` is the claims key of that group and log.
     """
     return _SETTLED + node.encode() + b"\0" + key
 
@@ -126,12 +127,12 @@ def stored_groups(meta: KeyValues) -> set[bytes]:
 
 
 def delete_abandoned(core: Core, values: RevisedValues, groups: Container[bytes]) -> None:
-    """Delete the claims of groups that have no members any more.
+    """Delete the claims of abandoned groups, and the settled offsets that are no longer needed.
 
-    `groups` are the groups in use at this node. Their claims are kept. Claims that name a node which is still in the
-    cluster are kept too.
+    A group's claims are kept if this node uses the group (`groups`), or if a persistent session is a member. They are
+    also kept while they list a node that is still in the cluster.
 
-    When a node has left the cluster and the claims no longer name it, also delete its list of settled offsets.
+    A node's settled offsets are kept until the node has left both the cluster and the claims.
     """
     storage = core.storage
     nodes = {key: set(map(node_of, Claims.decode(value).claimed)) for key, value in values.items(GROUPS)}

@@ -15,8 +15,8 @@ from highway.storage import FLAG_RETAIN, Durability, KeyValues, Log, SharedLog
 class SharedFeed(Feed):
     """Delivers the new messages of a log to which several nodes append.
 
-    Offsets are known only after the NATS servers have stored a batch, so this feed reads all new batches back from the
-    log. This node's own batches are kept in memory until then, which saves decoding them again.
+    A batch gets its offsets only when the NATS servers store it. The feed therefore delivers a batch only once it
+    appears in the log. The feed keeps this node's own batches in memory, to avoid decoding them again.
     """
 
     __slots__ = ("_has_sleepers", "_own", "_taken")
@@ -30,7 +30,7 @@ class SharedFeed(Feed):
         self._has_sleepers = False  # whether offline sessions may need messages that retention will delete
 
     def note_sleepers(self, *, exist: bool) -> None:
-        """Note whether offline sessions may wait for messages that retention is going to delete."""
+        """Record whether offline sessions may need messages that retention will delete."""
         self._has_sleepers = exist
 
     def add_invisible(self, batch: Batch) -> None:
@@ -76,7 +76,7 @@ class SharedFeed(Feed):
 
 
 def _retained_of(batch: Batch, log: str, meta: KeyValues) -> list[Message]:
-    """Find the topics that the batch publishes to with the retain flag. Return their current retained messages."""
+    """Return the current retained message of each topic that has a message with the retain flag in `batch`."""
     if max(batch.flags) < FLAG_RETAIN:
         return []
     offsets = {

@@ -46,7 +46,7 @@ class SharedCursor(GroupCursor):
     """A group's position in one log, and the messages that this node has claimed there.
 
     `next_offset` is the next message to examine. It may be ahead of the stored position, `Claims.next`. The cursor
-    passes a message for one of three reasons: the topic doesn't match, a self-delivering node handles the message, or
+    skips a message for one of three reasons: the topic doesn't match, a self-delivering node handles the message, or
     this node is about to claim it.
 
     The caller must call `wake` when the stored claims change, and `leave` when the last local member leaves the group.
@@ -94,11 +94,11 @@ class SharedCursor(GroupCursor):
         self._room = 0  # the maximum number of offsets to claim in the next update
         self._is_storing = False
         self._must_store = False  # whether to update the claims now, instead of at the next periodic save
-        # The self-delivering nodes, each with the name that it has in the stored claims: {"a": "a.7"}.
+        # Maps each self-delivering node to its name in the stored claims, such as "a" to "a.7". See `_new_holder`.
         self._writers: dict[str, str] = {}
-        self._taken = 0  # below this offset, the messages published at this node need no further claim or queueing
-        # Whether this node may queue its own messages without claiming them. False while an unanswered update of the
-        # claims could change which node delivers them.
+        self._taken = 0  # this cursor has already handled the messages published here below this offset
+        # Whether this node may queue the messages published here without claiming them. False during an update of the
+        # claims that could assign those messages to a different node.
         self._may_take = True
         self._is_watched = self._has_fallen_behind = False
         self._seen: tuple[bytes, Claims] | None = None  # cache: the last stored claims, encoded and decoded
@@ -120,17 +120,17 @@ class SharedCursor(GroupCursor):
 
     @property
     def is_idle(self) -> bool:
-        """Whether this cursor has nothing to deliver, and no message released by another node is left to claim."""
+        """Whether this cursor has nothing to deliver, and no released messages to claim."""
         if not super().is_idle or self._is_storing:
             return super().is_idle  # no need to check the claims during an update: its reply wakes the cursor
         claims = self._claims()
         return claims is None or self._declined.issuperset(self._free(claims))
 
     def unsent_below(self, end: int, topic_filter: bytes) -> list[bytes]:
-        """Return the topic filters that may still have unsent messages below `end`.
+        """Return the topic filters that may still have unsent messages below `end`. Unclaimed messages count as unsent.
 
-        A message that is waiting to be claimed also counts as unsent. This keeps a topic in order after it has moved to
-        another log: its newer messages there must wait.
+        The result keeps a topic in order after the topic has moved to another log. The group must send the old log's
+        messages before those of the new log.
         """
         claims = self._claims()
         unclaimed = chain(self._wanted, self._claiming, self._freed, () if claims is None else self._free(claims))
@@ -154,9 +154,9 @@ class SharedCursor(GroupCursor):
         return False
 
     def claim(self, offset: int) -> bool:
-        """Add a message to the next update of the claims, unless a self-delivering node handles that message.
+        """Queue a message to be claimed in the next update. Skip the message if a self-delivering node handles it.
 
-        Return False if the cursor must stop at this message for now.
+        Return True if the cursor may move on, and False if it must wait at this message.
         """
         if self._writers or offset < self._taken:
             ((_, _, node),) = self._runs(offset, offset + 1)
@@ -226,8 +226,8 @@ class SharedCursor(GroupCursor):
         self._writers = {node_of(holder): holder for holder in claims.writers if not is_gone(node_of(holder))}
         if claims.next > self.next_offset or before.keys() != self._writers.keys():
             self._wanted = []
-            # This can move the cursor backwards. If a node has stopped delivering its own messages, the cursor must
-            # return to the messages that it skipped for that node.
+            # The cursor may move backwards here. It has skipped the messages of self-delivering nodes. If one of those
+            # nodes is no longer self-delivering, the cursor must examine that node's messages again.
             self._continue_at(claims.next)
         self._take(min(claims.next, self.feed.log.high_watermark))
 
@@ -273,20 +273,24 @@ class SharedCursor(GroupCursor):
             self.feed.wake_on_advance(self)  # a self-delivering node must check each new batch for its own messages
 
     def _writes(self) -> bool:
-        """Return whether this node should deliver the messages published here without claiming them first.
+        """Return whether this node should be self-delivering.
 
-        Always False for a log with a `delay`: a newly started node doesn't know which nodes stored the older batches.
+        Self-delivery requires all nodes to know where each message was published. A node doesn't know that for messages
+        from before its start. A log with a `delay` delivers such old messages, and therefore never uses self-delivery.
         """
         if not self.reader.is_online or self._has_fallen_behind or self.feed.is_delayed:
             return False
         if self._node in self._writers:
-            return self._is_writer  # the claims may still list an earlier cursor of this node, which doesn't count
+            return self._is_writer  # False if the entry in the claims belongs to an earlier cursor of this node
         start, end = self.next_offset, self.feed.visible_end
         waiting = max(0, end - start) + len(self._returned) + len(self._wanted)
         return waiting < self._members_room() and all(node for _, _, node in self._runs(start, end))
 
     def watch(self) -> None:
-        """Start a timer that releases the waiting messages to other nodes if the local members don't keep up."""
+        """Start a timer that checks whether the group members at this node keep up.
+
+        If they don't, `_check` releases the waiting messages to other nodes.
+        """
         if self._is_writer and not self._is_watched and self.first_waiting < self.feed.visible_end:
             self._is_watched = True
             self.reader.core.scheduler.call_later(FULL_S, self._check, self.feed.visible_end, FULL_S)
@@ -351,8 +355,9 @@ class SharedCursor(GroupCursor):
 
         These are the unsent messages, and the QoS 1 messages that await a PUBACK.
 
-        A claimed QoS 1 message is included even if it is also stored in the member's session. The session can't be
-        relied on to resend it: on a disconnect, the session drops the message before the claims are updated.
+        A claimed QoS 1 message counts even if the member's session has stored it too. When the member disconnects, the
+        session drops the message first, and this node updates the claims later. A crash between those steps would
+        otherwise lose the message.
         """
         yield from self.without_member
         for session in self.reader.active_holders:
@@ -366,15 +371,18 @@ class SharedCursor(GroupCursor):
                     yield where
 
     def settled_puts(self) -> Puts:
-        """Return the state change that stores this node's settled offsets, so that no other node resends them."""
+        """Return the state change that stores this node's settled offsets.
+
+        If this node dies, the other nodes won't resend the messages at those offsets.
+        """
         settled = self._claimed.difference(self._unsettled(), self._freed)
         key = settled_key(self.reader.core.storage.node, self._key)
         return [(key, encode_settled(settled))] if settled else []
 
     def _unsettle(self, claimed: list[int]) -> None:
-        """Remove offsets from the stored list of settled messages, because they must be delivered again.
+        """Remove the offsets in `claimed` from this node's settled offsets, so that they can be delivered again.
 
-        The next update of the claims waits until this change is stored.
+        The engine stores this change before the next update of the claims.
         """
         core = self.reader.core
         key = settled_key(core.storage.node, self._key)
@@ -390,29 +398,33 @@ class SharedCursor(GroupCursor):
         self.store_soon()
 
     def store_soon(self) -> None:
-        """Update the claims in the next event loop iteration, so that the caller can queue its state changes first."""
+        """Update the claims in the next event loop iteration.
+
+        The delay lets the caller queue its own state changes before the update.
+        """
         if self._claims() is None:
             self.store()  # store a new group at once, so that the SUBACK waits for its start position
         else:
             self.reader.core.scheduler.call_soon(self.store)
 
     def store(self) -> None:
-        """Merge this node's changes into the stored claims by compare-and-set, unless an update is in flight."""
+        """Update the stored claims by compare-and-set. Do nothing if the previous update is still in flight."""
         group, stored = self.reader, self._claims()
         if self._is_storing or (stored is None and not group.members):
             return
         claims = stored or Claims(self.next_offset, [], self.history_until, {})
         if self._claimed and self._holder not in claims.claimed:
-            # Another node has removed this node from the claims, so this node has probably been fenced. The NATS
-            # servers accept claims even from a fenced node. Before writing again, read all streams, which reveals a
-            # fence.
+            # This node has probably been fenced, because another node has removed it from the claims. Fencing doesn't
+            # block updates of the claims, so this node must stop by itself. Catch up with all streams before the next
+            # update, to find out whether this node is fenced.
             self._is_storing, self._wanted = True, []
             self._continue_at(claims.next)
             group.core.storage.when_current(self._begin_again)
             return
         self._follow(stored)
         if self._is_writer and self._taken < claims.next:
-            # Catch up with the log first, to find all of this node's messages below `claims.next`.
+            # The group has advanced further than this node has read the log. Catch up first, so that the update
+            # includes all messages that were published here below `claims.next`.
             self._is_storing = True
             group.core.storage.when_current(self._store_again)
             return
@@ -426,8 +438,9 @@ class SharedCursor(GroupCursor):
         claimed = sorted({*self._unsettled(), *wanted}) if group.members else None
         changed = self._changed(claims, claimed, wanted, freed, writes=writes)
         has_ended = not changed.claimed and group.source not in stored_groups(group.core.storage.meta)
-        # Skip the update if it changes nothing. The exception is when another node has claimed messages on this node's
-        # behalf. Only an update by this node adds them to `_claimed`, and QoS 2 messages aren't sent until then.
+        # Skip an update that changes nothing, unless `_claimed` is incomplete. That happens when another node has
+        # claimed messages for this node. Only this node's own update adds those messages to `_claimed`. QoS 2 messages
+        # can't be sent until they are in `_claimed`.
         if changed == claims and not has_ended and self._claimed.issuperset(claimed or ()):
             self._freed.clear()
             self._has_fallen_behind = False
@@ -473,8 +486,8 @@ class SharedCursor(GroupCursor):
                 holder = self._writers[node]
                 claimed[holder] = [*claimed[holder], [start, end]]
             elif node != self._node:
-                # The node that stored these messages no longer delivers them itself. Let any node claim the ones that
-                # this cursor hasn't reached.
+                # These messages were published at a node that isn't self-delivering now. This cursor has dealt with the
+                # messages below `position`. Let any node claim the rest.
                 free.update(range(max(start, position), end))
         writers = {holder for holder in self._writers.values() if writes or holder != self._holder}
         if writes:

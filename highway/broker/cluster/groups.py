@@ -50,8 +50,8 @@ class SharedGroup(Group):
         """Begin to read a log. The group starts at `next_offset`, unless another node has started it already."""
         earlier = self.logs.start_for_late_nodes(feed)
         if earlier < next_offset and any(source_of(key) == self.source for key, _ in self.cluster.claims.items(GROUPS)):
-            # A reload has just moved a topic to this log. Start at the earlier offset, because the group's other nodes
-            # may not have delivered anything from this log yet.
+            # A reload has just moved a topic to this log. Start where the log ended at the time of the reload. The
+            # group's other nodes may not have delivered the messages since then.
             next_offset = earlier
         cursor = self.cursors[feed] = SharedCursor(self, feed, next_offset, returned, self.room)
         feed.add_cursor(cursor)
@@ -68,8 +68,8 @@ class SharedGroup(Group):
 
     def deliver_pending(self) -> bool:
         has_more = super().deliver_pending()
-        # Check every waiting cursor for stalled messages. While the members can't accept more, the call above reaches
-        # only the first cursor.
+        # Start the stall timer of every waiting cursor. `super().deliver_pending()` doesn't visit them all: it stops at
+        # the first cursor if the members can't accept more messages.
         for cursor in self._due:
             cast("SharedCursor", cursor).watch()
         return has_more
@@ -111,13 +111,13 @@ class SharedGroup(Group):
             cursor.leave()
 
     def puts(self, cursors: Iterable[GroupCursor] | None = None) -> Puts:
-        """Save the group's progress, and return the state changes that the caller must store.
+        """Start saving the group's progress, and return the state changes that the caller must store.
 
-        The progress is saved in the claims, which each cursor updates in the background. Without `cursors`, the result
-        is therefore empty.
+        Each cursor saves its own progress in the background, by updating the claims.
 
-        With `cursors`, the result lists their settled offsets: the messages that no other member may get. The caller
-        must store that list in the same atomic write as the packet ids of those messages.
+        The returned changes hold only the settled offsets of `cursors`: the messages that no other member may get. The
+        caller must store these changes and the messages' packet ids in one atomic write. If `cursors` is None, the
+        result is empty.
         """
         puts: Puts = []
         self._lowest_in_flight()

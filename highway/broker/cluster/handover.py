@@ -67,10 +67,10 @@ class Handover:
     # Clients that move to this node.
 
     def has(self, client_id: str) -> bool:
-        """Return whether a client can log in without asking other nodes. If so, load its session.
+        """Return whether a client can log in without this node asking the others. If so, load the client's session.
 
-        This node may have been fenced without noticing, but the login is still safe. A persistent session must be
-        stored before the login completes, and the NATS servers reject writes from a fenced node.
+        This is safe even if this node doesn't know yet that it has been fenced. A login with a persistent session
+        completes only after this node has stored the session. At a fenced node, that write fails.
         """
         if client_id in self._logins or not self._cluster.has_lease:
             return False
@@ -167,8 +167,8 @@ class Handover:
             if wish.claim:
                 claim, age_s = wish.claim
                 self._admission.check_claim(Claim(*claim))
-                # Refuse the login if the client has connected here more recently. Network delay makes the login seem
-                # slightly newer than it is, so the delay never causes a wrong refusal.
+                # Refuse the login at the other node if the client has a newer connection here. `age_s` omits the time
+                # that the request spent on the network. That error favours the login, and can't cause a wrong refusal.
                 self._admission.check_order(wish.client_id, self._core.clock.monotonic() - age_s)
         except ProtocolError as error:
             return error.detail
@@ -213,10 +213,10 @@ class Handover:
         return progress
 
     def _skip_to_missed(self, session: Session) -> None:
-        """Move an offline session's read position in each log forward to the first message that it has missed.
+        """Advance an offline session's cursors past the messages that don't match its subscriptions.
 
-        This method uses only data in memory. Both nodes of a handover call it. If a sensor has missed nothing, its new
-        node then doesn't have to search the log.
+        Both nodes of a handover call this method, which uses only data in memory. It saves the new node from searching
+        the log for a sensor that has missed nothing.
         """
         reader = session.subscriptions.ordinary
         for feed, cursor in () if reader.paused_subscriptions or reader.offsets.postponed else reader.cursors.items():

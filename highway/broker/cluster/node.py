@@ -77,14 +77,17 @@ def _start_alone(core: Core, router: Router, _: Dispatcher, sessions: Sessions, 
 
 
 class _OneGeneration(Generations):
-    """Lets other brokers and databases tell apart two messages that got the same offset because of a restore.
+    """The generation of a cluster's data. Restoring a backup starts a new generation.
 
-    Offsets are unique within one *generation* of the stored data. A cluster knows only its current generation, and a
-    restore starts a new one.
+    After a restore, a new message may get an offset that an earlier message had. Other brokers and databases use the
+    generation to tell the two messages apart. A cluster remembers only its current generation.
     """
 
     def _stored(self) -> None:
-        """Return None: a cluster ignores any list of generations that `highway migrate` copied from a single broker."""
+        """Return None, because a cluster keeps no list of earlier generations.
+
+        `highway migrate` may have copied such a list from a single broker. The cluster ignores that list.
+        """
 
     def begin(self, removed_ms: int = 0) -> None:
         """Do nothing."""
@@ -98,8 +101,8 @@ class ClusterPeers(Peers):
     """
 
     may_subscribe = may_publish = may_take_sessions = True
-    # Every node applies changed topic entries within this time. Nodes check for changes twice a second. A node that
-    # can't check loses its lease much sooner than this.
+    # How long another node may keep using the old topic entries after a change. The limit is generous: nodes check for
+    # changes twice a second, and a node that can't check soon loses its lease.
     late_ms = 60_000
     generations_type = _OneGeneration
 
@@ -185,8 +188,9 @@ class ClusterPeers(Peers):
 
     async def _wait_for_sessions(self) -> None:
         """Wait until the session handovers in progress, to or from this node, have finished."""
-        # Wait only for the requests that are already sent. Waiting for their retries could deadlock: the other node may
-        # be waiting here too, and refuse to hand the session over meanwhile.
+        # Wait only for the handover requests that this node has already sent, and not for their retries. The other node
+        # may be running this method too, and may refuse handovers until it has finished. Each node would then wait for
+        # the other forever.
         cluster = self._cluster
         requests = set(self._handover.requests)
         released = set(cluster.released_clients())
@@ -202,7 +206,7 @@ class ClusterPeers(Peers):
         """Answer another node: is a local member of this group, online or offline, allowed to receive this topic?"""
         source, topic_name = (text.encode() for text in request)
         if self._loading or self._cluster.is_taking_over or self._cluster.released_clients():
-            return True  # assume so, because sessions that are moving between nodes can't be checked
+            return True  # the safe answer, because this node can't check sessions that are moving
         group = self._sessions.groups.get(source)
         return isinstance(group, SharedGroup) and group.has_member_for(topic_name)
 
@@ -275,9 +279,9 @@ class ClusterPeers(Peers):
     async def _continue_sessions(self, when: Callable[[Callable[[], None]], object]) -> None:
         """Load the sessions taken over from other nodes, and schedule the wills of offline clients.
 
-        `when` is a function such as `call_soon`. Loading starts when that function runs its callback.
+        `when` schedules the start of the loading. It is a function that takes a callback, such as `call_soon`.
         """
-        # Do this first, because clients may reconnect while the sessions are loading.
+        # Note the pending wills before loading the sessions, because clients may reconnect during the loading.
         self._sessions.wills.note_stop(self._sessions, self._clients)
         await wait_for(when)
         stored = [key[2:].decode() for key, _ in self._core.storage.meta.items(SESSION)]

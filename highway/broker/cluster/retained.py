@@ -32,7 +32,7 @@ class SharedRetained(Retained):
         self._feeds = feeds
         self._changes: dict[bytes, dict[str, deque[Message]]] = {}  # delayed retained messages, by topic and log
         self._due_to: dict[str, int] = {}  # by log: the offset of the newest retained message whose delay has passed
-        self._due: set[bytes] = set()  # topics whose delayed retained message is ready to be stored as their value
+        self._due: set[bytes] = set()  # topics with a new retained message to store, now that its delay has passed
         self._stale: set[bytes] = set()  # topics whose stored value has changed
         self._is_settling = False
         super().__init__(core, feeds)
@@ -57,8 +57,8 @@ class SharedRetained(Retained):
         """Apply a stored change to a retained message (key `r/`) or a delayed retained message (key `d/`)."""
         if key.startswith(RETAINED_MESSAGE):
             if not self._stale:
-                # Delivering the message usually calls `set`, which also learns the message's offset. Let that happen
-                # first. `_refresh` then updates only the topics that are still stale.
+                # Defer `_refresh`, so that the feed can deliver the message first. Delivery usually calls `set`, which
+                # records the message together with its offset. `_refresh` handles the remaining topics.
                 self._core.scheduler.call_soon(self._refresh)
             self._stale.add(key[2:])
         elif value is not None:
@@ -83,24 +83,31 @@ class SharedRetained(Retained):
             self._settle_later()
 
     def _follows(self, message: Message, before: Message) -> bool:  # noqa: ARG002
-        """Always accept the new message: while a topic moves to another log, its offsets may be out of order."""
+        """Let `message` replace the retained message `before`, whatever their offsets.
+
+        In a cluster, a newer message can have a lower offset while its topic moves to another log.
+        """
         return True
 
     def _show(self, message: Message) -> None:
-        """Set a topic's retained message in memory, unless the same message is already there.
+        """Set a topic's retained message in memory.
 
-        The message in memory may include its log offset, which replacing it would lose.
+        If an equal message is already in memory, keep that message. It may have a log offset that `message` lacks.
         """
         before = self._core.retained.get(message.topic_name)
         if before is None or retained_put(before) != retained_put(message):
             super().set(message)
 
     def _stored_changes(self, topic_name: bytes) -> list[deque[Message]]:
-        """Return a topic's delayed retained messages that are still pending: one queue per log, in offset order."""
+        """Return a topic's delayed retained messages, as one queue per log in offset order.
+
+        First drop the messages whose temporary state keys have been deleted.
+        """
         by_log, meta = self._changes.get(topic_name, {}), self._core.storage.meta
         for log, changes in list(by_log.items()):
             while changes and meta.get(delayed_drop(log, changes[0].offset)[0]) is None:
-                # Keys are deleted oldest first, so checking the front of the queue is enough.
+                # This message's state key has been deleted. The oldest keys are deleted first, so the loop can stop at
+                # the first key that still exists.
                 changes.popleft()
             if not changes:
                 del by_log[log]
@@ -123,7 +130,7 @@ class SharedRetained(Retained):
             run(self._settle())
 
     async def _settle(self) -> None:
-        """Repeat `_settle_due` until the oldest node has stored all retained messages whose delay has passed."""
+        """Call `_settle_due` periodically, until no topic is left in `_due`."""
         while self._due:
             await self._core.sleep(_SETTLE_S)
             with self._core.tasks.reporting("delayed retained messages"):
@@ -132,7 +139,8 @@ class SharedRetained(Retained):
 
     async def _settle_due(self) -> None:
         if self._cluster.leads:
-            # Catch up first: another node may have done this job until now, and stored newer values.
+            # Catch up first. This node may have only just become the oldest, and its predecessor may have stored newer
+            # retained messages.
             await wait_for(self._core.storage.when_current)
             topic_names, self._due = self._due, set()
             await self._core.for_each(topic_names, self._settle_topic)
@@ -140,9 +148,9 @@ class SharedRetained(Retained):
             self._due = {topic_name for topic_name in self._due if self._last_due(topic_name)}
 
     def _settle_topic(self, topic_name: bytes) -> None:
-        """Store the topic's retained message, choosing the newest message whose delay has passed.
+        """Find the topic's newest message whose delay has passed, and store it as the retained message.
 
-        Also delete the temporary keys of that message and of older ones.
+        Each delayed message has a temporary state key. Delete the keys of the chosen message and of older messages.
         """
         last = self._last_due(topic_name)
         if last is None:
