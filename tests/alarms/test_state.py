@@ -26,7 +26,8 @@ from tests.harness.depth import seeds
 
 MANUAL = (Path(__file__).parents[2] / "docs" / "alarms.md").read_text("utf-8")
 FREEZER, DOOR, PUMP, GATEWAY = (
-    yaml.safe_load(text)[0] for text in re.findall(r"```yaml\n(.*?)```", MANUAL, re.DOTALL)[:4]
+    yaml.safe_load(text)[0]
+    for text in re.findall(r"```yaml\n(.*?)```", MANUAL.partition("## Recipes")[2], re.DOTALL)[:4]
 )
 
 
