@@ -39,7 +39,7 @@ def test_every_key_arrives_and_is_remembered_for_commands(load, tmp_path):
     settings = load(EVERY_KEY)
     fields = ("temp", "sensors.t", "float", "°C", 0.5, (-55, 84)), ("mode", "mode", "text", None, None, None)
     time_keys = "at", "%d.%m.%Y %H:%M", "Europe/Berlin"
-    assert settings.broker.description_of("air/x") == (fields, *time_keys, "samples", True, ())
+    assert settings.broker.description_of("air/x") == (fields, *time_keys, "samples", True, (), False)
     assert load(to_yaml(settings)).broker.descriptions == settings.broker.descriptions
     (tmp_path / LAST_RUN).write_text('{"time_fields": {"gone": "ts"}}')  # as an earlier release wrote it
     state = Meta()
