@@ -35,6 +35,7 @@ from highway.sinks.sink import Sink
 from highway.storage import Record
 
 from .formats import format_of
+from .order import sort_by_timestamp
 from .origins import Origin, origin_of
 from .readings import Format, Message, UnfitError, Unpacked
 from .room import Room
@@ -221,6 +222,7 @@ class UnpackSink(Sink):
             if unpacked.starts_timeout:
                 self._timeouts.start(decoder.node_of(topic_name), message, origin.arrival(commit_ms), origin)
             routed = self._route(unpacked)
+            sort_by_timestamp(routed, self._core.description_of, origin.time_ms or commit_ms)
             is_new = writer.add(family_at(commit_ms), offset, routed, origin, self._publisher_of(topic_name, origin))
             is_refused, is_repeated = bool(unpacked.reason) and not routed, bool(routed) and not is_new
             outcomes.append(
