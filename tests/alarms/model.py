@@ -186,7 +186,7 @@ class Field:
         if not is_current and not (new.value == OMITTED and is_newest):
             return
         to_time = self.clock.time - self.clock.now
-        if self.only_changes and not is_current:
+        if self.is_held and not is_current:
             self.clock.hear_of_another_field(new)
         else:
             self.clock.advance(new, old if is_current else None)

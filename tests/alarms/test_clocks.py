@@ -177,6 +177,14 @@ def test_the_timestamp_of_another_field_does_not_advance_a_held_timer(site, lag_
     assert (after(site, 298), after(site, 2)) == ([], OPEN)
 
 
+def test_the_timestamp_of_another_field_does_not_advance_the_timer_of_a_will(site):
+    site.reload(doors(time_field="at", only_changes=False))
+    report(site, 6 * MINUTE, value="closed")
+    site.lose("door/1", {"value": "open"})
+    report(site, 0, count=1)
+    assert (after(site, 298), after(site, 2)) == ([], OPEN)
+
+
 def test_a_held_timer_waits_for_an_upload_that_begins_with_another_field(site):
     site.reload(doors(time_field="at"))
     report(site, 0, value="open")
