@@ -6,10 +6,10 @@ from functools import cache
 from typing import NamedTuple, get_origin
 
 from highway.config.problems import KeyPath, did_you_mean
-from highway.config.schema import ConfigFile
+from highway.config.schema import ConfigFile, TopicSection
 from highway.config.sections import Section
 from highway.config.spelling import types_by_key
-from highway.config.yaml_errors import MISSING_COLON
+from highway.config.yaml_errors import MISSING_COLON, MISSING_TOPIC
 from highway.config.yaml_loader import Document
 from highway.typos import character_mistake, nearest
 
@@ -66,6 +66,8 @@ def explain_unknown_key(document: Document, path: KeyPath) -> str:
     key, known = str(path[-1]), _level_at(path[:-1]).known
     if text := _punctuation(document, path, known) or character_mistake(key):
         return text
+    if "/" in key and _level_at(path[:-1]).section is TopicSection:
+        return MISSING_TOPIC
     if _NEGATION.match(key) and "equals" in known:
         return "unknown key; a rule can't be negated: name the value that raises the alarm, with `equals`"
     meant = nearest(key, known, likeness=_ONE_LETTER_OFF)
@@ -100,6 +102,8 @@ def _other_place(document: Document, path: KeyPath) -> str:
     """Return where an unknown key belongs, trying the nearest levels first; or ""."""
     key, level = str(path[-1]), _level_at(path[:-1])
     if places := _places_of(key, level):
+        if places == "topics":
+            return "it belongs in an entry of `topics`: add it to each entry that needs it"
         return f"it belongs in {places}: indent it below that key"
     return _further_out(path) or _misplaced_name(document, path)
 
@@ -156,6 +160,8 @@ def section_advice(path: KeyPath, given: object) -> str:
         return "give each one a name as its key, without '-' or [...]"
     if isinstance(given, str) and (found := _KEY_AND_VALUE.match(given)) and found[1] in level.known:
         return f"write {{{found[1]}: ...}}"
+    if isinstance(given, str) and level.section is TopicSection:
+        return MISSING_TOPIC
     if isinstance(given, list) and any(isinstance(item, dict) for item in given):
         return _missing_parent(level, given[0]) or "write all its keys together, without '-' or [...]"
     required = [field.alias or name for name, field in level.section.model_fields.items() if field.is_required()]

@@ -13,6 +13,7 @@ from highway.config.problems import is_secret_name
 
 MISSING_SPACE = "a space is missing after the ':' of `{0}:`; write `{0}: ...`"
 MISSING_COLON = "a ':' is missing after `{0}`; write `{0}: ...`"
+MISSING_TOPIC = "a topic filter needs a key before it; a topic entry begins like `- topic: cold/+`"
 NO_COMMA = "a number can't have a comma: write 7.5 for a fraction, and 1000 for a thousand"
 
 # Characters before an error in which its cause is looked for. A wrong file may be one line of megabytes.
@@ -37,6 +38,8 @@ _WRONG_LINES = {
     re.compile(r"[- ]*\w+\uff1a"): "this line has a full-width colon (U+FF1A); write ': '",
     re.compile(r"(?!.*:(\s|$))[- ]*\w"): "a key without a ':' after it; write `KEY: VALUE`",
 }
+# A list item that is only a topic filter, up to a key that is aligned with it in the next line.
+_FILTER_ABOVE_KEY = re.compile(r"^( *)- [^\s:/]*/[^\s:]*(?: +#.*| *\r?)\n\1  \w*\Z", re.MULTILINE)
 _OPEN_QUOTE = re.compile(r"""^[^#"'\n]*[:,\[-] *(["'])(?:(?!\1).)*\n""", re.MULTILINE)
 
 _TOO_DEEP = (
@@ -107,7 +110,8 @@ def diagnose(text: str, error: yaml.YAMLError) -> tuple[int, str, str | None]:
             # In a list, `- host:1883` is a valid item, unless the error is in the next line.
             if "-" not in key[0] or text.count("\n", key.end(), at) == 1:
                 return key.start(1), MISSING_SPACE.format(key[1]), f"{text[: key.end()]} {text[key.end() :]}"
-    at, explanation = _find_cause(text, at, error)
+    item = _FILTER_ABOVE_KEY.search(text, start, at)
+    at, explanation = (item.end(1), MISSING_TOPIC) if item else _find_cause(text, at, error)
     return at, f"{explanation} (nothing after this was read)", None
 
 

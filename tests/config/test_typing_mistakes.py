@@ -108,6 +108,14 @@ def test_an_ordinary_value_gets_no_warning(right, typed, tmp_path):
         ("below: 3", "below: 3,, for: 1m", 10, "two commas"),
         ("cold/+", "cold/box+", 2, "write wildcards as in"),
         ("above", "max", 8, "did you mean 'above'?"),
+        ("time_field: ts", "ttl: 1h", 3, "did you mean 'expires_after'?"),
+        ("time_field: ts", "expiry: 1h", 3, "did you mean 'expires_after'?"),
+        ("time_field: ts", "max_age: 1h", 3, "did you mean 'expires_after'?"),
+        ("time_field: ts", "message_expiry_interval: 1h", 3, "did you mean 'expires_after'?"),
+        ("sinks:", "expires_after: 1h\nsinks:", 15, "add it to each entry"),
+        ("topic: cold/+", "cold/+", 2, "begins like `- topic: "),
+        ("topic: cold/+", '"cold/#"  # cellar', 2, "begins like `- topic: "),
+        ("sinks:", "  - door/+\nsinks:", 15, "begins like `- topic: "),
         ("for", "delay", 9, "did you mean 'for'?"),
         ("equals", "not_equals", 14, "can't be negated"),
         ("unit: C", 'unit: "C', 6, "a quote is never closed"),
@@ -123,6 +131,11 @@ def test_an_invalid_file_gets_one_error_that_names_the_cause(right, typed, line,
     (problem,) = raised.value.problems
     assert f"c.yaml:{line}:" in problem
     assert words in problem
+
+
+def test_a_topic_filter_as_a_key_is_explained(tmp_path):
+    with pytest.raises(ConfigError, match="begins like `- topic: "):
+        load(tmp_path, "topic: cold/+", "cold/+:")
 
 
 def test_topic_entries_in_a_drop_in_file_need_their_parent_line(tmp_path):
