@@ -34,6 +34,8 @@ _EXITS = {400: Exit.NOT_FOUND, 403: Exit.REFUSED, 404: Exit.NOT_FOUND, 409: Exit
 
 def check_topic_name(text: str) -> None:
     """Raise UsageError unless `text` is a valid topic name. Warn of a likely mistake in a valid one."""
+    if "+" in text or "#" in text:
+        raise click.UsageError(f"invalid topic {text!r}: a wildcard in a topic name; name one topic, without + and #")
     _check_topic(text, validate_topic_name)
 
 

@@ -13,7 +13,7 @@ from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.nouns import Noun
 from highway.cli.output import Row, json_option, print_object, print_objects, span, wants_json
-from highway.cli.positions import POSITION
+from highway.cli.positions import TIME
 from highway.cli.terminal import say
 from highway.cli.unknown_topics import remark_if_unknown
 from highway.config.units import parse_duration
@@ -52,8 +52,8 @@ def alarms() -> None:
 @alarms.command("list")
 @click.argument("topic_filter", metavar="[FILTER]", default="#", callback=_check_sensors)
 @click.option("--open", "only_open", is_flag=True, help="Only the open alarms.")
-@click.option("--from", "start", type=POSITION, help="Omit alarms that cleared before this time.")
-@click.option("--until", type=POSITION, help="Omit past alarms that began at this time or later.")
+@click.option("--from", "start", type=TIME, help="Omit alarms that cleared before this time.")
+@click.option("--until", type=TIME, help="Omit past alarms that began at this time or later.")
 @click.option(
     "--limit",
     type=click.IntRange(min=1),

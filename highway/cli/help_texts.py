@@ -4,7 +4,7 @@ import re
 
 import click
 
-from highway.cli.positions import FORMS, POSITION
+from highway.cli.positions import FORMS, POSITION, TIME, TIME_FORMS
 
 EXIT_CODES = (
     "Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 not found or out of range, 4 timeout, "
@@ -182,7 +182,8 @@ cat secrets.csv | highway users set --stored
 def complete_help(command: click.Command, name: str) -> None:
     """Give a command its summary, which is the first sentence of its help, and the end of its help."""
     command.short_help = " ".join(re.split(r"(?<=\.)\s", command.help or "", maxsplit=1)[0].split())
-    forms = f"{FORMS}\n\n" if any(parameter.type is POSITION for parameter in command.params) else ""
+    types = [parameter.type for parameter in command.params]
+    forms = "".join(f"{text}\n\n" for kind, text in ((POSITION, FORMS), (TIME, TIME_FORMS)) if kind in types)
     command.epilog = "\n  ".join([f"{forms}{EXIT_CODES}\n\n\b\nExamples:", *examples_of(name)])
 
 

@@ -12,7 +12,7 @@ from highway.cli.admin_socket import check_topic_name
 from highway.cli.config_search import broker_options
 from highway.cli.nouns import Noun
 from highway.cli.output import json_option, print_object, remark
-from highway.cli.positions import POSITION, parse_position
+from highway.cli.positions import TIME, parse_position
 from highway.log_lines import counted
 from highway.readings.times import ISO_8601, UNITS_PER_S
 
@@ -126,8 +126,8 @@ def _field(text: str) -> tuple[str, str]:
 @click.option("--raw", "is_raw", is_flag=True, help="The values are as the device sends them, so `scale` applies.")
 @click.option("--decimal", type=click.Choice(list(_DECIMAL_MARKS)), help="Decimal mark of a number such as 1,234.")
 @click.option("--encoding", metavar="NAME", type=_encoding, help="Such as cp1250.  [default: Unicode, or cp1252]")
-@click.option("--from", "start", type=POSITION, default="earliest", help="First time to import and to replace.")
-@click.option("--until", type=POSITION, default="latest", help="End, exclusive.")
+@click.option("--from", "start", type=TIME, default="earliest", help="First time to import and to replace.")
+@click.option("--until", type=TIME, default="latest", help="End, exclusive.")
 @click.option(
     "--replace", "replaces", is_flag=True, help="Supersede the topic's earlier imports of this file or period."
 )

@@ -19,6 +19,10 @@ FORMS = (
     "FROM is earliest, latest, an offset (1234), the last n messages (-100), an age (90s, 15m, 2h, 7d), a day in UTC "
     "(2026-12-25), a time (2026-12-25T18:00:00Z), or @ and Unix milliseconds."
 )
+TIME_FORMS = (
+    "TIME is an age (90s, 15m, 2h, 7d), a day in UTC (2026-12-25), a time (2026-12-25T18:00:00Z), or @ and Unix "
+    "milliseconds."
+)
 # As milliseconds, a day without dashes and Unix seconds are times early in 1970.
 _NOT_MILLISECONDS = re.compile(r"@[1-9][0-9]{7,9}")
 _SIGNED_AGE = re.compile(r"(?:now)?-([0-9]+(?:[smhdwy]|mo))")  # as in InfluxDB and Grafana
@@ -31,13 +35,15 @@ def parse_position(text: str) -> From:
     return parse_from(text.encode(), SystemClock().now_ms())
 
 
-def _checked(value: Any) -> str:
+def _checked(value: Any, *, is_time: bool) -> str:
     """Return the text of a position in a form that may be a level of a topic filter. Raises BadParameter."""
     try:
         position = parse_position(value)
     except MqttError as error:
         if age := _SIGNED_AGE.fullmatch(value):
             raise click.BadParameter(f"{value!r} is refused: an age has no sign; write {age[1]}") from error
+        if is_time and "an offset" in error.detail:  # the list of all forms; a more specific error stays
+            raise click.BadParameter(f"{value!r} is refused: {TIME_FORMS}") from error
         raise click.BadParameter(error.detail) from error
     if _NOT_MILLISECONDS.fullmatch(value):
         say(f"highway: {value} is {rfc3339(position.value)}, because a number after @ is Unix milliseconds", err=True)
@@ -56,11 +62,12 @@ def _warn_of_empty_period(start_text: str, until_text: str) -> None:
 class _Position(click.types.StringParamType):
     """Checks each position, and the period once both of its ends are given."""
 
-    name = "from"
+    def __init__(self, name: str) -> None:
+        self.name = name
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         try:
-            text = _checked(value)
+            text = _checked(value, is_time=self is TIME)
         except ValueError as error:  # not UTF-8
             self.fail(str(error), param, ctx)
         if param is not None and ctx is not None:
@@ -71,4 +78,5 @@ class _Position(click.types.StringParamType):
         return text
 
 
-POSITION = _Position()
+POSITION = _Position("from")
+TIME = _Position("time")  # for commands that refuse offsets, so that their help and errors offer none

@@ -16,7 +16,7 @@ import pytest
 from highway.cli import config_search, main, mqtt_client
 from highway.cli.exits import Exit
 from highway.cli.nouns import Noun
-from highway.cli.positions import POSITION
+from highway.cli.positions import POSITION, TIME
 from highway.config import Source
 from highway.config.last_run import record_run
 from highway.storage import DISK, LogSettings
@@ -202,16 +202,17 @@ def test_two_configurations_are_refused(highway):
     assert "a.yaml and b.yaml" in ran.err
 
 
-def test_every_position_may_be_a_date_or_a_time_without_at():
+@pytest.mark.parametrize("kind", [POSITION, TIME])
+def test_every_position_may_be_a_date_or_a_time_without_at(kind):
     options = [one for words in LEAVES for one in COMMANDS[words].params if words[1] != "migrate"]
     positions = [one for one in options if {"--from", "--until", "--before"} & {*one.opts} or one.name == "to"]
     assert len(positions) > 10
-    assert all(one.type is POSITION for one in positions)
+    assert all(one.type in (POSITION, TIME) for one in positions)
     for text in ("2026-12-25", "@2026-12-25", "2026-12-25T00:00:00Z"):
-        assert POSITION(text) == text
-    assert POSITION("2026-12-25T01:00:00+01:00") == "@1798156800000", "a topic filter can't have that +"
+        assert kind(text) == text
+    assert kind("2026-12-25T01:00:00+01:00") == "@1798156800000", "a topic filter can't have that +"
     with pytest.raises(click.BadParameter, match="with its zone"):
-        POSITION("2026-12-25 10:00")
+        kind("2026-12-25 10:00")
 
 
 def test_unix_seconds_are_not_taken_for_1970_without_a_word(capsys):

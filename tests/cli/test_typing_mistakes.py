@@ -35,6 +35,7 @@ def site(tmp_path_factory):
         ("alarms list --to 1h", "Did you mean '--until'?"),
         ("export csv cold --since 1h", "Did you mean '--from'?"),
         ("export csv cold --from -7d", "write 7d"),
+        ("alarms list --from 13.03.2024", "TIME is an age"),
         ("devices -silent", "Write '--silent' with two hyphens"),
         ("alarms mute a \u2013for 1h", "Write '--for' with two hyphens"),
         ("alarms mute a 1h", "highway alarms mute cold/box --for 2h"),

@@ -83,7 +83,7 @@ def _dotted_clocks(texts: dict[str, str]) -> dict[str, str]:
 def _chosen_column(name: str, columns: Iterable[str]) -> str:
     column = column_named(name, columns)
     if column is None:
-        raise missing_column(quoted(name), columns, "correct --time-column")
+        raise missing_column(quoted(name), columns, "write one --time-column for each column")
     return column
 
 

@@ -1,5 +1,8 @@
 """The broker's side of `highway import readings`. The command parses, compares and encodes, so clients don't wait."""
 
+from collections.abc import Iterable
+from itertools import takewhile
+
 from aiohttp import web
 from pydantic import Base64Bytes, TypeAdapter, ValidationError
 
@@ -13,6 +16,7 @@ from highway.readings.imports import check_record
 from highway.server.history_holds import measured_bytes
 from highway.storage import Engine, Log
 from highway.turns import in_turns
+from highway.typos import nearest
 
 from . import models
 from .api import Api
@@ -20,6 +24,7 @@ from .authorisation import require_unix_socket
 from .openapi import json_of, operation, query
 from .problems import Problem
 
+_LIKENESS = 0.75  # `clod` for `cold`
 _RECORDS = TypeAdapter(list[tuple[str, Base64Bytes]])
 _BODY = {
     "application/json": {"schema": {"type": "array", "description": "`[topic, payload in Base64]` of each record"}}
@@ -33,9 +38,12 @@ async def import_target(api: Api, request: web.Request) -> web.Response:
     topic = request.query.get("topic", "")
     core = api.broker.core
     feed = api.broker.logs.find(_sensor_topic(topic))
-    with_history = {entry.log for entry in api.reloader.settings.file.topics if entry.history is not None}
+    entries = api.reloader.settings.file.topics
+    with_history = {entry.log: entry.topic for entry in entries if entry.history is not None}
     if not isinstance(feed, Feed) or feed.log.name not in with_history:
         advice = "give it an entry with `history: 10y` in topics.yaml, and run `highway reload`"
+        if similar := _similar_filter(topic, with_history.values()):
+            advice = f"if you meant a topic of the entry {similar!r}, correct its spelling; otherwise {advice}"
         raise Problem(409, "no history", f"the topic {topic!r} has no history: {advice}")
     target: models.ImportTarget = {
         "log": feed.log.name,
@@ -68,6 +76,16 @@ async def store_imports(api: Api, request: web.Request) -> web.Response:
         raise Problem(404, "no history", f"log {log!r} has no history")
     await append_imports(storage, history, records)
     return web.Response(status=204)
+
+
+def _similar_filter(topic: str, filters: Iterable[str]) -> str | None:
+    """Return a filter whose levels before the first wildcard are almost, but not exactly, those of a topic."""
+    for topic_filter in filters:
+        levels = list(takewhile(lambda level: level not in ("+", "#"), topic_filter.split("/")))
+        start, typed = "/".join(levels), "/".join(topic.split("/")[: len(levels)])
+        if typed != start and nearest(typed, [start], likeness=_LIKENESS):
+            return topic_filter
+    return None
 
 
 def _sensor_topic(text: str) -> bytes:

@@ -105,6 +105,23 @@ def test_a_topic_that_cannot_have_imports_is_refused_with_its_line(room, topic, 
     assert room.readings() == []
 
 
+@pytest.mark.parametrize(
+    ("flags", "advice"),
+    [
+        ("--topic rooms/kitchen", "if you meant a topic of the entry 'room/+'"),
+        ("--topic door/1", "has no history: give it an entry"),
+        ("--topic room/+", "name one topic"),
+        ("--time-column date,time", "one --time-column for each column"),
+        ("--from 13.03.2024", "TIME is an age"),
+    ],
+)
+def test_a_mistyped_flag_gets_advice(room, flags, advice):
+    room.write((1, 20))
+    ran = room.run(*flags.split())
+    assert ran.code == Exit.USAGE
+    assert advice in ran.err
+
+
 def test_imports_are_no_messages_and_no_last_values(room, broker):
     room.write((5, 20), (6, 50), (7, 21))
     with broker.client("listener") as client:
