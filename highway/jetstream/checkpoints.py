@@ -45,7 +45,7 @@ class Checkpoints:
         for log in list(self._streams.logs.values()):
             if last := log.retained_changes.last:
                 with suppress(StorageError):
-                    await log.refresh()  # read the log to its end, so that the checkpoint will include these changes
+                    await log.refresh()  # the checkpoint must include the log's `retained_changes`, so catch up
                     copied.append((log, last, log.position.sequence))
         await self.copy_shared()
         for log, last, sequence in copied:

@@ -84,8 +84,8 @@ class Clients:
         # The clients that this node has offered to another node, which hasn't taken them yet. Each value is (the other
         # node, monotonic time of the offer).
         self.offered: dict[bytes, tuple[str, float]] = {}
-        # Whether this node is shutting down. A stopping node takes no more clients from other nodes. The node that
-        # inherits its clients could miss such late arrivals.
+        # Whether this node is leaving the cluster. The oldest remaining node inherits this node's clients, but could
+        # miss a client that arrives late. A leaving node therefore takes no more clients.
         self.is_leaving = False
         self._node = node
         self._keys = node.meta.clients
@@ -167,8 +167,8 @@ class Clients:
     async def _insist(self, node: str, request: Callable[[float], Awaitable[None]]) -> None:
         """Retry a request to `node` until it succeeds. After `HAND_OVER_S`, remove that node from the cluster.
 
-        The other node isn't to blame if this node or the NATS servers stall. Each attempt therefore uses up little more
-        than its own timeout. For example, a 3-second attempt that stalls for 20 seconds counts as about 3.
+        `node` isn't to blame for a stall here or at the NATS servers. Time beyond an attempt's timeout therefore
+        doesn't count towards `HAND_OVER_S`, except for the pause before the retry.
 
         Raises StorageError if the other node can't be fenced.
         """
@@ -335,9 +335,10 @@ class Clients:
         asker, view, can_take, rows = request
         wishes, bound = [Wish(*row) for row in rows], self._bound_clients()
         can_move = can_take and self._can_store
-        # `missing` is the answer for an unknown client id. A stopping node answers AGAIN, because a device that it has
-        # just disconnected may return with a new id. AGAIN delays that login until the oldest node has taken over the
-        # device's old will. The login can then cancel the will.
+        # `missing` is the answer for an unknown client id.
+        # A device that a leaving node has disconnected may return with a new id. A leaving node therefore answers
+        # AGAIN. The login then waits until the oldest node has taken over the device's old will. Only a login at the
+        # oldest node can replace that will.
         missing = _NONE if view and view == self._nodes.view() and not self.is_leaving else _AGAIN
         answers: list[Any] = []
         size = 0

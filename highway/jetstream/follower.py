@@ -132,7 +132,7 @@ class FollowedStream(ABC):
             end = _highest_end(before, last)
             await self._mark(end)
             start = await position_before(node.link, name, first, [end], self.gaps) or end
-        # This condition holds if any node has stored such a marker, and thereby skipped offsets.
+        # If `start` equals the upper bound, some node has skipped offsets by storing a marker.
         if start == _highest_end(before, start.sequence):
             # The number of lost records is unknown, so assume one per deleted stream message. For example, 3 deleted
             # stream messages count as 3 lost records. The other skipped offsets become a gap.

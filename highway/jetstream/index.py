@@ -1,11 +1,11 @@
 """A log's topic index, which lets a reader of a few topics skip most of the stream.
 
 The stream `HW_index-log-<name>` has one *block* per 4 MiB of records or 4,096 stream messages. A block divides its
-share of the log into *ranges* of 64 KiB or 17 stream messages, and lists the topics in each range. In this module's
-names, such a range is called a `group`. It has nothing to do with shared subscriptions.
+share of the log into *groups* of 64 KiB or 17 stream messages, and lists the topics in each group. These groups have
+nothing to do with shared subscriptions.
 
 Each block is split by topic hash into 32 *parts*, and each part is stored as one stream message. A reader of one topic
-fetches one part, and then only the ranges of the log that contain the topic.
+fetches one part, and then only the groups that contain the topic.
 
 The log is authoritative. Readers fall back to the log if a block is missing or damaged, and for records that aren't
 indexed yet. Any node may add a block. The write is atomic and conditional, so concurrent writers can't corrupt the
@@ -14,13 +14,13 @@ index.
 Each part is compressed, and has a checksum:
 
      +---+--------+-------------------------------------------+-------------------------------+
-     | 3 | ranges | positions: a sequence of the stream and   | topics: a u32 for each topic  |
-     |u8 |   u8   | an offset, i64 each, where a range begins | of each range, ascending      |
+     | 3 | groups | positions: a sequence of the stream and   | topics: a u32 for each topic  |
+     |u8 |   u8   | an offset, i64 each, where a group begins | of each group, ascending      |
      +---+--------+-------------------------------------------+-------------------------------+
 
 The last position is the end of the block. A topic is stored as 22 bits of its CRC-32, followed by the number of its
-range. Each topic level is also listed separately, except in version 2. The filter `plant/+/temp` can match only in
-ranges that list both `plant` and `temp`.
+group. Each topic level is also listed separately, except in version 2. The filter `plant/+/temp` can match only in
+groups that list both `plant` and `temp`.
 """
 
 import asyncio
@@ -54,15 +54,15 @@ PARTS = 32
 BLOCK_BYTES = 4 << 20  # bytes of records per index block; records that aren't indexed yet stay in memory
 BLOCK_MESSAGES = 4096
 GROUP_BYTES = 64 * 1024
-# The most stream messages in one range of an index block. A block stores its number of ranges in one byte. A limit of
-# 16 could give 4,096 / 16 = 256 ranges, which doesn't fit.
+# A block has at most 255 groups, because the count is stored in one byte. A group must therefore hold up to 17 stream
+# messages: `BLOCK_MESSAGES` / 255, rounded up.
 _GROUP_MESSAGES = 17
 # A search reads at most this many of an index block's 32 parts. Beyond that, reading the log itself is just as fast.
 _MAX_READ_PARTS = 8
 _REMEMBERED_BLOCKS = 4
 MAX_FILTERS = 64
 _READ_BLOCKS = 32  # index blocks per read request
-_READ_GROUPS = 16  # how many ranges of the log a search reads concurrently
+_READ_GROUPS = 16  # how many groups a search reads concurrently
 
 _VERSION = 3
 _WITHOUT_LEVELS = 2  # the previous index version, which doesn't list topic levels
@@ -71,7 +71,7 @@ _POSITION_BYTES = 16
 # The bits of a topic's hash that the index keeps. The top two are dropped, because Python sorts integers below 2^30
 # fastest.
 _TOPIC_BITS = 0x3FFF_FF00
-_MAX_GROUPS = 256  # the limit on ranges per block: the index has 8 bits for a range's number
+_MAX_GROUPS = 256  # a group's number has 8 bits
 _PART_SHIFT = 25
 
 _logger = logging.getLogger(__name__)
@@ -93,14 +93,14 @@ class IndexedLog(Log, Protocol):
 
 
 class _Group(NamedTuple):
-    """A range of consecutive stream messages whose topics are indexed together."""
+    """Consecutive stream messages whose topics are indexed together."""
 
     start: Position
     end: Position
 
 
 class _Found(NamedTuple):
-    """The result of searching the offsets [start, end). `groups` are the ranges that may have the wanted topics."""
+    """The result of searching the offsets [start, end). Only `groups` may have the wanted topics."""
 
     start: int
     end: int
@@ -328,7 +328,7 @@ class TopicIndex:
         return end
 
     async def _find(self, offset: int, topics: frozenset[bytes], back: int = 0) -> _Found | None:
-        """Use the index to find the ranges of the log that may contain `topics`.
+        """Use the index to find the groups that may contain `topics`.
 
         One call searches up to `_READ_BLOCKS` index blocks. It normally starts at the block that covers `offset`. With
         `back=3`, it starts three blocks earlier. Return None if the caller must read the log without the index.
@@ -369,7 +369,7 @@ class TopicIndex:
     async def _records(
         self, groups: Iterable[_Group], topics: frozenset[bytes], start: int, end: int
     ) -> list[Record] | None:
-        """Read the given ranges of the log, and return the records that match `topics`.
+        """Read the given groups, and return the records that match `topics`.
 
         Only offsets in [start, end) are included. Return None if reading fails.
         """
@@ -472,7 +472,7 @@ def _decode(message: bytes, min_version: int = _WITHOUT_LEVELS) -> tuple[list[Po
 
 
 def _join(messages: Iterable[Stored], wanted: Collection[int], min_version: int = _WITHOUT_LEVELS) -> _Found:
-    """Return the ranges of the log that contain one of the `wanted` topic hashes.
+    """Return the groups that contain one of the `wanted` topic hashes.
 
     `messages` come from consecutive index blocks. The search stops at a missing or damaged block.
     """

@@ -399,7 +399,7 @@ class StreamLog(EntryStream):
             after = chunk[0][1]
             for batch, end in chunk:
                 if found and batch.base_offset != found[-1].end_offset:
-                    count = len(found)  # limit the next fetch: reads stop at a gap, and an erasure may leave many
+                    count = len(found)  # a gap ends this read; more gaps may follow, so fetch less next time
                     break
                 if batch.count and batch.end_offset > offset:
                     found.append(batch)

@@ -93,9 +93,8 @@ class StreamReaper:
                 request = [log.name, end.offset, reason]
                 is_complete = await self._announce(request)
                 await self._cluster.refresh()
-                # The `announced` handler assumes that every node has reported which sessions lose messages. That isn't
-                # true if a node didn't answer. Nor is it true if the messages reached an age limit that the operator
-                # configured, because the nodes then skip the check.
+                # The `announced` handler needs every node to have looked for sessions that lose messages. A silent node
+                # may not have looked. No node looks when messages reach an age limit that the operator set.
                 all_have_looked = is_complete and (reason != AGE or settings.retention_is_built_in)
                 if all_have_looked and (announced := self._cluster.handlers.get("announced")) is not None:
                     await announced((log.name, end.offset))

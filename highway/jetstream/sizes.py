@@ -12,9 +12,9 @@ from highway.storage import LogSettings
 from .format import Stored
 from .link import READ_MESSAGES, Link
 
-_STEPS = 8  # a deletion frees extra space: an eighth of the limit, or `segment_bytes` if that is less
-# `Sizes` keeps one total for each range of stream messages. This many ranges make up the extra space that a deletion
-# frees (see `_STEPS`). For example, 8 MiB of extra space gives ranges of about 2 MiB.
+_STEPS = 8  # a step is the extra space that a deletion frees: an eighth of the limit, at most `segment_bytes`
+# Runs per step. A run is a series of stream messages for which `Sizes` keeps one total. For example, a step of 8 MiB
+# has four runs of about 2 MiB.
 _RUNS = 4
 _MESSAGE_BYTES = 120  # the approximate storage overhead of one stream message: subject, headers and framing
 _MAX_READ_BYTES = 256 << 20  # the most data to read from the stream while planning one deletion
@@ -41,7 +41,7 @@ class Sizes:
         self._link = link
         self._stream = stream
         self._step = 0
-        self._runs: deque[list[int]] = deque()  # [first sequence number, total bytes] for each range of stream messages
+        self._runs: deque[list[int]] = deque()  # [first sequence number, total bytes] for each run of stream messages
 
     def add(self, messages: Iterable[Stored], settings: LogSettings) -> None:
         """Record the sizes of new stream messages."""

@@ -60,11 +60,11 @@ class Claims(NamedTuple):
         return cls(next_offset, _offsets(free), history_until, claimed, tuple(*writers))
 
     def left_by(self, holders: Iterable[str], key: bytes, state: KeyValues | Mapping[bytes, bytes]) -> list[int]:
-        """Return the offsets that any node may claim once the nodes in `holders` have left the cluster.
+        """Return the offsets in `free`, plus the unsettled offsets that `holders` have claimed.
 
-        The result consists of `free` and the offsets that those nodes had claimed. It omits their settled offsets,
-        which must not be delivered again. This method uses `key`, the key of these claims, to find the settled offsets
-        in `state`.
+        Any node may claim these offsets once `holders` have left the cluster.
+
+        `key` is the key of these claims. `state` contains the settled offsets.
         """
         free = set(self.free)
         for holder in holders:

@@ -96,7 +96,7 @@ class SharedCursor(GroupCursor):
         self._must_store = False  # whether to update the claims now, instead of at the next periodic save
         # Maps each self-delivering node to its name in the stored claims, such as "a" to "a.7". See `_new_holder`.
         self._writers: dict[str, str] = {}
-        self._taken = 0  # this cursor has already handled the messages published here below this offset
+        self._taken = 0  # the offset at which `_take` continues
         # Whether this node may queue the messages published here without claiming them. False during an update of the
         # claims that could assign those messages to a different node.
         self._may_take = True
@@ -275,8 +275,9 @@ class SharedCursor(GroupCursor):
     def _writes(self) -> bool:
         """Return whether this node should be self-delivering.
 
-        Self-delivery requires all nodes to know where each message was published. A node doesn't know that for messages
-        from before its start. A log with a `delay` delivers such old messages, and therefore never uses self-delivery.
+        Self-delivery requires all nodes to know where each message was published. A node knows the origin only of
+        messages stored since the node started. A log with a `delay` may deliver older messages, and therefore never
+        uses self-delivery.
         """
         if not self.reader.is_online or self._has_fallen_behind or self.feed.is_delayed:
             return False
@@ -353,11 +354,11 @@ class SharedCursor(GroupCursor):
     def _unsettled(self) -> Iterator[int]:
         """Yield the offsets that other nodes must deliver if this node dies.
 
-        These are the unsent messages, and the QoS 1 messages that await a PUBACK.
+        These are the unsent messages, and the QoS 1 messages that await a PUBACK. An unclaimed QoS 1 message is
+        excluded if the member's session has stored it.
 
-        A claimed QoS 1 message counts even if the member's session has stored it too. When the member disconnects, the
-        session drops the message first, and this node updates the claims later. A crash between those steps would
-        otherwise lose the message.
+        When a member disconnects, its session drops the stored message before this node updates the claims. A crash
+        between those steps must not lose the message. A claimed QoS 1 message is therefore included even if stored.
         """
         yield from self.without_member
         for session in self.reader.active_holders:
@@ -438,9 +439,8 @@ class SharedCursor(GroupCursor):
         claimed = sorted({*self._unsettled(), *wanted}) if group.members else None
         changed = self._changed(claims, claimed, wanted, freed, writes=writes)
         has_ended = not changed.claimed and group.source not in stored_groups(group.core.storage.meta)
-        # Skip an update that changes nothing, unless `_claimed` is incomplete. That happens when another node has
-        # claimed messages for this node. Only this node's own update adds those messages to `_claimed`. QoS 2 messages
-        # can't be sent until they are in `_claimed`.
+        # A QoS 2 message waits until its offset is in `_claimed`. Only an update by this node fills `_claimed`, even if
+        # another node has already stored the claim. So skip an unchanged update only if `_claimed` is complete.
         if changed == claims and not has_ended and self._claimed.issuperset(claimed or ()):
             self._freed.clear()
             self._has_fallen_behind = False

@@ -111,13 +111,12 @@ class SharedGroup(Group):
             cursor.leave()
 
     def puts(self, cursors: Iterable[GroupCursor] | None = None) -> Puts:
-        """Start saving the group's progress, and return the state changes that the caller must store.
+        """Start updating the claims, and return the puts that store the settled offsets of `cursors`.
 
-        Each cursor saves its own progress in the background, by updating the claims.
+        Once a QoS 2 message has a stored packet id, no other member may get the message. The caller must therefore
+        store the puts and the packet id in one atomic write.
 
-        The returned changes hold only the settled offsets of `cursors`: the messages that no other member may get. The
-        caller must store these changes and the messages' packet ids in one atomic write. If `cursors` is None, the
-        result is empty.
+        If `cursors` is None, update the claims of every cursor in `_moved`, and return no puts.
         """
         puts: Puts = []
         self._lowest_in_flight()

@@ -167,8 +167,8 @@ class Handover:
             if wish.claim:
                 claim, age_s = wish.claim
                 self._admission.check_claim(Claim(*claim))
-                # Refuse the login at the other node if the client has a newer connection here. `age_s` omits the time
-                # that the request spent on the network. That error favours the login, and can't cause a wrong refusal.
+                # Refuse the login at the other node if the client has a newer connection here. `age_s` omits the
+                # network delay, so the login seems newer than it is. The delay therefore can't cause a refusal.
                 self._admission.check_order(wish.client_id, self._core.clock.monotonic() - age_s)
         except ProtocolError as error:
             return error.detail

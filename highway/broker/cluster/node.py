@@ -188,9 +188,8 @@ class ClusterPeers(Peers):
 
     async def _wait_for_sessions(self) -> None:
         """Wait until the session handovers in progress, to or from this node, have finished."""
-        # Wait only for the handover requests that this node has already sent, and not for their retries. The other node
-        # may be running this method too, and may refuse handovers until it has finished. Each node would then wait for
-        # the other forever.
+        # Two nodes may run this method at once, and refuse each other's handover requests meanwhile. Waiting for
+        # retries would then deadlock. So wait only for the requests that are already sent.
         cluster = self._cluster
         requests = set(self._handover.requests)
         released = set(cluster.released_clients())
