@@ -166,6 +166,9 @@ class ParquetSink(Sink):
         """Write the next file of a log if it is due; return whether the position has moved."""
         oldest_ms = await reader.track.oldest_ms()
         if oldest_ms is None:
+            # The waiting messages may all be erased. A read passes their offsets, which would count as lag for ever.
+            if records := await reader.read(1):
+                reader.unread(records[0][OFFSET])
             return False
         times = self._broker.core.storage.time
         begin_ms = times.wall_ms(oldest_ms) // self._period_ms * self._period_ms

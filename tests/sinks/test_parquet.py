@@ -15,10 +15,12 @@ import pyarrow.parquet as pq
 import pytest
 
 from highway.config.sinks import ColumnSection, ParquetSection, SinkSection
+from highway.erasure.directory import erase
 from highway.sinks import parquet
 from highway.sinks.parquet import ParquetSink
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
+from tests.erasure.traces import no_progress
 from tests.harness import packets
 from tests.harness.clock import ManualClock
 from tests.harness.timing import PATIENCE_S
@@ -86,6 +88,21 @@ def test_each_hour_has_a_file_that_appears_when_it_is_complete(harness: BrokerHa
     second = "plant_2026-12-23T13_2-4.parquet"
     assert rows(files)[2:] == [(second, 2, 3.0), (second, 3, None), (second, 4, None)]
     assert sorted(path.name for path in files.iterdir()) == [first, second]
+
+
+def test_a_backlog_of_only_erased_messages_ends_without_a_file(harness: BrokerHarness, tmp_path: Path):
+    files = tmp_path / "files"
+    publish(harness, 1, 2)
+    run(harness, section(files), written_up_to(2))
+    harness.storage.close()
+    erase(harness.directory, b"plant/a", {}, no_progress)
+    harness.kill()
+    run(harness, section(files), written_up_to(0))
+    assert list(files.iterdir()) == []
+    publish(harness, 3)
+    harness.advance(HOUR_S)
+    run(harness, section(files), written_up_to(0))
+    assert [row[1:] for row in rows(files)] == [(2, 3.0)]
 
 
 def test_a_file_may_cover_a_day(harness: BrokerHarness, tmp_path: Path):
