@@ -45,6 +45,7 @@ class StoredHistories:
     routes: Sequence[Sequence[Route]] = ()  # of each earlier configuration, the oldest first
     descriptions: Mapping[str, Description] = field(default_factory=dict)  # including logs whose entry is gone
     cut_percents: Mapping[str, int] = field(default_factory=dict)  # what a new `max_bytes` deletes of each history
+    trimmed_percents: Mapping[str, int] = field(default_factory=dict)  # what its own new limits delete at once
 
 
 def routes_of(settings: Settings) -> list[Route]:

@@ -181,7 +181,7 @@ def make_plan(
     with_tokens = replace(old, file=old.file.model_copy(update={"http": http}))
     before, after = _by_log(to_tree(with_tokens)), _by_log(to_tree(new))
     changes = [
-        *_losses(old, new, deletions or {}, stored),
+        *_losses(old, new, deletions or {}, stored, histories.trimmed_percents if histories else {}),
         *(_change(*difference) for difference in _differences(before, after, "")),
         *_content_changes(old, new),
         *_token_changes(old.http_tokens, tokens),
@@ -224,9 +224,13 @@ def _by_log(tree: dict[str, Any]) -> dict[str, Any]:
 
 
 def _losses(
-    old: Settings, new: Settings, deletions: Mapping[str, Deletion], stored: Collection[str]
+    old: Settings,
+    new: Settings,
+    deletions: Mapping[str, Deletion],
+    stored: Collection[str],
+    percents: Mapping[str, int],
 ) -> Iterator[Change]:
-    """Yield the changes that need consent."""
+    """Yield the changes that need consent. `percents` has the deleted share of each history, by log of messages."""
     for name, log in weaker_logs(old, new).items() if stored else ():
         if name in stored:
             text = f"new messages of its topics go to the log {log.name}, which is {log.durability.name} and not SAFE"
@@ -243,7 +247,7 @@ def _losses(
         text = f"retention deletes {what}, offsets {deletion.from_offset}..{deletion.to_offset - 1}"
         if is_history_log(name):
             key = f"topics.{message_log_of(name)}.history"
-            text = f"deletes the oldest readings, {counted(deletion.records, 'block')}"
+            text = f"deletes the oldest readings, about {percents[message_log_of(name)]}% of all"
         elif name in with_history:
             text += "; the history keeps the readings that it has"
         yield Change(key, text, needs_consent=True, deletes=deletion)

@@ -28,17 +28,22 @@ def logs_with_messages(storage: Engine) -> set[str]:
 
 
 async def stored_histories(
-    storage: Engine, descriptions: Mapping[str, Description], *, new_max_bytes: int | None
+    storage: Engine,
+    descriptions: Mapping[str, Description],
+    deletions: Mapping[str, Deletion],
+    *,
+    new_max_bytes: int | None,
 ) -> StoredHistories:
     """Return what the storage knows. `descriptions` are those that the logs last ran with.
 
+    `deletions` has what the new topic entries delete at once.
     `new_max_bytes` is `storage.max_bytes` if it changes. Planning its deletions costs a read of every index.
     """
     epochs = stored_epochs(storage.meta)
     routes = [[Route(rule.topic_filter, rule.log) for rule in epoch.entries] for epoch in epochs]
     logs = {entry_of(name) for name, log in storage.logs.items() if has_records(log)}
     cut = {} if new_max_bytes is None else await _cut_percents(storage, new_max_bytes)
-    return StoredHistories(logs, routes, descriptions, cut)
+    return StoredHistories(logs, routes, descriptions, cut, await _percents(storage, deletions))
 
 
 async def _cut_percents(storage: Engine, max_bytes: int) -> dict[str, int]:
@@ -49,6 +54,10 @@ async def _cut_percents(storage: Engine, max_bytes: int) -> dict[str, int]:
     except StorageError as error:  # one unreadable log must not prevent a start
         logger.warning("configuration: can't tell which readings storage.max_bytes deletes: %s", error)
         return {}
+    return await _percents(storage, deletions)
+
+
+async def _percents(storage: Engine, deletions: Mapping[str, Deletion]) -> dict[str, int]:
     return {
         message_log_of(name): await percent_of(storage.logs[name], deletion)
         for name, deletion in deletions.items()
@@ -82,7 +91,7 @@ async def check_histories(
 
     descriptions = descriptions_of(settings.data_dir, storage.meta)
     new_max_bytes = None if settings.storage.max_bytes == last.max_bytes else settings.storage.max_bytes
-    stored = await stored_histories(storage, descriptions, new_max_bytes=new_max_bytes)
+    stored = await stored_histories(storage, descriptions, {}, new_max_bytes=new_max_bytes)
     last_routes = stored.routes[-1] if stored.routes else []
     old = HistoryRules(last_routes, last_limits, stored.descriptions, last.max_bytes)
     for warning in (*history_warnings(old, HistoryRules.of(settings), stored), *holds.warnings().values()):

@@ -240,6 +240,10 @@ class HistoryHolds:
         """Return the names of the history logs that have a hold."""
         return {history_log_of(log) for log, decision in self._applied.items() if decision.hold is not None}
 
+    def accepted_by(self, decisions: Mapping[str, Decision]) -> list[str]:
+        """Return the logs of messages whose limits on hold some new decisions put in force."""
+        return [log for log, (_, hold) in self._applied.items() if hold and decisions.get(log) == Decision(hold.limits)]
+
     def held_edit(self, log: str) -> str:
         """Return what is on hold for a log of messages, such as `history: 3650d -> 365d`."""
         decision = self._applied[log]

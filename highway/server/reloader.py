@@ -38,7 +38,7 @@ from highway.callbacks import result_of
 from highway.config import Settings
 from highway.config.expiry import ExpiringFile, files_of_clients
 from highway.config.last_run import LAST_GOOD, descriptions_after, record_run, write_if_changed
-from highway.config.plan import Plan, exposed_listeners, in_force, make_plan
+from highway.config.plan import Change, Plan, exposed_listeners, in_force, make_plan
 from highway.config.settings import digests_of
 from highway.config.sources import Source
 from highway.config.yaml_output import to_yaml
@@ -160,15 +160,21 @@ class Reloader:
         of_holds = self.holds.warnings(decisions)
         # A limit that needs consent is refused, and not put on hold.
         warnings = [text for log, text in of_holds.items() if history_log_of(log) not in deletions]
+        ended_holds = [
+            Change(f"topics.{log}", f"the hold ends, and the lower limit applies ({self.holds.held_edit(log)})")
+            for log in self.holds.accepted_by(decisions)
+        ]
         new_max_bytes = None if new.storage.max_bytes == before.storage.max_bytes else new.storage.max_bytes
-        histories = await stored_histories(core.storage, core.settings.descriptions, new_max_bytes=new_max_bytes)
+        histories = await stored_histories(
+            core.storage, core.settings.descriptions, deletions, new_max_bytes=new_max_bytes
+        )
         stored = logs_with_messages(core.storage)
         users = self.stored_users.names()
 
         def compare() -> _Prepared:
             settings = in_force(before, new)
             plan = make_plan(before, new, deletions, stored, users, histories=histories)
-            plan = replace(plan, warnings=(*plan.warnings, *warnings))
+            plan = Plan((*plan.changes, *ended_holds), (*plan.warnings, *warnings))
             return _Prepared(plan, settings, exposed_listeners(before, new, settings), decisions)
 
         return await asyncio.to_thread(compare)

@@ -82,6 +82,15 @@ def test_a_value_is_held_only_if_it_deletes_within_seven_days(old, how):
     assert readings_after(old, 6) == 3
 
 
+def test_the_end_of_a_hold_is_a_change_even_if_nothing_is_deleted_yet(old, caplog):
+    caplog.set_level("INFO")
+    soon = ENTRY | {"history": "733d"}
+    old.reload(soon)
+    assert not old.diff(soon).changes
+    old.reload(soon, allow_trim=True)
+    assert "topics.rooms: the hold ends, and the lower limit applies (history: 3650d -> 733d)" in caplog.text
+
+
 def test_a_smaller_size_is_held(old):
     noise = random.Random(0).randbytes
     for first in 100, 200, 300:
@@ -89,8 +98,11 @@ def test_a_smaller_size_is_held(old):
         old.pass_days(31)
     old.restart(ENTRY)
     assert old.get("logs/rooms")["history_bytes"] > 1_200_000
+    with pytest.raises(ReloadRefusedError, match="deletes the oldest readings, about 17% of all"):
+        old.reload(ENTRY | {"history_bytes": "1MiB"})
     old.restart(ENTRY | {"history_bytes": "1MiB"})
     assert "(history_bytes: 10GiB -> 1MiB)" in holds(old)[0]
+    assert "about 17% of all" in holds(old)[0]
     assert readings_after(old, 6) == 123
     assert readings_after(old, 1) == 100
 
