@@ -5,6 +5,7 @@ import { get } from "./api.js";
 import { download, toCsv, toTable } from "./csv.js";
 import { h, put } from "./dom.js";
 import { hasWildcard } from "./filters.js";
+import { adviceForText } from "./held.js";
 
 const DAY_MS = 86_400_000;
 const DECIMAL_MARKS = [[".", "point: 1.5"], [",", "comma: 1,5"]];
@@ -62,8 +63,8 @@ export class Downloads {
   async load(label) {
     const found = await this.loadAll();
     const series = found.series.map(withTexts);
-    if (!series.some(({ points }) => points.length)) throw new Error(`${label} needs readings. Choose a range that has some.`);
-    return { ...found, series };
+    if (series.some(({ points }) => points.length)) return { ...found, series };
+    throw new Error(adviceForText(series, found.view) || `${label} needs readings. Choose a range that has some.`);
   }
 
   async saveList() {

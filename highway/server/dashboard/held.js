@@ -5,6 +5,12 @@ const DAY_MS = 86_400_000;
 // The mean of a step's changes says nothing about the steps that follow. Its last value does.
 export const showsReadings = ({ step, aggregate }) => !step || aggregate === "last";
 
+// What to do if a view is empty because its steps calculate with text; else "".
+export function adviceForText(series, view) {
+  const hidesText = !showsReadings(view) && series.some(({ unconverted }) => unconverted);
+  return hidesText ? 'For the values of a text field, set "Of each step" to last, or Step to none.' : "";
+}
+
 // Returns the series of an answer, with `held` where an earlier value holds at the start, also if the range has no message.
 // `ask` gets other parameters of the history, and returns the answer for the same topic and field.
 export async function withHeldValues({ from_ms: fromMs, series }, ask) {

@@ -6,7 +6,7 @@ import { parseExactly } from "./csv.js";
 import { choose, h, put, show } from "./dom.js";
 import { Downloads } from "./downloads.js";
 import { number } from "./format.js";
-import { showsReadings, withHeldValues } from "./held.js";
+import { adviceForText, showsReadings, withHeldValues } from "./held.js";
 import { POINTS, Panels, labelled } from "./panels.js";
 import { AlarmList, alarmsDuring } from "./past.js";
 import { DEFAULT_FROM, PeriodControls, between, withTimes, withoutTimes } from "./period.js";
@@ -27,6 +27,7 @@ const OWN_ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
 
 const isTime = (position) => Boolean(position) && !/^(earliest|latest|-?\d+)$/.test(position); // and not an offset or a number of messages
 const counted = (count, what) => `${number(count)} ${what}${count === 1 ? "" : "s"}`;
+const stepName = (step) => new Map(STEPS).get(step)?.replace(/^1 /, "") ?? step;
 const complaint = ({ status, message }) => (status === GATEWAY_TIMEOUT ? READ_LESS : message);
 const told = (faults) => faults.filter(([count]) => count).map(([count, what]) => `${number(count)} ${what}`);
 
@@ -56,8 +57,9 @@ function withStates(one) {
 }
 
 function whyEmpty(series, view) {
+  const advice = adviceForText(series, view);
+  if (advice) return `No numbers in this range. ${advice}`;
   const hasText = series.some(({ unconverted }) => unconverted);
-  if (hasText && !showsReadings(view)) return "No numbers in this range. To see the values of a text field, set Step to none.";
   return `No numbers in this range${hasText ? ", and no states that a chart can show. Choose another range" : ". Choose a longer one"}, or another field.`;
 }
 
@@ -255,7 +257,7 @@ export class HistoryCard {
     if (found.length > MAX_SERIES) notes.push(`These are ${MAX_SERIES} of ${number(found.length)} series. The downloads have all.`);
     if (view.step && range) {
       const isCut = good[0].from_ms === null ? view.from !== "earliest" : range[0] < good[0].from_ms;
-      notes.push(`The ${view.aggregate || "mean"} of each ${view.step}, from midnight in ${view.time_zone || OWN_ZONE}.${isCut ? " The first step has only the readings within the range." : ""}`);
+      notes.push(`The ${view.aggregate || "mean"} of each ${stepName(view.step)}, from midnight in ${view.time_zone || OWN_ZONE}.${isCut ? " The first step has only the readings within the range." : ""}`);
     }
     show(this.note, notes.map((text) => h("div", {}, text)));
     return range;

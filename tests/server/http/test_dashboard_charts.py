@@ -313,7 +313,7 @@ def test_series_and_steps_survive_a_reload(sensor):
 
 def test_days_are_those_of_the_zone_in_the_address(sensor):
     page = sensor("meter", "from=earliest&step=1d&aggregate=sum&time_zone=Europe/Berlin")
-    expect(page.locator("#plot-note")).to_contain_text("The sum of each 1d, from midnight in Europe/Berlin.")
+    expect(page.locator("#plot-note")).to_contain_text("The sum of each day, from midnight in Europe/Berlin.")
     assert [(row[0], row[1], row[4]) for row in downloaded(page)[1:3]] == [
         ("2021-05-31T22:00:00.000Z", "2021-06-01 00:00:00", "22"),
         ("2021-06-01T22:00:00.000Z", "2021-06-02 00:00:00", "24"),

@@ -99,6 +99,19 @@ def test_a_door_has_one_tile_a_chart_and_a_download(broker, show):
     assert [line.split(",")[4] for line in lines] == ["value", "open", "closed"]
 
 
+def test_the_advice_for_a_mean_of_states_leads_to_a_table(broker, show):
+    page = show("#/log/door/door%2Ffront?from=7d")
+    expect(page.locator("#field")).to_have_value("door")
+    page.select_option("#step", label="1 day")
+    page.get_by_role("button", name="Download table").click()
+    for place in "#plot-problem", "#plot":
+        expect(page.locator(place)).to_contain_text('set "Of each step" to last')
+    page.select_option("#aggregate", "last")
+    with page.expect_download() as download:
+        page.get_by_role("button", name="Download table").click()
+    assert ",closed" in download.value.path().read_text("utf-8-sig")
+
+
 @pytest.mark.parametrize(("start", "texts"), [("7d", ["auto", "<b>", "1.10"]), ("1d", ["1.10"] * 3)])
 def test_a_state_holds_until_the_next_change_and_from_before_the_range(broker, show, start, texts):
     page = show(f"#/log/pump/pump%2F1?from={start}")
