@@ -49,6 +49,8 @@ def _check_paths(written: object, _union: object) -> str | list[str]:
 def _check_name(name: str) -> str:
     remedy = f"choose another name, and write `path: {name}`"
     if not re.fullmatch(NAME, name):
+        if re.search("[ ;]", name):
+            remedy += "; for several fields, write [temp, humidity]"
         raise ValueError(f"{name!r} is not a name of up to 63 letters, digits and '_', the first not a digit; {remedy}")
     if name.lower() in _TAKEN_NAMES:
         raise ValueError(f"{name!r} is a column of every table; {remedy}")

@@ -14,6 +14,7 @@ from highway.typos import SEPARATOR, character_mistake, filter_mistake, looks_li
 _CONDITION = re.compile(r"^([=<>^!]|not )|\*", re.IGNORECASE)
 _ALTERNATIVES = re.compile(r"[,;|]| (or|and) |\w\w ?/ ?\w\w", re.IGNORECASE)  # but not n/a
 _BARE_TIME_LETTERS = re.compile(r"(?<=[ :T])(HH?|MM?|SS?|hh|mm|ss)\b")
+_MONTH_OR_MINUTE = re.compile(r"%[HI]:%m|%d([./-])%M\1%[Yy]|%[Yy]([./-])%M\2%d|%M/%d/%[Yy]")
 # A level as manuals and other brokers write "any device": %u, {username}, <client_id>.
 _PLACEHOLDER = re.compile(r"%[uc]|\$?\{[a-z_-]+\}|<[a-z_-]+>", re.IGNORECASE)
 _MISTAKEN_ENDINGS = (".yaml", ".yml", ".yaml.txt", ".conf")  # in any case; Notepad appends .txt
@@ -91,6 +92,8 @@ def _entry_mistakes(document: Document, path: KeyPath, entry: TopicSection) -> I
             yield (*path, "fields", name, "path"), f"{field.path!r} is one path; {remedy}"
     if letters := _BARE_TIME_LETTERS.search(entry.time_format or ""):
         yield (*path, "time_format"), f"{letters[0]!r} has no '%', and matches only itself; write a time as %H:%M:%S"
+    if codes := _MONTH_OR_MINUTE.search(entry.time_format or ""):
+        yield (*path, "time_format"), f"check {codes[0]!r}: %m is the month, and %M the minute"
 
 
 def _equals_mistake(text: str, *, is_quoted: bool) -> str:

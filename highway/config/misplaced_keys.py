@@ -104,14 +104,23 @@ def _other_place(document: Document, path: KeyPath) -> str:
     if places := _places_of(key, level):
         if places == "topics":
             return "it belongs in an entry of `topics`: add it to each entry that needs it"
+        parent = places.partition(" or ")[0].split(".")
+        if _has_braces(document, path[:-1]) or _has_braces(document, (*path[:-1], *parent)):
+            return f"it belongs in {places}: write `{parent[-1]}: {{{key}: ...}}`"
         return f"it belongs in {places}: indent it below that key"
-    return _further_out(path) or _misplaced_name(document, path)
+    return _further_out(path, is_in_braces=_has_braces(document, path[:-1])) or _misplaced_name(document, path)
 
 
-def _further_out(path: KeyPath) -> str:
+def _has_braces(document: Document, path: KeyPath) -> bool:
+    node = document.node_at(path)
+    return node is not None and node.has_braces
+
+
+def _further_out(path: KeyPath, *, is_in_braces: bool = False) -> str:
     for length in reversed(range(len(path) - 1)):
         if isinstance(path[length], str) and path[-1] in _level_at(path[:length]).known:
-            return f"`{path[-1]}` belongs beside `{path[length]}`: indent it as far as that key"
+            remedy = "move it out of these braces" if is_in_braces else "indent it as far as that key"
+            return f"`{path[-1]}` belongs beside `{path[length]}`: {remedy}"
     return ""
 
 

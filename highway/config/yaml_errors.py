@@ -27,6 +27,8 @@ _SHOWN_LENGTH = 40
 _SWALLOWING_COMMENT = re.compile(r"(?::[ ]+|\[[ ]*)(#)")
 
 _VALUE_END = re.compile(r"[\t\r\n,\]}]| +#| *$", re.MULTILINE)
+_COMPARISON = re.compile(r">=? ?-?[0-9]")
+_BRACKET_IN_VALUE = re.compile(r"(?<=[\w/.-])(\{[\w$.]+\}|\[[0-9]+\])")  # as in plc/{id} and axles[0]
 _SECOND_KEY = re.compile(r": (.*[ ,])?\(?[a-z_]{2,}$")
 _FOREIGN_COMMENT = re.compile(r" (//|;)|\w# ")
 
@@ -93,6 +95,8 @@ def diagnose(text: str, error: yaml.YAMLError) -> tuple[int, str, str | None]:
         end = _VALUE_END.search(text, at, at + _SHOWN_LENGTH)
         value = text[at : end.start() if end else at]
         explanation = f'a value can\'t begin with {text[at]!r} in YAML; put it in quotes: "{value}"'
+        if _COMPARISON.match(value):
+            explanation = _EXPLANATIONS["while scanning a block scalar"]
         if is_after_secret_key(text[start:at]):
             explanation = "a value can't begin with this character in YAML; put it in quotes"
         return at, explanation, f"{text[:at]}_{text[at + 1 :]}"
@@ -131,6 +135,8 @@ def _find_cause(text: str, at: int, error: yaml.MarkedYAMLError) -> tuple[int, s
             at,
             "a second key on one line needs braces, as in `alarm: {above: 7, for: 10m}`; a text with ': ' needs quotes",
         )
+    if "flow" in context and _BRACKET_IN_VALUE.match(text, at):
+        return at, f"inside {{...}} and [...], a value with {text[at]!r} needs quotes"
     if text.startswith(",", at) and before.rstrip().endswith(","):
         return at, "there are two commas; remove one"
     if "mapping values" in problem:

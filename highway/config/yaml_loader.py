@@ -57,6 +57,7 @@ class Node:
     warnings: tuple[str, ...] = ()
     template: str | None = None  # the text before its variables were expanded
     is_secret: bool = False  # one of these variables holds a secret
+    has_braces: bool = False  # a section that is written as {...}
 
     def warn(self, text: str) -> None:
         self.warnings += (text,)
@@ -225,6 +226,7 @@ class _Reader:
             node = Node([self._read(item, depth + 1) for item in self._items()], mark)
         else:
             node = self._section(mark, depth)
+            node.has_braces = isinstance(event, yaml.MappingStartEvent) and bool(event.flow_style)
         if event.tag and event.tag.startswith("!") and event.tag != "!":
             return Node(None, mark, problems=((mark, "'!' starts a YAML tag, which isn't used here; quote the value"),))
         return node
