@@ -273,11 +273,19 @@ def _range(log: RecoveredLog, start: str, until: str | None, topic: str | None, 
     )
 
 
+def _unknown_fields(decoder: Decoder, records: int) -> list[str]:
+    """Return the columns that may be misspelt. One empty field of the topic entry, among others, is only rare."""
+    if 0 < records <= decoder.empty:
+        return [column.name for column in decoder.columns]
+    undescribed = [column.name for column in decoder.columns if decoder.description.field(column.field) is None]
+    return [name for name in undescribed if 0 < records <= decoder.absent[name]]
+
+
 def _print_result(
     log: str, data_dir: Path, target: Path | None, done: Progress, seconds: float, decoder: Decoder
 ) -> int:
     """Print what was exported and what couldn't be read; return the exit code."""
-    has_no_field = 0 < done.records <= decoder.empty
+    unknown = _unknown_fields(decoder, done.records)
     unconverted, faults = decoder.take_faults()
     log_start = 0
     if done.lost:
@@ -308,8 +316,8 @@ def _print_result(
         )
     if unconverted:
         remark(f"highway: {faults}")
-    if has_no_field:
-        names = " or ".join(repr(column.name) for column in decoder.columns)
+    if unknown:
+        names = " or ".join(map(repr, unknown))
         remark(f"highway: no message has a value for {names}; `highway query 'describe readings'` lists the fields")
     for start, end, _ in trimmed:
         say(f"highway: offsets {start}..{end - 1} were deleted by retention during the export", err=True)

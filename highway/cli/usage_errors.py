@@ -11,6 +11,7 @@ _LIKENESS = 0.72  # of short words; with less, `--topic` would suggest `--open`
 _EXTRA_ARGUMENT = "Got unexpected extra argument"  # click has no class for this error
 _MAX_EXAMPLES = 4
 _MAX_BARE_WORDS = 3
+_SWITCH_VALUES = ("true", "false", "yes", "no", "on", "off", "1", "0")
 
 
 class SuggestingGroup(click.Group):
@@ -22,15 +23,17 @@ class SuggestingGroup(click.Group):
         word, known = args[0], self.list_commands(ctx)
         if word in known or word.startswith("-") or ctx.resilient_parsing:
             return super().resolve_command(ctx, args)
-        raise click.UsageError(f"No such command {word!r}. {_command_advice(word, known, ctx)}", ctx)
+        raise click.UsageError(f"No such command {word!r}. {_command_advice(args, known, ctx)}", ctx)
 
 
-def _command_advice(word: str, known: list[str], context: click.Context) -> str:
+def _command_advice(words: list[str], known: list[str], context: click.Context) -> str:
+    word = words[0]
     if f"--{word}" in _long_options(context):
         return f"Did you mean '--{word}'?"
     if meant := nearest(word, known, likeness=_LIKENESS):
         return f"Did you mean {meant!r}?"
-    elsewhere = commands_with_verb(word)
+    # In `history erase`, only the noun is wrong.
+    elsewhere = next(filter(None, (commands_with_verb(one) for one in words if one.isalpha())), None)
     if elsewhere and (context.parent is None or elsewhere == [f"highway {word}"]):
         return f"Did you mean {' or '.join(map(repr, elsewhere))}?"
     examples = "" if context.parent is None else _examples(context)
@@ -47,7 +50,9 @@ def with_advice(error: click.ClickException, words: Sequence[str]) -> click.Clic
         return click.UsageError(f"No such option {error.option_name!r}. {advice}", context)
     text = error.format_message()
     if text.startswith(_EXTRA_ARGUMENT):
-        advice = _wrong_dashes(words, context) or _argument_advice(words, context)
+        extra = text.partition("(")[2].removesuffix(")")
+        advice = _wrong_dashes(words, context) or _meant_for_option(extra, words, context)
+        advice = advice or _argument_advice(words, context)
         return click.UsageError(f"{text}. {advice}", context)
     is_missing = isinstance(error, click.MissingParameter)
     if is_missing or (isinstance(error, click.BadParameter) and isinstance(error.param, click.Argument)):
@@ -80,8 +85,31 @@ def _option_advice(typed: str, context: click.Context) -> str:
         return "Without '--apply', this command changes nothing."
     if context.parent is None:
         return f"Before the command, there are only {' and '.join(known)}; put its options after it."
+    if isinstance(context.command, click.Group):
+        return f"Name a command first: {', '.join(context.command.list_commands(context))}.{_examples(context)}"
     summary = context.command.short_help
     return f"The options are: {', '.join(known)}.\n\n{context.command_path}: {summary}{_examples(context)}"
+
+
+def _meant_for_option(extra: str, words: Sequence[str], context: click.Context) -> str:
+    """Explain extra arguments that were probably meant as an option, or as its value; or return ""."""
+    options = {name: one for one in context.command.params if isinstance(one, click.Option) for name in one.opts}
+    if f"--{extra}" in _long_options(context):
+        return f"Did you mean '--{extra}'?"
+    if (
+        "--output" in options
+        and {"-o", "--output"}.isdisjoint(words)
+        and extra.endswith((".csv", ".jsonl", ".parquet"))
+    ):
+        return "Name the output file with -o FILE."
+    first = extra.partition(" ")[0]
+    for index, word in enumerate(words):
+        option = options.get(word)
+        if option and option.is_flag and first in words[index + 1 : index + 2] and first.lower() in _SWITCH_VALUES:
+            return f"{word!r} takes no value: write it alone, or leave it out."
+        if option and option.multiple and first in words[index + 2 : index + 3]:
+            return f"Repeat {word!r} for each value; a value with spaces or * needs quotes."
+    return ""
 
 
 def _argument_advice(words: Sequence[str], context: click.Context) -> str:

@@ -26,6 +26,7 @@ from highway.readings.decoding import (
 )
 from highway.readings.rare_fields import RARE_EXAMPLES
 from highway.readings.values import CONVERTERS, is_long_integer, is_missing, to_number
+from highway.typos import nearest
 
 from .statements import Use, Uses
 
@@ -54,6 +55,7 @@ class TableColumns:
         self._sent_units: defaultdict[str, set[str]] = defaultdict(set)  # by field, in the sample
         self._widths: defaultdict[Column, set[int]] = defaultdict(set)  # of sorted text; 0 for any but digits
         self._has_numbers: set[Column] = set()
+        self._misspelt: dict[str, str] = {}  # a warning by column name, until the column has a value
         self._fixed_names = fixed_names
         self._omitted: dict[str, None] = {}  # fields beyond MAX_FOUND_COLUMNS
 
@@ -69,6 +71,7 @@ class TableColumns:
         if self._uses.may_need_more([*self._fixed_names, *(one.name for one in (*chosen, *described, *examples))]):
             self._add_rare_fields(examples, descriptions, census)
             described = _described(descriptions)
+        self._suspect_spelling(chosen, described, examples)
         candidates = [*map(_with_bare_value, [*chosen, *described]), *examples]
         for column in self._named(candidates):
             kind = column.kind if column.kind != "json" else self._described_kind(column, descriptions)
@@ -77,6 +80,16 @@ class TableColumns:
                 self.columns.append(column._replace(kind=self._guessed_kind(column, sent), is_guessed=True))
             else:
                 self.columns.append(column._replace(kind=kind))
+
+    def _suspect_spelling(
+        self, chosen: Sequence[Column], described: list[Column], examples: dict[Column, list[Any]]
+    ) -> None:
+        """Note the chosen fields that are unknown, and resemble a known one."""
+        sent = [column for column, values in examples.items() if values.count(None) < len(values)]
+        known = {column.field for column in (*described, *sent)}
+        for column in map(_with_bare_value, chosen):
+            if sent and column.field not in known and (meant := nearest(column.field, known)):
+                self._misspelt[column.name] = f"no value was found for --field {column.option}; did you mean {meant!r}?"
 
     def _examples(self, chosen: list[Column], sample: Sample) -> tuple[dict[Column, list[Any]], list[Description]]:
         """Return the values of each field in the sample, and the descriptions of its messages."""
@@ -218,6 +231,8 @@ class TableColumns:
 
     def check(self, column: Column, values: Sequence[Any]) -> None:
         """Look at some values of a column. Raises SqlError if they show that the sample has misled."""
+        if column.name in self._misspelt and values.count(None) < len(values):
+            del self._misspelt[column.name]
         if column in self.unseen and values.count(None) < len(values):
             raise _case_clash(
                 [column.name, *(one.field for one in self.columns if one.name.lower() == column.name.lower())]
@@ -232,8 +247,9 @@ class TableColumns:
 
     def warnings(self) -> list[str]:
         """Return what the user should know, after all values were checked."""
+        misspelt = [text for name, text in self._misspelt.items() if self._uses.of(name)]
         # Digits of one length have the same order as text and as numbers.
-        return [*self._notes, *self._omissions()] + [
+        return [*self._notes, *misspelt, *self._omissions()] + [
             f"{column.name} is text here, so a sort puts 99 after 1189; {_choice(column)}"
             for column, widths in self._widths.items()
             if column in self._has_numbers and (len(widths) > 1 or 0 in widths)

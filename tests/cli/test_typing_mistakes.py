@@ -41,6 +41,13 @@ def site(tmp_path_factory):
         ("alarms mute a 1h", "highway alarms mute cold/box --for 2h"),
         ("devices forget a", "Did you mean '--forget'?"),
         ("query select temp from readings", "needs quotes"),
+        ("history erase a/b", "Did you mean 'highway log erase'?"),
+        ("log delete a/b", "Did you mean 'erase'?"),
+        ("backup --json", "Name a command first: create"),
+        ("log erase a/b --json true", "'--json' takes no value"),
+        ("export csv cold week.csv", "with -o FILE"),
+        ("export csv cold --field temp hum", "Repeat '--field'"),
+        ("export csv cold --from 1d overwrite", "Did you mean '--overwrite'?"),
         ("status site.yaml", "-c FILE"),
     ],
 )
@@ -63,6 +70,7 @@ def test_a_usage_error_says_what_was_probably_meant(typed, words, highway):
         ("export csv cold --topic box", "matches --topic 'box'"),
         ("log dump cold --topic clod/+ --from 1h", "matches no known topic"),
         ("export csv cold --field tmep", "no message has a value for 'tmep'"),
+        ("export csv cold --field all=. --field tmep", "no message has a value for 'tmep';"),
         ("export csv cold -o {}/week.parquet", "is written as csv"),
     ],
 )
@@ -86,6 +94,13 @@ def test_a_query_names_a_misspelt_topic(selected, code, site, highway):
     assert "no readable message matches --topic 'clod/+'" in result.err
     assert highway(*query, "cold/+").err == ""
     assert "cold/+" not in highway(*query, "cold/+", "--until", "1d").err
+
+
+@pytest.mark.slow
+def test_a_query_names_a_misspelt_field(site, highway):
+    query = ("query", "select * from readings", "--data-dir", site[0], "--field")
+    assert "--field vlaue; did you mean 'value'?" in highway(*query, "vlaue").err
+    assert highway(*query, "value").err == ""
 
 
 @pytest.mark.parametrize("command", ["export csv", "log dump"])

@@ -10,7 +10,7 @@ from highway.broker.history_logs import history_log_of, is_history_log
 from highway.broker.logs.feed import Feed
 from highway.config.history_space import free_history_bytes
 from highway.history.import_writer import append_imports
-from highway.mqtt.topics import validate_topic_name
+from highway.mqtt.topics import intersection, validate_topic_name
 from highway.readings.blocks import UnreadableBlockError
 from highway.readings.imports import check_record
 from highway.server.history_holds import measured_bytes
@@ -79,11 +79,12 @@ async def store_imports(api: Api, request: web.Request) -> web.Response:
 
 
 def _similar_filter(topic: str, filters: Iterable[str]) -> str | None:
-    """Return a filter whose levels before the first wildcard are almost, but not exactly, those of a topic."""
+    """Return a filter that doesn't match a topic, but whose levels before the first wildcard resemble the topic's."""
     for topic_filter in filters:
-        levels = list(takewhile(lambda level: level not in ("+", "#"), topic_filter.split("/")))
-        start, typed = "/".join(levels), "/".join(topic.split("/")[: len(levels)])
-        if typed != start and nearest(typed, [start], likeness=_LIKENESS):
+        levels = list(takewhile(lambda level: level not in ("+", "#"), topic_filter.lstrip("/").split("/")))
+        start, typed = "/".join(levels), "/".join(topic.lstrip("/").split("/")[: len(levels)])
+        is_match = intersection(topic_filter.encode(), _sensor_topic(topic)) is not None
+        if start and not is_match and nearest(typed, [start], likeness=_LIKENESS):
             return topic_filter
     return None
 

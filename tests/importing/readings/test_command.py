@@ -109,6 +109,8 @@ def test_a_topic_that_cannot_have_imports_is_refused_with_its_line(room, topic, 
     ("flags", "advice"),
     [
         ("--topic rooms/kitchen", "if you meant a topic of the entry 'room/+'"),
+        ("--topic /room/kitchen", "if you meant a topic of the entry 'room/+'"),
+        ("--topic room", "if you meant a topic of the entry 'room/+'"),
         ("--topic door/1", "has no history: give it an entry"),
         ("--topic room/+", "name one topic"),
         ("--time-column date,time", "one --time-column for each column"),
