@@ -28,7 +28,7 @@ from highway.storage import (
     RecordBatch,
     skip_gaps,
 )
-from highway.storage.gaps import RETENTION, UNCLEAN_STOP, add_gap, override_gap, pass_gaps
+from highway.storage.gaps import RETENTION, UNCLEAN_STOP, RecordCounter, add_gap, find_gap, override_gap, pass_gaps
 from highway.storage.segment.records import JoinedBatch, encode_columns
 from highway.stored_keys import HISTORY_LOG_PREFIX
 
@@ -57,6 +57,16 @@ _MAX_AGE_STEP_MS = 3_600_000
 _MIN_AGE_MS = 100  # the servers accept no shorter retention
 
 
+def _join_runs(found: Sequence[RecordBatch]) -> list[RecordBatch]:
+    """Return one batch for each run of consecutive offsets."""
+    runs: list[list[RecordBatch]] = []
+    for batch in found:
+        if not runs or batch.base_offset != runs[-1][-1].end_offset:
+            runs.append([])
+        runs[-1].append(batch)
+    return [run[0] if len(run) == 1 else JoinedBatch(run) for run in runs]
+
+
 class StreamLog(EntryStream):
     """Implements `storage.interface.Log`, which describes the methods without a docstring.
 
@@ -67,7 +77,8 @@ class StreamLog(EntryStream):
         super().__init__(node, f"log-{settings.name}", position)
         self.name = settings.name
         self.settings = settings
-        self.gaps = list(gaps)
+        self.gaps = list(gaps)  # replaced at each change, which is how `_count` notices it
+        self._counter = RecordCounter(self.gaps)
         self.log_start_offset = self.high_watermark = position.offset
         self.on_visible: Callable[[], None] | None = None
         self.corrupt_records = 0
@@ -78,8 +89,8 @@ class StreamLog(EntryStream):
         self.kept_from = 0  # see `Engine.keep_from`
         self._tail = Tail()
         self._is_filled = False  # whether this node has started to load the newest records into `_tail`
-        # Cache of recent reads, for readers that take one record at a time.
-        self._loaded: deque[RecordBatch] = deque(maxlen=_LOADED_BATCHES)
+        # Cache of recent reads, for readers that take one record at a time. Gaps split a read into several batches.
+        self._loaded: deque[list[RecordBatch]] = deque(maxlen=_LOADED_BATCHES)
         self._marks = [position]
         self._writers = Writers(position.offset)
         self.writers = self._writers.runs
@@ -90,7 +101,7 @@ class StreamLog(EntryStream):
         self._moved_ms = 0
         self._oldest_ms: int | None = None  # the commit time of the first record, once it is known
         # Lets a reader continue where its last read ended, without searching the stream. The key is the offset at which
-        # that read ended. The value is (stream position, how many stream messages to fetch next).
+        # the next read begins. The value is (stream position, how many stream messages to fetch next).
         self._ends: dict[int, tuple[Position, int]] = {}
         self._sizes = Sizes(node.link, f"HW_{self.stream}")
         self._times = TimeSearch(node.link, self.stream)
@@ -120,7 +131,9 @@ class StreamLog(EntryStream):
 
     def _count(self, from_offset: int, to_offset: int) -> int:
         """Return the number of records in an offset range, excluding gaps such as those left by a restore."""
-        return sum(end - start for start, end in subtract([(from_offset, to_offset)], self.gaps))
+        if self._counter.gaps is not self.gaps:
+            self._counter = RecordCounter(self.gaps)
+        return self._counter.between(from_offset, to_offset)
 
     def _bytes_of(self, records: int) -> int:
         """Return the estimated size of a number of records."""
@@ -338,7 +351,14 @@ class StreamLog(EntryStream):
 
     def read(self, offset: int) -> RecordBatch | None:
         found = self._read_tail(offset)
-        return found or next((one for one in self._loaded if one.base_offset <= offset < one.end_offset), None)
+        return found or self._read_loaded(offset)
+
+    def _read_loaded(self, offset: int) -> RecordBatch | None:
+        for runs in self._loaded:
+            index = bisect_right(runs, offset, key=lambda one: one.end_offset)
+            if index < len(runs) and runs[index].base_offset <= offset:
+                return runs[index]
+        return None
 
     def _read_tail(self, offset: int) -> RecordBatch | None:
         tail = self._tail.messages
@@ -395,21 +415,14 @@ class StreamLog(EntryStream):
             return batch
         start, count = self._ends.get(offset) or (await self._find(offset), _FIRST_READ)
         async for chunk in self.chunks(start, at_once=count):
-            found: list[RecordBatch] = []
-            after = chunk[0][1]
-            for batch, end in chunk:
-                if found and batch.base_offset != found[-1].end_offset:
-                    count = len(found)  # a gap ends this read; more gaps may follow, so fetch less next time
-                    break
-                if batch.count and batch.end_offset > offset:
-                    found.append(batch)
-                    after = end
+            found = [(batch, end) for batch, end in chunk if batch.count and batch.end_offset > offset]
             if found:
+                after = found[-1][1]
                 if len(self._ends) >= _MAX_ENDS:
                     self._ends.clear()
-                self._ends[after.offset] = after, min(4 * count, READ_MESSAGES)
-                self._loaded.append(found[0] if len(found) == 1 else JoinedBatch(found))
-                return self._loaded[-1]
+                self._ends[skip_gaps(self.gaps, after.offset)] = after, min(4 * count, READ_MESSAGES)
+                self._loaded.append(_join_runs([batch for batch, _ in found]))
+                return self._loaded[-1][0]
         raise self._not_found(offset)
 
     async def chunks(
@@ -485,9 +498,8 @@ class StreamLog(EntryStream):
                 return found
             offset = found
         last = min(offset, self.high_watermark) - 1
-        for gap in reversed(self.gaps):
-            if gap.from_offset <= last < gap.to_offset:
-                last = gap.from_offset - 1
+        while (gap := find_gap(self.gaps, last)) is not None:
+            last = gap.from_offset - 1
         if last < self.log_start_offset:
             raise self._not_found(offset - 1)
         return await self._batch_at(last)

@@ -1,7 +1,8 @@
 """Gaps: the ranges of a log's offsets without records. A list of gaps is sorted, without overlaps."""
 
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -15,6 +16,7 @@ SKIPPED = "skipped"  # on purpose: no record ever had these offsets
 MAX_PASSED = 20
 
 _from_offset = attrgetter("from_offset")
+_to_offset = attrgetter("to_offset")
 _kind = attrgetter("reason", "may_be_loss")
 
 
@@ -42,12 +44,38 @@ class UnusedOffsets(Gap):
         return False
 
 
+class RecordCounter:
+    """Counts the offsets outside a list of gaps, without a scan for each count. The list must not change."""
+
+    def __init__(self, gaps: Sequence[Gap]) -> None:
+        self.gaps = gaps
+        self._missing_before = list(accumulate((gap.to_offset - gap.from_offset for gap in gaps), initial=0))
+
+    def between(self, from_offset: int, to_offset: int) -> int:
+        """Return the number of offsets in [from_offset, to_offset) that are in no gap."""
+        return max(0, self._below(to_offset) - self._below(from_offset))
+
+    def _below(self, offset: int) -> int:
+        index = bisect_right(self.gaps, offset, key=_to_offset)
+        if index < len(self.gaps):
+            offset = min(offset, self.gaps[index].from_offset)
+        return offset - self._missing_before[index]
+
+
 def find_gap(gaps: Sequence[Gap], offset: int) -> Gap | None:
     """Return the gap that includes `offset`, or None."""
     index = bisect_right(gaps, offset, key=_from_offset) - 1
     if index >= 0 and offset < gaps[index].to_offset:
         return gaps[index]
     return None
+
+
+def overlapping_gaps(gaps: Sequence[Gap], from_offset: int, to_offset: int) -> Iterator[Gap]:
+    """Yield the gaps that overlap [from_offset, to_offset), without a scan: an erasure may leave thousands."""
+    for index in range(bisect_right(gaps, from_offset, key=_to_offset), len(gaps)):
+        if gaps[index].from_offset >= to_offset:
+            return
+        yield gaps[index]
 
 
 def skip_gaps(gaps: Sequence[Gap], offset: int) -> int:

@@ -8,6 +8,7 @@ import pytest
 from highway.broker.logs.feed import gaps_between
 from highway.callbacks import result_of
 from highway.cli.output import progress
+from highway.jetstream.link import Link
 from highway.migration import _copy_logs
 from highway.storage import RETENTION, SKIPPED, UNCLEAN_STOP
 from tests.jetstream.harness import JetStreamHarness
@@ -79,3 +80,24 @@ def test_all_nodes_know_the_offsets_that_were_skipped_because_the_count_expired_
         node.reopen()
     for node in reversed(nodes):
         assert_gaps_also_after_a_restart(node, [(0, 3, RETENTION), (3, 1000, UNCLEAN_STOP)])
+
+
+def test_a_reader_does_not_ask_the_servers_again_at_each_gap(new_node, monkeypatch):
+    monkeypatch.setattr("highway.jetstream.log.MAX_TAIL_BYTES", 0)
+    node = new_node()
+    offsets = [offset for offset in range(90) if offset % 3]
+    for offset in offsets:
+        node.log("a").skip_to(offset)
+        node.store("a", b"%d" % offset)
+    reads, read = [], Link.read
+
+    def counted_read(link, stream, *args, **options):
+        reads.append(stream)
+        return read(link, stream, *args, **options)
+
+    monkeypatch.setattr(Link, "read", counted_read)
+
+    found = [list(node.load("a", offset).columns().offsets) for offset in offsets]
+
+    assert all(offset in batch and len(batch) <= 2 for offset, batch in zip(offsets, found, strict=True))
+    assert 0 < reads.count("HW_log-a") < 10

@@ -7,7 +7,7 @@ from itertools import groupby
 
 from highway.matching import FilterSet, join_names
 from highway.record_fields import COMMIT_MS, PAYLOAD
-from highway.storage import RecordBatch, skip_gaps
+from highway.storage import RecordBatch, overlapping_gaps, skip_gaps
 
 from .backlog import Backlog, offset_of, unpack
 from .cursor import Cursor, NextMessages, Reader
@@ -89,9 +89,7 @@ def _search(cursor: Cursor, end: int, router: Router, logs: int) -> NextMessages
         is_dense = logs == 1 and count >= MANY_RECORDS and 2 * count > feed.visible_end - offset
         if not is_dense:
             # A gap ends the result, so that it is reported before the messages that follow it.
-            for gap in feed.log.gaps:
-                if offset < gap.from_offset < end:
-                    end = gap.from_offset
+            end = next((gap.from_offset for gap in overlapping_gaps(feed.log.gaps, offset, end)), end)
             return _unpacked(merged(tails, end), end, cursor.reader.filters, logs)
     elif _may_share(cursor, router) and not router.refills.admit(cursor):
         return None
