@@ -62,7 +62,7 @@ _MAX_READ_PARTS = 8
 _REMEMBERED_BLOCKS = 4
 MAX_FILTERS = 64
 _READ_BLOCKS = 32  # index blocks per read request
-_READ_GROUPS = 16  # how many groups a search reads concurrently
+_READ_GROUPS = 16  # how many index groups a search reads concurrently
 
 _VERSION = 3
 _WITHOUT_LEVELS = 2  # the previous index version, which doesn't list topic levels
