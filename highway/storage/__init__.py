@@ -7,7 +7,7 @@ from highway.storage.checkpoint.meta import Meta
 from highway.storage.disk.filesystem import DISK, FileSystem
 from highway.storage.disk.small_files import replace_file
 from highway.storage.engine import Storage
-from highway.storage.gaps import CORRUPTION, RETENTION, SKIPPED, UNCLEAN_STOP, Gap, add_gap, overlapping_gaps, skip_gaps
+from highway.storage.gaps import CORRUPTION, RETENTION, SKIPPED, UNCLEAN_STOP, Gap, add_gap, skip_gaps
 from highway.storage.interface import (
     PLACED,
     Arrival,

@@ -1,7 +1,7 @@
 """Gaps: the ranges of a log's offsets without records. A list of gaps is sorted, without overlaps."""
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from operator import attrgetter
 from typing import NamedTuple
@@ -68,14 +68,6 @@ def find_gap(gaps: Sequence[Gap], offset: int) -> Gap | None:
     if index >= 0 and offset < gaps[index].to_offset:
         return gaps[index]
     return None
-
-
-def overlapping_gaps(gaps: Sequence[Gap], from_offset: int, to_offset: int) -> Iterator[Gap]:
-    """Yield the gaps that overlap [from_offset, to_offset), without a scan: an erasure may leave thousands."""
-    for index in range(bisect_right(gaps, from_offset, key=_to_offset), len(gaps)):
-        if gaps[index].from_offset >= to_offset:
-            return
-        yield gaps[index]
 
 
 def skip_gaps(gaps: Sequence[Gap], offset: int) -> int:

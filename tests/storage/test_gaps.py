@@ -4,7 +4,8 @@ from itertools import product
 
 import pytest
 
-from highway.storage.gaps import SKIPPED, Gap, RecordCounter, overlapping_gaps
+from highway.broker.logs.feed import overlapping_gaps
+from highway.storage.gaps import SKIPPED, Gap, RecordCounter
 
 
 @pytest.mark.parametrize("ranges", [[], [(0, 1)], [(2, 5), (5, 6), (7, 8), (10, 13)]])

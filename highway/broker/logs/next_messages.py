@@ -7,11 +7,11 @@ from itertools import groupby
 
 from highway.matching import FilterSet, join_names
 from highway.record_fields import COMMIT_MS, PAYLOAD
-from highway.storage import RecordBatch, overlapping_gaps, skip_gaps
+from highway.storage import RecordBatch, skip_gaps
 
 from .backlog import Backlog, offset_of, unpack
 from .cursor import Cursor, NextMessages, Reader
-from .feed import BacklogEntry, Feed
+from .feed import BacklogEntry, Feed, overlapping_gaps
 from .harmless_gaps import own_exception
 from .loader import EmptyRange
 from .router import Router
