@@ -270,7 +270,8 @@ def test_dump_can_be_limited_to_a_range(words, expected, highway, data):
 
 def test_dump_says_that_a_topic_matches_nothing(highway, data):
     ran = highway("log", "dump", "telemetry", "--topic", "nope")
-    assert ran == (0, "", "highway: no readable message of the log 'telemetry' matches --topic 'nope'\n")
+    advice = "topics are case-sensitive, and `highway devices` lists them"
+    assert ran == (0, "", f"highway: no readable message matches --topic 'nope'; {advice}\n")
 
 
 def test_dump_can_print_json(highway, data):
