@@ -25,8 +25,8 @@ WORDS := $(subst ",,$(subst ',,$(ARGS)))
 ifneq ($(filter . tests tests/% %/tests,$(WORDS))$(findstring /tests/,$(WORDS)),)
 test: test-all
 else
-test: $(VENV)/.installed-test-short speedups ## Install and test every package, in about three minutes; ARGS="..." goes to pytest
-	@echo "testing every package: about three minutes on two cores; 'make test-all' also runs the slow tests" >&2
+test: $(VENV)/.installed-test-short speedups ## Install and test every package, in about four minutes; ARGS="..." goes to pytest
+	@echo "testing every package: about four minutes on two cores; 'make test-all' also runs the slow tests" >&2
 	$(BIN)/python -m pytest -n 3 --part=short $(ARGS)
 endif
 
