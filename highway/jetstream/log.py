@@ -129,6 +129,9 @@ class StreamLog(EntryStream):
         count = self._count(self.log_start_offset, self.high_watermark)
         return LogTotals(1, count, self.stored_bytes, self.stored_bytes, self._oldest_ms, self.high_watermark)
 
+    def unfreed_bytes(self) -> int:
+        return 0  # the size of a stream never includes deleted messages
+
     def _count(self, from_offset: int, to_offset: int) -> int:
         """Return the number of records in an offset range, excluding gaps such as those left by a restore."""
         if self._counter.gaps is not self.gaps:

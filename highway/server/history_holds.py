@@ -97,9 +97,9 @@ def has_records(log: Log) -> bool:
 
 
 async def measured_bytes(log: Log) -> int:
-    """Return the size of a log. At a start, `Log.stored_bytes` lacks the segments that nothing has read yet."""
-    totals = await asyncio.to_thread(log.totals)
-    return totals.stored_bytes + log.journal_bytes
+    """Return the size of a log's records. At a start, `Log.stored_bytes` lacks the segments that nothing has read yet."""
+    in_segments = await asyncio.to_thread(lambda: log.totals().stored_bytes - log.unfreed_bytes())
+    return in_segments + log.journal_bytes
 
 
 async def percent_of(history: Log, deletion: Deletion) -> int:

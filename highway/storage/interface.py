@@ -120,6 +120,9 @@ class Log(Protocol):
     def totals(self) -> LogTotals:
         """Return the totals of the log on the disk. Call it in a thread of its own, because it may take long."""
 
+    def unfreed_bytes(self) -> int:
+        """Return how many bytes of `totals` belong to deleted records. Call it in a thread of its own too."""
+
     def append(
         self,
         topics: Sequence[bytes],

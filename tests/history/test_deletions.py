@@ -7,6 +7,7 @@ import re
 
 import pytest
 
+from highway.storage.maintenance.maintainer import Maintainer
 from tests.history.edited_site import DAY_S, site  # noqa: F401
 
 pytestmark = pytest.mark.slow
@@ -36,6 +37,21 @@ def test_a_small_excess_costs_the_announced_small_share(site, entry, storage):
 
     assert 0 < int(announced) < 30
     assert 100 - len(site.times()) / 2 == pytest.approx(int(announced), abs=2)
+
+
+def test_the_announced_share_leaves_out_readings_that_are_already_deleted(site, monkeypatch):
+    monkeypatch.setattr(Maintainer, "begin_round", lambda _: None)  # it would free their space at some time
+    site.restart(ROOMS)
+    publish_large(site, 400)
+    site.pass_days(40)
+    site.reload(ROOMS | {"history_bytes": "2MiB"}, allow_trim=True)
+    site.pass_days(1)
+    before = len(site.times())
+
+    (announced,) = re.findall(r"about (\d+)% of all", str(site.restart(ROOMS | {"history_bytes": "1500KiB"})))
+    site.pass_days(8)
+
+    assert 100 - 100 * len(site.times()) / before == pytest.approx(int(announced), abs=3)
 
 
 @pytest.mark.parametrize("how", ["reload", "restart"])

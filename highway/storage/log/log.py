@@ -41,7 +41,7 @@ from .offset_ceiling import OffsetCeiling
 from .reader import Lost
 from .search import BatchDone, Search, Topics
 from .tail import Tail
-from .totals import LogTotals, totals_of
+from .totals import LogTotals, bytes_below, totals_of
 from .writer import LogWriter
 
 _BASE_AGE_MS = 1000  # a base time is used for this long, because batches in one frame must have the same
@@ -314,6 +314,9 @@ class Log:
 
     def totals(self) -> LogTotals:
         return totals_of(list(self.writer.segments), self.tail, self.start_ms)
+
+    def unfreed_bytes(self) -> int:
+        return bytes_below(list(self.writer.segments), self.log_start_offset)
 
     def read(self, offset: int) -> RecordBatch | None:
         """Return the first batch that ends after `offset` if it is in memory; else None, and `load` may find it."""

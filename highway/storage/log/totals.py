@@ -1,5 +1,6 @@
 """The totals of a log, for operators."""
 
+from contextlib import suppress
 from typing import NamedTuple
 
 from highway.errors import CorruptionError
@@ -40,3 +41,19 @@ def totals_of(segments: list[Segment], tail: Tail, start_ms: int) -> LogTotals:
     if oldest_ms is None and (first := tail.batches[:1]):
         oldest_ms = first[0].last_ms
     return LogTotals(len(segments), records, raw_bytes, stored_bytes, oldest_ms, end_offset)
+
+
+def bytes_below(segments: list[Segment], offset: int) -> int:
+    """Return the bytes of the segments before the frames that may hold `offset`. This may read indexes."""
+    size = 0
+    for segment in segments:
+        if segment.base_offset >= offset:
+            break
+        with suppress(CorruptionError, OSError):  # `totals_of` leaves such a segment out too
+            index = segment.index
+            if segment.next_offset <= offset:
+                size += segment.length
+            elif (entry := index.locate(offset)) > 0:
+                start, _ = index.region(entry)
+                size += start
+    return size
