@@ -112,6 +112,25 @@ def read_single(data: bytes, known_topics: dict[bytes, Any], rules: Rules, /) ->
     return (routes[0], packet_ids[0], payloads[0]) if routes and not blocks[0] else None
 
 
+def peek_topic(data: bytes, position: int) -> tuple[bytes, int]:
+    """Return the unchecked topic name and the end of the packet at `position`.
+
+    The name is empty unless the packet is a complete PUBLISH whose fixed header lets it be plain.
+    """
+    if position + SHORTEST_BYTES > len(data) or not 0x30 <= data[position] <= 0x35:
+        return b"", position
+    remaining = data[position + 1]
+    body = position + 2
+    if remaining > 0x7F:
+        remaining = remaining & 0x7F | data[body] << 7
+        body += 1
+    end = body + remaining
+    name_end = body + 2 + (data[body] << 8 | data[body + 1])
+    if remaining > MAX_REMAINING or not name_end <= end <= len(data):
+        return b"", position
+    return data[body + 2 : name_end], end
+
+
 @cache
 def _ascii_pairs(requests: tuple[bytes, ...]) -> re.Pattern[bytes]:
     """Return a pattern for valid blocks that have nothing but user properties in printable ASCII, and no request.

@@ -61,12 +61,6 @@ class PublishPacket:
         )
 
 
-def topic_name_in(data: bytes) -> bytes:
-    """Return the topic name of the PUBLISH that `data` begins with, without any check; other bytes if there is none."""
-    start = 4 if data[1:2] < b"\x80" else 5
-    return data[start : start + int.from_bytes(data[start - 2 : start], "big")]
-
-
 def publish_properties(raw: bytes) -> Properties:
     """Decode the raw property block of a PUBLISH."""
     return decode_properties(raw, PacketType.PUBLISH)

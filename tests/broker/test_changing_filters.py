@@ -288,7 +288,7 @@ def test_pausing_and_resuming_subscriptions_costs_in_proportion_to_their_number(
         publisher, burst = harness.connect("p"), b"".join(packets.publish(name, b"1") for name in [*names, COMMAND])
 
         def pause_and_resume():
-            publisher.send(burst)
+            publisher.send(packets.PINGREQ + burst)  # at the start of a read, the first 100 new topics cost less
             harness.broker.reconfigure(replace(harness.settings, acl=RIGHT))
             peer.send(packets5.subscribe(1, *((name, 0) for name in names)) if is_repeated else packets.PINGREQ)
 

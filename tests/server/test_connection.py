@@ -155,7 +155,7 @@ def test_the_last_of_many_packets_is_handled_after_the_connection_is_lost(
     connection.connection_made(SlowTransport())  # type: ignore[arg-type]
     connection.data_received(packets.connect("c", will=("gone", b"", 0, False)))
     harness.settle()
-    flood = (packets.publish("a", b"1") + packets.publish("b", b"2")) * 1500
+    flood = (packets.publish("a", b"1") + packets.PINGREQ + packets.publish("b", b"2")) * 1500
     connection.data_received(flood + packets.DISCONNECT)
     connection.connection_lost(None)
     assert shared.loop.run()  # type: ignore[attr-defined]

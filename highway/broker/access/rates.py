@@ -48,6 +48,10 @@ class ClientRates:
         self._messages.take(key, settings.publish_rate, messages, now)
         self._bytes.take(key, settings.publish_bytes, size, now)
 
+    def allows_topic(self, key: str) -> bool:
+        """Return whether a client may use another new topic without a debt."""
+        return self._topics.left(key, self._core.settings.new_topics, self._core.clock.monotonic()) >= 1
+
     def charge_topics(self, key: str, count: int) -> bool:
         """Count topics that were not in use before; return whether the client is in debt now."""
         return self._topics.take(key, self._core.settings.new_topics, count, self._core.clock.monotonic()) > 0

@@ -2,7 +2,7 @@
 
 A message comes in one of three ways:
 
-    1. plain       its topic is known and it asks for nothing special (`mqtt/plain_messages.py`)
+    1. plain       its topic is known or passes `_check_topic`, and it asks for nothing special (`mqtt/plain_messages.py`)
     2. checked     any other PUBLISH. After the checks of its topic, `Router.know_topic` may let it be known
     3. bundled     a bridge has packed many messages into one PUBLISH (`extensions/bundle.py`)
 
@@ -40,7 +40,7 @@ from highway.broker.sessions.recipient import Recipient
 from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
 from highway.broker.topic_tables import MAX_NAME_BYTES
 from highway.coroutines import wait_for
-from highway.errors import ProtocolError, StorageError, UnknownSequenceError
+from highway.errors import MqttError, ProtocolError, StorageError, UnknownSequenceError
 from highway.log_lines import about
 from highway.mqtt import (
     PUBACK,
@@ -57,8 +57,10 @@ from highway.mqtt import (
     ReasonCode,
     ServerProtocol,
     ack_bytes,
+    validate_topic_name,
 )
-from highway.mqtt.publish import MAX_ALIASED_TOPIC_BYTES, topic_name_in
+from highway.mqtt.plain_messages import peek_topic
+from highway.mqtt.publish import MAX_ALIASED_TOPIC_BYTES
 from highway.storage import BALANCED, FAST, FLAG_QOS_MASK, FLAG_RETAIN, SAFE, Durability
 
 from .client import Client
@@ -69,7 +71,7 @@ _PUBLISH = Right.PUBLISH  # attributes of an enum are slow
 _ACKNOWLEDGEMENTS: dict[int, type[AckPacket]] = {1: PubackPacket, 2: PubrecPacket}  # by QoS
 _USUAL_ALIAS_BYTES = TOPIC_ALIAS_MAXIMUM * MAX_NAME_BYTES
 _USUAL_STAMP_BYTES = 16 * SLOT_BYTES
-_TURN_NEW_TOPICS = 100  # of a bundle in one turn, 40 us each
+_TURN_NEW_TOPICS = 100  # of a read or a bundle in one turn, 40 us each
 
 
 class Publisher:
@@ -133,16 +135,16 @@ class Publisher:
     def take_plain(self, data: bytes) -> int:
         """Take the plain messages at the start of a read; return the position after them."""
         decoder = self._decoder
-        # PUBACK is the two bytes with which that packet begins. After the CONNECT, only a PUBLISH sorts lower.
-        if not decoder.known_topics and data < PUBACK:
-            self._know_first_topic(data)
-            if not decoder.known_topics:
-                return 0
+        if not decoder.known_topics and not self._check_topics(data, 0):
+            return 0
         single = decoder.read_single(data)
-        if single is None:
-            return self._take_columns(partial(decoder.read_plain, data, 0))
-        self._take_single(*single)
-        return len(data)
+        if single is not None:
+            self._take_single(*single)
+            return len(data)
+        position = self._take_columns(partial(decoder.read_plain, data, 0))
+        if position < len(data) and self._client.publisher is self and self._check_topics(data, position):
+            return self._take_columns(partial(decoder.read_plain, data, position))
+        return position
 
     def take_plain_from(self, protocol: ServerProtocol, *, is_metered: bool) -> None:
         """Take the plain messages that come next in the inbox; if `is_metered`, as many as the rates allow."""
@@ -166,15 +168,44 @@ class Publisher:
         self._rates.charge(self._client.rate_key, len(payloads), max(packet_bytes, without_aliases))
         return position
 
-    def _know_first_topic(self, data: bytes) -> None:
-        """Let the first message of a connection be plain if only the client's right to its topic has to be checked.
+    def _check_topics(self, data: bytes, position: int) -> bool:
+        """Check the topics of the messages from `position` on, so that they can be plain; return whether the first passed.
 
-        It is the only message of most sensors, and earlier ones have brought the topic through all other checks.
+        This refuses nothing: it ends at the first topic that doesn't pass, and leaves its message to `on_publish`.
         """
-        route = self._router.route_in_use(topic_name_in(data))
-        rights = self._recipient.rights
-        if route is not None and (rights is None or rights.verdict(_PUBLISH, route.topic_name)):
-            self._know_topic(route)
+        topic_name, position = peek_topic(data, position)
+        if not topic_name or topic_name in self._decoder.known_topics or not self._check_topic(topic_name):
+            return False
+        left = _TURN_NEW_TOPICS
+        while position < len(data) and (left := left - 1):
+            topic_name, position = peek_topic(data, position)
+            if topic_name not in self._decoder.known_topics and not self._check_topic(topic_name):
+                break
+        return True
+
+    def _check_topic(self, topic_name: bytes) -> bool:
+        """Let a topic be known if it passes all checks at once; return whether it is known now."""
+        router, rights = self._router, self._recipient.rights
+        route = router.route_in_use(topic_name)
+        if route is None and not self._may_begin(topic_name):
+            return False
+        if rights is not None and not rights.verdict(_PUBLISH, topic_name):
+            return False
+        if route is None:
+            topics_before = router.new_topics
+            route = router.route(topic_name)
+            self._count_new_topics(topics_before)
+            router.resolve_early(route)
+        self._know_topic(route)
+        return topic_name in self._decoder.known_topics
+
+    def _may_begin(self, topic_name: bytes) -> bool:
+        """Return whether a name is valid and no request such as `$fetch`, and `new_topics` lets the client use it now."""
+        try:
+            validate_topic_name(topic_name)
+        except MqttError:
+            return False
+        return not topic_name.startswith(b"$") and self._rates.allows_topic(self._client.rate_key)
 
     def _take_single(self, route: Route, packet_id: bytes, payload: bytes) -> None:
         """Take a read that is one plain QoS 1 message, in half the time of `_take_columns`."""
