@@ -307,14 +307,14 @@ def test_the_fields_of_clients_sessions_and_readers_change_only_in_their_own_mod
         "client.has_will = False",
         "self._client.inbox.has_more |= True",
         "other.since_ms = 0",
-        "session.dirty = True",
+        "session.persistent = True",
         "del recipient.inflight.resend[1]",
         "reader.offsets.postponed.clear()",
         "due, _ = recipient.due, 1; due.pop(online)",
     ],
 )
 def test_changes_of_foreign_fields_are_found(statement):
-    code = f"class Group:\n  def wake(self):\n    self.dirty = True\n    {statement}"
+    code = f"class Group:\n  def wake(self):\n    self.persistent = True\n    {statement}"
     assert len(foreign_changes("broker/delivery/groups/group.py", code)) == 1
 
 

@@ -56,6 +56,7 @@ class Core:
     devices: Devices = field(default_factory=Devices)
     caches: ClientCaches = field(default_factory=ClientCaches)
     memory_budget: MemoryBudget = field(init=False)
+    dirty_sessions: dict[str, None] = field(default_factory=dict)  # the client ids of `Session.mark_dirty`
     last_missed: tuple[str, str] = ("", "")  # the last reader that missed stored messages, and the log
     warned_of_qos_2: set[str] = field(default_factory=set)  # the logs of entries with `expires_after`
     peers: Peers = field(default_factory=Peers)

@@ -24,7 +24,7 @@ from .turns import TURN_S, TimerHandle
 POSITIONS_INTERVAL_S = 1.0
 # Positions in one log that are stored per interval, on average, although they have only passed messages for others.
 IDLE_POSITIONS = 200
-# A round passes all clients. A busy broker syncs right after each regular round, and must not do all of them twice.
+# A busy broker syncs right after each regular round. That sync must not start a second round.
 _JUST_STORED_S = 0.05
 
 
@@ -70,30 +70,36 @@ class PositionStore:
             rounds_apart = 1 + len(feed.cursors) // IDLE_POSITIONS
             if feed.has_advanced and round_number % rounds_apart == 0:
                 feed.note_live_positions()
-        recipients = [client.recipient for client in self._clients.values()]
-        moved = [recipient for recipient in recipients if recipient is not None and recipient.session.dirty]
-        left: list[Recipient | Group] = [*moved, *self._groups.values()]
+        left: list[str | Group] = [*self._core.dirty_sessions, *self._groups.values()]
         while self._store_some(left):
             await self._sleep(0)
 
-    def _store_some(self, left: list[Recipient | Group]) -> bool:
-        """Store the positions of as many of `left` as fit into one turn of the event loop; return whether to go on."""
+    def _store_some(self, left: list[str | Group]) -> bool:
+        """Store the positions of as many client ids and groups as fit into one turn; return whether to go on."""
         core = self._core
         puts: Puts = []
         turn_ends = core.clock.monotonic() + TURN_S
         while left and core.storage.fault is None:
-            served = left.pop()
-            session_or_group = served.session if isinstance(served, Recipient) else served
-            if not session_or_group.dirty:
-                continue
-            try:
-                puts += session_or_group.checkpoint()
-            except Exception as error:  # noqa: BLE001  it is logged
-                served.failed(error)
+            puts += self._checkpoint(left.pop())
             if core.clock.monotonic() >= turn_ends:
                 break
         core.store(puts, Durability.FAST)
         return bool(left) and core.storage.fault is None
+
+    def _checkpoint(self, due: str | Group) -> Puts:
+        served: Recipient | Group | None
+        if isinstance(due, Group):
+            served = due if due.dirty else None
+        else:
+            del self._core.dirty_sessions[due]
+            served = self._clients[due].recipient if due in self._clients else None
+        if served is None:
+            return []
+        try:
+            return served.checkpoint() if isinstance(served, Group) else served.session.checkpoint()
+        except Exception as error:  # noqa: BLE001  it is logged
+            served.failed(error)
+            return []
 
     async def _sleep(self, seconds: float) -> None:
         """Like `Core.sleep`, but for ever if the broker is closed meanwhile."""
