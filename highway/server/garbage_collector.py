@@ -25,8 +25,8 @@ from highway.tasks import Regular, Tasks
 logger = logging.getLogger("highway.server")
 
 # New objects that start a young collection. The default of 700 would start one for every few messages, over lists and
-# tuples without cycles. With 50,000 one would take ten milliseconds.
-YOUNG_OBJECTS = 10_000
+# tuples without cycles. With 10,000, the first messages of a fleet would cause pauses of up to 7 ms.
+YOUNG_OBJECTS = 2000
 # Python subtracts freed objects from the new ones. While clients replace old objects by new ones, the count stays low
 # and the young generation grows to the size of the fleet. So young collections also run at this interval.
 YOUNG_INTERVAL_S = 0.1

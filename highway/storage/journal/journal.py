@@ -45,7 +45,7 @@ from .sync_mark import SyncMark, SyncMarker
 _MAX_FRAME_BYTES = 8 * 1024 * 1024
 # Nothing is written or acknowledged during a sync. To keep it short, each full chunk of the file goes to the disk
 # beforehand. Reading back in chunks also takes a fifth of the time, because it needs no fresh memory.
-_CHUNK_BYTES = 1024 * 1024
+_CHUNK_BYTES = 256 * 1024
 
 # (log id, batch or None, further encoded entries). One item is always written in one frame.
 Item: TypeAlias = tuple[int, RecordBatch | None, Sequence[bytes]]
