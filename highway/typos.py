@@ -10,6 +10,7 @@ from collections.abc import Iterable
 
 _MAX_WORD_CHARS = 100
 _MIN_ABBREVIATION_CHARS = 3
+ONE_LETTER_OFF = 0.87  # as `likeness`: `topics` for `topic`, but not `port` for `proxy`
 
 # Our word -> what other programs call it. Similar spelling would find none of these, or a wrong one.
 _SYNONYMS = {
@@ -31,7 +32,7 @@ _SYNONYMS = {
     "help": "h ?",
     # Commands.
     "serve": "start run",
-    "reload": "restart",
+    "retry": "restart reconnect",
     "status": "health info",
     "devices": "sensors",
     "sessions": "clients",
@@ -52,7 +53,7 @@ _SYNONYMS = {
     "tls": "ssl",
     "file": "path",
     "log": "name",
-    "password_file": "users",
+    "password_file": "users username",
     "above": "max maximum over high greater_than gt",
     "below": "min minimum under low less_than lt",
     "margin": "hysteresis deadband",
@@ -60,13 +61,27 @@ _SYNONYMS = {
     "valid": "range",
     "retention": "keep retain",
     "history_bytes": "history_size",
-    "retention_bytes": "retention_size",
+    "retention_bytes": "retention_size max_size",
     "directory": "path folder",
     "expires_after": "ttl time_to_live expiry expiration max_age message_expiry message_expiry_interval",
     "silent_after": "timeout offline_after",
     "time_field": "time timestamp",
-    "bind": "host address ip",
-    "addresses": "host server url",
+    "bind": "host address ip interface",
+    "addresses": "host port server url",
+    "url": "host port database user username bucket org",
+    "http": "dashboard api web webhook metrics",
+    "logging": "log_file",
+    "sinks": "notifications outputs",
+    "columns": "fields",
+    "token": "password",
+    "websocket": "protocol",
+    "cafile": "ca ca_cert cacert",
+    "keyfile": "private_key",
+    "data_dir": "persistence persistence_location",
+    "max_bytes": "max_size",
+    "max_connections": "max_clients",
+    "max_packet": "max_message_size message_size_limit",
+    "urgent": "severity priority",
 }
 
 _TYPOGRAPHIC_QUOTES = "\u2018\u2019\u201a\u201c\u201d\u201e\xab\xbb\xb4`"
@@ -81,10 +96,14 @@ def nearest(word: str, known: Iterable[str], *, likeness: float = 0.6) -> str | 
     choices = {_folded(choice): choice for choice in sorted(known)}
     if typed in choices:
         return choices[typed]
-    found = [choice for choice in choices if typed in _SYNONYMS.get(choice, "").split()]
+    found = difflib.get_close_matches(typed, choices, n=1, cutoff=max(likeness, ONE_LETTER_OFF))
+    found += [choice for choice in choices if typed in _SYNONYMS.get(choice, "").split()]
+    if likeness < 1:  # our word among others, as in `allow_anonymous`
+        found += sorted((choice for choice in choices if f"_{choice}_" in f"_{typed}_"), key=len, reverse=True)
     found += difflib.get_close_matches(typed, choices, n=1, cutoff=likeness)
     if likeness < 1:
         found += [choice for choice in choices if _abbreviates(typed, choice) or _abbreviates(choice, typed)]
+        found += [choice for choice in choices if typed.isalpha() and sorted(choice) == sorted(typed)]
     return choices[found[0]] if found else None
 
 
@@ -113,6 +132,13 @@ def character_mistake(text: str) -> str:
 def looks_like_names(name: str) -> bool:
     """Return whether a user name or client id was probably meant as several."""
     return SEPARATOR.search(name) is not None and "=" not in name  # CN=anna,O=plant is one name
+
+
+def wildcard_remedy(text: str) -> str:
+    """Return the end of the error for an invalid topic filter, or ""."""
+    if re.search(r"[#+][,; ]+\S", text):
+        return "; give each filter an item of its own"
+    return "; write wildcards as in cold/+/temp or cold/#" if re.search(r"[^/][#+]|\+[^/]|#.", text) else ""
 
 
 def filter_mistake(text: str) -> str:

@@ -5,19 +5,25 @@ from collections.abc import Iterator
 from functools import cache
 from typing import NamedTuple, get_origin
 
-from highway.config.problems import KeyPath, did_you_mean
+from highway.config.mosquitto_keywords import LEFT_OUT, MOSQUITTO_KEYWORDS, USE_IMPORT
+from highway.config.problems import KeyPath
 from highway.config.schema import ConfigFile, TopicSection
 from highway.config.sections import Section
 from highway.config.spelling import types_by_key
 from highway.config.yaml_errors import MISSING_COLON, MISSING_TOPIC
 from highway.config.yaml_loader import Document
-from highway.typos import character_mistake, nearest
+from highway.typos import ONE_LETTER_OFF, character_mistake, nearest
 
 _NAME = "NAME"  # in a place, for a key that the operator chooses
-_ONE_LETTER_OFF = 0.88  # as `likeness`: `topics` for `topic`, but not `port` for `proxy`
+_CLOSE = 0.7  # a suggestion with less likeness is often wrong
+# In a bridge or sink, these are meant as other programs have them. Moving them to our key of that name would do harm.
+_FALSE_FRIENDS = {("bridges", "insecure"), ("sinks", "insecure"), ("sinks", "type")}
+_VAGUE_KEYS = ("file", "path", "type", "format", "user", "topic")  # they say nothing about the section that is meant
 _KEY_AND_VALUE = re.compile(r"([a-z_]+)[ =]+\S")
 _NEGATION = re.compile(r"not($|[-_ ]|equal)", re.IGNORECASE)
+_SLIPPED_LETTERS = 2
 _SHOWN_KEYS = 8
+_SHOWN_OPTIONAL_KEYS = 2  # after the required ones
 
 
 class _Level(NamedTuple):
@@ -70,15 +76,61 @@ def explain_unknown_key(document: Document, path: KeyPath) -> str:
         return MISSING_TOPIC
     if _NEGATION.match(key) and "equals" in known:
         return "unknown key; a rule can't be negated: name the value that raises the alarm, with `equals`"
-    meant = nearest(key, known, likeness=_ONE_LETTER_OFF)
+    if (path[0], key) in _FALSE_FRIENDS:
+        return f"unknown key; {_choices(known)}"
+    meant = nearest(key, known, likeness=ONE_LETTER_OFF)
     # `alarm` is a key of its own, and no abbreviation of `alarm_time`.
     is_misspelt = meant and not meant.startswith(f"{key}_") and document.node_at((*path[:-1], meant)) is None
     if not is_misspelt and (advice := _key_as_name(path[:-1]) or _other_place(document, path)):
         return f"unknown key here; {advice}"
-    # A key of a distant section may be a coincidence, so it comes last.
+    # Single words, such as `user`, are not mosquitto's alone.
+    if "_" in key and key in MOSQUITTO_KEYWORDS - all_keys():
+        advice = LEFT_OUT.get(key) or _suggestion(path)
+        return f"unknown key ({USE_IMPORT}); {advice}"
+    return f"unknown key; {_suggestion(path)}"
+
+
+def _suggestion(path: KeyPath) -> str:
+    """Return the key that was probably meant, in this section or one directly below; or else all keys of this one."""
+    key, level = str(path[-1]), _level_at(path[:-1])
+    if meant := nearest(key, level.known, likeness=_CLOSE):
+        if nearest(key, [meant], likeness=1):  # another program's word for it
+            return f"did you mean {meant!r}?{meaning_of((*path[:-1], meant))}"
+        return f"did you mean {meant!r}?" if abs(len(key) - len(meant)) <= _SLIPPED_LETTERS else _guess(path, meant)
+    # A key of a distant section may be a coincidence, so the choices come first.
     other = key if key in all_keys() else key.removesuffix("s")
-    places = "" if nearest(key, known) else _places_of(other, _Level(ConfigFile))
-    return f"unknown key{did_you_mean(key, known)}" + (places and f"; `{other}` is a key of {places}")
+    if other not in _VAGUE_KEYS and (places := _places_of(other, _Level(ConfigFile))):
+        return f"{_choices(level.known)}; `{other}` is a key of {places}"
+    for place, inner in _walk(level):
+        if len(place) - place.count(_NAME) == 1 and (meant := nearest(key, inner.known, likeness=ONE_LETTER_OFF)):
+            return _guess(path, *place, meant)
+    return _choices(level.known)
+
+
+def _guess(path: KeyPath, *meant: str) -> str:
+    """Suggest a key that only shares a word with the typed one, so that the operator can tell a wrong guess."""
+    choices = _choices(_level_at(path[:-1]).known)
+    return f"did you mean {'.'.join(meant)!r}?{meaning_of((*path[:-1], *meant))} Here, {choices}"
+
+
+def _choices(known: list[str]) -> str:
+    return f"one of {', '.join(sorted(known))} is expected" if known else "none is expected here"
+
+
+def meaning_of(path: KeyPath) -> str:
+    """Return the first sentence that the reference has for a key, in parentheses after a space; or ""."""
+    level = _level_at(path[:-1])
+    sentence = _first_sentences(level.section).get(str(path[-1])) if path and not level.has_names else None
+    return f" (`{path[-1]}`: {sentence})" if sentence else ""
+
+
+@cache
+def _first_sentences(section: type[Section]) -> dict[str, str]:
+    texts = section.descriptions()
+    return {
+        field.alias or name: texts.get(name, "").partition(". ")[0].removesuffix(".")
+        for name, field in section.model_fields.items()
+    }
 
 
 def _punctuation(document: Document, path: KeyPath, known: list[str]) -> str:
@@ -174,5 +226,8 @@ def section_advice(path: KeyPath, given: object) -> str:
     if isinstance(given, list) and any(isinstance(item, dict) for item in given):
         return _missing_parent(level, given[0]) or "write all its keys together, without '-' or [...]"
     required = [field.alias or name for name, field in level.section.model_fields.items() if field.is_required()]
-    shown = (required or level.known)[:_SHOWN_KEYS]
-    return f"write {{KEY: VALUE}}, with keys such as {', '.join(shown)}" if shown else ""
+    shown = list(dict.fromkeys(required + level.known))[
+        : len(required) + _SHOWN_OPTIONAL_KEYS if required else _SHOWN_KEYS
+    ]
+    or_none = ", or leave the key out" if given in (False, "no", "off", "none") else ""
+    return f"write {{KEY: VALUE}}, with keys such as {', '.join(shown)}{or_none}" if shown else ""

@@ -9,7 +9,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from highway.log_lines import HIDDEN, hide_credentials
-from highway.typos import nearest
 
 KeyPath = tuple[str | int, ...]
 
@@ -17,7 +16,6 @@ KeyPath = tuple[str | int, ...]
 MAX_PROBLEMS = 50
 # Of a key or a sentence. They may quote a value, which in a wrong file can have megabytes.
 _MAX_CHARACTERS = 800
-_CLOSE = 0.7  # a suggestion with less likeness is often wrong
 
 ENVIRONMENT = "environment "  # the start of a variable's mark
 _SECRET_NAME = re.compile(r"secret|passw|passphrase|token|private|credential|(^|_|api)(key|pass|pwd?)$", re.IGNORECASE)
@@ -98,12 +96,3 @@ def render_path(path: KeyPath) -> str:
         else:
             text += f".{part}" if text else part
     return text
-
-
-def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """Return `; did you mean 'retention'?`, or the list of possible words if none is similar."""
-    choices = sorted(known)
-    if meant := nearest(word, choices):
-        is_close = nearest(word, choices, likeness=_CLOSE) == meant
-        return f"; did you mean {meant!r}?" + ("" if is_close else f" The choices are {', '.join(choices)}")
-    return f"; one of {', '.join(choices)} is expected" if choices else ""

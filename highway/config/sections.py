@@ -41,6 +41,7 @@ from highway.durations import SCHEMA_PATTERN, format_duration, parse_duration
 from highway.errors import MqttError
 from highway.mqtt.topics import validate_topic_filter
 from highway.tls import server_context
+from highway.typos import wildcard_remedy
 
 _SIZE_PATTERN = "[0-9]{1,19} ?(B|[kMGT]B|[KMGT]iB)"
 
@@ -114,10 +115,7 @@ def valid_filter(text: str) -> str:
     try:
         validate_topic_filter(text.encode())
     except (MqttError, UnicodeEncodeError) as error:
-        remedy = "; give each filter an item of its own" if re.search(r"[#+][,; ]+\S", text) else ""
-        if not remedy and re.search(r"[^/][#+]|\+[^/]|#.", text):
-            remedy = "; write wildcards as in cold/+/temp or cold/#"
-        raise ValueError(f"{text!r} is not a valid topic filter: {error}{remedy}") from None
+        raise ValueError(f"{text!r} is not a valid topic filter: {error}{wildcard_remedy(text)}") from None
     return text
 
 

@@ -27,6 +27,7 @@ from highway.config.expiry import warn_of_expiry
 from highway.config.history import check_history
 from highway.config.likely_mistakes import warn_of_likely_mistakes
 from highway.config.listeners import check_listeners
+from highway.config.mosquitto_keywords import MOSQUITTO_KEYWORDS, USE_IMPORT
 from highway.config.problems import ENVIRONMENT, MAX_PROBLEMS, KeyPath, Mark
 from highway.config.schema import ConfigFile, LogKeys, TopicSection
 from highway.config.secret_files import find_secret_file
@@ -204,6 +205,8 @@ def _load_section(path: Path) -> Node:
     root = _load_file(path, Mark(str(path)))
     if not isinstance(root.value, dict) and not root.problems:
         fault = "keys such as `listeners:` are expected here, not a list or a single value"
+        if isinstance(root.value, str) and not MOSQUITTO_KEYWORDS.isdisjoint(root.value[:1000].split()):
+            fault += f"; write `KEY: VALUE`; {USE_IMPORT}"
         if isinstance(root.value, list) and any("topic" in entry for entry in root.plain() if isinstance(entry, dict)):
             if path.parent.name == "conf.d":
                 fault += "; above topic entries, add the line `topics:`"

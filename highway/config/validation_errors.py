@@ -6,9 +6,9 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from highway.config.bridges import TOPIC_TAGS
-from highway.config.misplaced_keys import all_keys, explain_unknown_key, section_advice
+from highway.config.misplaced_keys import all_keys, explain_unknown_key, meaning_of, section_advice
 from highway.config.problems import MAX_PROBLEMS, KeyPath, hide_named_secret, is_secret_name
-from highway.config.yaml_errors import MISSING_SPACE, NO_COMMA, comment_mistake
+from highway.config.yaml_errors import MISSING_SPACE, MISSING_TOPIC, NO_COMMA, comment_mistake
 from highway.config.yaml_loader import MISSING_VALUE, Document
 from highway.log_lines import HIDDEN, hide_credentials
 from highway.typos import character_mistake
@@ -80,6 +80,8 @@ def _wrong_value(document: Document, path: KeyPath, detail: ErrorDetails) -> str
         return MISSING_SPACE.format(key[1])
     if detail["type"] == "string_type" and isinstance(given, list):
         text = "text is expected here, not {}; this key takes one value, and no list"
+    elif detail["type"] == "int_type" and isinstance(given, list):
+        text = "a whole number is expected here, not {!r}; this key takes one value, and no list"
     elif detail["type"] == "string_type" and isinstance(given, dict):
         text = "text is expected here, not {}; put a text with braces or ': ' in quotes"
     node = document.node_at(path)
@@ -92,6 +94,9 @@ def _wrong_value(document: Document, path: KeyPath, detail: ErrorDetails) -> str
     else:
         value = hide_credentials(document.spelling_of(path) or str(given))[:_SHOWN_LENGTH]
     fault = text.format(hide_named_secret(value), **detail.get("ctx", {}))
+    # A switch in place of a text shows that the key is misunderstood.
+    if detail["type"] == "missing" or (detail["type"] == "string_type" and isinstance(given, bool)):
+        fault += meaning_of(path)
     advice = _advice(path, detail)
     return f"{fault}; {advice}" if advice else fault
 
@@ -106,6 +111,10 @@ def _advice(path: KeyPath, detail: ErrorDetails) -> str:
             return NO_COMMA
     if _TEXTS.get(kind) == _SECTION:
         return section_advice(path, given)
+    if kind == "list_type" and isinstance(given, str) and path == ("auth", "acl"):
+        return "write rules such as `- {allow: publish, topic: cold/+}`; `highway acl import` translates an ACL file"
+    if kind == "list_type" and isinstance(given, dict) and path == ("topics",) and any("/" in key for key in given):
+        return MISSING_TOPIC
     if kind == "list_type":
         return "put '- ' before the first key of each item" if isinstance(given, dict) else "put it in [...]"
     if kind == "missing" and len(path) > 1 and isinstance(path[-2], int) and path[-2] > 0:

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from highway.config import mosquitto_keywords as keywords
 from highway.config.text_files import TextFileError, numbered_lines, read_text
 from highway.errors import ConfigError
-from highway.importing import keywords
 from highway.importing.lines import Line, Report
 from highway.importing.plugins import Kind, Plugin
 

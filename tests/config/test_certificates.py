@@ -228,10 +228,13 @@ def test_client_certificates_need_an_authority(write):
 @pytest.mark.parametrize(
     ("tls", "problem"),
     [
-        ("{}", "listeners.a.tls.certfile: this key is missing, and has no default"),
+        (
+            "{}",
+            "listeners.a.tls.certfile: this key is missing, and has no default (`certfile`: Server certificate, followed by the intermediate certificates)",
+        ),
         (
             "true",
-            "listeners.a.tls: a section with keys of its own is expected here, not 'true'; write {KEY: VALUE}, with keys such as certfile",
+            "listeners.a.tls: a section with keys of its own is expected here, not 'true'; write {KEY: VALUE}, with keys such as certfile, keyfile, cafile",
         ),
         (
             "{certfile: 5}",

@@ -140,6 +140,39 @@ def test_an_invalid_file_gets_one_error_that_names_the_cause(right, typed, line,
     assert words in problem
 
 
+@pytest.mark.parametrize(
+    ("typed", "words"),
+    [
+        ("allow_anonymous: true", "did you mean 'auth.anonymous'?"),
+        ("listeners: {a: {allow_anonymous: true}}", "did you mean 'auth.anonymous'?"),
+        ("log_level: debug", "did you mean 'logging.level'?"),
+        ("max_packet_size: 1MB", "did you mean 'limits.max_packet'?"),
+        ("log_dest: stdout", "Highway logs to standard error"),
+        ("acl_file: acl", "`highway import mosquitto`"),
+        ("listener 1883\nallow_anonymous true", "`highway import mosquitto`"),
+        ("storage: {retention: 7d}", "`retention` is a key of defaults or topics"),
+        ("defaults: {retention_days: 7}", "did you mean 'retention'?"),
+        ("topics: [{topic: a, silent_delay: 1h}]", "silent_after"),
+        ("notifications: {email: a}", "did you mean 'sinks'?"),
+        ("listeners: {a: {tls: true}}", "certfile, keyfile"),
+        ("listeners: {a: {tls: false}}", "leave the key out"),
+        ("listeners: {a: {tsl: {}}}", "did you mean 'tls'?"),
+        ("listeners: {a: {websocket: true}}", "URL path"),
+        ("listeners: {a: {port: [1, 2]}}", "takes one value"),
+        ("bridges: {up: {address: 'a:1'}}", "did you mean 'addresses'?"),
+        ("bridges: {up: {port: 1}}", "HOST:PORT"),
+        ("bridges: {up: {tls: {insecure: true}}}", "one of alpn, cafile"),
+        ("sinks: {a: {type: postgres}}", "postgresql"),
+        ("sinks: {a: {postgresql: {table: a}}}", "postgresql://"),
+        ("sinks: {a: {influxdb: {url: 'http://a', bucket: b}}}", "bucket=BUCKET"),
+    ],
+)
+def test_a_setting_as_other_programs_have_it_leads_to_ours(typed, words, tmp_path):
+    with pytest.raises(ConfigError) as raised:
+        load(tmp_path, SITE, typed)
+    assert words in str(raised.value)
+
+
 def test_a_topic_filter_as_a_key_is_explained(tmp_path):
     with pytest.raises(ConfigError, match="begins like `- topic: "):
         load(tmp_path, "topic: cold/+", "cold/+:")

@@ -8,10 +8,10 @@ import pytest
 
 from highway.broker.access.authorisation import ALARMS, RESERVED
 from highway.broker.connections.connect import ASSIGNED_PREFIX
-from highway.config import Source
+from highway.config import Source, mosquitto_keywords as keywords
 from highway.config.yaml_output import to_tree
 from highway.errors import ConfigError
-from highway.importing import keywords, listeners, mosquitto
+from highway.importing import listeners, mosquitto
 from highway.importing.lines import Report
 from tests.harness.certificates import Authority
 from tests.harness.depth import seeds

@@ -85,3 +85,6 @@ LEFT_OUT = _by_keyword(
         ),
     }
 )
+
+MOSQUITTO_KEYWORDS = OF_ACCESS.union(OF_LISTENER, OF_BRIDGE, OF_BROKER, OF_PLUGINS, RESTRICTIONS, LEFT_OUT)
+USE_IMPORT = "`highway import mosquitto` translates a mosquitto.conf"
