@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import socket
 from collections.abc import Callable, Collection
@@ -21,13 +22,15 @@ from highway.errors import ConfigError, MqttError
 from highway.installed import install_root, installed_brokers
 from highway.mqtt.topics import validate_topic_filter, validate_topic_name
 from highway.process import socket_address
-from highway.typos import character_mistake, filter_mistake
+from highway.typos import character_mistake, filter_mistake, wildcard_remedy
 
 # The same as in `highway.server.http`. Importing that would load the whole broker.
 ADMIN_SOCKET = "admin.sock"
 ANSWER_TIMEOUT_S = 30.0
 _NAMES_SHOWN = 10
 WHERE = "name its configuration with -c FILE, or its data directory with --data-dir"
+# What a shell leaves of "$SYS/#", "$highway/alarms/#", "$replay/2h/..." and "$fetch/12/...".
+_AFTER_A_PREFIX = re.compile(r"/(#|broker|alarms|earliest|latest|@[^/]+|-?\d+|(\d+[smhdwy]o?)+|\d{4}-\d\d-[^/]+)(/|$)")
 
 _EXITS = {400: Exit.NOT_FOUND, 403: Exit.REFUSED, 404: Exit.NOT_FOUND, 409: Exit.REFUSED}
 
@@ -44,8 +47,19 @@ def check_topic_filter(text: str) -> None:
     _check_topic(text, validate_topic_filter)
     if mistake := filter_mistake(text):
         say(f"highway: {mistake}", err=True)
-    elif text.startswith("/alarms/"):
-        say(f"highway: the filter is {text!r}; a shell keeps `$highway` only inside single quotes", err=True)
+    elif _AFTER_A_PREFIX.match(text):
+        _say_prefix_may_be_lost(text)
+
+
+def explain_silent_filter(text: str) -> None:
+    """Warn of a filter that got no message. Until then, the rest of "$share/group/a" looks like any `/esp/temp`."""
+    if text.startswith("/") and not _AFTER_A_PREFIX.match(text):
+        _say_prefix_may_be_lost(text)
+
+
+def _say_prefix_may_be_lost(text: str) -> None:
+    prefix = "a prefix such as `$replay`, `$share`, `$SYS` or `$highway`"
+    say(f"highway: the filter is {text!r}; a shell keeps {prefix} only inside single quotes", err=True)
 
 
 def _check_topic(text: str, validate: Callable[[bytes], None]) -> None:
@@ -53,7 +67,7 @@ def _check_topic(text: str, validate: Callable[[bytes], None]) -> None:
     try:
         validate(text.encode())
     except (MqttError, UnicodeEncodeError) as error:
-        raise click.UsageError(f"invalid topic {text!r}: {mistake or error}") from error
+        raise click.UsageError(f"invalid topic {text!r}: {mistake or error}{wildcard_remedy(text)}") from error
     if mistake:
         say(f"highway: in the topic {text!r}, {mistake}", err=True)
 
@@ -85,8 +99,12 @@ def ask(data_dir: Path, method: str, path: str, *, body: object = None, **query:
 
 
 def _sentence(problem: dict[str, Any], log: str) -> str:
-    """Return the text of a problem detail, with the names of existing logs if `log` doesn't exist."""
+    """Return the text of a problem detail, and what exists instead of a missing log, bridge or session."""
     detail, logs = str(problem.get("detail", problem)), problem.get("logs")
+    if "bridges" in problem:
+        return f"{detail}; existing bridges: {listed(problem['bridges'])}"
+    if detail.startswith("there is no session"):
+        return f"{detail}; `highway sessions list` shows all"
     return f"{detail}; existing logs: {listed(logs)}{missing_log_hint([log], logs)}" if logs else detail
 
 

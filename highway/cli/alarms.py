@@ -147,7 +147,10 @@ def ack(topic_filter: str, data_dir: Path) -> None:
     """
     found = ask(data_dir, "POST", "alarms/ack", topic=topic_filter)
     if not found["acknowledged"]:
-        raise CommandError(f"no topic with an open alarm matches {topic_filter!r}", Exit.NOT_FOUND)
+        remark_if_unknown(data_dir, topic_filter)
+        total = ask(data_dir, "GET", "alarms", limit="1")["total"]
+        others = "`highway alarms` lists the open ones, and '#' matches all" if total else "no alarm is open"
+        raise CommandError(f"no topic with an open alarm matches {topic_filter!r}; {others}", Exit.NOT_FOUND)
     print_object(found, [f"{counted(found['acknowledged'], 'alarm')} acknowledged"])
 
 

@@ -1,6 +1,8 @@
 """`highway ban`: keep users, client ids and addresses from connecting."""
 
 import time
+from contextlib import suppress
+from ipaddress import ip_network
 from pathlib import Path
 
 import click
@@ -8,7 +10,7 @@ import click
 from highway.cli.admin_socket import ask
 from highway.cli.config_search import broker_options
 from highway.cli.nouns import Noun
-from highway.cli.output import Row, json_option, print_object, print_objects
+from highway.cli.output import Row, json_option, print_object, print_objects, remark
 from highway.log_lines import counted
 
 _reason = click.option("--reason", help="A note that `highway ban list` shows.")
@@ -26,6 +28,10 @@ def _add(data_dir: Path, kind: str, name: str, reason: str | None) -> None:
     found = ask(data_dir, "POST", "bans", kind=kind, name=name, reason=reason)
     closed = counted(found["disconnected"], "connection")
     print_object(found, [f"{kind} {found['name']}: banned; {closed} closed"])
+    if kind != "address" and not found["disconnected"]:
+        with suppress(ValueError):
+            ip_network(name, strict=False)
+            remark(f"highway: this bans a {kind} with that name; for an IP address, use `highway ban address`")
 
 
 @ban.command()

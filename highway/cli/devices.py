@@ -11,6 +11,7 @@ from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.output import Row, age, json_option, number, print_object, print_objects, span, wants_json
 from highway.cli.terminal import say
+from highway.cli.unknown_topics import remark_if_unknown
 from highway.log_lines import counted
 from highway.typos import nearest
 
@@ -72,6 +73,7 @@ def _forget(data_dir: Path, topic_filter: str) -> None:
     check_topic_filter(topic_filter)
     found = ask(data_dir, "DELETE", "devices", topic=topic_filter)
     if not found["deleted"]:
+        remark_if_unknown(data_dir, topic_filter)
         raise CommandError(f"no topic in the list matches {topic_filter!r}", Exit.NOT_FOUND)
     print_object(found, [f"{counted(found['deleted'], 'topic')} forgotten"])
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import click
@@ -21,6 +22,7 @@ from highway.extras import install_command
 from highway.readings.decoding import Column
 
 _MIN_MEMORY_BYTES = 32 * 1024 * 1024
+_FILTER_IN_SQL = re.compile(r"\btopic\s*(?:=|i?like)\s*('[^'#+]*[#+][^']*')", re.IGNORECASE)
 
 
 def _parse_memory(_context: click.Context, _option: click.Parameter, text: str) -> int:
@@ -100,6 +102,8 @@ def query(
         raise click.UsageError("the statement is empty; try: describe readings")
     if topic is not None:
         check_topic_filter(topic)
+    if found := _FILTER_IN_SQL.search(statement):
+        say(f"highway: + and # are no wildcards in SQL; use --topic {found[1]}", err=True)
     form = "json" if wants_json() else form
     if output is not None:
         _check_output(output, form)

@@ -10,6 +10,7 @@ from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.nouns import Noun
 from highway.cli.output import Row, age, json_option, print_object, print_objects, size
+from highway.cli.unknown_topics import remark_if_unknown
 from highway.log_lines import counted
 
 _PAGE_ROWS = "5000"
@@ -34,6 +35,8 @@ def list_(topic_filter: str, data_dir: Path) -> None:
         rows += page
         after = page[-1]["topic"]
     print_objects(rows, _row, "no retained messages")
+    if not rows:
+        remark_if_unknown(data_dir, topic_filter)
 
 
 @retained.command()
@@ -48,8 +51,11 @@ def rm(topic_filter: str, data_dir: Path, *, apply_it: bool) -> None:
     messages.
     """
     check_topic_filter(topic_filter)
+    total = ask(data_dir, "GET", "retained", topic=topic_filter, limit="0")["total"]
+    if not total:
+        remark_if_unknown(data_dir, topic_filter)
     if not apply_it:
-        matching = counted(ask(data_dir, "GET", "retained", topic=topic_filter, limit="0")["total"], "retained message")
+        matching = counted(total, "retained message")
         if not sys.stdin.isatty() or not click.confirm(f"Delete {matching}?", err=True):
             raise CommandError(f"nothing was deleted; --apply deletes {matching}", Exit.REFUSED)
     found = ask(data_dir, "DELETE", "retained", topic=topic_filter)

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 from paho.mqtt.client import MQTTMessage
 
-from highway.cli.admin_socket import check_topic_filter
+from highway.cli.admin_socket import check_topic_filter, explain_silent_filter
 from highway.cli.exits import CommandError, Exit
 from highway.cli.mqtt_client import Client, Connection, connection_options
 from highway.cli.output import json_option, wants_json
@@ -76,12 +76,16 @@ def sub(
         Client(connection, clean_session=not disable_clean_session, timeout_s=timeout or inf) as client,
     ):
         client.request(*filters, qos=qos, invalid=Exit.NOT_FOUND if reads_log else Exit.REFUSED)
-        for number, message in enumerate(client.messages(timeout or inf), 1):
-            line = _line(message, message.topic.removeprefix(prefix), verbose=verbose)
-            sys.stdout.buffer.write(shown_lines([line]))
-            sys.stdout.buffer.flush()
-            if number == count:
-                return
+        try:
+            for number, message in enumerate(client.messages(timeout or inf), 1):
+                line = _line(message, message.topic.removeprefix(prefix), verbose=verbose)
+                sys.stdout.buffer.write(shown_lines([line]))
+                sys.stdout.buffer.flush()
+                if number == count:
+                    return
+        finally:
+            for topic_filter in () if number else filters:
+                explain_silent_filter(topic_filter)
         raise CommandError(f"stopped after {timeout:g} s and {number} messages", Exit.TIME_OUT)
 
 

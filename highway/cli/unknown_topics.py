@@ -4,33 +4,59 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from highway.cli.admin_socket import ask
+from highway.cli.admin_socket import ask, listed
 from highway.cli.exits import CommandError
 from highway.cli.output import remark
 from highway.mqtt.topics import matches
-from highway.typos import filter_mistake
+from highway.typos import filter_mistake, nearest
 
 TOPIC_ADVICE = "topics are case-sensitive, and `highway devices` lists them"
 _MAX_ROWS = 200  # a filter that resembles more topics than this gets no remark
+_LIKENESS = 0.8
 
 
 def explain_empty_result(data_dir: Path, topic_filter: str, start: str, until: str | None) -> None:
     """Print a remark if --topic is the likely reason why a command has found nothing. Reads no log."""
     if start == "earliest" and until in (None, "latest"):
         remark(f"highway: no readable message matches --topic {topic_filter!r}; {TOPIC_ADVICE}")
-    elif not topic_filter.startswith("$"):  # an empty period is normal, so ask whether there is such a device
+    else:  # an empty period is normal, so ask whether there is such a device
         remark_if_unknown(data_dir, topic_filter)
 
 
 def remark_if_unknown(data_dir: Path, topic_filter: str) -> None:
     """Print a remark if no known topic matches. This is no error, because the sensor may publish later."""
+    if topic_filter.startswith("$"):
+        return  # these are no devices
     fixed_part = max(re.split(r"[+#]", topic_filter), key=len).strip("/")
     if not fixed_part or filter_mistake(topic_filter):  # `check_topic_filter` has named such a mistake
         return
     with suppress(CommandError):  # the command itself has succeeded
-        page = ask(data_dir, "GET", "devices", search=fixed_part, limit=str(_MAX_ROWS))
-        topics = [row["topic"] for row in page["devices"] if row["topic"]]
-        is_complete = page["complete"] and page["total"] <= _MAX_ROWS
+        topics, is_complete = _known_topics(data_dir, fixed_part)
         if is_complete and not any(matches(topic_filter.encode(), topic.encode()) for topic in topics):
-            advice = f"a similar topic is {min(topics)!r}" if topics else TOPIC_ADVICE
+            advice = _near_miss(topic_filter, topics) if topics else _other_topics(data_dir, topic_filter)
             remark(f"highway: the filter {topic_filter!r} matches no known topic; {advice}")
+
+
+def below_advice(topic_filter: str) -> str:
+    """Return the advice for a filter that may have been meant as a folder."""
+    return f"for all topics below it, write {topic_filter.removesuffix('/') + '/#'!r}"
+
+
+def _known_topics(data_dir: Path, search: str | None) -> tuple[list[str], bool]:
+    """Return the topics of the devices that contain a text, and whether these are all."""
+    page = ask(data_dir, "GET", "devices", search=search, limit=str(_MAX_ROWS))
+    return [row["topic"] for row in page["devices"] if row["topic"]], page["complete"] and page["total"] <= _MAX_ROWS
+
+
+def _near_miss(topic_filter: str, similar: list[str]) -> str:
+    below = f"{topic_filter.removesuffix('/#')}/#".encode()
+    is_folder = any(matches(below, topic.encode()) for topic in similar)
+    return f"a similar topic is {min(similar)!r}" + (f"; {below_advice(topic_filter)}" if is_folder else "")
+
+
+def _other_topics(data_dir: Path, topic_filter: str) -> str:
+    topics, is_complete = _known_topics(data_dir, None)
+    if not is_complete:
+        return TOPIC_ADVICE
+    meant = nearest(topic_filter, topics, likeness=_LIKENESS)
+    return f"a similar topic is {meant!r}" if meant else f"known topics: {listed(topics)}"

@@ -372,7 +372,8 @@ def _require(path: Path, *names: str) -> None:
     for name in names:
         if name not in known:
             raise CommandError(
-                f"{path} has no user {name!r}; for one that the broker stores, add --stored", Exit.NOT_FOUND
+                f"{path} has no user {name!r}; for one that the broker stores, add --stored; the file has: {listed(known)}",
+                Exit.NOT_FOUND,
             )
 
 

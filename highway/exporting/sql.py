@@ -4,6 +4,7 @@ DuckDB reads the table `readings` as a stream of Arrow batches, so the memory do
 takes longer than anything that DuckDB does with it, so the table has only the columns that the statement can mean.
 """
 
+import re
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -27,6 +28,12 @@ from .statements import TABLE, Uses
 _RESULT_ROWS = 2048
 _BATCH_BLOCKS = 32  # a call of Arrow takes as long as a small block
 _BATCH_TOPIC_BYTES = 4 * 1024 * 1024  # each row repeats its topic
+# DuckDB guesses among its system tables, and among the few columns that were made for the statement.
+_GUESS = re.compile(r"(Table with name .*)\nDid you mean .*|\n+Candidate bindings:.*")
+_HOW_TO_SELECT = (
+    "The messages of all logs are in the table readings, as in: select * from readings where topic = 'cold/box'\n"
+    "`describe readings` lists its columns. --topic takes a topic filter, and --from an age such as 7d."
+)
 
 
 def _texts(items: Sequence[bytes]) -> pa.Array:
@@ -196,7 +203,7 @@ def run_query(statement: str, source: Source, chosen: Sequence[Column], memory_b
             try:
                 uses = Uses(connection, statement, len(FIXED_NAMES))
             except duckdb.Error as error:
-                raise SqlError(str(error)) from error
+                raise SqlError(_explained(error)) from error
             except RecursionError:
                 raise SqlError("the statement is nested too deeply", "divide it with WITH") from None
             found = TableColumns(uses, FIXED_NAMES)
@@ -218,11 +225,19 @@ def run_query(statement: str, source: Source, chosen: Sequence[Column], memory_b
                     hint += "\nIn SQL, double quotes name a column; put text in single quotes."
                 if not found.columns:
                     hint += "\nNo message with a field was found; check --topic and --log."
-                raise SqlError("\n".join([str(error) + hint, *found.hints()])) from error
-            except duckdb.CatalogException as error:
-                raise SqlError(f"{error}\nThe messages of all logs are in the table {TABLE}.") from error
+                raise SqlError("\n".join([_without_guess(error) + hint, *found.hints()])) from error
             except duckdb.Error as error:
-                raise table.error or SqlError(str(error)) from error
+                raise table.error or SqlError(_explained(error)) from error
+
+
+def _without_guess(error: duckdb.Error) -> str:
+    return _GUESS.sub(r"\1", str(error))
+
+
+def _explained(error: duckdb.Error) -> str:
+    """Return the text of an error, with an example if the statement is at fault."""
+    is_mistake = isinstance(error, duckdb.ParserException | duckdb.CatalogException | duckdb.ConversionException)
+    return f"{_without_guess(error)}\n{_HOW_TO_SELECT}" if is_mistake else str(error)
 
 
 def _rows(reader: pa.RecordBatchReader) -> Iterator[list[tuple[Any, ...]]]:

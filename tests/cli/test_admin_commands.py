@@ -189,7 +189,7 @@ def test_an_empty_name_is_wrong_usage(words, admin):
 @pytest.mark.parametrize("name", ["a b", "ü", "a?b", "a/b"])
 def test_names_of_bridges_are_escaped(name, admin):
     ran = admin("bridge", "show", name)
-    assert (ran.code, ran.err) == (Exit.NOT_FOUND, f"Error: there is no bridge {name!r}\n")
+    assert (ran.code, ran.err) == (Exit.NOT_FOUND, f"Error: there is no bridge {name!r}; existing bridges: none\n")
 
 
 def test_client_ids_are_escaped_in_paths_and_on_terminals(admin, broker):

@@ -49,6 +49,17 @@ def site(tmp_path_factory):
         ("export csv cold --field temp hum", "Repeat '--field'"),
         ("export csv cold --from 1d overwrite", "Did you mean '--overwrite'?"),
         ("status site.yaml", "-c FILE"),
+        ("sub -t", "write '#' in quotes"),
+        ("alarms ack", "write '#' in quotes"),
+        ("sub -t cold#", "write wildcards as in"),
+        ("sub -t a -W 5s", "'5s' is not a number"),
+        ("logs -f", "highway tail"),
+        ("logs -f", "journalctl"),
+        ("restart", "systemctl restart"),
+        ("unban probe", "highway ban rm"),
+        ("bridge add centre", "configuration file"),
+        ("log show cold", "dump"),
+        ("log dump cold --from 2026-12-01 10:00", "2026-12-25T18:00:00Z"),
     ],
 )
 def test_a_usage_error_says_what_was_probably_meant(typed, words, highway):
@@ -63,6 +74,11 @@ def test_a_usage_error_says_what_was_probably_meant(typed, words, highway):
         ("alarms mute cold/* --for 1h", "is not a wildcard"),
         ("alarms mute clod/# --for 1h", "matches no known topic"),
         ("alarms list cold", "a similar topic is 'cold/box'"),
+        ("alarms list cold/bxo", "a similar topic is 'cold/box'"),
+        ("retained list cold", "write 'cold/#'"),
+        ("retained rm cold --apply", "write 'cold/#'"),
+        ("log erase cold", "write 'cold/#'"),
+        ("ban client 192.0.2.1", "highway ban address"),
         ("devices list", "run `highway devices` without it"),
         ("devices cold/#", "without wildcards"),
         ("export csv cold --until 2h --from 1h", "swap them"),
@@ -78,6 +94,60 @@ def test_an_unlikely_command_succeeds_with_a_warning(typed, words, site, highway
     result = highway(*typed.format(tmp_path).split(), "--data-dir", site[0])
     assert result.code == 0
     assert result.err.count(words) == 1
+
+
+@pytest.mark.parametrize(
+    ("typed", "words"),
+    [
+        ("alarms ack box", "a similar topic is 'cold/box'"),
+        ("alarms ack cold/box", "no alarm is open"),
+        ("devices --forget cold", "write 'cold/#'"),
+        ("devices --forget kitchen", "known topics: cold/box"),
+        ("sessions show nobody", "`highway sessions list`"),
+        ("bridge show centre", "existing bridges: none"),
+    ],
+)
+def test_a_name_that_matches_nothing_leads_to_those_that_exist(typed, words, site, highway):
+    result = highway(*typed.split(), "--data-dir", site[0])
+    assert result.code == 3
+    assert words in result.err
+
+
+@pytest.mark.parametrize("typed", ["add bob hunter2", "passwd bob hunter2", "set bob hunter2 --stored"])
+def test_a_password_as_an_argument_is_not_repeated(typed, highway):
+    result = highway("users", *typed.split())
+    assert result.code == 2
+    assert "A password is never an argument" in result.err
+    assert "hunter2" not in result.err
+
+
+@pytest.mark.parametrize(
+    ("left", "hints"), [("/2h/cold/#", 1), ("/#", 1), ("/broker/uptime", 1), ("/group/cold/#", 1), ("/esp/+", 0)]
+)
+def test_a_prefix_that_the_shell_has_removed_is_named(left, hints, highway, tmp_path):
+    with Broker({"data_dir": tmp_path / "data", "listeners": {"local": {"port": 0}}}) as broker:
+        highway("pub", "-p", broker.port, "-t", "/esp/temp", "-m", "5", "-r")
+        result = highway("sub", "-p", broker.port, "-t", left, "-C", 1, "-W", 0.05 if hints else 60)
+    assert result.err.count("single quotes") == hints
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("statement", "code", "words"),
+    [
+        ("select * from cold/box", 2, "from readings where topic ="),
+        ("select * from 'greenhouse/north'", 2, "from readings where topic ="),
+        ("select vlaue from readings", 2, "The columns are"),
+        ("from readings where time > '7d'", 2, "--from"),
+        ("from readings where topic = 'cold/#'", 0, "--topic 'cold/#'"),
+    ],
+)
+def test_a_mistake_in_sql_gets_our_advice_and_no_far_fetched_name(statement, code, words, site, highway):
+    result = highway("query", statement, "--data-dir", site[0])
+    assert result.code == code
+    assert words in result.err
+    assert "Did you mean" not in result.err
+    assert "Candidate" not in result.err
 
 
 @pytest.mark.parametrize("topic_filter", ["#", "cold/box/#", "+/box"])
