@@ -14,8 +14,9 @@ import { Refresher } from "./refresher.js";
 import { MAX_SERIES, SeriesControls } from "./series.js";
 
 const STEPS = [["", "none"], ["1m", "1 minute"], ["15m", "15 minutes"], ["1h", "1 hour"], ["1d", "1 day"], ["week", "calendar week"], ["month", "calendar month"]];
-const AGGREGATES = ["mean", "min", "max", "sum", "count", "last", "increase"];
-const AGGREGATE_LABELS = { increase: "increase (consumption)" };
+const AGGREGATES = ["", "mean", "min", "max", "sum", "count", "last", "increase"];
+const AGGREGATE_LABELS = { "": "every reading", increase: "increase (consumption)" };
+const DEFAULT_STEP = "1d"; // for an aggregate that is chosen first
 const TOTALS = ["sum", "count", "increase"]; // these are no values of the field, so they get bars and no limits
 // In a report, what a meter counted during an outage across the start of the range must not get lost between two months.
 const REPORT_STEPS = ["1d", "week", "month"];
@@ -63,6 +64,13 @@ function whyEmpty(series, view) {
   return `No numbers in this range${hasText ? ", and no states that a chart can show. Choose another range" : ". Choose a longer one"}, or another field.`;
 }
 
+// Empty for the chart that a page begins with.
+function titleOf(series, view, ownTopic) {
+  const topicsOf = (list) => [...new Set(list.map(({ topic }) => topic))];
+  const sensors = topicsOf(series.filter(({ points, held }) => points.length || held !== undefined));
+  return sensors.every((topic) => topic === ownTopic) ? "" : `${counted(sensors.length, "sensor")}: ${topicsOf(view.series).join(", ")}`;
+}
+
 // A count has no unit, and the last reading isn't what a step shows.
 function seriesOf(answers, view) {
   const found = answers.flatMap((answer) => answer.series);
@@ -107,12 +115,14 @@ export class HistoryCard {
       this.problem.scrollIntoView({ block: "center" }); // the buttons are below the chart
     });
     this.loading = h("div", { class: "loading", id: "loading", role: "status" });
-    this.step = h("select", { id: "step", onchange: () => this.changeSteps() }, STEPS.map(([value, label]) => h("option", { value }, label)));
-    this.aggregate = h("select", { id: "aggregate", onchange: () => this.changeSteps() }, AGGREGATES.map((value) => h("option", { value }, AGGREGATE_LABELS[value] ?? value)));
+    this.step = h("select", { id: "step", onchange: () => this.changeSteps(this.step.value) }, STEPS.map(([value, label]) => h("option", { value }, label)));
+    const changeAggregate = () => this.changeSteps(this.aggregate.value && (this.step.value || DEFAULT_STEP));
+    this.aggregate = h("select", { id: "aggregate", onchange: changeAggregate }, AGGREGATES.map((value) => h("option", { value }, AGGREGATE_LABELS[value] ?? value)));
     this.problem = h("p", { class: "problem", id: "plot-problem", role: "alert" });
     this.note = h("div", { class: "note", id: "plot-note" });
+    this.title = h("h2", { id: "plot-title" });
     this.element = h("section", { class: "card history", "aria-label": "Chart" },
-      this.period.element, this.problem, this.loading, this.panels.element, this.note, this.alarms.element,
+      this.title, this.period.element, this.problem, this.loading, this.panels.element, this.note, this.alarms.element,
       h("div", { class: "below" },
         h("div", {}, h("h2", {}, "Series"), this.series.element),
         h("div", {},
@@ -133,9 +143,8 @@ export class HistoryCard {
   }
 
   // The zone goes into the address, so that the same link has the same days everywhere.
-  changeSteps() {
-    const step = this.step.value;
-    this.change({ step, aggregate: step && this.aggregate.value, time_zone: step && (this.view.time_zone || OWN_ZONE) });
+  changeSteps(step) {
+    this.change({ step, aggregate: step && (this.aggregate.value || "mean"), time_zone: step && (this.view.time_zone || OWN_ZONE) });
   }
 
   // Adds a field of the page's topic, or removes it unless it is the only series.
@@ -153,8 +162,7 @@ export class HistoryCard {
     this.series.setView(view);
     this.downloads.setView(view);
     choose(this.step, view.step);
-    choose(this.aggregate, view.aggregate || "mean");
-    this.aggregate.parentElement.hidden = !view.step;
+    choose(this.aggregate, view.step ? view.aggregate || "mean" : "");
     this.element.hidden = !view.series[0].topic;
     put(this.problem, "");
     this.setBusy(true);
@@ -252,6 +260,7 @@ export class HistoryCard {
     const range = rangeOf(good, series, view);
     this.period.setShown(range && [good[0].from_ms ?? range[0], range[1]]); // the start, not that of its step
     this.panels.set(series, range, good[0]?.step_ms, good.length ? whyEmpty(found, view) : "");
+    put(this.title, titleOf(found, view, this.topic));
     const isNamed = answers.length > 1 || found.length > 1;
     const notes = answers.flatMap((answer, at) => (answer ? describe(answer, view.series[at], isNamed, isTime(view.until)) : []));
     if (found.length > MAX_SERIES) notes.push(`These are ${MAX_SERIES} of ${number(found.length)} series. The downloads have all.`);

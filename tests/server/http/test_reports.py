@@ -142,6 +142,26 @@ def test_the_overview_leads_to_the_daily_consumption_of_last_month(page):
     assert table_of(page, ",")[1:] == [["2025-10-01", "372.5", "1490.0"]]
 
 
+def test_consumption_can_be_chosen_before_a_step(page):
+    page.goto("/#/log/meters/meter%2Fa?period=last-month")
+    page.select_option("#aggregate", label="increase (consumption)")
+    expect(page.locator("#plot-note")).to_contain_text("The increase of each day")
+    page.select_option("#step", label="none")
+    expect(page.locator("#aggregate")).to_have_value("")
+    page.select_option("#step", label="1 day")
+    expect(page.locator("#aggregate")).to_have_value("mean")
+    page.select_option("#aggregate", label="every reading")
+    expect(page.locator("#step")).to_have_value("")
+
+
+def test_a_chart_of_other_sensors_than_that_of_the_page_has_its_own_heading(page):
+    page.goto("/#/log/meters/meter%2Fa?period=last-month")
+    expect(page.locator("#field")).to_have_value("energy")
+    expect(page.locator("#plot-title")).to_be_hidden()
+    page.get_by_role("button", name="Show all sensors of meter/+").click()
+    expect(page.locator("#plot-title")).to_have_text("2 sensors: meter/+")  # the gateway has no such field
+
+
 def test_a_report_includes_the_consumption_of_an_outage_before_its_first_day(get, page):
     day = "from=@2025-10-10T22:00:00Z&until=@2025-10-11T22:00:00Z"
     query = f"topic=meter/b&{day}&step=1d&aggregate=increase&time_zone=Europe/Berlin"
