@@ -97,16 +97,17 @@ def has_records(log: Log) -> bool:
 
 
 async def measured_bytes(log: Log) -> int:
-    """Return the size of a log's records. At a start, `Log.stored_bytes` lacks the segments that nothing has read yet."""
-    in_segments = await asyncio.to_thread(lambda: log.totals().stored_bytes - log.unfreed_bytes())
-    return in_segments + log.journal_bytes
+    """Return the size of a log. At a start, `Log.stored_bytes` lacks the segments that nothing has read yet."""
+    totals = await asyncio.to_thread(log.totals)
+    return totals.stored_bytes + log.journal_bytes
 
 
 async def percent_of(history: Log, deletion: Deletion) -> int:
     """Return the share of a history that a deletion takes, rounded up. It goes by bytes, because blocks differ in size."""
     if deletion.to_offset >= history.high_watermark:
         return 100
-    size_bytes = max(1, deletion.bytes, await measured_bytes(history))
+    remaining_bytes = await measured_bytes(history) - await asyncio.to_thread(history.unfreed_bytes)
+    size_bytes = max(1, deletion.bytes, remaining_bytes)
     return max(1, math.ceil(100 * deletion.bytes / size_bytes))
 
 
