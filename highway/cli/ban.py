@@ -1,7 +1,6 @@
 """`highway ban`: keep users, client ids and addresses from connecting."""
 
 import time
-from contextlib import suppress
 from ipaddress import ip_network
 from pathlib import Path
 
@@ -29,9 +28,17 @@ def _add(data_dir: Path, kind: str, name: str, reason: str | None) -> None:
     closed = counted(found["disconnected"], "connection")
     print_object(found, [f"{kind} {found['name']}: banned; {closed} closed"])
     if kind != "address" and not found["disconnected"]:
-        with suppress(ValueError):
-            ip_network(name, strict=False)
-            remark(f"highway: this bans a {kind} with that name; for an IP address, use `highway ban address`")
+        remark(f"highway: {_doubt_about(kind, name)}")
+
+
+def _doubt_about(kind: str, name: str) -> str:
+    """Return what to check after a ban that has closed no connection."""
+    try:
+        ip_network(name, strict=False)
+    except ValueError:
+        listing = "highway users list" if kind == "user" else "highway sessions list"
+        return f"no {kind} {name!r} is connected, and any name can be banned; check the spelling with `{listing}`"
+    return f"this bans a {kind} with that name; for an IP address, use `highway ban address`"
 
 
 @ban.command()

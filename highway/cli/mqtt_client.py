@@ -75,8 +75,12 @@ class _AskOption(click.Option):
         self, ctx: click.Context, opts: Mapping[str, Any], args: list[str]
     ) -> tuple[Any, list[str]]:
         if args and self.name in opts:
-            # Without the password, which is in `args`.
-            raise click.UsageError("-P takes no value: leave the password out, and the command asks for it", ctx)
+            # Without the `args`, which may have the password.
+            raise click.UsageError(
+                "too many arguments. A value with spaces needs quotes, as in -m '{\"temp\": 5}'. "
+                "-P takes no value: leave the password out, and the command asks for it",
+                ctx,
+            )
         return super().handle_parse_result(ctx, opts, args)
 
 

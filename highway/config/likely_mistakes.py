@@ -2,14 +2,16 @@
 
 import re
 from collections.abc import Iterator
+from itertools import islice
 
 from highway.broker.access.authorisation import ALARMS
+from highway.config.access import AuthSettings
 from highway.config.problems import KeyPath, Mark, Problem
 from highway.config.schema import ConfigFile, TopicSection
 from highway.config.yaml_errors import comment_mistake
 from highway.config.yaml_loader import Document, Node
 from highway.mqtt.topics import intersection
-from highway.typos import SEPARATOR, character_mistake, filter_mistake, looks_like_names
+from highway.typos import SEPARATOR, character_mistake, filter_mistake, looks_like_names, nearest
 
 _CONDITION = re.compile(r"^([=<>^!]|not )|\*", re.IGNORECASE)
 _ALTERNATIVES = re.compile(r"[,;|]| (or|and) |\w\w ?/ ?\w\w", re.IGNORECASE)  # but not n/a
@@ -17,20 +19,23 @@ _BARE_TIME_LETTERS = re.compile(r"(?<=[ :T])(HH?|MM?|SS?|hh|mm|ss)\b")
 _MONTH_OR_MINUTE = re.compile(r"%[HI]:%m|%d([./-])%M\1%[Yy]|%[Yy]([./-])%M\2%d|%M/%d/%[Yy]")
 # A level as manuals and other brokers write "any device": %u, {username}, <client_id>.
 _PLACEHOLDER = re.compile(r"%[uc]|\$?\{[a-z_-]+\}|<[a-z_-]+>", re.IGNORECASE)
+_MISTYPED_HOST = re.compile(r"[,; ]|\.\.|^(\d+\.){4,}\d*$|^(\d+\.){1,2}\d+$")
+_DIGITS = re.compile(r"\d+")
+_COMPARED_USERS = 100  # on each side, because each pair is compared
 _MISTAKEN_ENDINGS = (".yaml", ".yml", ".yaml.txt", ".conf")  # in any case; Notepad appends .txt
 
 
-def warn_of_likely_mistakes(document: Document, model: ConfigFile) -> None:
+def warn_of_likely_mistakes(document: Document, model: ConfigFile, auth: AuthSettings) -> None:
     """Add a warning for each such value of a valid configuration."""
     warned: set[KeyPath] = set()
-    for path, mistake in _mistakes(document, model):
+    for path, mistake in _mistakes(document, model, auth):
         if mistake and path not in warned:
             warned.add(path)
             document.warn(path, mistake)
     _warn_of_unread_files(document)
 
 
-def _mistakes(document: Document, model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
+def _mistakes(document: Document, model: ConfigFile, auth: AuthSettings) -> Iterator[tuple[KeyPath, str]]:
     """Yield the result of each check, which is "" for a good value. For one value, the likeliest cause comes first."""
     yield from _wrong_characters(document.root)
     for path, topic_filter in _topic_filters(model):
@@ -43,6 +48,8 @@ def _mistakes(document: Document, model: ConfigFile) -> Iterator[tuple[KeyPath, 
         yield from _entry_mistakes(document, ("topics", number), entry)
     yield from _missed_alarms(model)
     yield from _other_spellings(model)
+    yield from _misspelt_users(model, auth)
+    yield from _mistyped_hosts(model)
 
 
 def _warn_of_unread_files(document: Document) -> None:
@@ -116,6 +123,35 @@ def _other_spellings(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
         root = _root_of(topic_filter)
         if path[0] != "bridges" and root not in roots and (other := by_letters.get(_letters_of(root))):
             yield path, f"begins with {root!r}, but a topic entry with {other!r}; these are different topics"
+
+
+def _misspelt_users(model: ConfigFile, auth: AuthSettings) -> Iterator[tuple[KeyPath, str]]:
+    """Yield the users of access rules that are almost in a password file.
+
+    Any other name may be that of a stored user or a certificate, and so may one that differs only in its numbers.
+    """
+    named = [
+        (number, name)
+        for number, rule in enumerate(model.auth.acl or ())
+        for name in (rule.user if isinstance(rule.user, list) else [rule.user])
+        if name and "*" not in name and not auth.has_in_files(name)
+    ]
+    users = (user for file in auth.password_files.values() for user in file.hashes)
+    by_letters = {_DIGITS.sub("", user): user for user in islice(users, _COMPARED_USERS)}
+    for number, name in named[:_COMPARED_USERS]:
+        letters = _DIGITS.sub("", name)
+        of_like_length = (other for other in by_letters if abs(len(other) - len(letters)) <= 1)
+        if letters not in by_letters and (meant := nearest(letters, of_like_length, likeness=0.8)):
+            yield ("auth", "acl", number, "user"), f"no password file has {name!r}, but one has {by_letters[meant]!r}"
+
+
+def _mistyped_hosts(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
+    hosts: dict[KeyPath, str] = {("listeners", name, "bind"): one.bind for name, one in model.listeners.items()}
+    if model.http is not None:
+        hosts["http", "bind"] = model.http.bind
+    for path, host in hosts.items():
+        if _MISTYPED_HOST.search(host):
+            yield path, f"{host!r} looks like no IP address or host name; write one, such as 127.0.0.1"
 
 
 def _root_of(topic_filter: str) -> str:

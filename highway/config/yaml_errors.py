@@ -142,6 +142,8 @@ def _find_cause(text: str, at: int, error: yaml.MarkedYAMLError) -> tuple[int, s
     if "mapping values" in problem:
         is_first_key = ":" not in before
         return _wrong_line(text, _line_above(text, at)) or (at, _TOO_DEEP if is_first_key else explanation)
+    if "expected '-'" in problem and text.startswith("-", at):
+        return _wrong_line(text, at) or (at, explanation)
     if "block" in context and text.startswith(("}", "]", ","), at):
         return at, f"this {text[at]!r} is outside of any {{...}} or [...]; remove it"
     if context.endswith(("flow mapping", "flow sequence")) and text.find("\n", began, at) >= 0:

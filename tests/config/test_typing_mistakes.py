@@ -52,6 +52,7 @@ def load(folder, right="", typed="", ending="\n"):
         ("ts", 'ts\n    time_format: "%d.%M.%Y %H:%m"', "%m is the month"),
         ("unit: C", "path: t, temp", "'t, temp' is one path"),
         ("cold/+", "cold/ #", "write 'cold/#'"),
+        ("http: {", "http: {bind: '127.0.0,1', ", "looks like no IP address"),
         ("cold/+", "cold//+", "only an empty level"),
         ("$highway/alarms", "highway/alarms", "write '$highway/alarms/#'"),
         ("$highway/alarms", "$highway/alarms/clod", "no topic entry with `alarm` or `silent_after` matches 'clod/#'"),
@@ -189,3 +190,21 @@ def test_topic_entries_in_a_drop_in_file_need_their_parent_line(tmp_path):
 @pytest.mark.parametrize("ending", ["  \n", "\t\r\n", "\n\n\n"])
 def test_white_space_after_a_token_is_not_part_of_it(ending, tmp_path):
     assert load(tmp_path, ending=ending).http_tokens.full.value == SIXTEEN
+
+
+@pytest.mark.parametrize(
+    ("user", "is_warned"),
+    [("ofice", True), ("[gw7, Office]", True), ("office", False), ("gw8", False), ("anna", False)],
+)
+def test_a_rule_for_a_misspelt_user_gets_a_warning(user, is_warned, tmp_path):
+    hashed = f"$7$101${'A' * 16}${'A' * 86}=="
+    (tmp_path / "passwd").write_text(f"office:{hashed}\ngw7:{hashed}\n")
+    (tmp_path / "passwd").chmod(0o600)
+    auth = f"auth: {{password_file: passwd, acl: [{{allow: publish, user: {user}, topic: cold/+}}]}}\n"
+    warnings = load(tmp_path, "sinks:", auth + "sinks:").warnings
+    assert ["but one has 'office'" in one for one in warnings if "acl" in one] == [True] * is_warned
+
+
+def test_a_later_list_item_without_its_space_is_named(tmp_path):
+    with pytest.raises(ConfigError, match="a space is missing after the '-'"):
+        load(tmp_path, "sinks:", "  -topic: meter/+\nsinks:")
