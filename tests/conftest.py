@@ -15,7 +15,9 @@ from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 
 from highway import installed
+from highway.config.schema import LimitsSection
 from highway.tasks import Tasks
+from tests.broker.harness import HARNESSES
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.depth import DEPTH, FIRST_SEED, scaled
 from tests.harness.fork_server import ForkServer
@@ -78,6 +80,19 @@ def task_failures(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[tuple[str, B
     yield failures
     for name, error in failures:
         raise AssertionError(f"the task {name!r} has failed") from error
+
+
+@pytest.fixture(autouse=True)
+def _dispose_of_harnesses() -> Iterator[None]:
+    """Close the storage of every test's harnesses. Most users may open only 1,024 files, and `select` takes no more."""
+    HARNESSES.clear()  # these belong to fixtures that outlast the test
+    yield
+    while HARNESSES:
+        harness = HARNESSES.pop()
+        if harness not in HARNESSES and hasattr(harness, "broker"):  # a start may have failed
+            harness.dispose()
+            unknown = harness.broker.core.counters.limited.keys() - LimitsSection.model_fields.keys()
+            assert not unknown, "`/metrics` shows only the keys of `limits:`"
 
 
 def pytest_collection_finish() -> None:

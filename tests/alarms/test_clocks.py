@@ -90,6 +90,7 @@ class Twins:
 
 
 @pytest.mark.parametrize("seed", seeds(4))
+@pytest.mark.slow
 def test_with_arrival_any_timestamps_give_the_alarms_and_values_of_an_entry_without_time_field(site, seed):
     twins = Twins(site, random.Random(seed))
     for step in twins.chance.choices([twins.send, twins.compare, twins.kill, twins.edit], [80, 12, 4, 3], k=200):

@@ -14,23 +14,9 @@ from highway.broker.sessions.inflight import NOTHING_IN_FLIGHT
 from highway.broker.sessions.log_order import NOT_BEHIND
 from highway.broker.sessions.notices import NO_NOTICES
 from highway.broker.sessions.positions import NO_OFFSETS
-from highway.config.schema import LimitsSection
 from highway.errors import DiskFullError
 from highway.storage import Durability
 from highway.storage.disk.filesystem import FileSystem
-from tests.broker.harness import HARNESSES
-
-
-@pytest.fixture(autouse=True)
-def _dispose_of_harnesses() -> Iterator[None]:
-    """Close the storage of every test's harnesses. More than 1,024 open files would break clients that use `select`."""
-    yield
-    while HARNESSES:
-        harness = HARNESSES.pop()
-        if harness not in HARNESSES:
-            harness.dispose()
-            unknown = harness.broker.core.counters.limited.keys() - LimitsSection.model_fields.keys()
-            assert not unknown, "`/metrics` shows only the keys of `limits:`"
 
 
 @pytest.fixture(autouse=True)

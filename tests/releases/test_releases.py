@@ -171,8 +171,12 @@ def test_open_alarms_acknowledgements_and_mutes_of_a_release_survive_and_are_not
         sensors.check_alarms(tmp_path, open_archive(archive, tmp_path, stack))
 
 
-@pytest.mark.smoke
-@pytest.mark.parametrize("archive", ARCHIVES, ids=name_of)
+def in_short_part_if_oldest(archive):
+    """The data of the first release passes every migration."""
+    return pytest.param(archive, marks=[pytest.mark.smoke] * (archive.parent.name == FIRST_RELEASE))
+
+
+@pytest.mark.parametrize("archive", list(map(in_short_part_if_oldest, ARCHIVES)), ids=name_of)
 def test_what_a_release_stored_opens_whole(archive, tmp_path):
     release, receivers = archive.parent.name, Receivers(tmp_path / "central")
     with ExitStack() as stack:

@@ -103,7 +103,9 @@ def server(request, monkeypatch):
 
 def keep_busy(server, each_ms=5):
     """Let a fleet send so many messages a millisecond, each device in its turn, until the broker must have noticed."""
-    fleet = [server.connect() for _ in range(2 * MIN_SOCKETS)]
+    while len(server.peers) < 2 * MIN_SOCKETS:  # a second fleet would exceed the usual limit of open files
+        server.connect()
+    fleet = server.peers
     for number in range(int(3 * WINDOW_S / MS) * each_ms):
         fleet[number % len(fleet)].socket.send(b"1")
         server.loop.advance(MS / each_ms)

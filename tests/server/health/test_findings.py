@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from types import SimpleNamespace
@@ -22,7 +22,7 @@ from highway.server.health.subscribers import FAR_BEHIND
 from highway.server.http.metrics import _storage
 from highway.server.http.sampler import Sampler
 from highway.server.reloader import Reloader, ReloadFailure
-from tests.broker.harness import HARNESSES, BrokerHarness
+from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 from tests.server.health.notifications import Looks
 
@@ -30,11 +30,8 @@ DAY_S = 86_400.0
 
 
 @pytest.fixture
-def harness(tmp_path: Path) -> Iterator[BrokerHarness]:
-    harness = BrokerHarness(tmp_path)
-    yield harness
-    HARNESSES[:] = [other for other in HARNESSES if other is not harness]  # each restart has added it once more
-    harness.dispose()
+def harness(tmp_path: Path) -> BrokerHarness:
+    return BrokerHarness(tmp_path)
 
 
 def server(failure: ReloadFailure | None = None, files: Sequence[ExpiringFile] = (), **bridges: object) -> Reloader:

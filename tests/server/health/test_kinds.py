@@ -19,6 +19,7 @@ pytestmark = IGNORE_PGPY
 MANUAL = Path(__file__).parents[3] / "docs/troubleshooting.md"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", Kind)
 def test_a_finding_is_shown_notified_and_cleared(kind, site, monkeypatch):
     def shown():

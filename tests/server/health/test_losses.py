@@ -21,6 +21,7 @@ def losses(site):
 
 
 @pytest.mark.parametrize("kind", [Kind.FORWARDER_LOSS, Kind.ALARM_CHECK_LOSS, Kind.HISTORY_LOSS, Kind.HISTORY_CUT])
+@pytest.mark.slow
 def test_a_loss_outlasts_a_restart_and_a_reload_and_is_notified_once(site, kind):
     with EXAMPLES[kind](site) as words:
         wait_until(lambda: site.settled_mails(words))
