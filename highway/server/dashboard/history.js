@@ -106,7 +106,7 @@ export class HistoryCard {
     this.closing = new AbortController();
     const fail = (text) => put(this.problem, text);
     this.period = new PeriodControls((settings, replaces) => this.change(settings, replaces), fail);
-    this.series = new SeriesControls((series) => this.change({ series }), fail);
+    this.series = new SeriesControls((series) => this.change({ series }), fail, (series) => this.widen(series));
     const zoom = (first, last) => this.change(between(first, last));
     this.panels = new Panels(zoom);
     this.alarms = new AlarmList(zoom);
@@ -140,6 +140,13 @@ export class HistoryCard {
   change(settings, replaces = false) {
     keepView(withoutTimes({ ...this.view, ...settings }), replaces);
     this.followAddress();
+  }
+
+  // The last 100 messages of several sensors may all be from one, so the chart keeps the time that it shows.
+  widen(series) {
+    const { shown } = this.period;
+    const isCounted = shown && (this.view.from || DEFAULT_FROM) === DEFAULT_FROM;
+    this.change(isCounted ? { series, from: between(...shown).from } : { series });
   }
 
   // The zone goes into the address, so that the same link has the same days everywhere.

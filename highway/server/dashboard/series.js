@@ -10,8 +10,9 @@ const SUGGESTIONS = 20;
 const TYPING_MS = 200;
 
 export class SeriesControls {
-  // `change` gets the new list of {topic, field}, and `fail` a sentence.
-  constructor(change, fail) {
+  // `change` gets the new list of {topic, field}, and `fail` a sentence. `widen` is `change` for "Show all sensors".
+  constructor(change, fail, widen) {
+    this.widen = widen;
     this.change = change;
     this.fail = fail;
     this.series = [];
@@ -37,7 +38,7 @@ export class SeriesControls {
     hide(this.all, !filter, this.add);
     if (!filter) return;
     put(this.all, `Show all sensors of ${filter}`);
-    this.all.onclick = () => this.change([{ topic: filter, field: first.field }]);
+    this.all.onclick = () => this.widen([{ topic: filter, field: first.field }]);
   }
 
   // Keeps the elements of existing rows, and with them the focus.

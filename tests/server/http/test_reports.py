@@ -154,8 +154,9 @@ def test_consumption_can_be_chosen_before_a_step(page):
     expect(page.locator("#step")).to_have_value("")
 
 
-def test_a_chart_of_other_sensors_than_that_of_the_page_has_its_own_heading(page):
-    page.goto("/#/log/meters/meter%2Fa?period=last-month")
+@pytest.mark.parametrize("query", ["?period=last-month", ""])
+def test_a_chart_of_other_sensors_than_that_of_the_page_has_its_own_heading(page, query):
+    page.goto(f"/#/log/meters/meter%2Fa{query}")
     expect(page.locator("#field")).to_have_value("energy")
     expect(page.locator("#plot-title")).to_be_hidden()
     page.get_by_role("button", name="Show all sensors of meter/+").click()
