@@ -10,6 +10,8 @@ from collections.abc import Iterable
 
 _MAX_WORD_CHARS = 100
 _MIN_ABBREVIATION_CHARS = 3
+_NUMBERING = re.compile(r"\d+|(?<=[-_. ])[A-Za-z]$|(?<=[a-z])[A-Z]$")
+_ONE_SLIP = 0.82  # a letter is missing from four, or wrong among six
 ONE_LETTER_OFF = 0.87  # as `likeness`: `topics` for `topic`, but not `port` for `proxy`
 
 # Our word -> what other programs call it. Similar spelling would find none of these, or a wrong one.
@@ -105,6 +107,17 @@ def nearest(word: str, known: Iterable[str], *, likeness: float = 0.6) -> str | 
         found += [choice for choice in choices if _abbreviates(typed, choice) or _abbreviates(choice, typed)]
         found += [choice for choice in choices if typed.isalpha() and sorted(choice) == sorted(typed)]
     return choices[found[0]] if found else None
+
+
+def is_slip_of(word: str, known: str) -> bool:
+    """Return whether a name is probably a mistyped form of another: `Cold`, `clod` or `cld` for `cold`.
+
+    Names that differ in a number, or in the letter after a separator, belong to one series: `gw7`, `hall-b`.
+    """
+    if _NUMBERING.sub("", word) == _NUMBERING.sub("", known) or abs(len(word) - len(known)) > 1:
+        return False
+    typed, meant = word[:_MAX_WORD_CHARS].casefold(), known[:_MAX_WORD_CHARS].casefold()
+    return sorted(typed) == sorted(meant) or difflib.SequenceMatcher(None, typed, meant).ratio() >= _ONE_SLIP
 
 
 def _folded(word: str) -> str:

@@ -67,6 +67,8 @@ def _check_format(text: str) -> str:
         read = datetime.strptime(written, text)  # noqa: DTZ007  only the date is compared
         if read.date() == _EXAMPLE_TIME.date() and read.hour in (0, _EXAMPLE_TIME.hour):
             return text
+    if repeated := re.search(r"(%[A-Za-z]).*\1", text):
+        raise ValueError(f"{text!r} has {repeated[1]} twice; %m is the month, and %M the minute")
     forms = ", ".join([*UNITS_PER_S, ISO_8601])
     raise ValueError(f'{text!r} is none of {forms}, nor a pattern for a whole date such as "%d.%m.%Y %H:%M:%S"')
 

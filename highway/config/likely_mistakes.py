@@ -2,7 +2,8 @@
 
 import re
 from collections.abc import Iterator
-from itertools import islice
+from itertools import islice, product
+from urllib.parse import urlsplit
 
 from highway.broker.access.authorisation import ALARMS
 from highway.config.access import AuthSettings
@@ -11,17 +12,18 @@ from highway.config.schema import ConfigFile, TopicSection
 from highway.config.yaml_errors import comment_mistake
 from highway.config.yaml_loader import Document, Node
 from highway.mqtt.topics import intersection
-from highway.typos import SEPARATOR, character_mistake, filter_mistake, looks_like_names, nearest
+from highway.typos import SEPARATOR, character_mistake, filter_mistake, is_slip_of, looks_like_names
 
 _CONDITION = re.compile(r"^([=<>^!]|not )|\*", re.IGNORECASE)
 _ALTERNATIVES = re.compile(r"[,;|]| (or|and) |\w\w ?/ ?\w\w", re.IGNORECASE)  # but not n/a
 _BARE_TIME_LETTERS = re.compile(r"(?<=[ :T])(HH?|MM?|SS?|hh|mm|ss)\b")
 _MONTH_OR_MINUTE = re.compile(r"%[HI]:%m|%d([./-])%M\1%[Yy]|%[Yy]([./-])%M\2%d|%M/%d/%[Yy]")
 # A level as manuals and other brokers write "any device": %u, {username}, <client_id>.
-_PLACEHOLDER = re.compile(r"%[uc]|\$?\{[a-z_-]+\}|<[a-z_-]+>", re.IGNORECASE)
-_MISTYPED_HOST = re.compile(r"[,; ]|\.\.|^(\d+\.){4,}\d*$|^(\d+\.){1,2}\d+$")
-_DIGITS = re.compile(r"\d+")
-_COMPARED_USERS = 100  # on each side, because each pair is compared
+_PLACEHOLDER = re.compile(
+    r"%[a-z_]+%?|[uc]%|[$&](u|c|user|username|client_?id)|\$?\{[a-z_-]+\}|<[a-z_-]+>", re.IGNORECASE
+)
+_MISTYPED_HOST = re.compile(r"^$|[,; ]|\.\.|^(\d+\.){4,}\d*$|^(\d+\.){1,2}\d+$")
+_COMPARED_NAMES = 100  # on each side, because each pair is compared
 _MISTAKEN_ENDINGS = (".yaml", ".yml", ".yaml.txt", ".conf")  # in any case; Notepad appends .txt
 
 
@@ -118,18 +120,16 @@ def _equals_mistake(text: str, *, is_quoted: bool) -> str:
 def _other_spellings(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
     """Yield the filters of sinks and access rules that begin almost like a topic entry, but like none exactly."""
     roots = {_root_of(entry.topic) for entry in model.topics}
-    by_letters = {_letters_of(root): root for root in sorted(roots) if any(map(str.isalpha, root))}
-    for path, topic_filter in _topic_filters(model):
-        root = _root_of(topic_filter)
-        if path[0] != "bridges" and root not in roots and (other := by_letters.get(_letters_of(root))):
-            yield path, f"begins with {root!r}, but a topic entry with {other!r}; these are different topics"
+    compared = sorted(root for root in roots if any(map(str.isalpha, root)))[:_COMPARED_NAMES]
+    found = ((path, _root_of(text)) for path, text in _topic_filters(model) if path[0] != "bridges")
+    for path, root in islice(((path, root) for path, root in found if root not in roots), _COMPARED_NAMES):
+        for other in compared:
+            if is_slip_of(root, other) or root.lstrip("/") == other.lstrip("/"):
+                yield path, f"begins with {root!r}, but a topic entry with {other!r}; these are different topics"
 
 
 def _misspelt_users(model: ConfigFile, auth: AuthSettings) -> Iterator[tuple[KeyPath, str]]:
-    """Yield the users of access rules that are almost in a password file.
-
-    Any other name may be that of a stored user or a certificate, and so may one that differs only in its numbers.
-    """
+    """Yield the users of access rules that are almost in a password file. Others may be stored, or have a certificate."""
     named = [
         (number, name)
         for number, rule in enumerate(model.auth.acl or ())
@@ -137,12 +137,9 @@ def _misspelt_users(model: ConfigFile, auth: AuthSettings) -> Iterator[tuple[Key
         if name and "*" not in name and not auth.has_in_files(name)
     ]
     users = (user for file in auth.password_files.values() for user in file.hashes)
-    by_letters = {_DIGITS.sub("", user): user for user in islice(users, _COMPARED_USERS)}
-    for number, name in named[:_COMPARED_USERS]:
-        letters = _DIGITS.sub("", name)
-        of_like_length = (other for other in by_letters if abs(len(other) - len(letters)) <= 1)
-        if letters not in by_letters and (meant := nearest(letters, of_like_length, likeness=0.8)):
-            yield ("auth", "acl", number, "user"), f"no password file has {name!r}, but one has {by_letters[meant]!r}"
+    for (number, name), user in product(named[:_COMPARED_NAMES], islice(users, _COMPARED_NAMES)):
+        if is_slip_of(name, user):
+            yield ("auth", "acl", number, "user"), f"no password file has {name!r}, but one has {user!r}"
 
 
 def _mistyped_hosts(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
@@ -150,19 +147,17 @@ def _mistyped_hosts(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
     if model.http is not None:
         hosts["http", "bind"] = model.http.bind
     for path, host in hosts.items():
-        if _MISTYPED_HOST.search(host):
+        if host and _MISTYPED_HOST.search(host):
             yield path, f"{host!r} looks like no IP address or host name; write one, such as 127.0.0.1"
+    for name, sink in model.sinks.items():
+        for kind, target in ("http", sink.http), ("influxdb", sink.influxdb):
+            if target is not None and _MISTYPED_HOST.search(urlsplit(target.url).hostname or ""):
+                yield ("sinks", name, kind, "url"), "the URL has no valid host; it begins like http://192.0.2.7:8086/"
 
 
 def _root_of(topic_filter: str) -> str:
     """Return the first level, together with a slash before it."""
     return topic_filter[:1] + topic_filter[1:].partition("/")[0]
-
-
-def _letters_of(root: str) -> str:
-    """Return the same for `cold`, `/cold`, `Cold`, `colds` and `clod`, but not for `site12` and `site21`."""
-    folded = root.casefold().removeprefix("/").removesuffix("s")
-    return "".join(sorted(folded)) if folded.isalpha() else folded
 
 
 def _missed_alarms(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:

@@ -225,7 +225,7 @@ class _Reader:
         elif isinstance(event, yaml.SequenceStartEvent):
             node = Node([self._read(item, depth + 1) for item in self._items()], mark)
         else:
-            node = self._section(mark, depth)
+            node = self._section(mark, depth, is_item=self._text.endswith("- ", 0, event.start_mark.index))
             node.has_braces = isinstance(event, yaml.MappingStartEvent) and bool(event.flow_style)
         if event.tag and event.tag.startswith("!") and event.tag != "!":
             return Node(None, mark, problems=((mark, "'!' starts a YAML tag, which isn't used here; quote the value"),))
@@ -252,7 +252,7 @@ class _Reader:
         while not self._has_stopped and not isinstance(event := self._next_event(), yaml.CollectionEndEvent):
             yield event
 
-    def _section(self, mark: Mark, depth: int) -> Node:
+    def _section(self, mark: Mark, depth: int, *, is_item: bool) -> Node:
         section = Node({}, mark)
         for key in self._items():
             key_mark = self._mark(key)
@@ -269,9 +269,10 @@ class _Reader:
             elif not is_scalar or not (key.style or isinstance(resolve_plain(key.value), str)):
                 self._add_wrong_key(section, "a key has to be text: put it in quotes", key_mark)
             elif (first := section.value.get(key.value)) is not None:
-                self._add_wrong_key(
-                    first, f"the key is given twice; the first is in line {first.key_mark.line}", key_mark
-                )
+                fault = f"the key is given twice; the first is in line {first.key_mark.line}"
+                if is_item and key.value == next(iter(section.value)):
+                    fault += "; if a new item begins here, put '- ' before it"
+                self._add_wrong_key(first, fault, key_mark)
             elif value.raw == "" and ":" in key.value:  # YAML reads {durability:SAFE} as a key without a value
                 self._add_wrong_key(section, MISSING_SPACE.format(key.value.partition(":")[0]), key_mark)
             else:

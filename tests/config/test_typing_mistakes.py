@@ -4,6 +4,7 @@ import pytest
 
 from highway.config import Source
 from highway.errors import ConfigError
+from highway.typos import is_slip_of
 
 SITE = """\
 topics:
@@ -53,6 +54,9 @@ def load(folder, right="", typed="", ending="\n"):
         ("unit: C", "path: t, temp", "'t, temp' is one path"),
         ("cold/+", "cold/ #", "write 'cold/#'"),
         ("http: {", "http: {bind: '127.0.0,1', ", "looks like no IP address"),
+        ("$highway/alarms", "cld", "begins with 'cld', but a topic entry with 'cold'"),
+        ("notify: {urls: {file: urls}}", "http: {url: 'https:/app/alarms'}", "the URL has no valid host"),
+        ("cold/+", "cold/u%", "'u%' in 'cold/u%' is not replaced"),
         ("cold/+", "cold//+", "only an empty level"),
         ("$highway/alarms", "highway/alarms", "write '$highway/alarms/#'"),
         ("$highway/alarms", "$highway/alarms/clod", "no topic entry with `alarm` or `silent_after` matches 'clod/#'"),
@@ -205,6 +209,21 @@ def test_a_rule_for_a_misspelt_user_gets_a_warning(user, is_warned, tmp_path):
     assert ["but one has 'office'" in one for one in warnings if "acl" in one] == [True] * is_warned
 
 
-def test_a_later_list_item_without_its_space_is_named(tmp_path):
-    with pytest.raises(ConfigError, match="a space is missing after the '-'"):
-        load(tmp_path, "sinks:", "  -topic: meter/+\nsinks:")
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("  -topic: meter/+", "a space is missing after the '-'"),
+        ("    topic: meter/+", "put '- ' before it"),
+        ("    time_format: '%d.%m.%Y %H:%m'", "has %m twice"),
+    ],
+)
+def test_a_mistake_after_the_first_entry_is_named(line, words, tmp_path):
+    with pytest.raises(ConfigError, match=words):
+        load(tmp_path, "sinks:", f"{line}\nsinks:")
+
+
+@pytest.mark.parametrize(
+    ("word", "known"), [("site12", "site21"), ("hall-a", "hall-b"), ("plantA", "plantB"), ("gold", "cold")]
+)
+def test_a_similar_name_need_not_be_a_slip(word, known):
+    assert not is_slip_of(word, known)
