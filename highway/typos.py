@@ -178,7 +178,8 @@ def _is_list(text: str) -> bool:
 
 def _level_mistake(text: str) -> str:
     """An empty first level is no mistake, because many devices publish on topics such as `/esp/temp`."""
-    if _LIKE_ALARMS.match(text) and not text.startswith("$highway/alarms/"):
+    is_like_alarms = _LIKE_ALARMS.match(text) or (text[:1] == "$" and is_slip_of(text[:15], "$highway/alarms"))
+    if is_like_alarms and not text.startswith("$highway/alarms/"):
         return f"{text!r} matches none of the broker's alarms; for all of them, write '$highway/alarms/#'"
     if text.endswith("/"):
         return f"{text!r} matches only topics that end with '/'; for all below, write {text + '#'!r}"

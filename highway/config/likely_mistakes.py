@@ -118,14 +118,28 @@ def _equals_mistake(text: str, *, is_quoted: bool) -> str:
 
 
 def _other_spellings(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
-    """Yield the filters of sinks and access rules that begin almost like a topic entry, but like none exactly."""
-    roots = {_root_of(entry.topic) for entry in model.topics}
-    compared = sorted(root for root in roots if any(map(str.isalpha, root)))[:_COMPARED_NAMES]
-    found = ((path, _root_of(text)) for path, text in _topic_filters(model) if path[0] != "bridges")
-    for path, root in islice(((path, root) for path, root in found if root not in roots), _COMPARED_NAMES):
-        for other in compared:
-            if is_slip_of(root, other) or root.lstrip("/") == other.lstrip("/"):
-                yield path, f"begins with {root!r}, but a topic entry with {other!r}; these are different topics"
+    """Yield the filters that have a level almost like a topic entry, but like none exactly."""
+    known = {level for entry in model.topics for level in _named_levels(entry.topic)}
+    compared = sorted(known)[:_COMPARED_NAMES]
+    found = ((path, level) for path, text in _topic_filters(model) for level in _named_levels(text))
+    unknown = ((path, level) for path, level in found if level not in known and _is_local(model, path))
+    for (path, (place, name)), (other_place, other) in product(islice(unknown, _COMPARED_NAMES), compared):
+        if place == other_place and (is_slip_of(name, other) or name.lstrip("/").lower() == other.lstrip("/").lower()):
+            what = f"has {name!r} where a topic entry has" if place else f"begins with {name!r}, but a topic entry with"
+            yield path, f"{what} {other!r}; these are different topics"
+
+
+def _named_levels(topic_filter: str) -> Iterator[tuple[str, str]]:
+    """Yield (place, name) for each level with letters. The place is "" for the first one, which keeps a leading slash."""
+    root, *others = topic_filter[1:].split("/")
+    root = topic_filter[:1] + root
+    levels = [("", root), *((f"{root} {depth}", name) for depth, name in enumerate(others))]
+    return ((place, name) for place, name in levels if any(map(str.isalpha, name)))
+
+
+def _is_local(model: ConfigFile, path: KeyPath) -> bool:
+    """Return whether a filter is about this broker's topics, and not those of a bridge's other end."""
+    return path[0] != "bridges" or not any(rule.inbound for rule in model.bridges[str(path[1])].rules())
 
 
 def _misspelt_users(model: ConfigFile, auth: AuthSettings) -> Iterator[tuple[KeyPath, str]]:
@@ -153,11 +167,6 @@ def _mistyped_hosts(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
         for kind, target in ("http", sink.http), ("influxdb", sink.influxdb):
             if target is not None and _MISTYPED_HOST.search(urlsplit(target.url).hostname or ""):
                 yield ("sinks", name, kind, "url"), "the URL has no valid host; it begins like http://192.0.2.7:8086/"
-
-
-def _root_of(topic_filter: str) -> str:
-    """Return the first level, together with a slash before it."""
-    return topic_filter[:1] + topic_filter[1:].partition("/")[0]
 
 
 def _missed_alarms(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:

@@ -29,6 +29,7 @@ _SWALLOWING_COMMENT = re.compile(r"(?::[ ]+|\[[ ]*)(#)")
 _VALUE_END = re.compile(r"[\t\r\n,\]}]| +#| *$", re.MULTILINE)
 _COMPARISON = re.compile(r">=? ?-?[0-9]")
 _BRACKET_IN_VALUE = re.compile(r"(?<=[\w/.-])(\{[\w$.]+\}|\[[0-9]+\])")  # as in plc/{id} and axles[0]
+_KEY_BEFORE_BRACE = re.compile(r"[- ]*(\w+) *[{\[]")
 _SECOND_KEY = re.compile(r": (.*[ ,])?\(?[a-z_]{2,}$")
 _FOREIGN_COMMENT = re.compile(r" (//|;)|\w# ")
 
@@ -58,6 +59,7 @@ _EXPLANATIONS = {
     "expected <block end>": "the indentation doesn't fit the lines above, or a quoted value goes on after its quote",
     "expected key": "the indentation doesn't fit the lines above, or a quoted value goes on after its quote",
     "expected '-'": "the indentation doesn't fit the lines above",
+    "<document start>": "this doesn't fit the first line, which needs a ':' and no leading spaces",
     "unknown escape": _BACKSLASH,
     "hexdecimal": _BACKSLASH,  # libyaml's spelling
     "hexadecimal": _BACKSLASH,
@@ -145,6 +147,8 @@ def _find_cause(text: str, at: int, error: yaml.MarkedYAMLError) -> tuple[int, s
     if "expected '-'" in problem and text.startswith("-", at):
         return _wrong_line(text, at) or (at, explanation)
     if "block" in context and text.startswith(("}", "]", ","), at):
+        if key := _KEY_BEFORE_BRACE.match(before):
+            return at, MISSING_COLON.format(key[1])
         return at, f"this {text[at]!r} is outside of any {{...}} or [...]; remove it"
     if context.endswith(("flow mapping", "flow sequence")) and text.find("\n", began, at) >= 0:
         line = text.count("\n", 0, began) + 1

@@ -57,6 +57,7 @@ def load(folder, right="", typed="", ending="\n"):
         ("$highway/alarms", "cld", "begins with 'cld', but a topic entry with 'cold'"),
         ("notify: {urls: {file: urls}}", "http: {url: 'https:/app/alarms'}", "the URL has no valid host"),
         ("cold/+", "cold/u%", "'u%' in 'cold/u%' is not replaced"),
+        ("$highway/alarms", "$higway/alarms", "write '$highway/alarms/#'"),
         ("cold/+", "cold//+", "only an empty level"),
         ("$highway/alarms", "highway/alarms", "write '$highway/alarms/#'"),
         ("$highway/alarms", "$highway/alarms/clod", "no topic entry with `alarm` or `silent_after` matches 'clod/#'"),
@@ -213,6 +214,7 @@ def test_a_rule_for_a_misspelt_user_gets_a_warning(user, is_warned, tmp_path):
     ("line", "words"),
     [
         ("  -topic: meter/+", "a space is missing after the '-'"),
+        ('      co2 {unit: "ppm"}', "a ':' is missing after `co2`"),
         ("    topic: meter/+", "put '- ' before it"),
         ("    time_format: '%d.%m.%Y %H:%m'", "has %m twice"),
     ],
@@ -227,3 +229,9 @@ def test_a_mistake_after_the_first_entry_is_named(line, words, tmp_path):
 )
 def test_a_similar_name_need_not_be_a_slip(word, known):
     assert not is_slip_of(word, known)
+
+
+def test_a_slip_in_a_later_level_of_a_filter_gets_a_warning(tmp_path):
+    typed = "  - topic: hall/+/climate\nsinks:\n  app: {topics: [hall/+/cimate], http: {url: 'https://app/in'}}"
+    (warning,) = load(tmp_path, "sinks:", typed).warnings
+    assert "has 'cimate' where a topic entry has 'climate'" in warning
