@@ -31,7 +31,6 @@ def closed_port():
         (["pub", "-t", "a", "-q", "3", "-m", "x"], "3 is not in the range 0<=x<=2"),
         (["pub", "-t", "a", "-m", "x", "-P"], "--password needs a user name (-u)"),
         (["pub", "-t", "a", "-m", "x", "-u", "me", "-P", "secret"], "-P takes no value: leave the password out"),
-        (["pub", "-u", "me", "-P", "-t", "a", "-m", "{temp:", "5}"], "A value with spaces needs quotes"),
         (["fetch", "a", "1", "-P", "secret", "-u", "me"], "-P takes no value: leave the password out"),
         (["pub", "-t", "a", "-m", "x", "more"], "unexpected extra argument (more)"),
         (["sub"], "Missing option '-t'"),
@@ -60,6 +59,7 @@ def closed_port():
             "Invalid value for --username: it has more than 65535 bytes",
         ),
         (["pub", "-t", "a", "-f", "/dev/zero"], "/dev/zero is too long for one message"),
+        (["pub", "-u", "me", "-P", "-t", "a", "-m", "{temp:", "5}"], "A value with spaces needs quotes"),
     ],
 )
 def test_wrong_usage_is_reported(words, message, highway):
