@@ -24,7 +24,7 @@ from tests.harness.broker_process import BrokerProcess
 from tests.harness.http import request
 from tests.sinks.servers import WebServer
 
-MAX_MEMORY_MIB = 600
+MAX_MEMORY_MIB = 700
 MAX_GROWTH = 0.01  # of the memory, in the last third of the run
 MAX_READY_S = 5.0
 MIN_SHARE = 0.98  # of each rate

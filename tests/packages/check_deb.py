@@ -207,6 +207,7 @@ def test_ten_nights_of_backups_on_a_small_disk_leave_room_for_the_broker(system:
         assert system.run(script) == ""
 
     def pass_a_night() -> bool:
+        system.run("sleep 1")  # backups are named after their second
         # systemd refuses more than five starts in ten seconds, unless it is told to forget them.
         return system.attempt("systemctl reset-failed highway-backup; systemctl start highway-backup").returncode == 0
 
