@@ -19,9 +19,7 @@ _ALTERNATIVES = re.compile(r"[,;|]| (or|and) |\w\w ?/ ?\w\w", re.IGNORECASE)  # 
 _BARE_TIME_LETTERS = re.compile(r"(?<=[ :T])(HH?|MM?|SS?|hh|mm|ss)\b")
 _MONTH_OR_MINUTE = re.compile(r"%[HI]:%m|%d([./-])%M\1%[Yy]|%[Yy]([./-])%M\2%d|%M/%d/%[Yy]")
 # A level as manuals and other brokers write "any device": %u, {username}, <client_id>.
-_PLACEHOLDER = re.compile(
-    r"%[a-z_]+%?|[uc]%|[$&](u|c|user|username|client_?id)|\$?\{[a-z_-]+\}|<[a-z_-]+>", re.IGNORECASE
-)
+_PLACEHOLDER = re.compile(r"[%$&](u|c|user|username|client_?id)%?|[uc]%|\$?\{[a-z_-]+\}|<[a-z_-]+>", re.IGNORECASE)
 _MISTYPED_HOST = re.compile(r"^$|[,; ]|\.\.|^(\d+\.){4,}\d*$|^(\d+\.){1,2}\d+$")
 _COMPARED_NAMES = 100  # on each side, because each pair is compared
 _MISTAKEN_ENDINGS = (".yaml", ".yml", ".yaml.txt", ".conf")  # in any case; Notepad appends .txt
@@ -121,8 +119,12 @@ def _other_spellings(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
     """Yield the filters that have a level almost like a topic entry, but like none exactly."""
     known = {level for entry in model.topics for level in _named_levels(entry.topic)}
     compared = sorted(known)[:_COMPARED_NAMES]
-    found = ((path, level) for path, text in _topic_filters(model) for level in _named_levels(text))
-    unknown = ((path, level) for path, level in found if level not in known and _is_local(model, path))
+    places = {place for place, _ in compared}
+    # The filters of these bridges may name the other broker's topics.
+    inbound = {("bridges", name) for name, one in model.bridges.items() if any(rule.inbound for rule in one.rules())}
+    local = ((path, text) for path, text in _topic_filters(model) if path[:2] not in inbound)
+    found = ((path, level) for path, text in local for level in _named_levels(text))
+    unknown = ((path, level) for path, level in found if level not in known and level[0] in places)
     for (path, (place, name)), (other_place, other) in product(islice(unknown, _COMPARED_NAMES), compared):
         if place == other_place and (is_slip_of(name, other) or name.lstrip("/").lower() == other.lstrip("/").lower()):
             what = f"has {name!r} where a topic entry has" if place else f"begins with {name!r}, but a topic entry with"
@@ -135,11 +137,6 @@ def _named_levels(topic_filter: str) -> Iterator[tuple[str, str]]:
     root = topic_filter[:1] + root
     levels = [("", root), *((f"{root} {depth}", name) for depth, name in enumerate(others))]
     return ((place, name) for place, name in levels if any(map(str.isalpha, name)))
-
-
-def _is_local(model: ConfigFile, path: KeyPath) -> bool:
-    """Return whether a filter is about this broker's topics, and not those of a bridge's other end."""
-    return path[0] != "bridges" or not any(rule.inbound for rule in model.bridges[str(path[1])].rules())
 
 
 def _misspelt_users(model: ConfigFile, auth: AuthSettings) -> Iterator[tuple[KeyPath, str]]:

@@ -235,3 +235,15 @@ def test_a_slip_in_a_later_level_of_a_filter_gets_a_warning(tmp_path):
     typed = "  - topic: hall/+/climate\nsinks:\n  app: {topics: [hall/+/cimate], http: {url: 'https://app/in'}}"
     (warning,) = load(tmp_path, "sinks:", typed).warnings
     assert "has 'cimate' where a topic entry has 'climate'" in warning
+
+
+def test_a_unit_in_a_topic_is_no_placeholder(tmp_path):
+    assert not load(tmp_path, "cold/+", "cold/+/%RH").warnings
+
+
+def test_the_rules_of_a_fleet_hide_no_slip_in_a_later_filter(tmp_path):
+    topics = [*(f"cold/box{number}" for number in range(200)), "clod/#"]
+    rules = ", ".join(f"{{allow: publish, topic: '{topic}'}}" for topic in topics)
+    assert "begins with 'clod'" in str(
+        load(tmp_path, "sinks:", f"auth: {{anonymous: true, acl: [{rules}]}}\nsinks:").warnings
+    )
