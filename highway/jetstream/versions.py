@@ -13,7 +13,7 @@ from typing import Any
 
 from highway.errors import StorageError
 
-FORMAT = 7  # increment when new nodes can't run alongside nodes of the last release
+FORMAT = 8  # increment when new nodes can't run alongside nodes of the last release
 MARKED_STREAM = "HW_keys"
 _PREFIX = "hw.format."
 MARK: Mapping[str, Any] = {"subjects": ["hw.keys", f"{_PREFIX}{FORMAT}"], "deny_delete": True}

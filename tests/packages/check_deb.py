@@ -24,8 +24,8 @@ pytestmark = pytest.mark.timeout(3600)  # the first test waits for debootstrap a
 INSTALL = "install /srv/highway.deb"
 UPGRADE = "install /srv/next.deb"
 CONFIGURATION = "/etc/highway/highway.yaml"
-LAST_RELEASE = "0.6.0"
-LAST_RELEASE_COMMIT = "560374c4"
+LAST_RELEASE = "0.7.0"
+LAST_RELEASE_COMMIT = "937f2dd5"
 
 # The next release has another default configuration, as real ones have.
 BUILD_NEXT = """

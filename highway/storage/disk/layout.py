@@ -17,7 +17,7 @@ from .filesystem import FileSystem, is_full, opened
 from .small_files import replace_file
 
 # Each release that stores anything new has a number of its own, so that no earlier release opens what it would ignore.
-DATA_FORMAT = 7
+DATA_FORMAT = 8
 _FORMAT_CRC = b', "crc32c": "'
 _FORMAT_UUID = re.compile(rb'"([0-9a-f]{32})"')
 _MAX_NAME_BYTES = 200  # of a log directory's name before its uuid; file names have at most 255 B
