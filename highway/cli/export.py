@@ -28,7 +28,7 @@ from highway.cli.exits import CommandError, Exit
 from highway.cli.log_or_topic import log_or_topic_argument
 from highway.cli.output import json_option, print_object, progress, remark, wants_json
 from highway.cli.positions import POSITION, parse_position
-from highway.cli.query_logs import DirectoryLog, offsets_between
+from highway.cli.query.logs import DirectoryLog, offsets_between
 from highway.cli.terminal import say, shown_data
 from highway.cli.unknown_topics import explain_empty_result
 from highway.config.last_run import descriptions_of

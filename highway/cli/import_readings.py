@@ -16,7 +16,7 @@ from highway.cli.admin_socket import ask
 from highway.cli.exits import CommandError, Exit
 from highway.cli.import_preview import preview_lines, preview_of
 from highway.cli.output import print_object, progress, remark, size, wants_json
-from highway.cli.query_source import Request, SelectedReadings
+from highway.cli.query.source import Request, SelectedReadings
 from highway.cli.terminal import say
 from highway.clock import SystemClock
 from highway.config.text_files import is_special_file, why_unreadable

@@ -41,8 +41,8 @@ def mosquitto(file: Path, target: Path, root: Path | None) -> None:
     After an error, nothing is written. Exit code 2 when a line is invalid or Highway would grant more access than
     mosquitto, 5 when the database is damaged, 6 when DIR isn't empty.
     """
-    from highway.importing.lines import Report  # noqa: PLC0415  --help shouldn't load the broker
-    from highway.importing.mosquitto import CONFIG_FILE, import_mosquitto  # noqa: PLC0415
+    from highway.importing.mosquitto.installation import CONFIG_FILE, import_mosquitto  # noqa: PLC0415
+    from highway.importing.mosquitto.lines import Report  # noqa: PLC0415  --help shouldn't load the broker
 
     report = Report()
     try:

@@ -23,6 +23,8 @@ logging.getLogger("highway").addHandler(logging.NullHandler())
 
 # Scripts may call `highway topics`. The help leaves it out, because it is the same as `highway log list`.
 _COMMANDS = sorted(["topics", *(name for names in SECTIONS.values() for name in names)])
+# Every other command is in the module of its own name.
+_MODULES = {"topics": "status", "query": "query.command"}
 
 
 def _join_family(command: click.Command, name: str) -> None:
@@ -48,7 +50,7 @@ class _Commands(SuggestingGroup):
         if cmd_name not in _COMMANDS:
             return None
         name = "importing" if cmd_name == "import" else cmd_name  # a keyword can't name a module or function
-        module = importlib.import_module(f"highway.cli.{'status' if name == 'topics' else name}")
+        module = importlib.import_module(f"highway.cli.{_MODULES.get(name, name)}")
         command: click.Command = getattr(module, name)
         _join_family(command, f"highway {cmd_name}")
         return command

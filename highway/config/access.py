@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from highway.broker.access.authorisation import USERNAME, AclRule, Right, User, UserPrefix
+from highway.config.advice.rule_warnings import rule_warnings
 from highway.config.passwords import PasswordFileError, Passwords, load_passwords
 from highway.config.problems import KeyPath, Mark
-from highway.config.rule_warnings import rule_warnings
 from highway.config.schema import AclRuleSection, AuthSection, ConfigFile, HttpSection, ListenerSection
 from highway.config.secret_files import Secret, SecretError, find_secret_file, read_secret, read_token
 from highway.config.yaml_loader import Document

@@ -21,11 +21,13 @@ from typing import Any
 from pydantic import ValidationError
 
 from highway.config.access import read_access
+from highway.config.advice.likely_mistakes import warn_of_likely_mistakes
+from highway.config.advice.validation_errors import add_model_problems
+from highway.config.advice.yaml_errors import MISSING_SPACE
 from highway.config.bridges import check_bridges
 from highway.config.descriptions import check_description
 from highway.config.expiry import warn_of_expiry
 from highway.config.history import check_history
-from highway.config.likely_mistakes import warn_of_likely_mistakes
 from highway.config.listeners import check_listeners
 from highway.config.mosquitto_keywords import MOSQUITTO_KEYWORDS, USE_IMPORT
 from highway.config.problems import ENVIRONMENT, MAX_PROBLEMS, KeyPath, Mark
@@ -38,9 +40,7 @@ from highway.config.text_files import TextFileError, read_text
 from highway.config.topic_entries import check_topic_entries
 from highway.config.units import format_duration, parse_address
 from highway.config.unpack_checks import check_unpacking
-from highway.config.validation_errors import add_model_problems
 from highway.config.variables import expand
-from highway.config.yaml_errors import MISSING_SPACE
 from highway.config.yaml_loader import Document, Node, load_yaml, plain_scalar
 from highway.errors import ConfigError
 

@@ -18,8 +18,8 @@ from typing import Any
 
 import yaml
 
+from highway.config.advice.yaml_errors import MISSING_SPACE, NO_COMMA, diagnose, is_after_secret_key
 from highway.config.problems import MAX_PROBLEMS, KeyPath, Mark, Problem, sorted_lines
-from highway.config.yaml_errors import MISSING_SPACE, NO_COMMA, diagnose, is_after_secret_key
 from highway.errors import ConfigError
 
 # libyaml, if PyYAML has it, is ten times faster. This matters when a long list is reloaded while clients publish.

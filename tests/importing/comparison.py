@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from highway.importing import bridges, data_directory, defaults
+from highway.importing.mosquitto import bridges, data_directory, defaults
 from highway.mqtt.topics import matches
 from tests.importing.sites import HAS_FILE_PLUGINS, generate
 from tests.importing.worlds import World

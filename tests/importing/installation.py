@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from highway.importing.lines import Report
-from highway.importing.mosquitto import import_mosquitto
+from highway.importing.mosquitto.installation import import_mosquitto
+from highway.importing.mosquitto.lines import Report
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 
 needs_broker = pytest.mark.skipif(not shutil.which("mosquitto"), reason="mosquitto is not installed")

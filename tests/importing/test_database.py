@@ -10,8 +10,8 @@ from highway.cli.exits import Exit
 from highway.cli.main import run
 from highway.clock import SystemClock
 from highway.errors import CorruptionError, HighwayError
-from highway.importing import mosquitto
-from highway.importing.binary_database import read_database
+from highway.importing.mosquitto import installation
+from highway.importing.mosquitto.binary_database import read_database
 from tests.harness.depth import seeds
 from tests.harness.raw_client5 import RawClient5
 from tests.importing.installation import Installation, needs_broker
@@ -68,7 +68,7 @@ def test_a_failure_of_the_disk_leaves_nothing(site, monkeypatch):
     def fail(*_):
         raise OSError("full")
 
-    monkeypatch.setattr(mosquitto, "record_run", fail)
+    monkeypatch.setattr(installation, "record_run", fail)
     with pytest.raises(OSError, match="full"):
         site.run_import()
     assert not site.target.exists()
@@ -76,7 +76,7 @@ def test_a_failure_of_the_disk_leaves_nothing(site, monkeypatch):
 
 def test_a_new_disk_is_accepted_and_keeps_its_own_folder_after_a_failure(site, monkeypatch):
     (site.target / "lost+found").mkdir(parents=True)
-    monkeypatch.setattr(mosquitto, "record_run", None)
+    monkeypatch.setattr(installation, "record_run", None)
     with pytest.raises(TypeError):
         site.run_import()
     assert os.listdir(site.target) == ["lost+found"]  # noqa: PTH208

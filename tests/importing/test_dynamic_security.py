@@ -10,9 +10,9 @@ import pytest
 
 from highway.broker.access.authorisation import AclRule, Right, RuleIndex
 from highway.errors import ConfigError
-from highway.importing import mosquitto
-from highway.importing.dynamic_security import read_dynamic_security
-from highway.importing.roles import RoleRules
+from highway.importing.mosquitto import installation
+from highway.importing.mosquitto.dynamic_security import read_dynamic_security
+from highway.importing.mosquitto.roles import RoleRules
 from tests.harness import packets
 from tests.harness.broker_process import free_port
 from tests.harness.depth import seeds
@@ -205,8 +205,8 @@ def test_random_damage_gives_valid_rules_or_an_error(tmp_path, monkeypatch):
     async def store_nothing(*_):
         pass
 
-    monkeypatch.setattr(mosquitto, "store_state", store_nothing)
-    monkeypatch.setattr(mosquitto, "record_run", lambda *_: None)
+    monkeypatch.setattr(installation, "store_state", store_nothing)
+    monkeypatch.setattr(installation, "record_run", lambda *_: None)
     texts = [
         "",
         "#",

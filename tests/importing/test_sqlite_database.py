@@ -11,7 +11,7 @@ from contextlib import closing
 import pytest
 
 from highway.errors import CorruptionError, HighwayError
-from highway.importing.sqlite_database import read_sqlite_database
+from highway.importing.mosquitto.sqlite_database import read_sqlite_database
 from tests.harness.depth import seeds
 from tests.harness.raw_client5 import RawClient5
 from tests.importing.installation import Installation

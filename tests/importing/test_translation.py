@@ -11,8 +11,8 @@ from highway.broker.connections.connect import ASSIGNED_PREFIX
 from highway.config import Source, mosquitto_keywords as keywords
 from highway.config.yaml_output import to_tree
 from highway.errors import ConfigError
-from highway.importing import listeners, mosquitto
-from highway.importing.lines import Report
+from highway.importing.mosquitto import installation, listeners
+from highway.importing.mosquitto.lines import Report
 from tests.harness.certificates import Authority
 from tests.harness.depth import seeds
 
@@ -45,8 +45,8 @@ def _without_data_directory(monkeypatch, tmp_path):
         pass
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(mosquitto, "store_state", store_nothing)
-    monkeypatch.setattr(mosquitto, "record_run", lambda *_: None)
+    monkeypatch.setattr(installation, "store_state", store_nothing)
+    monkeypatch.setattr(installation, "record_run", lambda *_: None)
     monkeypatch.setattr(listeners, "_has_ipv6", lambda: True)
     Path("passwd").write_text(PASSWORDS)
     Path("acl").write_text("user anna\ntopic read a/#\n")
@@ -56,7 +56,7 @@ def imported(text, target="new", root=None, **how):
     """Return the configuration as plain values, and the notes."""
     Path("m.conf").write_text(text, **how)
     report = Report()
-    mosquitto.import_mosquitto(Path("m.conf"), Path(target), report, root)
+    installation.import_mosquitto(Path("m.conf"), Path(target), report, root)
     try:
         return to_tree(Source(Path(target, "highway.yaml"), environ={}).load()), report.notes
     except ConfigError as error:
@@ -241,7 +241,7 @@ def test_anonymous_clients_are_never_advised_in_place_of_a_plugin(plugin):
     Path("m.conf").write_text(f"listener 1883\n{plugin}")
     report = Report()
     with suppress(ConfigError):
-        mosquitto.import_mosquitto(Path("m.conf"), Path("new"), report)
+        installation.import_mosquitto(Path("m.conf"), Path("new"), report)
     printed = " ".join(report.notes + report.errors)
     assert ("allow_anonymous" in printed, "`anonymous`" in printed) == (False, not plugin)
 

@@ -12,8 +12,8 @@ from contextlib import ExitStack, contextmanager
 from itertools import count
 from typing import NamedTuple
 
-from highway.importing.lines import Report
-from highway.importing.mosquitto import import_mosquitto
+from highway.importing.mosquitto.installation import import_mosquitto
+from highway.importing.mosquitto.lines import Report
 from tests.harness import packets, packets5
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.fault_proxy import FaultProxy

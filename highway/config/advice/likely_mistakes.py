@@ -7,9 +7,9 @@ from urllib.parse import urlsplit
 
 from highway.broker.access.authorisation import ALARMS
 from highway.config.access import AuthSettings
+from highway.config.advice.yaml_errors import comment_mistake
 from highway.config.problems import KeyPath, Mark, Problem
 from highway.config.schema import ConfigFile, TopicSection
-from highway.config.yaml_errors import comment_mistake
 from highway.config.yaml_loader import Document, Node
 from highway.mqtt.topics import intersection
 from highway.typos import SEPARATOR, character_mistake, filter_mistake, is_slip_of, looks_like_names

@@ -24,9 +24,9 @@ from highway.config import Settings
 from highway.config.bridges import rule_for
 from highway.config.topic_entries import OTHER_LOG
 from highway.errors import HighwayError
-from highway.importing.database import Database, Queued, StoredMessage, StoredSession
-from highway.importing.queues import is_logged, positions_of, ranges_of
-from highway.importing.translation import Translation, is_ordinary_filter
+from highway.importing.mosquitto.database import Database, Queued, StoredMessage, StoredSession
+from highway.importing.mosquitto.queues import is_logged, positions_of, ranges_of
+from highway.importing.mosquitto.translation import Translation, is_ordinary_filter
 from highway.log_lines import counted
 from highway.mqtt import PropertyId
 from highway.server.engines import close_storage, open_storage

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
-from highway.importing.conf_file import ConfFile
-from highway.importing.database import StoredSession
+from highway.importing.mosquitto.conf_file import ConfFile
+from highway.importing.mosquitto.database import StoredSession
 from highway.log_lines import counted
 
 _SHOWN_SESSIONS = 5

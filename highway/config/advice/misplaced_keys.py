@@ -5,12 +5,12 @@ from collections.abc import Iterator
 from functools import cache
 from typing import NamedTuple, get_origin
 
+from highway.config.advice.yaml_errors import MISSING_COLON, MISSING_TOPIC
 from highway.config.mosquitto_keywords import LEFT_OUT, MOSQUITTO_KEYWORDS, USE_IMPORT
 from highway.config.problems import KeyPath
 from highway.config.schema import ConfigFile, TopicSection
 from highway.config.sections import Section
 from highway.config.spelling import types_by_key
-from highway.config.yaml_errors import MISSING_COLON, MISSING_TOPIC
 from highway.config.yaml_loader import Document
 from highway.typos import ONE_LETTER_OFF, character_mistake, nearest
 

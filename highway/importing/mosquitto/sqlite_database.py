@@ -15,7 +15,7 @@ from typing import Any
 
 from highway.config.text_files import is_special_file
 from highway.errors import CorruptionError, HighwayError, MqttError, StorageError
-from highway.importing.database import (
+from highway.importing.mosquitto.database import (
     MAX_ITEM_BYTES,
     Database,
     StoredMessage,

@@ -16,16 +16,16 @@ from highway.config import Settings, Source
 from highway.config.last_run import record_run
 from highway.config.text_files import TextFileError, read_text
 from highway.errors import ConfigError, TargetNotEmptyError
-from highway.importing.binary_database import read_database
-from highway.importing.conf_file import ConfFile
-from highway.importing.data_directory import Imported, store_state
-from highway.importing.database import Database
-from highway.importing.defaults import GUIDE
-from highway.importing.draft import Draft, yaml_lines
-from highway.importing.lines import Line, Report
-from highway.importing.plugins import Kind
-from highway.importing.sqlite_database import read_sqlite_database
-from highway.importing.translation import translate
+from highway.importing.mosquitto.binary_database import read_database
+from highway.importing.mosquitto.conf_file import ConfFile
+from highway.importing.mosquitto.data_directory import Imported, store_state
+from highway.importing.mosquitto.database import Database
+from highway.importing.mosquitto.defaults import GUIDE
+from highway.importing.mosquitto.draft import Draft, yaml_lines
+from highway.importing.mosquitto.lines import Line, Report
+from highway.importing.mosquitto.plugins import Kind
+from highway.importing.mosquitto.sqlite_database import read_sqlite_database
+from highway.importing.mosquitto.translation import translate
 from highway.log_lines import counted, printable
 from highway.storage import DISK, replace_file
 from highway.storage.disk.layout import content_of

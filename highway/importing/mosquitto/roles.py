@@ -11,7 +11,16 @@ from itertools import product
 from typing import NamedTuple
 
 from highway.config.mosquitto_acl import Rule
-from highway.importing.dynamic_security import LITERAL, PATTERN, RECEIVE, SEND, SUBSCRIBE, DynamicSecurity, Role, User
+from highway.importing.mosquitto.dynamic_security import (
+    LITERAL,
+    PATTERN,
+    RECEIVE,
+    SEND,
+    SUBSCRIBE,
+    DynamicSecurity,
+    Role,
+    User,
+)
 from highway.matching import DOLLAR_TOPICS
 from highway.mqtt.topics import has_wildcard, intersection, matches
 

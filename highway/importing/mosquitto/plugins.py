@@ -4,7 +4,7 @@ import enum
 from dataclasses import dataclass, field
 from pathlib import PureWindowsPath
 
-from highway.importing.lines import Line, Report
+from highway.importing.mosquitto.lines import Line, Report
 
 
 class Kind(enum.Enum):

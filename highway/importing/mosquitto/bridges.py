@@ -11,10 +11,10 @@ from typing import Any
 from highway.broker.access.authorisation import is_reserved
 from highway.config.bridges import TopicRule, read_topic_line
 from highway.config.units import format_address
-from highway.importing.conf_file import Block
-from highway.importing.database import StoredSession
-from highway.importing.draft import Commented, Draft, unique_name
-from highway.importing.lines import Line
+from highway.importing.mosquitto.conf_file import Block
+from highway.importing.mosquitto.database import StoredSession
+from highway.importing.mosquitto.draft import Commented, Draft, unique_name
+from highway.importing.mosquitto.lines import Line
 from highway.mqtt.topics import intersection
 
 _MAX_HOPS = 100  # the most that Highway allows

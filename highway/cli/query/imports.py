@@ -5,7 +5,7 @@ from functools import cache
 from typing import Any
 
 from highway.broker.history_logs import message_log_of
-from highway.cli.query_logs import Faults, QueriedLog
+from highway.cli.query.logs import Faults, QueriedLog
 from highway.descriptions import UNDESCRIBED, Description
 from highway.readings.blocks import UnreadableBlockError, shape_of
 from highway.readings.imports import SIGNPOST_TOPIC, Imports, block_in, file_id_of, imported_readings

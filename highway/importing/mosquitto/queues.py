@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 
 from highway.broker.access.authorisation import is_reserved
 from highway.broker.topic_tables import TopicMap
-from highway.importing.database import Queued, StoredMessage, StoredSession
+from highway.importing.mosquitto.database import Queued, StoredMessage, StoredSession
 from highway.mqtt import matches
 
 _NOT_BY_POSITION = -1  # in place of a QoS: the delivery has begun, or the queue has the message twice

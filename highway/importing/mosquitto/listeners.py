@@ -7,12 +7,12 @@ from typing import Any, NamedTuple
 
 from highway.config.mosquitto_acl import MOSQUITTO_OPTIONS, Rule
 from highway.config.units import is_loopback
-from highway.importing.access import Access, translate_access
-from highway.importing.conf_file import Block
-from highway.importing.database import StoredSession
-from highway.importing.draft import Commented, Draft, unique_name, yaml_lines
-from highway.importing.lines import Line
-from highway.importing.plugins import Kind, Plugin
+from highway.importing.mosquitto.access import Access, translate_access
+from highway.importing.mosquitto.conf_file import Block
+from highway.importing.mosquitto.database import StoredSession
+from highway.importing.mosquitto.draft import Commented, Draft, unique_name, yaml_lines
+from highway.importing.mosquitto.lines import Line
+from highway.importing.mosquitto.plugins import Kind, Plugin
 
 # Further rules go to files in conf.d, so that no file exceeds the size limit.
 _RULES_IN_A_FILE = 10_000

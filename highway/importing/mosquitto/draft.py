@@ -11,8 +11,8 @@ from typing import Any
 from highway.config.text_files import TextFileError, read_bytes
 from highway.config.variables import escape
 from highway.config.yaml_loader import resolve_plain
-from highway.importing.conf_file import Block, ConfFile
-from highway.importing.lines import Line
+from highway.importing.mosquitto.conf_file import Block, ConfFile
+from highway.importing.mosquitto.lines import Line
 from highway.log_lines import printable
 
 _MAX_CERTIFICATE_BYTES = 4 * 1024 * 1024

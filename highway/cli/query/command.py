@@ -13,8 +13,8 @@ from highway.cli.exits import CommandError, Exit
 from highway.cli.export import field_option, time_field_option
 from highway.cli.output import json_option, wants_json
 from highway.cli.positions import POSITION, parse_position
-from highway.cli.query_output import FILE_FORMATS, print_result, save_result
-from highway.cli.query_source import Request, SelectedReadings
+from highway.cli.query.output import FILE_FORMATS, print_result, save_result
+from highway.cli.query.source import Request, SelectedReadings
 from highway.cli.terminal import say
 from highway.cli.unknown_topics import explain_empty_result
 from highway.config.units import parse_size

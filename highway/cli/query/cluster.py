@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from highway.broker.history_logs import history_log_of
 from highway.callbacks import batch_at, result_of
 from highway.cli.data_directory import topic_names, topic_test
-from highway.cli.query_logs import Faults, QueriedLogs
+from highway.cli.query.logs import Faults, QueriedLogs
 from highway.config import Settings
 from highway.config.last_run import descriptions_of
 from highway.history.running import last_mark

@@ -18,7 +18,14 @@ from typing import Any, BinaryIO
 
 from highway.config.text_files import is_special_file
 from highway.errors import CorruptionError, HighwayError, MqttError
-from highway.importing.database import MAX_ITEM_BYTES, Database, StoredMessage, StoredSession, checked_text, require
+from highway.importing.mosquitto.database import (
+    MAX_ITEM_BYTES,
+    Database,
+    StoredMessage,
+    StoredSession,
+    checked_text,
+    require,
+)
 from highway.mqtt.wire import FieldReader
 
 _MAGIC = b"\x00\xb5\x00mosquitto db"

@@ -1,4 +1,4 @@
-"""What a query needs of a log, and that for a data directory. `query_cluster` has it for a cluster."""
+"""What a query needs of a log, and that for a data directory. `cluster` has it for a cluster."""
 
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping

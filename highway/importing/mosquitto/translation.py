@@ -7,14 +7,14 @@ from typing import Any, NamedTuple
 from highway.config.schema import LimitsSection
 from highway.config.topic_entries import OTHER_FILTER, OTHER_LOG
 from highway.config.units import UNLIMITED, format_duration, format_size
-from highway.importing.bridges import translate_bridges
-from highway.importing.conf_file import Block, ConfFile
-from highway.importing.database import Database, StoredMessage
-from highway.importing.defaults import note_qos_0
-from highway.importing.draft import Commented, Draft
-from highway.importing.lines import Line
-from highway.importing.listeners import Listeners
-from highway.importing.plugins import Kind
+from highway.importing.mosquitto.bridges import translate_bridges
+from highway.importing.mosquitto.conf_file import Block, ConfFile
+from highway.importing.mosquitto.database import Database, StoredMessage
+from highway.importing.mosquitto.defaults import note_qos_0
+from highway.importing.mosquitto.draft import Commented, Draft
+from highway.importing.mosquitto.lines import Line
+from highway.importing.mosquitto.listeners import Listeners
+from highway.importing.mosquitto.plugins import Kind
 from highway.storage.settings import DAY_MS, MIB
 
 DATA_DIR = "highway-data"  # where commands look without -c

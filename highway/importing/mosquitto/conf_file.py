@@ -13,8 +13,8 @@ from pathlib import Path
 from highway.config import mosquitto_keywords as keywords
 from highway.config.text_files import TextFileError, numbered_lines, read_text
 from highway.errors import ConfigError
-from highway.importing.lines import Line, Report
-from highway.importing.plugins import Kind, Plugin
+from highway.importing.mosquitto.lines import Line, Report
+from highway.importing.mosquitto.plugins import Kind, Plugin
 
 _MAX_FILE_BYTES = 4 * 1024 * 1024
 _KEYWORD = re.compile(r"[a-z][a-z0-9_.]{0,63}")

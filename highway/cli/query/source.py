@@ -15,8 +15,8 @@ from highway.broker.history_logs import history_log_of, is_history_log, message_
 from highway.cli.cluster_copy import cluster_of
 from highway.cli.data_directory import check_logs, view_of, warn_of_missing_offsets
 from highway.cli.exits import CommandError, Exit
-from highway.cli.query_imports import QueriedImports
-from highway.cli.query_logs import DirectoryLog, Faults, QueriedLog, QueriedLogs, offsets_between
+from highway.cli.query.imports import QueriedImports
+from highway.cli.query.logs import DirectoryLog, Faults, QueriedLog, QueriedLogs, offsets_between
 from highway.config.last_run import descriptions_of
 from highway.descriptions import UNDESCRIBED, Description, entry_of
 from highway.mqtt.topics import has_wildcard
@@ -388,7 +388,7 @@ def _open_logs(data_dir: Path, names: tuple[str, ...]) -> QueriedLogs:
         view = view_of(data_dir, names)
         logs = {name: DirectoryLog(log) for name, log in view.logs.items()}
         return QueriedLogs(logs, descriptions_of(data_dir, view.recovered.meta))
-    from highway.cli.query_cluster import cluster_logs  # noqa: PLC0415  slow to import
+    from highway.cli.query.cluster import cluster_logs  # noqa: PLC0415  slow to import
 
     found = click.get_current_context().with_resource(cluster_logs(settings, data_dir))
     check_logs("the cluster", found.logs, names)

@@ -1,0 +1,6 @@
+"""Explains what is wrong in a configuration, and what to write instead.
+
+yaml_errors        explains syntax errors
+validation_errors  explains invalid values; `misplaced_keys` explains unknown keys
+likely_mistakes    warns of valid values that don't do what they seem to; `rule_warnings` does so for access rules
+"""
