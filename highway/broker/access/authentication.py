@@ -22,16 +22,16 @@ class Login:
     username: str | None = None
     password: bytes | None = None
     peer: str = ""
-    ssl_object: Any = None  # of a TLS connection, as the ssl module has it
+    ssl_object: Any = None  # the `ssl` module's object for a TLS connection; else None
     clean_start: bool = True
     keep_alive: int = 0  # seconds
     is_abandoned: bool = False
-    listener: str = ""  # its name
-    is_queued: bool = False  # it waits for the check of its password or for the disk, through no fault of its own
+    listener: str = ""  # the name of the listener that accepted the connection
+    is_queued: bool = False  # whether the login waits for the broker (a password check or the disk), not for the client
     is_id_reserved: bool = False  # the authenticator has made the user name the client id
 
     def reserve_id(self, user: str) -> None:
-        """Make the user name the client id."""
+        """Use the user name as the client id."""
         self.client_id = user
         self.is_id_reserved = True
 
@@ -85,16 +85,17 @@ class Identity:
     user: str | None = None
     owner: str | None = None
     observer: ClientObserver | None = field(default=None, compare=False)
-    by_password: bool = field(default=False, compare=False)  # valid as long as the user is in its file, or stored
-    is_internal: bool = False  # a part of this process, which has all rights
-    listener: str = field(default="", compare=False)  # its name; "" if it is not known
+    # Logged in by password; valid while the user is in the password file or is stored.
+    by_password: bool = field(default=False, compare=False)
+    is_internal: bool = False  # a client inside this process, such as a bridge, which has all permissions
+    listener: str = field(default="", compare=False)  # the listener's name; "" if it is not known
     by_certificate: bool = field(default=False, compare=False)  # `user` is the name in the certificate
-    is_stored: bool = field(default=False, compare=False)  # its password is the secret of a stored user
+    is_stored: bool = field(default=False, compare=False)  # the client logged in with the secret of a stored user
 
 
 @lru_cache(64)
 def anonymous_at(listener: str) -> Identity:
-    """Return the identity that all clients without a name share, as each one is before its login."""
+    """Return the shared identity of a listener's anonymous clients. Every client has it until its login."""
     return Identity(listener=listener)
 
 
@@ -116,4 +117,7 @@ class Authenticator(Protocol):
         """Return whether a client that was accepted earlier could get the same identity at its listener now."""
 
     def may_know(self, user: str, *, by_password: bool) -> bool:
-        """Return False if a user was removed. With `by_password`, it last logged in as a stored user or one of a file."""
+        """Return False if the user is known to have been removed.
+
+        `by_password` means that the user last logged in as a stored user, or through a password file.
+        """

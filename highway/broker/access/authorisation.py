@@ -1,22 +1,22 @@
-"""Access control: the rules of `auth: acl:`, and the rights that follow from them for one connection.
+"""Access control: the rules of `auth: acl:`, and the permissions that follow from them for one connection.
 
     publish     PUBLISH, and the will of a CONNECT
     subscribe   SUBSCRIBE, shared or not, and each message that is delivered for it
     replay      the same with $replay, $log and `replay-from`
     fetch       one stored message or the range of its log: $fetch, $range
 
-The first matching rule for a right decides. If no rule matches, access is denied. Without any rules, everything is
+The first matching rule for a permission decides. If no rule matches, access is denied. Without any rules, everything is
 allowed, and a check costs one attribute look-up. With rules, each decision is computed once and cached by topic, in
 `Rights` and in the delivery options of subscribers. So the cost of a message does not depend on the number of rules.
 
-Replays and fetches reach new messages too. So a rule that denies `subscribe` also holds against later rules that allow
-these, see `RuleSet.deciding`.
+Replays and fetches reach new messages too. So a rule that denies `subscribe` also overrides later rules that allow
+`replay` or `fetch`; see `RuleSet.deciding`.
 
 A rule allows or denies a topic filter only if it covers all topics that match the filter. A rule that denies only some
 of these topics does not affect the subscription. It applies to the messages, which are checked again before they are
 sent. With `acl_wide_subscriptions: filter`, the rules for `subscribe` apply only to the messages.
 
-An alarm tells of a sensor, so it needs the right to its own topic, and the same right to the topic of the sensor.
+An alarm reveals data of a sensor, so reading it needs permission for both the alarm's topic and the sensor's topic.
 
 `%c` and `%u` stand for the client id and the user name, within one level. A name can't be a level if it is empty or
 contains `+`, `#` or `/`, and it can't be the first level if it starts with `$`. In these cases, a rule that allows
@@ -49,7 +49,7 @@ _FIXED_START = re.compile(rb"[^+#%]*")
 _FITS_ANY_LEVEL = re.compile(rb"[^$+#/\0][^+#/\0]*")
 _NOT_IN_LEVELS = re.compile(rb"[+#/\0]")
 
-# Topics of the broker's own messages and of requests to it. No client can publish on them, whatever its rights.
+# Topics of the broker's own messages and of requests to it. No client can publish on them, whatever its permissions.
 RESERVED = (
     b"$SYS/",
     b"$CONTROL/",
@@ -61,18 +61,21 @@ RESERVED = (
     b"$end/",
     b"$share/",
 )
-BRIDGE_STATES = b"$SYS/broker/connection/+/state"  # the exception: bridges of mosquitto report their state there
-# No client can publish on these either, but the broker's messages there are stored and read like those of clients.
-ALARMS = b"$highway/alarms/"  # followed by the topic of the sensor
+# Exempt from RESERVED, because mosquitto bridges report their state there.
+BRIDGE_STATES = b"$SYS/broker/connection/+/state"
+# Clients can't publish on alarm topics. Unlike RESERVED topics, alarms are stored and delivered like ordinary messages.
+ALARMS = b"$highway/alarms/"  # the sensor's topic follows this prefix
 
-# Rules in all cached `RuleSet`s, 150 bytes each. The set itself counts as a few.
+# Limit for the rules in all cached `RuleSet`s, 150 bytes each. Each set counts as `_RULES_OF_A_SET` extra rules.
 MAX_CACHED_RULES = 100_000
 _RULES_OF_A_SET = 2
-_OTHER_LISTENER = "\0"  # stands for all that no rule names; "" is an unknown one, to which their denials apply
+# Stands for any listener that no rule names. In contrast, "" is an unknown listener, to which the deny rules of all
+# listeners apply.
+_OTHER_LISTENER = "\0"
 
 
 class Right(enum.IntEnum):
-    """The rights that rules grant or deny."""
+    """The permissions that rules grant or deny."""
 
     PUBLISH = 0
     SUBSCRIBE = 1
@@ -84,12 +87,12 @@ _LIVE_RIGHTS = frozenset({Right.PUBLISH, Right.SUBSCRIBE})
 
 
 class UserPrefix(NamedTuple):
-    """Stands for all users whose names begin with a text."""
+    """Matches all users whose names begin with `start`."""
 
     start: str
 
 
-User: TypeAlias = str | UserPrefix | None  # whom a rule is for
+User: TypeAlias = str | UserPrefix | None  # the users that a rule applies to; None for all
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,12 +101,12 @@ class AclRule:
 
     allow: bool
     rights: frozenset[Right]
-    topic_filter: bytes  # levels of it may contain CLIENT_ID or USERNAME
+    topic_filter: bytes  # may contain the placeholders %c and %u
     user: User = None
     client: str | None = None
     where: str = field(default="", compare=False)  # file:line, to explain decisions
     listener: str | None = None
-    anonymous: bool | None = None  # only clients without a user name, or only those with one
+    anonymous: bool | None = None  # True: only clients without a user name; False: only clients with one; None: both
 
 
 Names = dict[bytes, bytes]  # the client id under b"c", and the user name under b"u"
@@ -113,12 +116,15 @@ class _Pattern(NamedTuple):
     """A rule in the form in which it is compared with topics."""
 
     rule: AclRule
-    template: bytes  # `template % names` is its filter
-    start: bytes  # of all topics that it covers, whatever the names are
+    template: bytes  # `template % names` gives the rule's topic filter for a client
+    start: bytes  # the literal prefix of every topic that the rule can match, for a quick first test
 
     @classmethod
     def of(cls, rule: AclRule, filled: bytes | None = None) -> _Pattern:
-        """Return the pattern of a rule; with `filled`, for that filter, which has no placeholders any more."""
+        """Build a rule's pattern.
+
+        `filled` replaces the rule's filter with one whose placeholders are already filled in.
+        """
         topic_filter = rule.topic_filter if filled is None else filled
         pieces = _PLACEHOLDER.split(topic_filter) if filled is None else [topic_filter]
         template = pieces[0].replace(b"%", b"%%")
@@ -129,7 +135,7 @@ class _Pattern(NamedTuple):
 
 
 class RuleSet:
-    """The rules for some clients, in their order. A whole fleet shares one, and each client has its names beside it."""
+    """An ordered list of rules. Placeholders are filled in at each check, so that a whole fleet can share one set."""
 
     __slots__ = ("patterns", "uses_client_id", "uses_user")
 
@@ -139,7 +145,7 @@ class RuleSet:
         self.uses_user = any(USERNAME in pattern.rule.topic_filter for pattern in self.patterns)
 
     def for_names(self, names: Names) -> RuleSet:
-        """Return the rules for a client: these, unless one of its names may not be a topic level."""
+        """Return this set, or a client-specific copy if the client id or user name may be invalid as a topic level."""
         is_client_id_fit = not self.uses_client_id or _FITS_ANY_LEVEL.fullmatch(names[b"c"])
         if is_client_id_fit and (not self.uses_user or _FITS_ANY_LEVEL.fullmatch(names[b"u"])):
             return self
@@ -157,13 +163,14 @@ class RuleSet:
         earlier = _first_covering(self.patterns[: self.patterns.index(found)], Right.SUBSCRIBE, topic, names)
         if earlier is None:
             return rule
-        # Such a rule grants nothing but stored messages of the denied topics, so that is what the operator means.
+        # An earlier denial of `subscribe` normally wins. But a rule that allows only `replay` or `fetch`, and only
+        # within the denied filter, would then have no effect. It must be meant as an exception.
         is_exception = Right.SUBSCRIBE not in rule.rights and matches(earlier.template % names, found.template % names)
         return rule if earlier.rule.allow or is_exception else earlier.rule
 
 
 def _first_covering(patterns: Iterable[_Pattern], right: Right, topic: bytes, names: Names) -> _Pattern | None:
-    """Return the first rule for a right that covers a topic or topic filter, or None."""
+    """Return the first rule for a permission that covers a topic or topic filter, or None."""
     for pattern in patterns:
         rule, template, start = pattern
         if topic.startswith(start) and right in rule.rights and matches(template % names, topic):
@@ -172,12 +179,12 @@ def _first_covering(patterns: Iterable[_Pattern], right: Right, topic: bytes, na
 
 
 class OwnRule(NamedTuple):
-    """A rule that names a client or has a placeholder, without what it only needs to find that client."""
+    """A rule as it applies to one client, because it names the client or its user, or has a placeholder."""
 
-    place: int  # the number of common rules before it
+    place: int  # the number of common rules (those without a user, client id or placeholder) before this rule
     allow: bool
     rights: frozenset[Right]
-    topic_filter: bytes  # with the client's names filled in
+    topic_filter: bytes  # the rule's filter, with %c and %u filled in
     listener: str | None
     anonymous: bool | None
 
@@ -199,7 +206,7 @@ class RuleIndex:
         self._users = {user for user, _ in self._numbers}
         self._prefix_lengths = sorted({len(user.start) for user in self._users if isinstance(user, UserPrefix)})
         self._clients = {client_id for _, client_id in self._numbers}
-        # Its keys have only names that rules have, so clients can't fill it.
+        # Keyed only by names that occur in access rules, so invented names can't fill this cache.
         self._sets: dict[tuple[User, str | None, bool, str], RuleSet] = {}
         self._cached_rules = 0
         self._shared: WeakValueDictionary[tuple[RuleSet, str | None], Rights] = WeakValueDictionary()
@@ -207,7 +214,7 @@ class RuleIndex:
     def rights_of(
         self, user: str | None, client_id: str, listener: str = "", authoriser: TopicAuthoriser | None = None
     ) -> Rights:
-        """Return the rights of a client."""
+        """Return the permissions of a client."""
         names = {b"c": client_id.encode(), b"u": (user or "").encode()}
         rules = self._about(user, client_id, listener).for_names(names)
         if authoriser is not None or rules.uses_client_id:
@@ -219,7 +226,10 @@ class RuleIndex:
         return rights
 
     def own_rules(self, user: str | None, client_id: str, right: Right) -> tuple[OwnRule, ...]:
-        """Return all that sets a client's right to messages apart from that of others, but for being anonymous."""
+        """Return the client-specific rules that affect a permission: those that name the client or have placeholders.
+
+        Clients with equal results may read the same topics, unless only one of them is anonymous.
+        """
         common, with_names = self._for_everyone
         owners = self._owners(user, client_id) - {(None, None)}
         numbers = with_names + [number for owner in owners for number in self._numbers.get(owner, ())]
@@ -233,24 +243,24 @@ class RuleIndex:
         return tuple(own)
 
     def common_rules_allow(self, right: Right, topic: bytes, *, is_anonymous: bool) -> bool:
-        """Return whether a client without `own_rules` has the right to a topic at any listener."""
+        """Return whether a client without `own_rules` has the permission for a topic, on at least one listener."""
         deciding = [rules.deciding(right, topic, NO_ITEMS) for rules in self._common[is_anonymous]]
         return any(rule is not None and rule.allow for rule in deciding)
 
     def last_place(self, right: Right, topic: bytes, *, is_anonymous: bool) -> int:
-        """Return the highest `OwnRule.place` that can matter for a topic, because a common rule decides after it."""
+        """Return the highest `OwnRule.place` that can affect a topic. Beyond it, a common rule matches first."""
         found = [_first_covering(rules.patterns, right, topic, NO_ITEMS) for rules in self._common[is_anonymous]]
         return max(len(self._rules) if pattern is None else self._places[pattern.rule] for pattern in found)
 
     @cached_property
     def _places(self) -> dict[AclRule, int]:
-        """Return the number of common rules before each of them; of equal rules, before the first."""
+        """Map each common rule to its index among the common rules. Duplicates get the index of the first."""
         common, _ = self._for_everyone
         return {self._rules[common[place]]: place for place in reversed(range(len(common)))}
 
     @cached_property
     def _for_everyone(self) -> tuple[list[int], list[int]]:
-        """Return the numbers of the rules that name no client: the common ones, and those with placeholders."""
+        """Return the indexes of the rules that name no user or client: (without placeholders, with placeholders)."""
         numbers = self._numbers.get((None, None), [])
         with_names = {number for number in numbers if _PLACEHOLDER.search(self._rules[number].topic_filter)}
         return [number for number in numbers if number not in with_names], list(with_names)
@@ -271,15 +281,16 @@ class RuleIndex:
         return [prefix for prefix in starts if prefix in self._users]
 
     def _owners(self, user: str | None, client_id: str) -> set[tuple[User, str | None]]:
-        """Return each `user` and `client` that a rule for a client may have."""
+        """Return the (user, client) keys under which `_numbers` may list rules for this client."""
         users: list[User] = [None, user, *self._prefixes_of(user)]
         return {(one, client) for one in users for client in (None, client_id)}
 
     def _about(self, user: str | None, client_id: str, listener: str) -> RuleSet:
-        """Return the rules for a client, with their placeholders."""
+        """Return the cached set of rules that apply to a client. Placeholders are not filled in."""
         named_user: User = user if user in self._users else None
         if self._prefix_lengths and named_user is None:
-            named_user = max(self._prefixes_of(user), default=None)  # the longest one implies the others
+            # The longest matching prefix determines all shorter ones, so it suffices as the cache key.
+            named_user = max(self._prefixes_of(user), default=None)
         named_client = client_id if client_id in self._clients else None
         key = named_user, named_client, user is None, listener if self.names_listeners else ""
         found = self._sets.get(key)
@@ -297,7 +308,7 @@ class RuleIndex:
 
 
 def _applies(rule: AclRule, user: str | None, listener: str) -> bool:
-    """Return whether a rule that names no other user or client id is for a client.
+    """Return whether a rule's conditions on anonymity and listener fit a client. The caller has matched the names.
 
     If the listener is not known, the rules of single listeners apply only if they deny access.
     """
@@ -316,14 +327,14 @@ class TopicAuthoriser(Protocol):
 
 
 class Question(NamedTuple):
-    """A needed decision: whether a right covers a topic, or with `selects` all topics that match a filter."""
+    """A permission check for one topic. With `selects`, `topic` is a filter, and the check covers all its topics."""
 
     right: Right
     topic: bytes
     selects: bool = False
 
 
-class Undecided(Exception):  # noqa: N818  no error: the packet waits for the decision
+class Undecided(Exception):  # noqa: N818  this is control flow, not an error
     """Raised if a packet must wait for decisions. `ask(done)` requests them, and calls `done` when they are known."""
 
     def __init__(self, rights: Rights, *questions: Question) -> None:
@@ -332,7 +343,7 @@ class Undecided(Exception):  # noqa: N818  no error: the packet waits for the de
 
 
 class Rights:
-    """The rights of a client, by the rules and then by the authoriser, if there is one.
+    """The permissions of a client. The access rules decide first, and then the authoriser, if there is one.
 
     Clients with equal rules and no authoriser share one object, and so the cached decisions.
     """
@@ -357,7 +368,7 @@ class Rights:
         *,
         grants_wide: bool = False,
     ) -> None:
-        """Create the rights that follow from the rules for a client with these names; None allows everything.
+        """Create the permissions of a client from its rules and names. If `rules` is None, the rules allow everything.
 
         With `grants_wide`, the rules allow to subscribe to every filter, and decide only about its messages.
         """
@@ -366,12 +377,14 @@ class Rights:
         self._names = names
         self._authoriser = authoriser
         self.has_authoriser = authoriser is not None  # whether decisions may take time
-        self._caches: ClientCaches | None = None  # bounds `_known`; None until it is needed, unless a broker sets it
-        self._known: dict[tuple[Right, bool], dict[bytes, bool]] = {}  # by (right, `Question.selects`)
+        # Limits the size of `_known`; set by `use_caches`, or else created on first use.
+        self._caches: ClientCaches | None = None
+        # Cached decisions: (permission, `Question.selects`) -> topic -> allowed.
+        self._known: dict[tuple[Right, bool], dict[bytes, bool]] = {}
         self._asked: dict[Question, list[Callable[[], None]]] = NO_ITEMS if authoriser is None else {}
 
     def use_caches(self, caches: ClientCaches) -> None:
-        """Count the remembered decisions together with the caches of all other clients."""
+        """Charge the cached decisions to the memory budget that all clients share."""
         self._caches = caches
 
     def may(self, right: Right, topic: bytes, *, selects: bool = False) -> bool:
@@ -393,7 +406,10 @@ class Rights:
         return [template % self._names for rule, template, _ in patterns if rule.allow == allow]
 
     def denies_all(self, right: Right, topic_filter: bytes) -> bool:
-        """Return whether the rules deny each topic of a filter, because none that allows one comes before a denial."""
+        """Return whether the rules deny every topic of a filter.
+
+        That is the case unless an overlapping allow rule precedes the first deny rule that covers the filter.
+        """
         if self._rules is None:
             return False
         for rule, template, _ in self._rules.patterns:
@@ -419,11 +435,12 @@ class Rights:
         is_granted = self._grants_wide and selects and right is Right.SUBSCRIBE
         if self._rules is not None and not is_granted:
             rule = self._rules.deciding(right, topic, self._names)
-            if right and topic.startswith(ALARMS):  # publishers don't pay for the call
+            if right and topic.startswith(ALARMS):  # PUBLISH is 0, so publishers skip this check
                 rule = self.deciding_rule(right, topic)
             verdict = rule is not None and rule.allow
         if len(topic) > MAX_NAME_BYTES:
-            # It is too long for the cache, and the authoriser would have to decide about each message.
+            # The topic is too long to cache. With an authoriser it is denied, because each message would need a new
+            # decision.
             return verdict and not self.has_authoriser
         if verdict and self.has_authoriser:
             return None
@@ -453,7 +470,7 @@ class Rights:
         authoriser, sensor = self._authoriser, sensor_of(question.topic)
         assert authoriser is not None
 
-        def ask_about_sensor(verdict: bool | None) -> None:  # noqa: FBT001  the answer itself
+        def ask_about_sensor(verdict: bool | None) -> None:  # noqa: FBT001  a result, not a flag
             if verdict:
                 authoriser.decide(question._replace(topic=sensor), done)
             else:
@@ -466,11 +483,11 @@ class Rights:
         if question not in self._asked:
             self.ask([question], done)
 
-    def _decided(self, question: Question, verdict: bool | None) -> None:  # noqa: FBT001  the answer itself
+    def _decided(self, question: Question, verdict: bool | None) -> None:  # noqa: FBT001  a result, not a flag
         waiting, self._asked[question] = self._asked[question], []
         if verdict is None and not question.selects and question.right in (Right.SUBSCRIBE, Right.REPLAY):
-            # The question is about stored messages. They would be lost if they were skipped now, so they wait until the
-            # rights are computed again. `ask_once` does not repeat the question before.
+            # The authoriser failed on a delivery check. A denial would skip stored messages for good, so they wait
+            # until the permissions are recomputed. The question stays in `_asked`, so `ask_once` doesn't repeat it.
             return
         self._remember(question.right, question.topic, selects=question.selects, verdict=bool(verdict))
         del self._asked[question]
@@ -523,7 +540,7 @@ def sensor_of(topic: bytes) -> bytes:
 
 
 def is_alarm(topic_name: bytes) -> bool:
-    """Return whether a topic is that of an alarm, also below the prefix of a gateway: site7/$highway/alarms/cold/box."""
+    """Return whether a topic is an alarm topic, even below a gateway's prefix: site7/$highway/alarms/cold/box."""
     return ALARMS in topic_name
 
 

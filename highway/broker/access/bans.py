@@ -31,7 +31,8 @@ def checked_name(kind: str, name: str) -> str:
         examples = "such as 192.0.2.7 or 192.0.2.0/24"
         raise ValueError(f"{name!r} is not an IP address without a port, or a network, {examples}") from None
     if isinstance(network, IPv6Network) and (mapped := network.network_address.ipv4_mapped):
-        network = IPv4Network((mapped, network.prefixlen - _MAPPED_IPV4_BITS))  # as the broker names such clients
+        # The broker reports IPv4-mapped clients by their IPv4 address.
+        network = IPv4Network((mapped, network.prefixlen - _MAPPED_IPV4_BITS))
     return str(network)
 
 
@@ -47,7 +48,7 @@ class Bans:
             self.note_stored(key)
 
     def note_stored(self, key: bytes) -> None:
-        """Take account of a ban that this or another node has stored."""
+        """Update the look-up state for a ban that this or another node has stored."""
         self._has_had_any = True
         kind, _, name = key.removeprefix(BAN).decode().partition("\0")
         if kind == "address":
@@ -88,7 +89,7 @@ class Bans:
         return ""
 
     def _networks_of(self, peer: str) -> list[str]:
-        """Return the networks around ADDRESS:PORT that may be banned."""
+        """Return the networks that contain `peer` (ADDRESS:PORT), one for each prefix length that bans use."""
         if not self._prefixes:
             return []
         host = peer.rpartition(":")[0].strip("[]").partition("%")[0]

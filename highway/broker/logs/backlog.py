@@ -23,11 +23,11 @@ from highway.broker.small_mappings import NO_ITEMS
 
 from .feed import BacklogEntry, Feed
 
-# Messages in one backlog. A reader that has missed more gets them about as fast from the log, in batches.
+# The maximum number of messages in one backlog. A reader that has missed more reads them about as fast from the log.
 MAX_BACKLOG = 1000
-# Messages in all backlogs, 72 bytes each without their records.
+# The maximum number of messages in all backlogs together. Each takes 72 bytes, plus its record.
 MAX_ENTRIES = 1_000_000
-# Memory for the records of all backlogs, and of one. Further messages are listed without their records.
+# Memory limits for the records in all backlogs, and in one backlog. Further messages are listed without their records.
 MAX_RECORD_BYTES = 64 * 1024 * 1024
 MAX_BACKLOG_BYTES = 1024 * 1024
 
@@ -38,7 +38,7 @@ _MAX_LATER_MS, _MAX_PROPERTY_BYTES = 2**31 - 1, 2**16 - 1
 
 
 def _pack(listed: BacklogEntry, room: int) -> bytes:
-    """Return an entry; with its record if that has no more than `room` bytes."""
+    """Encode a backlog entry. The message's record is included only if it fits into `room` bytes."""
     offset, order, record = listed
     if record is not None:
         _, flags, commit_ms, topic_name, properties, payload = record
@@ -51,7 +51,7 @@ def _pack(listed: BacklogEntry, room: int) -> bytes:
 
 
 def unpack(entry: bytes) -> BacklogEntry:
-    """Return the message of an entry."""
+    """Decode a backlog entry into (offset, arrival order, record or None)."""
     offset, order, later_ms, flags, topic_bytes, property_bytes = _HEAD.unpack_from(entry)
     if not topic_bytes:
         return offset, order, None
@@ -76,11 +76,11 @@ class Backlog:
     """The messages of one filter in one log. Only `Backlogs` changes it."""
 
     start: int
-    routed_from: int  # that of the feed. If it changes there, messages became visible that aren't listed here
+    routed_from: int  # a copy of `Feed.routed_from`; if the two differ, this backlog may lack messages
     # Readers below this offset have missed too much for a backlog, so no entries are kept or searched for them.
     floor: int = 0
-    entries: list[bytes] = field(default_factory=list)  # by offset, none below `start`
-    record_bytes: int = 0  # of their records
+    entries: list[bytes] = field(default_factory=list)  # sorted by offset, none below `start`
+    record_bytes: int = 0  # total size of the records in `entries`
 
     def index_of(self, offset: int) -> int:
         """Return the index of the first entry at or above an offset."""
@@ -97,13 +97,14 @@ class Backlogs:
     def __init__(self) -> None:
         self.entries = 0
         self.record_bytes = 0
-        # By log first, because a fleet has a filter for each sensor, and a dict for each would double their memory.
+        # Keyed by log, then by filter. A fleet has one filter per sensor, and a dict per filter would double the
+        # memory.
         self._by_feed: dict[Feed, dict[bytes, Backlog]] = {}
-        self._shared_feeds: set[Feed] = set()  # those of them that have several topics, which are few
-        self._topic_feeds: dict[bytes, set[Feed]] = {}  # the others, by the filters that have a backlog there
+        self._shared_feeds: set[Feed] = set()  # the keys of `_by_feed` that store several topics; there are few
+        self._topic_feeds: dict[bytes, set[Feed]] = {}  # filter -> the single-topic logs in which it has a backlog
 
     def add_filter(self, topic_filter: bytes, holding: Iterable[Feed]) -> None:
-        """Begin the backlogs of a filter that is routed from now on; the logs `holding` may have older messages."""
+        """Start the backlogs of a new filter at the visible end of `holding`, the logs that may have older matches."""
         for feed in holding:
             if feed.visible_end > feed.routed_from:
                 self._create(topic_filter, feed, feed.visible_end)
@@ -120,7 +121,7 @@ class Backlogs:
                 self.discard(backlog)
 
     def remove_log(self, feed: Feed) -> None:
-        """Drop the backlogs of the log of a single topic, which is being removed."""
+        """Drop the backlogs of a single-topic log that is being removed."""
         for topic_filter, backlog in self._by_feed.pop(feed, {}).items():
             self._topic_feeds[topic_filter].remove(feed)
             self.discard(backlog)
@@ -131,7 +132,7 @@ class Backlogs:
         backlog = None if by_filter is None else by_filter.get(topic_filter)
         if backlog is None or backlog.routed_from == feed.routed_from:
             return backlog
-        self.discard(backlog)  # `of` replaces it
+        self.discard(backlog)  # the backlog is stale, and the next call of `of` replaces it
         return None
 
     def of(self, topic_filter: bytes, feed: Feed) -> Backlog:
@@ -141,7 +142,7 @@ class Backlogs:
     def add(self, backlog: Backlog, entries: Sequence[BacklogEntry]) -> None:
         """Add the next messages to a backlog. Above a limit, the oldest ones are dropped."""
         if entries and entries[0][0] < backlog.start:
-            # The readers took a part of the batch live. `prepend` would list these messages a second time.
+            # Skip the messages that the readers received live. Otherwise a later `prepend` would duplicate them.
             entries = entries[bisect_left(entries, (backlog.start,)) :]
         before = room = min(MAX_RECORD_BYTES - self.record_bytes, MAX_BACKLOG_BYTES - backlog.record_bytes)
         for listed in entries:
@@ -154,7 +155,7 @@ class Backlogs:
         self._keep_limits(backlog)
 
     def prepend(self, backlog: Backlog, earlier: Backlog) -> None:
-        """Move the entries of `earlier`, which ends at the start of `backlog`, to the front of that."""
+        """Move the entries of `earlier` to the front of `backlog`. `earlier` must end where `backlog` starts."""
         backlog.entries[:0] = earlier.entries
         backlog.record_bytes += earlier.record_bytes
         backlog.start = min(backlog.start, earlier.start)
@@ -170,7 +171,7 @@ class Backlogs:
                 self._drop(backlog, backlog.index_of(offset))
 
     def pass_by(self, topic_filter: bytes, feed: Feed) -> None:
-        """Note that a batch had messages of a filter, and that all its readers have got them."""
+        """Advance a filter's backlog to the visible end, because all its readers received the last batch live."""
         backlog = self._by_feed.get(feed, NO_ITEMS).get(topic_filter)
         if backlog is None or backlog.entries or backlog.routed_from != feed.routed_from:
             self.trim(self.of(topic_filter, feed), feed.visible_end)
@@ -178,7 +179,7 @@ class Backlogs:
             backlog.start = feed.visible_end
 
     def give_up(self, backlog: Backlog, offset: int) -> None:
-        """Leave the readers below an offset to the log."""
+        """Drop the entries below `offset` permanently. Readers below that offset must read the log instead."""
         self.trim(backlog, offset)
         backlog.floor = max(backlog.floor, offset)
 
@@ -204,7 +205,7 @@ class Backlogs:
         self.give_up(backlog, offset_of(backlog.entries[-count - 1]) + 1)
 
     def _drop_largest(self) -> None:
-        """Free a quarter of the budget, so that this search through all backlogs is rare."""
+        """Empty the largest backlogs until a quarter of `MAX_ENTRIES` is free, so that this full scan is rarely needed."""
         used = [one for by_filter in self._by_feed.values() for one in by_filter.values() if one.entries]
         used.sort(key=lambda backlog: len(backlog.entries))
         while used and self.entries > MAX_ENTRIES * 3 // 4:

@@ -1,9 +1,10 @@
-"""Refill the backlogs of a log in one pass, for readers that are below their start, as all are after a restart.
+"""Refill all backlogs of a log in one shared pass over the log.
 
-The first few of these cold readers search the log by themselves, which the topic index makes quick. But a frame holds
-the messages of hundreds of sensors, and each sensor would decode it again. So further readers wait for one pass that
-serves all filters, also those of readers that are still offline. A pass may take longer than a sensor stays awake, so one
-reader at a time still searches alone meanwhile.
+A reader is "cold" if its position is below the start of its backlog, as after a restart. The first few cold readers
+search the log by themselves, which the topic index makes quick. But a frame holds the messages of hundreds of sensors,
+and each sensor would decode it again. Further readers therefore wait for one pass that serves all filters, including
+those of offline readers. A pass may take longer than a sensor stays awake, so one reader at a time may still search by
+itself during the pass.
 """
 
 import logging
@@ -30,27 +31,28 @@ from .topic_logs import Logs
 
 logger = logging.getLogger("highway.broker")
 
-# Cold readers that search a log alone before a pass begins. A pass examines all filters, so there may be one more for
-# each FILTERS_PER_SEARCH of them, which take about as long as a search.
+# This many readers may search a log by themselves before a shared pass starts. One more reader is allowed per
+# FILTERS_PER_SEARCH filters, because a pass takes about as long to examine that many filters as one search takes.
 LONE_SEARCHES = 8
 FILTERS_PER_SEARCH = 512
-_MAX_NAMES = 250_000  # topic names whose filters a pass remembers
-_BATCHES_PER_SELECTION = 100  # the index has to look up all filters again when the selection changes
+_MAX_NAMES = 250_000  # a pass caches the matching filters of up to this many topic names
+# Batches to read before updating the set of filters, because each update repeats all index look-ups.
+_BATCHES_PER_SELECTION = 100
 
 
 @dataclass(slots=True, eq=False)
 class _Part:
-    """What a backlog lacks: the messages from `found.start` up to `end`."""
+    """The missing part of one backlog: the messages from `found.start` up to `end`."""
 
     topic_filter: bytes
     backlog: Backlog
-    positions: list[int]  # of the readers below the start of the backlog, ascending
+    positions: list[int]  # sorted positions of the readers that are below the backlog's start
     found: Backlog
     end: int
 
 
 class _Pass:
-    """One pass over a log."""
+    """One sequential read of a log that refills the backlogs of all its filters."""
 
     def __init__(self, filters: Filters, logs: Logs, feed: Feed) -> None:
         self._logs = logs
@@ -61,7 +63,7 @@ class _Pass:
         self._matching: TopicCache[list[_Part]] = TopicCache(_MAX_NAMES, self._parts.match)
 
     async def run(self) -> None:
-        """Refill the backlogs, as a lookup (see `turns.Lookups`). Raises StorageError if the log can't be read."""
+        """Refill the backlogs. Run this with `turns.Lookups`. Raises StorageError if the log can't be read."""
         try:
             for subscribers in self._filters.in_log(self._feed):
                 await let_others_run()
@@ -86,10 +88,10 @@ class _Pass:
             self._parts.set(topic_filter, _Part(topic_filter, backlog, cold, found, backlog.start))
 
     async def _read(self) -> None:
-        """Read the frames that the index names for the filters.
+        """Read the frames that may match the filters, according to the topic index.
 
-        Filters join when the pass reaches their start, in doubling numbers. Otherwise one sensor that has been offline for
-        a week would make the pass read that week for all sensors.
+        A filter joins the search only when the pass gets near its start; the number of filters doubles at each step.
+        Otherwise one sensor that was offline for a week would make the pass read that week for all sensors.
         """
         parts = sorted(self._parts.values(), key=lambda part: part.found.start)
         starts = [part.found.start for part in parts]
@@ -104,7 +106,7 @@ class _Pass:
                 (offset,) = next_start
                 continue
             topic_filters = frozenset(part.topic_filter for part in active)
-            if topic_filters != selection:  # the index remembers its look-ups for the same object
+            if topic_filters != selection:  # reuse an equal set, because the index caches look-ups by object identity
                 selection = topic_filters
             end = min([max(part.end for part in active), *next_start])
             offset = await self._read_some(offset, end, selection)
@@ -124,13 +126,14 @@ class _Pass:
             if not isinstance(batch, RecordBatch) or batch.base_offset >= end:
                 return end
             await self._distribute(batch, offset, end)
-            offset = min(batch.end_offset, end)  # the batch may lack the records of filters that join there
+            # Beyond `end`, the batch may lack records for the filters that join the search there.
+            offset = min(batch.end_offset, end)
             if offset >= end:
                 break
         return offset
 
     def _begin_at(self, offset: int) -> None:
-        """Claim nothing about the offsets below `offset`, because retention was there before the pass."""
+        """Move the start of all results up to `offset`, because retention has deleted the messages below it."""
         for part in self._parts.values():
             self._backlogs.trim(part.found, offset)
 
@@ -152,9 +155,9 @@ class _Pass:
         await let_others_run()
 
     def _keep_limits(self, part: _Part) -> None:
-        """Continue at the next reader of a filter if the first ones have missed too much."""
+        """Drop a filter's results if they grow too large, and collect again from the position of its next reader."""
         found = part.found
-        # `Backlogs` can free only the backlogs in use, so large parts must not take its whole budget.
+        # `Backlogs` can't evict the results of an unfinished pass, so limit large results to half of its budget.
         is_large = len(found.entries) * len(self._parts) > limits.MAX_ENTRIES // 2
         if is_large and self._backlogs.entries > limits.MAX_ENTRIES // 2:
             self._backlogs.give_up(found, offset_of(found.entries[-1]) + 1)
@@ -169,24 +172,24 @@ class _Pass:
             return
         for gap in feed.log.gaps:
             if gap.reason == CORRUPTION and gap.from_offset < part.end and gap.to_offset > found.start:
-                self._backlogs.give_up(found, min(gap.to_offset, part.end))  # its messages can't be listed
+                self._backlogs.give_up(found, min(gap.to_offset, part.end))  # corrupted messages can't be listed
         self._backlogs.prepend(part.backlog, found)
 
 
 @dataclass(slots=True)
 class _Demand:
-    """The cold readers of one log."""
+    """The refill state of one log, and the readers that wait for its shared pass."""
 
-    searches: int = 0  # that began alone since the last pass
+    searches: int = 0  # individual searches that have started since the last pass
     is_running: bool = False
-    beside: Cursor | None = None  # the last one that was allowed to search alone during the pass
-    # What waits for the end of the running pass.
+    beside: Cursor | None = None  # the cursor that was last allowed to search by itself during the pass
+    # These cursors are woken, and these callbacks are called, when the running pass ends.
     cursors: set[Cursor] = field(default_factory=set)
     callbacks: list[Callable[[], None]] = field(default_factory=list)
 
 
 class Refills:
-    """Decides which cold readers search a log alone, and runs the passes for the others."""
+    """Decides which readers without a backlog search a log by themselves, and runs a shared pass for the others."""
 
     def __init__(self, core: Core, filters: Filters, logs: Logs) -> None:
         self._logs = logs
@@ -195,16 +198,16 @@ class Refills:
         self._demands: WeakKeyDictionary[Feed, _Demand] = WeakKeyDictionary()
 
     def admit(self, cursor: Cursor) -> bool:
-        """Return whether a cold reader searches the log by itself. If not, it is woken after a pass."""
+        """Return whether a cursor may search the log by itself. If not, it is woken after the shared pass."""
         demand = self._demands.setdefault(cursor.feed, _Demand())
         if not demand.is_running and demand.searches < LONE_SEARCHES + len(self._filters) // FILTERS_PER_SEARCH:
             demand.searches += 1
             cursor.read_alone()
             return True
         if not demand.is_running:
-            # If the pass doesn't help this reader, it doesn't start another one.
+            # After the pass, this cursor searches by itself if necessary, so it can't start one pass after another.
             self.refill(cursor.feed, cursor.read_alone)
-        if demand.beside is None or not demand.beside.reads_alone:  # it has caught up, or gone offline
+        if demand.beside is None or not demand.beside.reads_alone:  # the previous cursor has caught up or gone offline
             demand.beside = cursor
             cursor.read_alone()
             return True
@@ -212,7 +215,7 @@ class Refills:
         return False
 
     def refill(self, feed: Feed, done: Callable[[], None]) -> None:
-        """Call `done` after a pass over a log, also if it has failed."""
+        """Refill the backlogs of a log in a new pass, then call `done`, even if the pass fails."""
         demand = self._demands.setdefault(feed, _Demand())
         if demand.is_running:
             demand.callbacks.append(partial(self.refill, feed, done))

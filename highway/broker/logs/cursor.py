@@ -35,7 +35,7 @@ class SessionOrGroup(Protocol):
     """A session or a group: its positions are stored."""
 
     def mark_dirty(self) -> None:
-        """Have the positions stored soon."""
+        """Mark the positions as changed, so that they are stored soon."""
 
     @property
     def name(self) -> str:
@@ -55,7 +55,7 @@ class Reader(ABC):
 
     @property
     def online(self) -> object:
-        """Return what a connection knows about the reader; None if it is offline, or a group."""
+        """Return the reader's per-connection state; None for an offline reader or a group."""
         return None
 
     @property
@@ -76,7 +76,7 @@ class Reader(ABC):
     @property
     @abstractmethod
     def filters(self) -> frozenset[bytes]:
-        """Return the topic filters that are not paused; while it is online, the same object until they change."""
+        """Return the topic filters that are not paused. An online reader returns the same object until they change."""
 
     @property
     @abstractmethod
@@ -84,19 +84,22 @@ class Reader(ABC):
 
     @abstractmethod
     def reading(self, feed: Feed | None = None) -> Collection[Subscription]:
-        """Return the subscriptions, also paused ones; with a log, at least those that may have messages there."""
+        """Return the subscriptions, including paused ones.
+
+        With `feed`, subscriptions that can't have messages in that log may be omitted.
+        """
 
     @abstractmethod
     def filters_of(self, topic_name: bytes) -> Collection[bytes]:
-        """Return those of `filters` that match a topic."""
+        """Return the reader's unpaused filters that match a topic."""
 
     @abstractmethod
     def place(self, feed: Feed, next_offset: int) -> Cursor:
-        """Set the position in a log, and create it if there is none."""
+        """Move the reader's cursor in a log to `next_offset`. Create the cursor if necessary."""
 
     @abstractmethod
     def note_gap(self, log: str, gap: Gap) -> None:
-        """Tell the client about messages that it has missed for good."""
+        """Notify the client of a gap: offsets that it will never receive."""
 
     @abstractmethod
     def sees_offsets(self, feed: Feed) -> bool:
@@ -104,26 +107,26 @@ class Reader(ABC):
 
     @abstractmethod
     def needs(self, position: Cursor) -> bool:
-        """Return whether the log of a position must stay, although it is empty."""
+        """Return whether this reader still needs the cursor's log, which prevents the removal of an empty log."""
 
     @abstractmethod
     def leave_log(self, feed: Feed) -> Puts:
         """Remove the position in a log that is about to be removed; return the changes to store."""
 
     def has_only_waited(self, _feed: Feed, _start: int) -> bool:
-        """Return whether the reader is certainly older than the messages from an offset on, unlike a replay."""
+        """Return whether the reader certainly subscribed before the messages from `_start` on were published."""
         return False
 
     def reaches(self, _feed: Feed) -> bool:
-        """Return whether the reader reads a log that matches its filters."""
+        """Return whether the reader should read this log, given that the log matches its filters."""
         return True
 
     def starts_in(self, _feed: Feed) -> Mapping[bytes, int]:
-        """Return the offsets below which all topics of some filters are done, although the cursor may be lower."""
+        """Return, by filter, an offset below which the filter needs no messages, even if the cursor is lower."""
         return {}
 
     def position_of(self, subscription: Subscription, feed: Feed) -> int:
-        """Return the lowest offset of a log at which a message may be owed for a subscription."""
+        """Return the lowest offset in a log at which a subscription may have an undelivered message."""
         cursor = self.cursors.get(feed)
         return self.beginning_of(subscription, feed) if cursor is None else cursor.next_offset
 
@@ -140,9 +143,9 @@ class Reader(ABC):
         return min((self.position_of(one, feed) for one in self.reading(feed)), default=feed.subscription_start)
 
     def missing_logs(self, begun: Iterable[Feed] | None) -> list[Feed]:
-        """Return the logs that the reader reads and has no cursor in.
+        """Return the logs that the reader should read but has no cursor in.
 
-        They are among the logs of single topics in `begun`; None if they may be any.
+        `begun` limits the search to these newly created single-topic logs. With None, all logs are considered.
         """
         if begun is None:
             found: Iterable[Feed] = {feed for one in self.reading() for feed in self.logs.starts(one)}
@@ -151,13 +154,16 @@ class Reader(ABC):
         return [feed for feed in found if feed not in self.cursors and self.reaches(feed)]
 
     def enter_logs(self, begun: Iterable[Feed] | None) -> None:
-        """Create the cursors in `missing_logs`."""
+        """Create a cursor in each log that `missing_logs` returns."""
         for feed in self.missing_logs(begun):
             self.place(feed, self.position_in(feed))
 
 
 class NextMessages(NamedTuple):
-    """The messages for a reader with `filters`, from its position up to `end`. It may include others."""
+    """A search result: all messages that match `filters`, from a cursor up to `end`.
+
+    It may include non-matching messages too.
+    """
 
     entries: list[BacklogEntry]
     end: int
@@ -181,8 +187,8 @@ class Cursor:
         self.reader = reader
         self.feed = feed
         self.found: NextMessages | None = None  # the result of the last search, until it is used up
-        self.reads_alone = False  # it searches the log by itself, and waits for no shared pass
-        self._offset = offset  # of the next message; while LIVE, a lower bound of it
+        self.reads_alone = False  # whether the cursor searches the log without waiting for a shared refill pass
+        self._offset = offset  # the next offset to read; only a lower bound while the cursor is LIVE
         self.live = False
         self._loader: Loader | None = None
         feed.track(self)
@@ -194,16 +200,16 @@ class Cursor:
 
     @property
     def first_unread(self) -> int:
-        """Return the first offset that the reader still has to read, or to read again for topics that wait."""
+        """Return the lowest offset that the reader still has to read, including the offsets of postponed topics."""
         return self.next_offset
 
     @property
     def postponed(self) -> Mapping[bytes, int]:
-        """Return the filters whose topics the cursor passes over for now, each with the first such offset."""
+        """Return the filters that the cursor skips for now, each with the first offset that it has skipped."""
         return {}
 
     def unsent_below(self, end: int, topic_filter: bytes) -> list[bytes]:
-        """Return the parts of a filter whose messages below an offset may not have been passed to connections yet."""
+        """Return filters for those topics of `topic_filter` that may still have unsent messages below `end`."""
         if self.first_waiting < end:
             return [topic_filter]
         parts = (intersection(name, topic_filter) for name, start in self.postponed.items() if start < end)
@@ -230,10 +236,10 @@ class Cursor:
         self.found = found
 
     def read_alone(self) -> None:
-        """Search the log from now on, without waiting for a pass that all readers share."""
+        """Let the cursor search the log by itself, without waiting for a shared pass (see `backlog_refills`)."""
         self.reads_alone = True
 
-    # Moves.
+    # Methods that move the position.
 
     def handed_over(self, end: int) -> None:
         """Move to `end`, because each message below it was sent, or skipped and counted."""
@@ -262,7 +268,7 @@ class Cursor:
             self.feed.add_cursor(self)
             self._is_behind()
 
-    # States.
+    # Methods that switch between LIVE and CATCHUP.
 
     def takes_live(self, base_offset: int) -> bool:
         """Return whether the batch that just became visible is what the reader must get next."""

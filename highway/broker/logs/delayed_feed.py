@@ -2,7 +2,7 @@
 
 Messages of a delayed log are stored and acknowledged at once, and subscribers see them some time later. Commit times
 never decrease within a log. So one offset, the visible end, separates the messages that are old enough from the others.
-If the delay was shortened, a message also waits for those before it, which keep theirs: see `delays`.
+If the delay was shortened, a message also waits for earlier messages, which keep their longer delay: see `delays`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ MIN_STEP_S, MAX_STEP_S = 0.02, 1.0
 
 
 class DelayedFeed(Feed):
-    """The feed of a delayed log, which asks for the visible end at regular intervals."""
+    """The feed of a delayed log. It polls the log to find out which messages are old enough to become visible."""
 
     __slots__ = ("_asked", "_earlier", "_timer_set", "_when_known", "is_known")
 
@@ -50,11 +50,11 @@ class DelayedFeed(Feed):
 
     @property
     def _is_past_delays(self) -> bool:
-        """Whether the delay was removed, and all messages that had one are visible."""
+        """Whether the delay was removed from the configuration, and all delayed messages have become visible."""
         return not self.delay_ms and self.is_known and all(span.end <= self.visible_end for span in self._earlier)
 
     def add_invisible(self, batch: Batch) -> None:
-        """Add a batch only if it sets retained messages: all messages are read from the log when they are due."""
+        """Keep a batch in memory only if it changes retained messages. Delivery reads the due messages from the log."""
         if batch.retained_changes:
             super().add_invisible(batch)
 
@@ -68,7 +68,7 @@ class DelayedFeed(Feed):
     async def _ask(self) -> None:
         try:
             await (self._show_due(self.log.high_watermark) if self._is_past_delays else self._update())
-        except Exception as error:  # noqa: BLE001  it is reported
+        except Exception as error:  # noqa: BLE001  the error is reported, and the update is retried
             self.core.tasks.report("delayed messages", error, again_in_s=MAX_STEP_S)
             self.core.scheduler.call_later(MAX_STEP_S, self._ask_later)
 
@@ -79,7 +79,7 @@ class DelayedFeed(Feed):
         """Make the messages visible that are due now."""
         end = await self._find_due()
         if end is None:
-            end = self.visible_end  # the timer asks again
+            end = self.visible_end  # the look-up failed, and the timer will retry it
         elif not self.is_known:
             self.is_known = True
             self._jump(end)
@@ -88,7 +88,7 @@ class DelayedFeed(Feed):
             self._when_known.pop(0)()
 
     async def _find_due(self) -> int | None:
-        """Return the offset of the first message that isn't due; None if the log can't tell now."""
+        """Return the offset of the first message whose delay has not passed; None if the log can't be read now."""
         start = self.visible_end
         while True:
             span = self._span_at(start)
@@ -115,7 +115,10 @@ class DelayedFeed(Feed):
         self._ask_later()
 
     def _show_some(self, end: int, loaded: RecordBatch | StorageError | None) -> None:
-        """Route what is in memory, for one turn; `loaded` is the result of the last read from disk."""
+        """Make cached messages below `end` visible, for at most one turn.
+
+        `loaded` is the result of the last disk read.
+        """
         before, turn_ends = self.visible_end, self.core.clock.monotonic() + TURN_S
         stored = loaded or self.log.read(self.visible_end)
         while self.visible_end < end and stored is not None:
@@ -128,7 +131,10 @@ class DelayedFeed(Feed):
             self._advanced()
 
     def _is_due(self, batch: Batch) -> bool:
-        """Return whether the retained messages of a batch may be set. The visible end passes deleted records early."""
+        """Return whether the delay of a batch has passed, so that its retained messages may be set.
+
+        If retention has deleted the batch, the visible end skips it early, so the batch's age is checked too.
+        """
         if batch.base_offset >= self.log.log_start_offset:
             return batch.end_offset <= self.visible_end
         age_ms = self.core.time.age_ms(batch.retained_changes[0].stored_ms)
@@ -141,7 +147,7 @@ class DelayedFeed(Feed):
             return True
         end = min(end, stored.end_offset)
         indexes = range(stored.index_of(max(self.visible_end, self.log.log_start_offset)), stored.index_of(end))
-        # Each reader must find a gap itself, to report it.
+        # A range with missing offsets is not delivered live: each reader must read it from the log, to report the gap.
         batch = self._batch_of(stored.columns().select(indexes)) if len(indexes) == end - self.visible_end else None
         if batch is None:
             self._jump(end)

@@ -1,9 +1,9 @@
-"""The delay with which each message was stored, which it keeps whatever happens to its entry.
+"""Track the delay with which each message was stored. A message keeps that delay if its topic entry changes.
 
-    e/delays    JSON: the delay of new messages by log of the entry, and by log the spans that had another one
+    e/delays    JSON: [{entry's log: delay of new messages}, {log: spans that were stored with another delay}]
 
-The delay of a log that exists changes only at a start. A log without an entry keeps its last one.
-Releases up to 0.2.0 have stored no delays: their messages in a delayed log have the delay that the log has now.
+The delay of an existing log changes only at startup. A log whose entry was removed keeps its last delay. Releases up to
+0.2.0 have stored no delays: their messages in a delayed log have the delay that the log has now.
 """
 
 import json
@@ -20,22 +20,22 @@ from highway.stored_keys import ENTRIES
 logger = logging.getLogger("highway.broker")
 
 KEY = ENTRIES + b"delays"
-_AS_LOG = -1  # in place of the delay of a span
+_AS_LOG = -1  # as `Span.delay_ms`: the delay was not recorded, so the log's current delay applies
 
 
 class Span(NamedTuple):
-    """Messages with one delay: those below `end` that no earlier span has."""
+    """Consecutive messages that were stored with the same delay, from the end of the previous span up to `end`."""
 
     end: int
     delay_ms: int
-    last_ms: int  # commit time of the last one
+    last_ms: int  # commit time of the span's last message
 
 
 class Delays:
     """The delays of all logs."""
 
     def __init__(self, core: Core) -> None:
-        """Use the delays of the settings for the messages from now on."""
+        """Load the stored delays, and apply the configured delays to new messages."""
         self._core = core
         configured = {entry.log: entry.delay_ms for entry in core.settings.entries}
         stored = core.storage.meta.get(KEY)
@@ -57,12 +57,15 @@ class Delays:
         return self._of_entry.get(_head(log.name), 0)
 
     def earlier(self, log: Log) -> Sequence[Span]:
-        """Return the spans of a log with other delays, as long as these may make a difference."""
+        """Return the spans of a log that were stored with an earlier delay and may still affect delivery."""
         spans = self._earlier.get(log.name, ())
         return [span._replace(delay_ms=self.of(log)) if span.delay_ms == _AS_LOG else span for span in spans]
 
     def configure(self, entries: Iterable[TopicEntry], open_logs: Iterable[str]) -> Puts:
-        """Take the delays of entries that have none of the `open_logs`; return the changes to store."""
+        """Apply the entries' delays; return the changes to store.
+
+        An entry with a log in `open_logs` keeps its old delay until a restart.
+        """
         in_use = set(map(_head, open_logs))
         for entry in entries:
             if entry.log not in in_use:
@@ -74,5 +77,5 @@ class Delays:
 
 
 def _head(log: str) -> str:
-    """Return the name that the entry of a log has for it."""
+    """Return the log name without its topic, for example "cold" for "cold/box/1"."""
     return log.partition("/")[0]

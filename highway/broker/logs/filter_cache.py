@@ -1,7 +1,7 @@
 """Remember one result for all topic filters that differ only in levels which no topic entry names.
 
-`fleet/1/cmd` and `fleet/2/cmd` match the same entries, unless one of these has the level `1` or `2`. A reload and a
-list of sessions need the logs of every filter of a fleet, and a search takes several times as long as this look-up.
+`fleet/1/cmd` and `fleet/2/cmd` match the same entries, unless an entry has the level `1` or `2`. A reload and a list of
+sessions need the logs of every filter of a fleet, and a search takes several times as long as this look-up.
 """
 
 from collections.abc import Callable, Iterable
@@ -15,7 +15,7 @@ MAX_LEVELS = 32
 
 
 class FilterCache(Generic[T]):
-    """The results of `compute`, which may depend only on how its filter overlaps the `known` ones."""
+    """A cache for `compute(filter)`. The result must depend only on how the filter overlaps the `known` filters."""
 
     def __init__(self, known: Iterable[bytes], compute: Callable[[bytes], T]) -> None:
         self._levels = {level: level for topic_filter in (*known, b"+/#") for level in topic_filter.split(b"/")}

@@ -7,17 +7,17 @@ messages of topics whose newer messages are in another log:
 
 A replay reads every log that may hold the requested topics, even if no entry names the log any more. Every reader also
 gets the messages of a topic in their order [MQTT-4.6.0-6]: a log that takes over topics of X continues at offset E or
-above, and a reader gets these topics there only after it has read X up to E. So the offsets of a topic always increase, also
-across logs. Two logs never wait for each other, because readers only wait at the log with the higher offset.
+above, and a reader gets these topics there only after it has read X up to E. So the offsets of a topic always increase,
+even across logs. Two logs never wait for each other, because readers only wait at the log with the higher offset.
 
 A similar case occurs when an entry has reached its maximum number of topic logs (`max_logs`). Further topics go to the
-next matching entries, and return when there is room again. X is then the log of such a next entry, and E is its end at
-the time when there was room again. When a topic returns, its new log starts above E, and readers first read X up to E.
+next matching entries, and return when the entry has capacity again. X is then the log of such a next entry, and E is
+its end at that moment. When a topic returns, its new log starts above E, and readers first read X up to E.
 
 In a cluster, another node may store messages in X for a moment after the change. So X is a former log even if it is empty.
 
-Each former log is stored under `f/<log> NUL <E, u64><F>` until these messages are gone, kept copies too. In the second
-case, the key has 0 in place of E and the value is E, because only the last E matters.
+Each former log is stored under `f/<log> NUL <E, u64><F>` until these messages and their copies are deleted. In the
+second case, the key has 0 in place of E and the value is E, because only the last E matters.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -38,7 +38,7 @@ class AllFormerLogs:
     """All former logs, with look-up by topic name and by filter."""
 
     def __init__(self, meta: KeyValues, feeds: Mapping[str, Feed]) -> None:
-        self._known: TopicMap[dict[bytes, FormerLog]] = TopicMap()  # by stored key
+        self._known: TopicMap[dict[bytes, FormerLog]] = TopicMap()  # topic filter -> {storage key: former log}
         for key, value in meta.items(FORMER_LOG):
             log, rest = key[2:].split(b"\0", 1)
             feed = feeds.get(log.decode())
@@ -52,7 +52,7 @@ class AllFormerLogs:
     def add(self, former: FormerLog, *, returns: bool = False) -> Puts:
         """Add a log whose topics now go to another log; return the changes to store.
 
-        With `returns`, the topics went to this log only because another entry had no room for them.
+        With `returns`, the topics went to this log only because a `per_topic` entry had reached `max_logs`.
         """
         feed, topic_filter, end = former
         offset = end.to_bytes(_OFFSET_BYTES, "big")
@@ -64,7 +64,7 @@ class AllFormerLogs:
         return [(key, offset if returns else b"")]
 
     def forget_deleted(self, may_hold: Callable[[FormerLog], bool], removed: Collection[Feed] = ()) -> Puts:
-        """Remove entries whose messages are gone, as `may_hold` says; return the changes to store."""
+        """Forget the former logs that are in `removed`, or for which `may_hold` is False; return the changes to store."""
         puts: Puts = []
         for topic_filter, former_logs in list(self._known.items()):
             for key, former in list(former_logs.items()):

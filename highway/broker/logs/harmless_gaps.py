@@ -1,7 +1,8 @@
-"""The deleted offsets of each log in which waiting readers lost nothing, because all that they waited for was kept.
+"""Record the deleted offset ranges in which no reader lost a message, because all undelivered messages were copied.
 
-Backlogs show this too, but only until a restart. Without it, a whole fleet would then be told of a gap. It is stored
-under `K/<log>`, as JSON. Less knowledge is always safe: a reader is told of a gap in which it had no message.
+Backlogs have the same information, but only until a restart. Without these records, a whole fleet would then get gap
+notices. Each log's range is stored under `K/<log>`, as JSON. Forgetting a range is always safe: at worst, a reader gets
+a notice for a gap that had no message for it.
 """
 
 import json
@@ -14,11 +15,11 @@ from highway.stored_keys import HARMLESS_GAP
 
 from .feed import Feed
 
-MAX_FILTER_BYTES = 32 * 1024  # of the exceptions of one log
+MAX_FILTER_BYTES = 32 * 1024  # limit for the total length of the filters in one log's `_Range.exceptions`
 
 
 def own_exception(client_id: str) -> bytes:
-    """Return a name that stands for one session among the filters. No filter has a NUL."""
+    """Return the key for a single session in `_Range.exceptions`. It starts with NUL, so it can't equal a filter."""
     return b"\0" + client_id.encode()
 
 
@@ -26,7 +27,8 @@ def own_exception(client_id: str) -> bytes:
 class _Range:
     start: int = 0
     end: int = 0
-    exceptions: dict[bytes, int] = field(default_factory=dict)  # by filter: it may have lost messages below this
+    # Filter -> the offset below which its readers may have lost messages.
+    exceptions: dict[bytes, int] = field(default_factory=dict)
 
 
 def _begin_at(log: str, known: _Range, start: int) -> Puts:
@@ -37,7 +39,10 @@ def _begin_at(log: str, known: _Range, start: int) -> Puts:
 
 
 class HarmlessGaps:
-    """One such range for each log. The methods that change it return the changes to store."""
+    """For each log, the deleted range in which readers lost nothing.
+
+    Methods that modify a range return the changes to store.
+    """
 
     def __init__(self, meta: KeyValues) -> None:
         self._ranges: dict[str, _Range] = {}
@@ -45,7 +50,10 @@ class HarmlessGaps:
             self.merge(key, value)
 
     def merge(self, key: bytes, value: bytes) -> Puts:
-        """Take a stored range, and keep the exceptions that it lacks."""
+        """Merge a stored range into the range in memory.
+
+        Return a change to store if the result differs from `value`.
+        """
         log, (start, end, exceptions) = key.removeprefix(HARMLESS_GAP).decode(), json.loads(value)
         stored = _Range(start, end, {name.encode(): offset for name, offset in exceptions.items()})
         known = self._ranges.setdefault(log, _Range())
@@ -65,7 +73,8 @@ class HarmlessGaps:
     def extend(self, feed: Feed, end: int, losers: Iterable[bytes]) -> Puts:
         """Record that only the filters `losers` lose messages when the start of a log moves to `end`."""
         known = self._range_of(feed)
-        if known.end < feed.log.log_start_offset:  # something else has deleted messages since the last time
+        # Messages were deleted without a call of this method, so they may be lost.
+        if known.end < feed.log.log_start_offset:
             known.start = max(known.start, feed.log.log_start_offset)
         known.end = end
         return self.exclude(feed, losers, end)
@@ -75,13 +84,13 @@ class HarmlessGaps:
         return self._except(feed, dict.fromkeys(topic_filters, end))
 
     def exclude_each(self, feed: Feed, ends: Mapping[bytes, int]) -> Puts:
-        """Like `exclude`, with an end for each filter. There is nothing to store if all that is known already."""
+        """Like `exclude`, with a separate end for each filter. Return no changes if all ends are already recorded."""
         known = self._range_of(feed)
         is_new = any(end > known.exceptions.get(name, known.start) for name, end in ends.items())
         return self._except(feed, ends) if is_new else []
 
     def inherit(self, feeds: Mapping[str, Feed], topic_filter: bytes, heir: bytes) -> Puts:
-        """Record that the readers of the filter `heir` may lack what those of another one do."""
+        """Record that readers of the filter `heir` may lack the same messages as readers of `topic_filter`."""
         ends = {log: known.exceptions.get(topic_filter) for log, known in self._ranges.items() if log in feeds}
         return [put for log, end in ends.items() if end for put in self.exclude_each(feeds[log], {heir: end})]
 
@@ -98,9 +107,12 @@ class HarmlessGaps:
         return [] if known is None else _begin_at(feed.log.name, known, start)
 
     def exclude_all(self, feed: Feed, end: int) -> Puts:
-        """Like `begin_at`, also for a range that only a later `extend` begins."""
+        """Record that any reader may lack messages below `end`.
+
+        Unlike `begin_at`, this creates the log's range if necessary.
+        """
         return _begin_at(feed.log.name, self._range_of(feed), end)
 
     def _range_of(self, feed: Feed) -> _Range:
-        # The log of a single topic needs none, because its readers want all its messages.
+        # A single-topic log gets a throwaway range, because each of its messages matches all its readers.
         return _Range() if feed.topic_name else self._ranges.setdefault(feed.log.name, _Range())

@@ -1,4 +1,7 @@
-"""Read the batches of a log for one session or group: from memory at once, or from disk in a read slot."""
+"""Read batches of a log for one session or group.
+
+Cached batches are returned immediately. A disk read takes one of the broker's limited read slots.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,8 @@ class Consumer(ABC):
     __slots__ = ("loaded",)
 
     core: Core
-    loaded: tuple[Loader, ...]  # those that keep a read slot until the end of its next turn
+    # The loaders whose results, and read slots, are held until the consumer's next turn ends.
+    loaded: tuple[Loader, ...]
 
     @property
     @abstractmethod
@@ -39,17 +43,18 @@ class Consumer(ABC):
 
     @abstractmethod
     def failed(self, error: Exception) -> None:
-        """See `turns.Served`."""
+        """Handle an unexpected error during delivery to this consumer; see `turns.Served`."""
 
     def release_reads(self, loaders: tuple[Loader, ...], *, keeps_unused: bool = False) -> None:
-        """Release the read slots of the `loaders` that it had when its turn began, because others need them.
+        """Release the read slots of `loaders`, which is the value that `self.loaded` had at the start of the turn.
 
-        With `keeps_unused`, the turn ended before all logs had theirs, and the next one follows without a wait.
+        With `keeps_unused`, loaders with an unused result keep their slots. Use it if the turn ended before all logs
+        were served, and the next turn follows immediately.
         """
         self.loaded = self.loaded[len(loaders) :]
         for loader in loaders:
             if loader in self.loaded:
-                continue  # it has a new batch, for the next turn
+                continue  # the loader got a new batch during this turn, and keeps it for the next turn
             if keeps_unused and loader.has_result:
                 self.loaded += (loader,)
             else:
@@ -67,7 +72,7 @@ class EmptyRange(NamedTuple):
 
 
 class Loader:
-    """The reads of one consumer in one log. Only the last request counts."""
+    """Reads one log for one consumer, with one disk read at a time. The results of cancelled reads are ignored."""
 
     __slots__ = ("_consumer", "_loaded", "_request", "feed", "has_failed")
 
@@ -75,7 +80,7 @@ class Loader:
         self._consumer = consumer
         self.feed = feed
         self.has_failed = False  # the last read failed, and is being retried
-        self._request: object = None  # the read from disk that is in progress
+        self._request: object = None  # a token that identifies the disk read in progress
         # (requested offset, topic filters, result of the read from disk)
         self._loaded: tuple[int, frozenset[bytes], RecordBatch | EmptyRange] | None = None
 
@@ -89,7 +94,7 @@ class Loader:
         return self.has_failed and self.feed.log.fault is not None
 
     def read(self, offset: int, topic_filters: frozenset[bytes] = frozenset()) -> RecordBatch | EmptyRange | None:
-        """Return the batch with `offset`, or the range from there that has no message.
+        """Return the batch that contains `offset`, or an `EmptyRange` starting at `offset` if no message is there.
 
         With `topic_filters`, the range may have messages that match none of them. Returns None while the log is read
         from disk; a delivery to the consumer is scheduled afterwards.
@@ -114,7 +119,8 @@ class Loader:
     def _load(self, offset: int, topic_filters: frozenset[bytes]) -> None:
         consumer, core = self._consumer, self._consumer.core
         request = self._request = object()
-        searched = EmptyRange(offset, self.feed.visible_end)  # the log may grow before the result is used
+        # Capture the end now, because the log may grow during the read.
+        searched = EmptyRange(offset, self.feed.visible_end)
 
         def loaded(result: RecordBatch | StorageError) -> None:
             is_wanted = self._request is request
@@ -127,7 +133,7 @@ class Loader:
                 subject = about(client=consumer.name)
                 logger.error("read failed at offset %d, will be retried: %s", offset, result, extra=subject)
                 core.scheduler.call_later(READ_RETRY_S, go_on)
-                consumer.wake()  # its other logs continue meanwhile
+                consumer.wake()  # let the consumer continue with its other logs until the retry
                 return
             self._loaded = (offset, topic_filters, searched if isinstance(result, StorageError) else result)
             consumer.add_loaded(self)

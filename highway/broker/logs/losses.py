@@ -1,4 +1,4 @@
-"""What a gap means to a reader. Sessions, groups, bridges, sinks and the views of operators all ask here.
+"""Decide which gaps are reported, and which count as lost messages, for all kinds of readers and for operators.
 
 gap                                   is reported to               counts as lost messages
 retention, corruption                 every reader                 yes
@@ -11,10 +11,14 @@ from highway.storage import SKIPPED, UNCLEAN_STOP, Gap
 
 
 def is_reported(gap: Gap, *, sees_offsets: bool) -> bool:
-    """Return whether a reader is told of a gap. One that sees offsets would otherwise take the jump for a loss."""
+    """Return whether a reader is notified of a gap.
+
+    A reader that sees offsets is also notified of offsets left unused by a crash, because it would otherwise mistake
+    the jump for a loss.
+    """
     return gap.may_be_loss or (sees_offsets and gap.reason == UNCLEAN_STOP)
 
 
 def counts_as_lost(reason: str) -> bool:
-    """Return whether each offset in a gap had a message. The reason may also be one that another broker has sent."""
+    """Return whether the offsets in a gap count as lost messages. `reason` may come from another broker."""
     return reason not in (SKIPPED, UNCLEAN_STOP)

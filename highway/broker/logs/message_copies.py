@@ -19,11 +19,14 @@ from .feed import Feed
 
 _OFFSET_BYTES = 8
 _HEAD = struct.Struct(">BQHHI")
-_COPY_BYTES = 200  # that a copy counts in addition to its content
+_COPY_BYTES = 200  # overhead that is counted for each copy, in addition to its content
 
 
 class Copy:
-    """A kept message, and the filters whose readers get it. Its content is only in `value`, which the storage shares."""
+    """A copied message, and the filters whose readers receive it.
+
+    To save memory, the content exists only in `value`, the same bytes object that the storage holds.
+    """
 
     __slots__ = ("offset", "topic_filters", "value")
 
@@ -61,22 +64,25 @@ class Copy:
 
 @dataclass(slots=True)
 class _OfLog:
-    copies: dict[int, Copy] = field(default_factory=dict)  # by offset
-    offsets: dict[bytes, list[int]] = field(default_factory=dict)  # by topic filter, ascending
+    copies: dict[int, Copy] = field(default_factory=dict)  # offset -> copy
+    offsets: dict[bytes, list[int]] = field(default_factory=dict)  # topic filter -> sorted offsets of its copies
 
 
 class MessageCopies:
-    """The kept messages of all logs."""
+    """The copies of undelivered messages, for all logs."""
 
     def __init__(self, meta: KeyValues, feeds: Mapping[str, Feed]) -> None:
-        self.size = 0  # in bytes
+        self.size = 0  # total size of all copies, in bytes
         self._logs: dict[Feed, _OfLog] = {}
         self._feeds = feeds
         for key, value in meta.items(MESSAGE_COPY):
             self.merge(key, value)
 
     def merge(self, key: bytes, value: bytes | None) -> list[tuple[bytes, bytes | None]]:
-        """Take a stored change; return what to store if the message is kept for further filters here."""
+        """Apply a stored copy, or its deletion.
+
+        If this node keeps the message for additional filters, return the merged copy to store.
+        """
         log, _, number = key[len(MESSAGE_COPY) :].partition(b"\0")
         feed, offset = self._feeds.get(log.decode()), int.from_bytes(number, "big")
         if feed is None:
@@ -105,7 +111,7 @@ class MessageCopies:
         return None if copy is None else copy.record
 
     def offsets(self, feed: Feed, topic_filters: Iterable[bytes], start: int = 0, most: int | None = None) -> list[int]:
-        """Return the offsets from `start` on that are kept for some filters, ascending; with `most`, the first ones."""
+        """Return the sorted offsets of the copies for `topic_filters`, from `start` on. `most` limits their number."""
         if feed not in self._logs:
             return []
         found: set[int] = set()
@@ -115,7 +121,7 @@ class MessageCopies:
         return sorted(found)[:most]
 
     def add(self, feed: Feed, copy: Copy) -> tuple[bytes, bytes]:
-        """Keep a message, also for the filters that it was kept for before; return the change to store."""
+        """Add a copy, and merge its filters with those of an existing copy; return the change to store."""
         offset = copy.offset
         if (before := self.in_log(feed).get(offset)) is not None:
             copy = Copy(copy.record, copy.topic_filters | before.topic_filters)

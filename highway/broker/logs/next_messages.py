@@ -18,22 +18,22 @@ from .router import Router
 
 # A reader with more filters reads the whole log, because asking all its backlogs or the index takes too long.
 MANY_FILTERS = 2048
-# Reading fewer records costs too little to share the work with other readers.
+# A reader that is fewer records behind is cheap to serve, so it uses neither shared passes nor shared batches.
 MANY_RECORDS = 64
-# Logs that a reader reads in turns, and whose current batches the cache is expected to hold.
+# The cache is expected to hold the current batch of this many logs. A reader of more logs copies its records.
 MANY_LOGS = 16
-# What a reader copies out of batches, in all its logs together, and holds while its client is slow.
+# Limit for the records that one reader copies from all its logs, and holds in memory while its client is slow.
 COPIED_BYTES = 256 * 1024
-MIN_COPIED_BYTES = 4096  # in each log
+MIN_COPIED_BYTES = 4096  # a reader may copy at least this much per log
 _ENTRY_BYTES = 260
 
 
 def find_next(cursor: Cursor, end: int, router: Router, *, logs: int = 1) -> NextMessages | RecordBatch | None:
-    """Return the next messages of a reader below `end`; the first one of a `NextMessages` has its record.
+    """Return a reader's next messages below `end`, and move the cursor up to them.
 
-    The cursor crosses everything before them. The result is a whole batch if the reader wants most of it. It is None
-    if the cursor has only crossed a range, or if it must wait for the disk; it is woken after such a wait. `logs` is
-    the number of logs that the reader is reading in turns.
+    The result is a whole batch if the reader wants most of the batch. Otherwise it is a `NextMessages`, whose first
+    entry includes its record. The result is None if the cursor has only crossed an empty range, or if it must wait for
+    the disk and will be woken. `logs` is the number of logs that the reader is reading in turns.
     """
     offset, log = cursor.next_offset, cursor.feed.log
     readable = skip_gaps(log.gaps, max(offset, log.log_start_offset))
@@ -57,7 +57,10 @@ def find_next(cursor: Cursor, end: int, router: Router, *, logs: int = 1) -> Nex
 
 
 def _cross_gap(cursor: Cursor, end: int, router: Router) -> NextMessages | None:
-    """Cross offsets that the log doesn't have, up to `end` or a message that was kept for the reader; return that."""
+    """Return the copied message at the cursor, if there is one.
+
+    Otherwise move the cursor across the missing offsets, up to `end` or the next copy, and return None.
+    """
     offset, feed, filters = cursor.next_offset, cursor.feed, cursor.reader.filters
     end = min([end, *router.copies.offsets(feed, filters, offset, most=1)])
     if end > offset:
@@ -69,10 +72,10 @@ def _cross_gap(cursor: Cursor, end: int, router: Router) -> NextMessages | None:
 
 
 def keep_next(cursor: Cursor, batch: RecordBatch) -> None:
-    """Keep the record at which a reader has to wait.
+    """Cache the next record in the cursor, because the reader can't send it yet.
 
-    Otherwise it would read the batch again whenever it is woken, and with a full cache, two such reads would wake it
-    in turns for ever.
+    Otherwise the reader would reload the batch whenever it is woken. With a full cache, the reads of two logs would
+    then evict each other's batch, and wake the reader for ever.
     """
     index = batch.index_of(cursor.next_offset)
     if index < batch.count and (offset := batch.columns().offsets[index]) < cursor.feed.visible_end:
@@ -85,7 +88,8 @@ def _search(cursor: Cursor, end: int, router: Router, logs: int) -> NextMessages
     tails = tails_of(cursor.reader, feed, offset, router)
     if tails is not None:
         count = sum([len(backlog.entries) - index for backlog, index in tails])
-        # Batches are encoded once for all readers. But they don't have the order of arrival, which several logs need.
+        # If most messages match, use whole batches, which are encoded once for all readers. That works only for a
+        # single log, because batches lack the arrival order by which several logs are merged.
         is_dense = logs == 1 and count >= MANY_RECORDS and 2 * count > feed.visible_end - offset
         if not is_dense:
             # A gap ends the result, so that it is reported before the messages that follow it.
@@ -96,7 +100,7 @@ def _search(cursor: Cursor, end: int, router: Router, logs: int) -> NextMessages
     return _search_log(cursor, end, logs)
 
 
-# Backlogs.
+# Searching the backlogs.
 
 
 def filters_in(reader: Reader, feed: Feed) -> Collection[bytes] | None:
@@ -106,9 +110,9 @@ def filters_in(reader: Reader, feed: Feed) -> Collection[bytes] | None:
 
 
 def tails_of(reader: Reader, feed: Feed, offset: int, router: Router) -> list[tuple[Backlog, int]] | None:
-    """Return the backlogs with messages for a reader from `offset` on, each with the index of the first one.
+    """Return (backlog, index of the first entry) for each backlog with messages for a reader from `offset` on.
 
-    Returns None if they may not list all of them.
+    Return None if the backlogs may be incomplete, so that the log must be searched.
     """
     topic_filters = filters_in(reader, feed)
     if topic_filters is None:
@@ -126,7 +130,7 @@ def tails_of(reader: Reader, feed: Feed, offset: int, router: Router) -> list[tu
 
 
 def merged(tails: list[tuple[Backlog, int]], end: int) -> Iterable[bytes]:
-    """Return the entries below `end` by offset; once each, even if several filters match a message.
+    """Merge the backlogs' entries below `end` in offset order, without duplicates.
 
     Use the result at once, and only once. It is lazy, because a reader takes few of a million entries at a time.
     """
@@ -136,12 +140,12 @@ def merged(tails: list[tuple[Backlog, int]], end: int) -> Iterable[bytes]:
         backlog, index = tails[0]
         return backlog.entries[index : backlog.index_of(end)]
     parts = [map(backlog.entries.__getitem__, range(index, backlog.index_of(end))) for backlog, index in tails]
-    # Only the longer ones of the entries for a message may have its record.
+    # Of several entries for one message, prefer the longest: the shorter ones lack the record.
     return (max(equal, key=len) for _, equal in groupby(merge(*parts), offset_of))
 
 
 def _unpacked(entries: Iterable[bytes], end: int, filters: frozenset[bytes], logs: int) -> NextMessages:
-    """Return as many of the entries below `end` as a reader may hold."""
+    """Decode backlog entries until the reader's memory allowance for this log is used up."""
     room = _room(logs)
     listed: list[BacklogEntry] = []
     for entry in entries:
@@ -153,7 +157,7 @@ def _unpacked(entries: Iterable[bytes], end: int, filters: frozenset[bytes], log
 
 
 def has_lost_nothing(cursor: Cursor, router: Router, start: int, end: int) -> bool:
-    """Return whether [start, end) is known to have had no message for a reader, apart from kept ones."""
+    """Return whether it is certain that every message for the reader in [start, end) still exists as a copy."""
     tails = tails_of(cursor.reader, cursor.feed, start, router)
     if tails is None:
         reader = cursor.reader
@@ -166,7 +170,7 @@ def has_lost_nothing(cursor: Cursor, router: Router, start: int, end: int) -> bo
 
 
 def _may_share(cursor: Cursor, router: Router) -> bool:
-    """Return whether a shared pass may help a reader that the backlogs can't serve now."""
+    """Return whether a reader without a usable backlog may benefit from a shared pass (see `backlog_refills`)."""
     feed, offset = cursor.feed, cursor.next_offset
     topic_filters = filters_in(cursor.reader, cursor.feed)
     if cursor.reads_alone or feed.topic_name or topic_filters is None or feed.visible_end - offset < MANY_RECORDS:
@@ -193,13 +197,13 @@ def go_live_if_nothing_waits(cursor: Cursor, router: Router) -> bool:
 
 
 def go_live(cursor: Cursor, router: Router) -> None:
-    """Let a reader that has got everything take live messages, and free what its backlogs kept for it."""
+    """Switch a cursor that has caught up to LIVE, and free the backlog entries that are no longer needed."""
     cursor.go_live()
     for topic_filter in filters_in(cursor.reader, cursor.feed) or ():
         router.filters.tidy(topic_filter, cursor.feed)
 
 
-# The log.
+# Searching the log.
 
 
 def _read(cursor: Cursor, end: int, topic_filters: frozenset[bytes] = frozenset()) -> RecordBatch | None:
@@ -225,7 +229,7 @@ def _load_records(cursor: Cursor, entries: list[BacklogEntry], end: int, logs: i
         room -= _ENTRY_BYTES + len(record[PAYLOAD])
     offset, _, record = entries[0]
     if record is None:
-        cursor.cross(EmptyRange(offset, offset + 1))  # compaction has removed it
+        cursor.cross(EmptyRange(offset, offset + 1))  # compaction has removed the message
     return record is not None
 
 

@@ -1,6 +1,7 @@
-"""The logs of single topics that were removed, for readers whose position this broker doesn't keep.
+"""Remember which single-topic logs were removed, for readers that keep their position outside this broker.
 
-A bookmark or the marks of a restored database may be older than the removal. These records tell what they have missed.
+A bridge's bookmark, or a sink's position in a restored database, may be older than the removal. These records show
+which messages such a reader has missed.
 
     N/<number u64>      JSON: `Removed`
     N/                  u64: the commit time of the last removal that is forgotten
@@ -21,7 +22,7 @@ MAX_REMOVED = 10_000
 
 
 class Removed(NamedTuple):
-    """A log that had the offsets from `origin` to `end`, exclusive."""
+    """A removed log, which had the offsets [origin, end)."""
 
     log: str
     origin: int
@@ -67,7 +68,7 @@ class RemovedLogs:
         return max((one.last_ms for _, one in self._removed), default=0)
 
     def since(self, commit_ms: int) -> Iterator[Removed]:
-        """Yield the logs that were removed from a time on, the last one first."""
+        """Yield the logs that were removed at or after `commit_ms`, the most recent first."""
         return takewhile(lambda one: one.removed_ms >= commit_ms, (one for _, one in reversed(self._removed)))
 
 

@@ -27,12 +27,11 @@ MIN_BUFFERED_MATCHES = 64
 async def find_starts(
     start: From, topic_filters: Sequence[bytes], feeds: Iterable[Feed], *, taking: Iterable[Feed] = ()
 ) -> Starts:
-    """Return the start offset of the replay in each feed, as a lookup (see `turns.Lookups`).
+    """Return the start offset of a replay in each feed. Run this with `turns.Lookups`.
 
-    Several filters count as one that matches everything that any of them matches; none stands for all topics. `taking`
-    are the feeds that get new messages. They determine what an offset means, because the other feeds hold older messages
-    of the same topics, at lower offsets. Raises ProtocolError if there is no such start, and StorageError if a log can't
-    be read now.
+    A message counts if it matches any of `topic_filters`, or if there are no filters. `taking` are the feeds that get
+    new messages. A numeric start refers to these feeds, because the others hold older messages of the same topics, at
+    lower offsets. Raises ProtocolError if there is no such start, and StorageError if a log can't be read now.
     """
     reachable = list(feeds)
     for feed in reachable:
@@ -75,8 +74,8 @@ def _known_starts(start: From, topic_filters: Sequence[bytes], feeds: list[Feed]
             f"offset {start.value} is beyond the end of log {_entry_name(feed)!r}: {holds}", TOPIC_FILTER_INVALID
         )
     starts = {one: min(one.visible_end, max(start.value, one.log.log_start_offset)) for one in feeds}
-    # Only the log with the lowest start can report deleted messages as a gap. Later logs may start where an earlier one
-    # ends.
+    # Only the oldest log may start below its first message, and so report a gap. In a later log, the lower offsets may
+    # belong to an earlier log instead of being deleted.
     oldest = min(feeds, key=lambda one: one.log.log_start_offset)
     starts[oldest] = min(oldest.visible_end, start.value)
     return starts
@@ -124,7 +123,7 @@ async def _last_matching(count: int, topic_filters: Sequence[bytes], feeds: list
 async def _matches_before(
     selects: Mapping[bytes, bool], topic_filters: frozenset[bytes], most: int, log: Log, before: int
 ) -> list[Match]:
-    """Return the last `most` matching messages before an offset, or fewer; none only if there are none.
+    """Return up to `most` of the last matching messages below `before`. An empty list means that none are left.
 
     `selects` says whether a topic matches one of the filters.
     """

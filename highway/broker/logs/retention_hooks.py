@@ -7,10 +7,13 @@ from highway.storage import BeforeRetention
 
 
 class RetentionHooks:
-    """Several hooks in the one slot `Engine.before_retention`. Each is called when the one before it has proceeded."""
+    """Chains several hooks for `Engine.before_retention`. Each hook runs when the previous hook calls `proceed`."""
 
     def __init__(self, *hooks: BeforeRetention | None) -> None:
-        """Any of the hooks may be the present value of the slot."""
+        """Chain the hooks.
+
+        None is ignored and chains are flattened, so the current `before_retention` can be passed.
+        """
         self.hooks: list[BeforeRetention] = []
         for hook in filter(None, hooks):
             self.hooks += hook.hooks if isinstance(hook, RetentionHooks) else [hook]

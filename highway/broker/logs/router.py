@@ -36,55 +36,58 @@ from .topic_tree import TopicTree
 # use, most of their messages need a look-up in the trie, which doubles their cost.
 MAX_ROUTE_BYTES = 40 * 1024 * 1024
 ROUTE_BYTES = 330  # memory of a route in addition to its topic name
-# Topic names that count as known, whether they have a route or not. There must be more of them than routes. Otherwise
-# publishers with that many topics would exceed the limit for new topics.
+# The number of topic names that are remembered as already seen. It must exceed the number of routes. Otherwise a topic
+# whose route was evicted would count towards the rate limit for new topics again.
 MAX_KNOWN = 1_048_576
-# A name is known if the byte at its hash is set. Up to a fifth of the new names share one with a known name, so they
-# are not counted. A set of hashes would take 70 MB. This table is in anonymous memory, of which only used pages count.
+# Seen names are tracked in a table with one byte per hash slot, because a set of hashes would take 70 MB. Up to a fifth
+# of the new names collide with a seen name, and are not counted. The table is an anonymous mmap, so only used pages
+# take memory.
 KNOWN_SLOTS = 4 * MAX_KNOWN
-# Limit for the topics in the tables of all clients, which clients with different rights don't share. An entry takes 100
-# bytes.
+# Limit for the entries in all `known_topics` tables, 100 bytes each. Clients with different permissions have separate
+# tables.
 MAX_KNOWN_TOPICS = 262_144
-# Limit for what is remembered about matching filters, in items of about 100 bytes: the topics and their nodes, the
-# filters, and the topics that readers were found to have the right to.
+# Limit for the cached matching results, in items of about 100 bytes. Items are topics, tree nodes, filters, and granted
+# read permissions.
 MAX_MATCHING_ITEMS = 1_000_000
 NODE_ITEMS = 3
 # Time for matching new topics in one turn. A gateway may send the first messages of a thousand devices at once,
 # which take RESOLVE_S each.
 MATCHING_S = 0.01
 RESOLVE_S = 3e-6
-# When slow searches for the topics of changed filters have cost as much as matching all topics again, all results go.
+# A changed filter needs a search for the topics whose cached matches it invalidates. Search time beyond this allowance
+# is summed up. Once the sum exceeds the cost of matching all topics again, the whole cache is cleared.
 SLOW_SEARCH_S = 50e-6
-# Matching one topic takes this long only if hundreds of filters match, also on a small machine.
+# Matching one topic takes this long only if hundreds of filters match, even on a small machine.
 SLOW_RESOLVE_S = 200e-6
 
-_MATCHING = attrgetter("matching")  # `map` with it takes half the time of a comprehension
+_MATCHING = attrgetter("matching")  # `map(_MATCHING, routes)` takes half the time of a comprehension
 
 
 OWN_TOPIC = "the broker"
 
 
 class FilterGroup:
-    """Several topic filters, or none."""
+    """The filters that match a topic, if there are none or several. A single match is a `Subscribers` instead."""
 
     __slots__ = ("has_subscribers", "topic_filters")
 
     def __init__(self, topic_filters: tuple[bytes, ...], *, has_subscribers: bool) -> None:
         self.topic_filters = topic_filters
-        self.has_subscribers = has_subscribers  # at any node
+        self.has_subscribers = has_subscribers  # in a cluster, also True if another node may have subscribers
 
 
 # The topic filters that match a topic, whether their readers are online or not. Topics with equal filters share one
-# object, so that batches can be grouped by it. Most topics of a fleet have one filter, and need no object for that.
+# object, so that batches can be grouped by it. Most topics of a fleet have one filter, and use its `Subscribers`
+# instead of an extra object.
 MatchingFilters: TypeAlias = Subscribers | FilterGroup
 
 
 class Route(Device):
-    """The one record of a topic: where its messages go, and as a `Device` when they came.
+    """A topic's routing entry: its log and its matching filters. As a `Device`, it also records the topic's activity.
 
-    The decoder finds it by the bytes of the name. From then on routing, rights, encoding and the list of devices all use
-    this object, and so one copy of the name. `feed` is None if the topic is not logged. `matching` is None until
-    `Router.matching_filters` computes it.
+    The decoder finds it by the bytes of the name. From then on routing, permissions, encoding and the list of devices
+    all use this object, and so one copy of the name. `feed` is None if the topic is not logged. `matching` is None
+    until `Router.matching_filters` computes it.
     """
 
     __slots__ = ("barred_by", "feed", "is_in_tree", "matching")
@@ -94,7 +97,7 @@ class Route(Device):
         self.feed: Feed | None = None
         self.barred_by = ""  # why no client may publish here: the limit that the name exceeds, or `OWN_TOPIC`
         self.matching: MatchingFilters | None = None
-        self.is_in_tree = False  # of the records that have or had their matching filters
+        self.is_in_tree = False  # whether the route is in `Router._resolved`
 
 
 class Router:
@@ -102,22 +105,22 @@ class Router:
 
     def __init__(self, core: Core, logs: Logs) -> None:
         self.logs = logs
-        # Routes of ordinary messages by topic name, by the rights of the clients that share the table. The key is the
-        # router for clients that may publish everywhere, and a client for its own table.
+        # Tables of topics that need no further checks, each mapping a topic name to its route. A table's key is the
+        # permissions that its clients share, the router for unrestricted clients, or a client with a private table.
         self._known_topics: WeakKeyDictionary[object, dict[bytes, Route]] = WeakKeyDictionary()
-        self._known_count = 0  # of topics in all such tables
-        self.new_topics = 0  # topic names that were used for the first time
-        self.subscriptions = 0  # a group has one, however many members it has
+        self._known_count = 0  # total number of entries in the tables of `_known_topics`
+        self.new_topics = 0  # counts the topic names that were seen for the first time
+        self.subscriptions = 0  # the number of subscriptions; a shared group counts as one
         self._core = core
         self._routes: dict[bytes, Route] = {}
-        self._route_bytes = 0  # estimated memory of the routes that were added since the table was thinned out
+        self._route_bytes = 0  # estimated memory of the routes that were added since the last eviction
         self._known = mmap(-1, KNOWN_SLOTS)
-        self._resolved = TopicTree()  # routes that have or had their matching filters
+        self._resolved = TopicTree()  # the routes whose `matching` has been computed, even if it was reset since
         self._matching: dict[tuple[bytes, ...], FilterGroup] = {}
         self._allowed: WeakKeyDictionary[Rights, dict[Right, set[Route]]] = WeakKeyDictionary()
         self._matching_items = 0
-        self._slow_early_s = 0.0  # spent in slow calls of `resolve_early` since a batch was routed
-        self._forgetting_s = 0.0  # spent in slow searches since `_forget_all_matching`
+        self._slow_early_s = 0.0  # time spent in slow calls of `resolve_early` since a batch was last routed
+        self._forgetting_s = 0.0  # time spent in slow searches of `_forget` since the last `_forget_all_matching`
         self.filters = Filters()
         self.refills = Refills(core, self.filters, logs)
         self.copies = logs.copies
@@ -138,11 +141,11 @@ class Router:
         return found if found is not None else self._add_route(topic_name)
 
     def route_in_use(self, topic_name: bytes) -> Route | None:
-        """Return the route of any bytes if they are a topic that is in use; else None."""
+        """Return the existing route for a topic name, or None. The name need not have been validated."""
         return self._routes.get(topic_name)
 
     def checking_entry(self, route: Route) -> TopicEntry | None:
-        """Return the topic entry of a route if it has a key that looks at each message; else None."""
+        """Return a route's topic entry if the entry has an option that examines each message; else None."""
         return None if route.feed is None else self.logs.checking.get(entry_of(route.feed.log.name))
 
     def routes(self, topic_names: Sequence[bytes]) -> list[Route]:
@@ -153,7 +156,7 @@ class Router:
             return list(map(self.route, topic_names))
 
     def count_with_few_new(self, topic_names: Sequence[bytes], most: int) -> int:
-        """Return how many of the first topic names have at most `most` different ones without a route."""
+        """Return the length of the longest prefix of `topic_names` with at most `most` distinct names without a route."""
         new = list(filterfalse(self._routes.__contains__, dict.fromkeys(topic_names)))
         return len(topic_names) if len(new) <= most else topic_names.index(new[most])
 
@@ -199,7 +202,11 @@ class Router:
         return self.route(topic_name)
 
     def follow_epoch(self, topic_filters: Iterable[bytes] | None = None) -> None:
-        """Let the online readers (of some filters) enter the logs that their topics go to now; others do when they return."""
+        """Give online readers a cursor in each log that their topics now go to.
+
+        `topic_filters` limits this to the readers of these filters. Offline readers get their cursors when they
+        reconnect.
+        """
         names = [
             name for name in (self.filters if topic_filters is None else topic_filters) if self.filters[name].online
         ]
@@ -207,25 +214,28 @@ class Router:
             reader.enter_logs(None)
 
     def clear(self) -> None:
-        """Drop all routes, because the topic entries, limits or rights have changed. No message may wait for its append."""
+        """Drop all routes after a change of topic entries, limits or permissions. Flush the append buffer first."""
         for route in self._routes.values():
-            route.feed = None  # the list of devices keeps the record, and must not keep a log that is removed
+            route.feed = None  # the route may live on in the device list, and must not keep a removed log in memory
         self._keep_only({})
 
     def _keep_only(self, routes: dict[bytes, Route]) -> None:
         self._routes, self._route_bytes = routes, 0
-        self._core.devices.note_all_again()  # `just_noted` would keep the other routes in memory
+        self._core.devices.note_all_again()  # otherwise `Devices.just_noted` would keep the dropped routes in memory
         self._forget_known_topics()
         self._forget_all_matching()
 
     # Topics that need no checks for each message.
 
     def known_topics(self, rights: object) -> dict[bytes, Route]:
-        """Return the table of topics that were checked for clients with these rights, or for one client."""
+        """Return the table of already checked topics for a set of permissions, or for a single client."""
         return self._known_topics.setdefault(self if rights is None else rights, {})
 
     def know_topic(self, table: MutableMapping[bytes, Any], route: Route) -> None:
-        """Add a topic to a table if its messages may be plain. This alone decides that, apart from the client's rights."""
+        """Add a topic to a `known_topics` table, if its messages may use the fast path.
+
+        The caller checks the client's permission. All other conditions are checked here.
+        """
         if route.feed is None or route.barred_by or route.feed.log.fault is not None:
             return
         if self.logs.checking and self.checking_entry(route) is not None:
@@ -275,7 +285,8 @@ class Router:
     def resolve_early(self, route: Route) -> None:
         """Find the matching filters of a message that is being accepted, unless such searches are slow.
 
-        `resolve` has a fixed time in each turn. Alone, it would fall behind the first messages of a large fleet.
+        `resolve` has a fixed time budget per turn. Without this early work, it would fall behind the first messages of
+        a large fleet.
         """
         if route.matching is not None or self._slow_early_s >= MATCHING_S:
             return
@@ -333,9 +344,9 @@ class Router:
         return by_filter
 
     def allows(self, rights: Rights, right: Right, routes: Sequence[Route]) -> bool:
-        """Return whether a right is known to cover the topics of all routes.
+        """Return whether a permission is known to cover the topics of all routes.
 
-        `Rights` remembers too few decisions for a reader of a whole fleet.
+        The results are cached here, because the cache in `Rights` is too small for a subscriber to a whole fleet.
         """
         allowed = self._allowed.setdefault(rights, {}).setdefault(right, set())
         if allowed.issuperset(routes):
@@ -354,7 +365,8 @@ class Router:
         dropped = [route for route in self._resolved.match(topic_filter) if route.matching is not None]
         for route in dropped:
             route.matching = None
-        # A `+` may stand for the names of a whole fleet, and one client may bring or end thousands of such filters.
+        # A search with `+` may visit the topics of a whole fleet, and one client may add or remove thousands of such
+        # filters. Clear the whole cache once that is cheaper than further searches.
         expected_s = SLOW_SEARCH_S + len(dropped) * RESOLVE_S
         self._forgetting_s += max(0.0, self._core.clock.monotonic() - began - expected_s)
         if self._forgetting_s > MATCHING_S + self._resolved.records * RESOLVE_S:
@@ -389,7 +401,7 @@ class Router:
         found.set(reader, subscription, is_online=reader.is_online and not subscription.is_paused)
 
     def hand_over(self, topic_filter: bytes, heir: bytes) -> None:
-        """Let the readers of the filter `heir` get what was kept for an overlapping one, and learn of what wasn't."""
+        """Let the filter `heir` inherit the message copies and the recorded losses of an overlapping filter."""
         puts = self.harmless_gaps.inherit(self.logs.feeds, topic_filter, heir)
         for feed in list(self.copies.feeds):
             for offset in self.copies.offsets(feed, [topic_filter]):

@@ -1,4 +1,6 @@
-"""Which topics went to which logs since when. This says where a subscription begins in a log that it reads only later.
+"""The history of which topics went to which logs.
+
+It determines where a subscription starts in a log that its topics have moved to.
 
 An epoch is a time in which each topic goes to the same log. A new one begins when the topic entries change, and when a
 full `per_topic` entry has to pass a topic on. It records two offsets for each log:
@@ -32,23 +34,23 @@ from .feed import FormerLog
 from .filter_cache import FilterCache
 
 KEY = ENTRIES + b"layouts"
-# With more, the oldest ones become one, in which all logs are read from their start. That costs a session which has
-# slept through all of them only time, and perhaps a needless notice.
+# Beyond this number, the oldest epochs are merged into one, whose logs are read from their start. A session that was
+# offline for that long loses no messages, but reads more, and may get a needless gap notice.
 MAX_EPOCHS = 32
-MAX_RULES = 10_000  # in all of them, because they are stored as one value; two are kept in any case
+MAX_RULES = 10_000  # limit for all epochs together, which are stored as one value; the last two epochs are always kept
 
 
 class Kind(enum.IntEnum):
     """Where the topics of a rule go."""
 
-    LOG = 0  # to its log
-    TOPIC_LOGS = 1  # to their own logs
-    FULL = 2  # to their own logs, or to the next rules
-    EARLIER = 3  # to the next rules; its log may have older messages of them
+    LOG = 0  # the topics go to the rule's log
+    TOPIC_LOGS = 1  # each topic goes to its own log
+    FULL = 2  # `max_logs` is reached: topics without their own log go on to the next rules
+    EARLIER = 3  # the topics go on to the next rules, but this rule's log may have their older messages
 
 
 class RoutingRule(NamedTuple):
-    """A topic entry, as far as it decides about the log of a topic."""
+    """The parts of a topic entry that determine which log stores a topic."""
 
     topic_filter: bytes
     log: str
@@ -61,8 +63,8 @@ class RoutingEpoch:
 
     since_ms: int
     rules: tuple[RoutingRule, ...]
-    ends: Mapping[str, int]  # a log that is missing counts from offset 0
-    left_at: Mapping[str, int] = field(default_factory=dict)  # the highest ends of the logs of the epoch before
+    ends: Mapping[str, int]  # log name -> end offset when the epoch began; 0 for a log that is not listed
+    left_at: Mapping[str, int] = field(default_factory=dict)  # log name -> end offset when the previous epoch ended
 
     @cached_property
     def _numbers(self) -> TopicMap[list[int]]:
@@ -73,7 +75,10 @@ class RoutingEpoch:
         return numbers
 
     def logs_of(self, topic_filter: bytes) -> dict[str, bool]:
-        """Return the logs to which the topics of a filter went, each with whether that needed a topic without a log."""
+        """Return the logs that a filter's topics went to in this epoch.
+
+        A log's value is True if the topic reaches that log only as overflow from a full `per_topic` entry.
+        """
         found: dict[str, bool] = {}
         levels, is_passed_on = split_levels(topic_filter), False
         may_have_own_log = not has_wildcard(topic_filter) and len(topic_filter) <= MAX_NAME_BYTES
@@ -105,7 +110,7 @@ def stored_epochs(meta: KeyValues) -> list[RoutingEpoch]:
 
 
 class RoutingEpochs:
-    """The epochs of a broker, the oldest first. The methods that add one return the changes to store."""
+    """The broker's routing epochs, the oldest first."""
 
     def __init__(self, meta: KeyValues) -> None:
         self._epochs = stored_epochs(meta)
@@ -120,14 +125,14 @@ class RoutingEpochs:
 
     @property
     def passes_on(self) -> bool:
-        """Return whether any epoch has an entry that is full."""
+        """Return whether any epoch has a `per_topic` entry that reached `max_logs`."""
         return any(rule.kind is Kind.FULL for epoch in self._epochs for rule in epoch.rules)
 
     def starts(self, topic_filter: bytes, begun_ms: int, own_origin: Callable[[bytes], int]) -> dict[str, int]:
         """Return the logs that the topics of a filter have used since a time, each with the offset of the first use.
 
         `own_origin` returns the offset from which a topic has had a log of its own. The offsets of a topic always
-        increase, so a full entry has not passed it on to a higher one.
+        increase, so a full `per_topic` entry can't have passed the topic to another log above that offset.
         """
         found: dict[str, int] = {}
         for epoch, uses in self._uses(topic_filter):
@@ -137,7 +142,7 @@ class RoutingEpochs:
         return found
 
     def end_in(self, former: FormerLog, topic_name: bytes) -> int:
-        """Return an offset from which on a former log has no older message of a topic."""
+        """Return an upper bound for the offsets of a topic's messages in a former log; 0 if the topic never used it."""
         log, end = former.feed.log.name, former.end
         for epoch, uses in self._uses(topic_name):
             if any(name == log and start < end for name, start, _ in uses):
@@ -159,7 +164,7 @@ class RoutingEpochs:
         return False
 
     def had_used(self, log: str, topic_name: bytes, commit_ms: int) -> bool:
-        """Return whether a topic may have gone to a log by some commit time."""
+        """Return whether a topic may have been routed to a log at or before `commit_ms`."""
         return any(
             name == log
             for epoch, uses in self._uses(topic_name)
@@ -172,7 +177,7 @@ class RoutingEpochs:
         return self._filter_cache.result_for(topic_filter) if is_short else self._search(topic_filter)
 
     def _search(self, topic_filter: bytes) -> _Uses:
-        """Return each epoch with its `logs_of` a filter and their ends, the newest first."""
+        """Return each epoch, the newest first, with the logs that the filter's topics went to; see `_Uses`."""
         if is_all_reserved(topic_filter):
             return []
         return [
@@ -181,7 +186,7 @@ class RoutingEpochs:
         ]
 
     def add(self, epoch: RoutingEpoch, former_logs: Iterable[FormerLog]) -> Puts:
-        """Begin an epoch. `former_logs` are all former logs."""
+        """Append an epoch, and merge the oldest epochs if there are too many; return the changes to store."""
         epochs = self._epochs
         epochs.append(epoch)
         while len(epochs) > 2 and (len(epochs) > MAX_EPOCHS or sum(len(one.rules) for one in epochs) > MAX_RULES):
@@ -199,7 +204,7 @@ class RoutingEpochs:
 
 
 def _merged(older: RoutingEpoch, newer: RoutingEpoch, former_logs: Iterable[FormerLog]) -> RoutingEpoch:
-    """Return one epoch for the two oldest ones. Of the older one, only messages that are still there count."""
+    """Merge the two oldest epochs. The routing of `older` is kept only for logs that still hold its messages."""
     used = {rule.log for rule in older.rules if rule.kind in (Kind.LOG, Kind.EARLIER)}
     earlier = [
         (topic_filter, feed.log.name)
@@ -210,6 +215,6 @@ def _merged(older: RoutingEpoch, newer: RoutingEpoch, former_logs: Iterable[Form
 
 
 def without_history(since_ms: int, rules: Iterable[RoutingRule], earlier: Iterable[tuple[bytes, str]]) -> RoutingEpoch:
-    """Return an epoch that also stands for unknown ones, which led the filters in `earlier` to their logs there."""
+    """Return an epoch that also summarises all earlier routing, given in `earlier` as (filter, log) pairs."""
     first = [RoutingRule(topic_filter, log, Kind.EARLIER) for topic_filter, log in sorted(set(earlier))]
     return RoutingEpoch(since_ms, (*first, *rules), {})

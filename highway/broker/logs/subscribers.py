@@ -19,7 +19,10 @@ FEW_READERS = 16
 
 
 class Subscribers:
-    """The subscriptions to one topic filter. It is also the `MatchingFilters` of the topics that no other one matches."""
+    """The subscriptions to one topic filter.
+
+    This object also serves as the `MatchingFilters` of topics that match only this filter.
+    """
 
     __slots__ = ("offline", "online", "topic_filter")
 
@@ -28,7 +31,7 @@ class Subscribers:
     def __init__(self, topic_filter: bytes) -> None:
         self.topic_filter = topic_filter
         self.online: dict[Reader, Subscription] = NO_ITEMS
-        self.offline: Mapping[Reader, Subscription] = NO_ITEMS  # also paused ones
+        self.offline: Mapping[Reader, Subscription] = NO_ITEMS  # includes the paused subscriptions of online readers
 
     @property
     def topic_filters(self) -> tuple[bytes, ...]:
@@ -38,7 +41,7 @@ class Subscribers:
         """Add the subscription of a reader, or replace it."""
         if is_online:
             self.offline = without(self.offline, reader)
-            self.online = self.online or {}  # a dict even for one reader, because each message goes through it
+            self.online = self.online or {}  # a real dict even for one reader, because live delivery iterates over it
             self.online[reader] = subscription
         else:
             self.online.pop(reader, None)
@@ -50,7 +53,10 @@ class Subscribers:
         self.offline = without(self.offline, reader)
 
     def may_read(self, feed: Feed, logs: Logs) -> bool:
-        """Return whether one of `Filters.in_log` has readers for which a log may have messages."""
+        """Return whether any subscriber to this filter reads the log.
+
+        Use it to narrow the result of `Filters.in_log`.
+        """
         return any(
             feed in reader.cursors or logs.start_in(feed, subscription) is not None
             for reader, subscription in chain(self.online.items(), self.offline.items())
@@ -85,7 +91,7 @@ class Filters(TopicMap[Subscribers]):
         return self.match(feed.topic_name) if feed.topic_name else list(self.values())
 
     def keep(self, subscribers: Subscribers, feed: Feed, batch: Batch, indexes: Sequence[int]) -> None:
-        """List the messages of a filter in the batch that was just delivered, if a reader has not got them."""
+        """Add a batch's messages at `indexes` to a filter's backlog, unless all its readers received them live."""
         backlog = self.backlogs.of(subscribers.topic_filter, feed)
         needed = subscribers.needed_from(feed, backlog)
         self.backlogs.trim(backlog, needed)
@@ -97,7 +103,7 @@ class Filters(TopicMap[Subscribers]):
             self.backlogs.add(backlog, batch.listed(indexes))
 
     def tidy(self, topic_filter: bytes, feed: Feed) -> None:
-        """Free the entries that all readers of a filter have got, if these are few."""
+        """Free the backlog entries that all readers of a filter have received, unless the filter has many readers."""
         backlog, subscribers = self.backlogs.find(topic_filter, feed), self[topic_filter]
         if backlog is not None and backlog.entries and len(subscribers.online) <= FEW_READERS:
             self.backlogs.trim(backlog, subscribers.needed_from(feed, backlog))

@@ -16,7 +16,7 @@ from highway.mqtt import PropertyId
 from highway.mqtt.topics import SHARE_PREFIX
 from highway.mqtt.wire import encode_varint
 
-# Subscriptions of one reader that are compared one by one with each new topic (half a microsecond each).
+# Up to this many subscriptions of a reader are compared one by one with each new topic (half a microsecond each).
 MANY_SUBSCRIPTIONS = 16
 
 _SUBSCRIPTION_IDENTIFIER = bytes((PropertyId.SUBSCRIPTION_IDENTIFIER,))
@@ -34,14 +34,14 @@ class Subscription:
     qos: int
     no_local: bool = False
     retain_as_published: bool = False
-    identifier: int = 0  # 0: none
-    begun_ms: int = 0  # commit time; 0 if an earlier version stored the subscription without it
-    is_paused: bool = False  # until the client has the right to it again
-    with_offset: bool = field(default=False, kw_only=True)  # see `replay_requests`
-    place: int = field(default=0, kw_only=True)  # orders those of a session that began in the same millisecond
-    options: DeliveryOptions = field(init=False)  # for topics that no other subscription of its reader matches
+    identifier: int = 0  # the MQTT 5 Subscription Identifier; 0 for none
+    begun_ms: int = 0  # when the subscription began, on the commit clock; 0 if an earlier release stored no time
+    is_paused: bool = False  # True while the client lacks permission for this subscription
+    with_offset: bool = field(default=False, kw_only=True)  # the `with-offset` option; see `replay_requests`
+    place: int = field(default=0, kw_only=True)  # orders a session's subscriptions that began in the same millisecond
+    options: DeliveryOptions = field(init=False)  # the options for topics that match only this subscription
 
-    is_plain: bool = False  # a replay in the form of the first release: see `plain_replays`
+    is_plain: bool = False  # whether this is a replay in the first release's format; see `plain_replays`
 
     def __post_init__(self) -> None:
         is_usual = _OPTIONS_OF(self) == _USUAL_OPTIONS
@@ -54,13 +54,13 @@ class Subscription:
         self.is_paused = False
 
     def share_filter(self, topic_filter: bytes) -> None:
-        """Use an equal object for the filter, so that a fleet has only one copy of it in memory."""
+        """Replace the filter with an equal, shared bytes object, so that a fleet has only one copy of it in memory."""
         self.topic_filter = topic_filter
         if self.name == topic_filter:
             self.name = topic_filter
 
     def begin_by(self, commit_ms: int) -> None:
-        """Let the subscription have begun at a time, unless it began earlier."""
+        """Backdate the subscription's start to `commit_ms`, unless it began earlier."""
         self.begun_ms = min(self.begun_ms, commit_ms)
 
     @property
@@ -78,7 +78,7 @@ class Subscription:
         return prefix.split(b"/", 2)[2] if prefix.startswith(SHARE_PREFIX) else prefix
 
 
-# Every other field of a subscription is an option, so a new one needs no entry here.
+# All fields of `Subscription` except these are delivery options, so a new option needs no change here.
 _NO_OPTIONS = {"name", "topic_filter", "qos", "begun_ms", "is_paused", "place", "options", "is_plain"}
 OPTION_FIELDS = {one.name: one.default for one in fields(Subscription) if one.name not in _NO_OPTIONS}
 _OPTIONS_OF, _USUAL_OPTIONS = attrgetter(*OPTION_FIELDS), tuple(OPTION_FIELDS.values())
@@ -97,14 +97,15 @@ class DeliveryOptions(NamedTuple):
     retain_as_published: bool = False
     # The options without the No Local subscriptions; None if there are none. Use `own`.
     without_no_local: DeliveryOptions | None = None
-    # The shortcuts know only the fields above. Add new ones below.
-    with_offset: bool = False  # each message gets properties of its own
+    # The fast paths of delivery handle only the fields above. Add new fields below, so that `takes_shortcuts` sees
+    # them.
+    with_offset: bool = False  # whether each message carries its offset in user properties
 
     @property
     def takes_shortcuts(self) -> bool:
         """Return whether messages may skip the checks of `Outlet`, and be encoded once for several readers.
 
-        That is so only while every field that the shortcuts don't know has its default.
+        This is the case if every field after `without_no_local` has its default.
         """
         return self[_SHORTCUT_FIELDS:] == _OTHERS_UNSET
 
@@ -120,7 +121,7 @@ _OTHERS_UNSET = DeliveryOptions(0)[_SHORTCUT_FIELDS:]
 
 @lru_cache(maxsize=256)
 def standard_options(qos: int, no_local: bool, retain_as_published: bool, identifier: int) -> DeliveryOptions:  # noqa: FBT001  keywords make the cache slow
-    """Return the options of a subscription that asks for nothing beyond MQTT's own."""
+    """Return the delivery options of a subscription that uses only standard MQTT options."""
     return Subscription(b"", b"", qos, no_local, retain_as_published, identifier).options
 
 
@@ -139,9 +140,9 @@ def combine_options(subscriptions: Iterable[Subscription]) -> DeliveryOptions:
 
 _BY_QOS = DeliveryOptions(0), DeliveryOptions(1), DeliveryOptions(2)  # shared by the subscriptions without options
 NOTHING = DeliveryOptions(-1)
-# The decision about the reader's rights is pending: the messages wait in the log.
+# The decision about the reader's permission is pending: the messages wait in the log.
 UNDECIDED = DeliveryOptions(-2)
 # An access rule denies the topic, although the subscription itself is allowed: its messages are skipped and counted.
 DENIED = DeliveryOptions(-3)
-# Likewise, but a paused subscription matches the topic too. Its messages are postponed for that one.
+# The topic is denied, but a paused subscription matches it too. Its messages wait until that subscription resumes.
 POSTPONED = DeliveryOptions(-4)

@@ -7,7 +7,8 @@ when it was created.
 An entry has at most `max_logs` topic logs, and none for topic names longer than 512 bytes. Messages of other topics go
 to the next matching entry, and finally to `other`. Logs that retention has emptied are removed: see `topic_entry_reload`.
 
-When topics move to another log, `former_logs` has their older messages, and `routing_epochs` where the newer ones begin.
+When topics move to another log, `former_logs` records where their older messages are, and `routing_epochs` records
+where the newer ones begin.
 """
 
 import json
@@ -42,22 +43,26 @@ from .upgrades import passed_on_topics
 
 logger = logging.getLogger("highway.broker")
 
-LAST_ENTRIES = ENTRIES  # the key of the topic entries of the last run
-_FLOOR = LOG_FLOOR  # the key of `Logs._floor`, u64
-_ORIGIN = LOG_ORIGIN  # the prefix of the key of `Feed.origin`, u64, for the log of a single topic
+LAST_ENTRIES = ENTRIES  # storage key for the topic entries of the last run
+_FLOOR = LOG_FLOOR  # storage key for `Logs._floor`, a u64
+_ORIGIN = LOG_ORIGIN  # storage key prefix for the `Feed.origin` of each single-topic log, a u64
 _OFFSET_BYTES = 8
-_BUILT_IN = (*RESERVED, BRIDGE_STATES, DOLLAR_TOPICS)  # their levels decide about logs, like those of the entries
+# These filters affect routing too, so each `FilterCache` must know their levels.
+_BUILT_IN = (*RESERVED, BRIDGE_STATES, DOLLAR_TOPICS)
 
 
 class TopicLogs(TopicMap[Feed]):
-    """The logs of one `per_topic` entry, by topic name. An earlier filter of the entry may have matched the topic."""
+    """The logs of one `per_topic` entry, by topic name.
+
+    Includes the logs that were created when the entry had another filter.
+    """
 
     def __init__(self, name: str) -> None:
         super().__init__()
-        self.name = name  # of the entry's log; each log of a topic has the name `<name>/<topic>`
+        self.name = name  # the entry's log name; each topic's log is named `<name>/<topic>`
         self.max_logs = 0
         self.passed_on = 0  # number of times that a topic without a log was passed to the next entry
-        self.has_epoch = False  # whether the current epoch is known to say that this happens
+        self.has_epoch = False  # whether the current routing epoch is known to record this entry as full
 
     def takes(self, topic_name: bytes) -> bool:
         """Return whether a log can be created for a topic."""
@@ -75,15 +80,16 @@ class Logs:
     def __init__(self, core: Core, callbacks: FeedCallbacks, feed_type: type[Feed] = Feed) -> None:
         self._core = core
         self._callbacks = callbacks
-        self._feed_type = feed_type  # for logs without a delay
+        self._feed_type = feed_type  # the feed class for logs without a delay
         self.feeds: dict[str, Feed] = {}
         self.entries: Sequence[TopicEntry] = ()
-        self.checking: dict[str, TopicEntry] = {}  # those that look at each message, by name of the entry's log
+        self.checking: dict[str, TopicEntry] = {}  # the entries with options that examine each message, by log name
         self.begun = 0  # number of topic logs created since the start, plus the calls of `_note_change`
-        self.watchers: set[Callable[[], None]] = set()  # called while `begun` grows, so they only schedule their work
-        self._changed = 0  # value of `begun` at the last such call
-        self.counts: dict[str, Counts] = {}  # by name of the entry's log
-        self._topic_logs: dict[str, TopicLogs] = {}  # by name of the entry's log
+        # Called when `begun` grows, in the middle of a change, so they must only schedule their work.
+        self.watchers: set[Callable[[], None]] = set()
+        self._changed = 0  # the value of `begun` at the last call of `_note_change`
+        self.counts: dict[str, Counts] = {}  # keyed by the entry's log name
+        self._topic_logs: dict[str, TopicLogs] = {}  # keyed by the entry's log name
         self._numbers: TopicMap[list[int]] = TopicMap()  # indexes of the entries with each topic filter
         self._delays = Delays(core)
         self._unknown: list[Feed] = []  # delayed logs that may not have found their visible end yet
@@ -112,7 +118,7 @@ class Logs:
         return [*entries, *(TopicEntry(b"#", log, 0, per_topic) for log, per_topic in sorted(found - known))]
 
     def _adopt_epoch(self) -> None:
-        """Begin an epoch if the entries of the last run have none, because it was the first run or an earlier release."""
+        """Record a routing epoch for the last run's entries if they have none, as on the first start or after an upgrade."""
         current, meta = self._epochs.current, self._core.storage.meta
         known = [(entry.topic_filter, entry.log) for entry in self.entries]
         rules = [] if current is None else [one for one in current.entries if one.kind or one.log in self.feeds]
@@ -132,7 +138,10 @@ class Logs:
         self._core.store([*puts, *deletions], Durability.FAST)
 
     def _rules(self, passing: Collection[str]) -> list[RoutingRule]:
-        """Return the entries as rules; those with the logs `passing` pass topics on if they are full."""
+        """Convert the topic entries to routing rules.
+
+        A `per_topic` entry is marked as FULL if it has reached `max_logs` and its log name is in `passing`.
+        """
         full = {name for name in passing if name in self._topic_logs and self._topic_logs[name].is_full}
         kinds = {one.log: Kind.FULL if one.log in full else Kind.TOPIC_LOGS for one in self.entries if one.per_topic}
         return [
@@ -141,7 +150,7 @@ class Logs:
         ]
 
     def _begin_epoch(self, *passing: str) -> Puts:
-        """Begin an epoch unless the entries lead all topics where the last one does; return the changes to store."""
+        """Begin a new routing epoch if the rules differ from the current epoch's; return the changes to store."""
         current = self._epochs.current
         assert current is not None
         rules = tuple(self._rules({*passing, *(rule.log for rule in current.rules if rule.kind is Kind.FULL)}))
@@ -172,7 +181,7 @@ class Logs:
                 logs.max_logs, logs.passed_on, logs.has_epoch = entry.max_logs, 0, False
 
     def change(self, entries: Sequence[TopicEntry]) -> None:
-        """Use other topic entries, and record which topics move from one log to another."""
+        """Switch to new topic entries, and record which topics move from one log to another."""
         before = self.entries
         puts = self._delays.configure(entries, self.feeds)
         self._configure(entries)
@@ -236,17 +245,24 @@ class Logs:
         return [(logs[name], name) for name in logs.find(topic_filter)]
 
     def _record_move(self, feed: Feed | None, topic_filter: bytes) -> Puts:
-        """Record that topics move from `feed` to other logs, which continue above it; return the changes to store."""
+        """Record that topics move out of `feed`; return the changes to store.
+
+        Their new logs continue at offsets above the end of `feed`.
+        """
         end = self._floor if feed is None else feed.log.log_end_offset
         if feed is not None and (self._core.peers.late_ms or self.copies.holds_below(feed, end)):
-            return self._former_logs.add(FormerLog(feed, topic_filter, end))  # `_keep_order` handles the other logs
+            # `_keep_order` will raise the offsets of the topics' new logs.
+            return self._former_logs.add(FormerLog(feed, topic_filter, end))
         for other in self.feeds_of([topic_filter]) if end else ():
             if other is not feed:
                 other.log.skip_to(end)
         return []
 
     def _may_hold(self, former: FormerLog) -> bool:
-        """Return whether a former log may still have messages of its topics, or get some from a node that is late."""
+        """Return whether a former log may still hold messages of its topics.
+
+        In a cluster, this includes messages yet to come from a node that still uses the old entries.
+        """
         log, late_ms = former.feed.log, self._core.peers.late_ms
         if self.copies.holds_below(former.feed, former.end):
             return True
@@ -256,14 +272,14 @@ class Logs:
         return log.name in self._epochs.starts(former.topic_filter, oldest_ms - late_ms, self._own_origin)
 
     def start_for_late_nodes(self, feed: Feed) -> int:
-        """Return where a log ended at a change of the entries that another node may not know yet; else NO_LIMIT."""
+        """Return a log's end at the last routing change, if other nodes may not have applied it yet; else NO_LIMIT."""
         current = self._epochs.current
         assert current is not None
         is_recent = self._core.time.age_ms(current.since_ms) < self._core.peers.late_ms
         return current.ends.get(feed.log.name, NO_LIMIT) if is_recent else NO_LIMIT
 
     def pass_on(self, full: TopicLogs, topic_name: bytes, feed: Feed | None) -> None:
-        """Pass a topic to the log `feed` of a later entry, because its own entry has no room.
+        """Pass a topic to the log `feed` of a later entry, because its `per_topic` entry can't create a log for it.
 
         That log continues above the older messages of the topic, and readers read those first.
         """
@@ -290,10 +306,12 @@ class Logs:
         follows: dict[Feed, set[FormerLog]] = defaultdict(set)
         for former in self._former_logs:
             for feed in self.feeds_of([former.topic_filter]) - {former.feed}:
-                feed.log.skip_to(former.end)  # the logs that these topics used in between may have no message of them
+                # Needed for every former log, because a move through an empty log may not have raised the offsets.
+                feed.log.skip_to(former.end)
             for feed in self.holding([former.topic_filter]) - {former.feed}:
                 follows[feed].add(former)
-                # Messages that the topic has in logs of other entries are older than its own log.
+                # A topic's messages in other logs are older than all messages in its own log, so readers wait for them
+                # from the start of that log.
                 if "/" in feed.log.name:
                     start = skip_gaps(feed.log.gaps, feed.log.log_start_offset)
                     follows[feed].add(former._replace(end=min(start, former.end)))
@@ -306,12 +324,13 @@ class Logs:
             feed.set_former_logs(earlier)
             for cursor in feed.cursors:
                 if not cursor.live:
-                    cursor.wake()  # it may have waited for another log
+                    cursor.wake()  # the cursor may be waiting for a former log that no longer applies
 
     def find(self, topic_name: bytes, full: list[TopicLogs] | None = None) -> Feed | TopicLogs | None:
-        """Return the log or the `per_topic` entry for a topic: that of the first matching entry with room for it.
+        """Return the log that stores a topic, or the `per_topic` entry that would create the log.
 
-        Matching entries without room are added to `full`. No entry matches the broker's own topics.
+        Matching entries that can't create a log for the topic are added to `full`. Return None if no entry takes the
+        topic, as for the broker's reserved topics.
         """
         for number in self._matching(topic_name):
             entry = self.entries[number]
@@ -349,7 +368,7 @@ class Logs:
                 continue
             yield from (feed for feed, name in self._logs_of(entry, topic_filter) if matches(entry.topic_filter, name))
             logs = self._topic_logs[entry.log]
-            # The next entries may have topics that have no room here, or whose names are too long.
+            # A wildcard must also search the next entries, which get the topics beyond `max_logs`, and overlong names.
             if not has_wildcard(topic_filter) and (topic_filter in logs or logs.takes(topic_filter)):
                 return  # without a log, nothing has been published to the topic yet
 
@@ -362,9 +381,10 @@ class Logs:
         return found
 
     def starts(self, subscription: Subscription) -> dict[Feed, int]:
-        """Return the logs that a subscription reads, each with the offset at which it begins without a position.
+        """Return the logs that a subscription reads, each with the offset at which to start if it has no cursor there.
 
-        It has a position in each log that it has read from its beginning. So the others have no older message for it.
+        A subscription has a cursor in each log that it has read since it began. The other logs therefore have no
+        message for it below these offsets.
         """
         topic_filter, feeds = subscription.topic_filter, self.feeds
         by_name = self._epochs.starts(topic_filter, subscription.begun_ms, self._own_origin)
@@ -374,26 +394,27 @@ class Logs:
         return found
 
     def start_in(self, feed: Feed, subscription: Subscription) -> int | None:
-        """Return one of `starts`, without a search for the others; None if the subscription doesn't read the log."""
+        """Return the offset that `starts` would give for one log; None if the subscription doesn't read the log."""
         if feed.topic_name:
             return feed.origin if matches(subscription.topic_filter, feed.topic_name) else None
         starts = self._epochs.starts(subscription.topic_filter, subscription.begun_ms, self._own_origin)
         return starts.get(feed.log.name)
 
     def _own_origin(self, topic_name: bytes) -> int:
-        """Return the origin of the log that a topic has for itself; NO_LIMIT if it has none."""
+        """Return the first offset of a topic's own `per_topic` log; NO_LIMIT if the topic has no such log."""
         found = self.find(topic_name)
         return found.origin if isinstance(found, Feed) and found.topic_name else NO_LIMIT
 
     def narrowed(self, former_logs: Iterable[FormerLog], topic_name: bytes) -> list[FormerLog]:
-        """Return the former logs that may have messages of a topic, each with the end of these."""
+        """Return the former logs that may hold messages of a topic, each with `end` lowered to where the topic left it."""
         matching = (one for one in former_logs if matches(one.topic_filter, topic_name))
-        end_in = self._epochs.end_in  # earlier entries may have taken the topic for a time, or all the time
+        # A matching filter is not enough: a preceding entry may have taken the topic for some or all of the time.
+        end_in = self._epochs.end_in
         found = (one if one.feed.topic_name else one._replace(end=end_in(one, topic_name)) for one in matching)
         return [one for one in found if one.end]
 
     def may_follow(self, feed: Feed, topic_name: bytes, commit_ms: int) -> bool:
-        """Return whether a message with this commit time may be in another log, after some of its topic in this one."""
+        """Return whether a topic may have moved from `feed` to another log by the time `commit_ms`."""
         epochs, log = self._epochs, feed.log.name
         had_used = bool(feed.topic_name) or epochs.had_used(log, topic_name, commit_ms)
         return had_used and not epochs.went_to(log, topic_name, commit_ms)
@@ -410,14 +431,17 @@ class Logs:
         return {*self._feeds_of(topic_filter), *(former.feed for former in self._former_logs.of(topic_filter))}
 
     def _fixed_holding(self, topic_filter: bytes) -> frozenset[Feed] | None:
-        """Return the logs of a filter; None if logs of single topics may be among them, which come and go."""
+        """Return the logs that may hold a filter's messages, for caching.
+
+        Return None if they may include single-topic logs, which are created and removed at any time.
+        """
         if any(self.entries[number].per_topic for number in self._matching(topic_filter)):
             return None
         found = self._search_holding(topic_filter)
         return frozenset(found) if all(feed.all_cursors is None for feed in found) else None
 
     def _forget_holding(self) -> None:
-        """Call this after each change of the entries or of the former logs."""
+        """Reset the cache of `holding`. Call this after each change of the entries or of the former logs."""
         known = [entry.topic_filter for entry in self.entries] + [former.topic_filter for former in self._former_logs]
         self._filter_cache: FilterCache[frozenset[Feed] | None] = FilterCache([*_BUILT_IN, *known], self._fixed_holding)
 
@@ -461,7 +485,7 @@ class Logs:
             watcher()
 
     def _note_change(self) -> None:
-        """Note that `starts` may have logs for a subscription now that `begun_since` doesn't list."""
+        """Record a routing change, after which `begun_since` returns None so that readers recheck all logs."""
         self._count_change()
         self._changed = self.begun
 
@@ -504,7 +528,7 @@ class Logs:
             if feed.former_logs:
                 feed.set_former_logs(former for former in feed.former_logs if former.feed not in gone)
         self._floor = max(self._floor, *(feed.log.log_end_offset for feed in gone))
-        if self._epochs.passes_on:  # their topics may go to the next entries from now on
+        if self._epochs.passes_on:  # the topics of the removed logs may now overflow to later entries
             self._note_change()
         self._core.storage.remove_logs([feed.log.name for feed in gone])
         return [*puts, (_FLOOR, self._floor.to_bytes(8, "big"))]
@@ -516,7 +540,8 @@ class Logs:
             if other > number:
                 for feed, taken in self._logs_of(self.entries[other], topic_filter):
                     if not self.copies.holds_below(feed, feed.log.log_end_offset):
-                        self._floor = max(self._floor, feed.log.log_end_offset)  # in place of the former log
+                        # With no former log to record, `_floor` keeps the offsets of returning topics increasing.
+                        self._floor = max(self._floor, feed.log.log_end_offset)
                         puts.append((_FLOOR, self._floor.to_bytes(_OFFSET_BYTES, "big")))
                     else:
                         puts += self._former_logs.add(FormerLog(feed, taken, feed.log.log_end_offset), returns=True)
@@ -532,12 +557,12 @@ class Logs:
 
     @property
     def passed_on(self) -> int:
-        """Return how often a topic found no room for its own log."""
+        """Return how often a topic couldn't get its own log, and was passed to the next entry."""
         return sum(logs.passed_on for logs in self._topic_logs.values())
 
 
 def _takes_all(entry: TopicEntry, topic_filter: bytes) -> bool:
-    """Return whether an entry leaves no topic of a filter to the next ones."""
+    """Return whether an entry stores every topic of a filter, so that none reaches a later entry."""
     return not entry.per_topic and levels_cover(split_levels(entry.topic_filter), split_levels(topic_filter))
 
 

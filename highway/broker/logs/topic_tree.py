@@ -1,4 +1,4 @@
-"""The records of topics by the levels of their names, so that a new filter finds those that it matches.
+"""An index of routes ("records") by topic level, to find the routes that a new filter matches.
 
 Unlike a `TopicMap`, it has no table by name, no node for a few dozen names, and only a short hash of each level. So a
 topic of a large fleet takes 20 bytes here instead of 230. The tree only narrows a search: each record that it finds is
@@ -16,11 +16,12 @@ if TYPE_CHECKING:
     from .router import Route
 
 
-# The hashes of the next levels, and None for the names that end here. A tuple has all records below its level.
+# A node maps the hash of the next level to a child; the key None is for names that end here. A child is either another
+# node, or a tuple of all routes in that subtree.
 _Node: TypeAlias = "dict[int | None, _Node | tuple[Route, ...]]"
 
 MAX_TUPLE = 24
-MAX_CHILDREN = 16_384  # of a node
+MAX_CHILDREN = 16_384  # level hashes are taken modulo this number, which bounds the children of a node
 
 
 class TopicTree:

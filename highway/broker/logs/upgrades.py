@@ -6,7 +6,10 @@ from highway.stored_keys import OLD_TOPIC_NOTE
 
 
 def passed_on_topics(meta: KeyValues) -> tuple[list[tuple[bytes, str]], Puts]:
-    """Return (topic, log) for the topics that a full entry has passed on, and the changes that delete these notes."""
+    """Read an earlier release's notes on topics that overflowed a full `per_topic` entry.
+
+    Return their (topic, log) pairs, and the changes that delete the notes.
+    """
     topics: list[tuple[bytes, str]] = []
     deletions: Puts = []
     for key, _ in meta.items(OLD_TOPIC_NOTE):
