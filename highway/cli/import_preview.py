@@ -75,8 +75,8 @@ def _with_values(layout: Layout) -> list[Field]:
 
 def _how_times_are_read(layout: Layout) -> str:
     parts = [f"column {' and '.join(map(quoted, layout.time_columns))}", layout.timestamps.order]
-    if layout.has_local_times:
-        parts.append(f"in {layout.zone} (change it with --time-zone)")
+    if layout.file_zone.is_used:
+        parts.append(f"in {layout.file_zone.zone} (change it with --time-zone)")
     return ", ".join(filter(None, parts))
 
 
@@ -86,7 +86,7 @@ def _as_charted(sensor: Sensor, time_ms: int, content: Any) -> Row:
     names = [*(field.name for field in description.fields), *dict(listed_fields(content, description))]
     readers = {"value" if name == WHOLE else name: FieldReader(name, description) for name in names}
     return {
-        "time": datetime.fromtimestamp(time_ms / 1000, sensor.layout.zone).isoformat(),
+        "time": datetime.fromtimestamp(time_ms / 1000, sensor.layout.file_zone.zone).isoformat(),
         "topic": sensor.topic,
         "values": {name: reader.convert(reader.find(content)) for name, reader in readers.items()},
     }
@@ -115,6 +115,9 @@ def _notes_on_rows(file: CheckedFile, plan: Plan) -> Iterator[str]:
         what = f"{counted(plan.simultaneous, 'row')} share a time but differ in their values"
         hint = "check --time-column, or tell several sensors apart with a column 'topic'"
         yield f"{what}, first in line {plan.first_simultaneous_line}; {hint}"
+    for layout in file.layouts.values():
+        if label := layout.file_zone.overridden_label:
+            yield f"the header says {quoted(label)}, but the times are read in {layout.file_zone.zone}; check --time-zone"
     if file.without_values:
         yield f"left out: {counted(file.without_values, 'row')} with a time but no value"
     if file.outside_period:

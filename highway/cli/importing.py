@@ -64,7 +64,7 @@ def mosquitto(file: Path, target: Path, root: Path | None) -> None:
 
 
 def _zone(text: str) -> tzinfo:
-    from highway.importing.readings.timestamps import zone_written  # noqa: PLC0415  --help shouldn't load it
+    from highway.importing.readings.zones import zone_written  # noqa: PLC0415  --help shouldn't load it
 
     try:
         return zone_written(text)

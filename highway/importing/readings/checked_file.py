@@ -7,15 +7,15 @@ from typing import Any
 
 from highway.log_lines import rfc3339
 from highway.readings.selection import Period
-from highway.readings.times import zone_named
 
 from .fields import Fields, message_columns
 from .options import Options, Target
 from .repeated_hour import RepeatedHours
 from .spool import Spool
 from .table import Advance, Cells, Table, UnusableFileError, quoted
-from .time_columns import column_named, find_time_columns, missing_column, time_names_of, zone_in_names
+from .time_columns import column_named, find_time_columns, missing_column, time_names_of
 from .timestamps import Timestamps
+from .zones import FileZone
 
 # A chart expects no reading that is dated further ahead of the time at which it was stored.
 _MAX_LEAD_MS = 3_600_000
@@ -29,8 +29,7 @@ class Layout:
         preferred = ["time"] if message_columns(first_row) else time_names_of(description)
         self.target = target
         self.time_columns = find_time_columns(first_row, options.time_columns, preferred)
-        self.zone = options.time_zone or zone_in_names(self.time_columns) or zone_named(description.time_zone)
-        self.has_local_times = False  # `zone` was needed
+        self.file_zone = FileZone(options.time_zone, self.time_columns, description.time_zone)
         self.timestamps = Timestamps(
             options.time_format,
             description.time_format,
@@ -44,20 +43,6 @@ class Layout:
         """Return the timestamp of a row, or "" if a part of it is missing."""
         parts = [cells.get(column) for column in self.time_columns]
         return "" if None in parts or "" in parts else " ".join(map(str, parts)).strip()
-
-    def meanings_ms(self, moment: datetime) -> tuple[int, int]:
-        """Return the first and the second Unix time of a timestamp. They differ only when summer time ends."""
-        if moment.tzinfo is not None:
-            time_ms = round(moment.timestamp() * 1000)
-            return time_ms, time_ms
-        self.has_local_times = True
-        first_ms = round(moment.replace(tzinfo=self.zone).timestamp() * 1000)
-        second_ms = round(moment.replace(tzinfo=self.zone, fold=1).timestamp() * 1000)
-        if second_ms < first_ms:
-            offset = moment.replace(tzinfo=self.zone).strftime("%z")
-            what = f"the time {moment} doesn't exist in {self.zone}, because summer time began"
-            raise UnusableFileError(what, f"if the logger ignores summer time, add --time-zone={offset}")
-        return first_ms, second_ms
 
 
 @dataclass
@@ -151,8 +136,8 @@ class CheckedFile:
 
     def _time_of(self, sensor: Sensor, line: int, cells: Cells) -> int:
         text = sensor.layout.time_text(cells)
-        moment = sensor.layout.timestamps.read(text)
-        time_ms, second_ms = sensor.layout.meanings_ms(moment)
+        moment, abbreviation = sensor.layout.timestamps.read(text)
+        time_ms, second_ms = sensor.layout.file_zone.meanings_ms(moment, abbreviation)
         if time_ms <= 0 and not self.options.period.from_ms:
             hint = "check --time-format, or leave out such rows with --from 1970-01-02"
             raise UnusableFileError(f"the time {quoted(text)} is not after the start of 1970", hint)

@@ -2,12 +2,11 @@
 
 import re
 from collections.abc import Iterable, Sequence
-from datetime import tzinfo
 
 from highway.descriptions import Description
 
 from .table import Cells, UnusableFileError, quoted
-from .timestamps import has_date, is_calendar_date, is_clock, is_day, is_midnight, zone_written
+from .timestamps import has_date, is_calendar_date, is_clock, is_day, is_midnight
 
 # A usual name, perhaps with a remark, as in `Date Time, GMT+01:00` and `time [s]`.
 _TIME_NAME = re.compile(
@@ -15,7 +14,6 @@ _TIME_NAME = re.compile(
     r"( ?[(\[].*[)\]]|, (GMT|UTC)[-+:\d ]*)?",
     re.IGNORECASE,
 )
-_ZONE_IN_NAME = re.compile(r"(?<![a-z])(UTC|GMT)(?![a-z])( ?[+-][01]?\d(:?[0-5]\d)?)?", re.IGNORECASE)
 _START_OF_CLOCK = re.compile(r"\d\d?[:h]\d\d ?([-\u2013]|$)")  # as in `12h00` and `12:00 - 12:15`
 _LISTED_COLUMNS = 20
 
@@ -108,9 +106,3 @@ def _only_one(columns: list[str]) -> list[str]:
 def _unclear_column(columns: list[str]) -> UnusableFileError:
     what = f"the time may be in column {' or '.join(map(quoted, columns[:_LISTED_COLUMNS]))}"
     return UnusableFileError(what, "choose with --time-column; repeat it for a date and a time in two columns")
-
-
-def zone_in_names(columns: Sequence[str]) -> tzinfo | None:
-    """Return the zone that a header such as `Time (UTC)` states."""
-    found = _ZONE_IN_NAME.search(" ".join(columns))
-    return None if found is None else zone_written(found[0])

@@ -7,26 +7,20 @@ file has one order of day, month and year: the only one in which all its dates e
 import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from datetime import UTC, date, datetime, timedelta
 from functools import lru_cache
 from itertools import pairwise
 
-from highway.readings.times import ISO_8601, UNITS_PER_S, to_time_ms, zone_named
+from highway.readings.times import ISO_8601, UNITS_PER_S, to_time_ms
 
+from .clocks import CLOCK, Timestamp, read_clock, read_iso, read_with_pattern
 from .table import UnusableFileError, quoted
 
-_OFFSET = r"(?P<sign>[+-])(?P<hours>\d\d?)(?::?(?P<minutes>\d\d))?"
-_FIXED_ZONE = re.compile(rf"(?:UTC|GMT|Z)? ?(?:{_OFFSET})?", re.IGNORECASE)
-_CLOCK = re.compile(
-    r"(?P<hour>\d\d?)[:.](?P<minute>\d\d)(?:[:.](?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?"
-    r"\s*(?:(?P<half>[ap])\.?m\.?)?\s*(?P<zone>(?:[a-z]{1,5})? ?(?:[+-][\d:]{1,5})?)",
-    re.IGNORECASE,
-)
-_WEEKDAY = r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*,? )?"
+_WEEKDAY = r"(?:(?P<weekday>(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*),? )?"
 _DAY = r"(?:\d{1,4}|[a-z]{3,9})(?:[-./] ?| )(?:\d\d?|[a-z]{3,9})(?:[-./,] ?| )(?:\d{4}|\d\d?)"
 _MIDNIGHT = r"(?:[ T](?:00?:00(?::00)?|12:00(?::00)? AM))"  # which spreadsheets and databases add to a date
 _DATE_AND_CLOCK = re.compile(
-    rf"{_WEEKDAY}(?P<day>{_DAY})(?:{_MIDNIGHT}?(?:,?\s+|[T_])(?P<clock>{_CLOCK.pattern}))?", re.IGNORECASE
+    rf"{_WEEKDAY}(?P<day>{_DAY})(?:{_MIDNIGHT}?(?:,?\s+|[T_])(?P<clock>{CLOCK.pattern}))?", re.IGNORECASE
 )
 _COMPACT = re.compile(r"((?:19|20)\d\d[01]\d[0-3]\d)(?:[T _]?(\d\d:?\d\d(?::?\d\d)?(?:Z|[+-][\d:]+)?))?")
 _ISO = re.compile(r"\d{4}-\d\d-\d\d[T ](?!24)\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)?")
@@ -39,19 +33,6 @@ _DAY_FIRST = "day first"
 _ORDERS = {_DAY_FIRST: ("%d %m %Y", "%d %m %y"), "month first": ("%m %d %Y", "%m %d %y"), "year first": ("%y %m %d",)}
 _LOGGING_INTERVAL = timedelta(hours=6)  # rows that are so close weren't written by hand once a month
 _CACHED = 4096
-
-
-def zone_written(text: str) -> tzinfo:
-    """Return the zone for a name, or for an offset such as +01:00. Raises ValueError."""
-    return _fixed_zone(text) or zone_named(text)
-
-
-def _fixed_zone(text: str) -> tzinfo | None:
-    found = _FIXED_ZONE.fullmatch(text)
-    if found is None:
-        return None
-    offset = timedelta(hours=int(found["hours"] or 0), minutes=int(found["minutes"] or 0))
-    return timezone(-offset if found["sign"] == "-" else offset)
 
 
 def has_date(text: str) -> bool:
@@ -78,7 +59,7 @@ def is_midnight(text: str) -> bool:
 
 def is_clock(text: str) -> bool:
     """Return whether a text looks like a time of day without a date."""
-    return ":" in text and _CLOCK.fullmatch(text) is not None
+    return ":" in text and CLOCK.fullmatch(text) is not None
 
 
 class Timestamps:
@@ -95,8 +76,8 @@ class Timestamps:
         self._day = lru_cache(_CACHED)(self._read_day)
         self.order: str | None = None  # once a date has needed it
 
-    def read(self, text: str) -> datetime:
-        """Return a time, which has a zone only if the text has one. Raises UnusableFileError."""
+    def read(self, text: str) -> Timestamp:
+        """Parse the timestamp of a row. Raises UnusableFileError."""
         if not text:
             raise UnusableFileError("the row has no time", "add it, or delete the row")
         with suppress(ValueError, OverflowError):
@@ -105,7 +86,7 @@ class Timestamps:
             what = f"the time {quoted(text)} doesn't fit --time-format {self._chosen_format!r}"
             raise UnusableFileError(what, "correct the format or the row")
         if self._entry_format and self.order is None:
-            with suppress(ValueError):
+            with suppress(ValueError, OverflowError):
                 return _in_format(text, self._entry_format)
         if _SERIAL_DAY.fullmatch(text):
             what = f"{quoted(text)} is no date, but may be a spreadsheet's number for one"
@@ -114,19 +95,18 @@ class Timestamps:
         hint = "correct or delete the row, or describe the times, as in --time-format '%d.%m.%Y %H:%M'"
         raise UnusableFileError(f"{quoted(text)} can't be read as a date{like_others}", hint)
 
-    def _in_usual_format(self, text: str) -> datetime:
+    def _in_usual_format(self, text: str) -> Timestamp:
         if _ISO.fullmatch(text):  # the next rule gives the same result, but slowly
-            return datetime.fromisoformat(text)
+            return datetime.fromisoformat(text), None
         if found := _DATE_AND_CLOCK.fullmatch(text):
             if self.order is None and not _certain_day(found["day"]):
                 self.order = self._find_order(text, found["day"])
-            since_midnight, zone = _read_clock(found["clock"] or "0:00")
-            return datetime.combine(self._day(found["day"]), time(), zone) + since_midnight
+            return read_clock(found["clock"] or "0:00").on(self._day(found["day"]))
         if found := _COMPACT.fullmatch(text):
-            return datetime.fromisoformat(f"{found[1]}T{found[2] or '00'}")
+            return read_iso(f"{found[1]}T{found[2] or '00'}")
         number = text.replace(",", ".")
         # Unlike `float`, this refuses 1.71E+12, to which a spreadsheet has rounded a Unix time.
-        return _unix_time(number, None) if number.replace(".", "", 1).isdigit() else datetime.fromisoformat(text)
+        return _unix_time(number, None) if number.replace(".", "", 1).isdigit() else read_iso(text)
 
     def _read_day(self, text: str) -> date:
         day = _certain_day(text) or _day_in(text, _ORDERS[self.order or _DAY_FIRST])
@@ -179,25 +159,23 @@ def _are_close(before: re.Match[str], after: re.Match[str], order: str) -> bool:
     if day is None or next_day is None:
         return False
     try:
-        clock, next_clock = (_read_clock(found["clock"] or "0:00")[0] for found in (before, after))
+        clock, next_clock = (read_clock(found["clock"] or "0:00").since_midnight for found in (before, after))
     except ValueError:  # reported when its row is read
         return False
     return abs(next_day - day + next_clock - clock) <= _LOGGING_INTERVAL
 
 
-def _in_format(text: str, form: str) -> datetime:
+def _in_format(text: str, form: str) -> Timestamp:
     if form in UNITS_PER_S:
         return _unix_time(text, form)
-    if form == ISO_8601:
-        return datetime.fromisoformat(text)
-    return datetime.strptime(text, form)  # noqa: DTZ007  the caller adds the zone
+    return read_iso(text) if form == ISO_8601 else read_with_pattern(text, form)
 
 
-def _unix_time(text: str, unit: str | None) -> datetime:
+def _unix_time(text: str, unit: str | None) -> Timestamp:
     time_ms = to_time_ms(text, unit)
     if time_ms is None:
         raise ValueError(text)
-    return datetime.fromtimestamp(time_ms / 1000, UTC)
+    return datetime.fromtimestamp(time_ms / 1000, UTC), None
 
 
 def _certain_day(text: str) -> date | None:
@@ -213,38 +191,22 @@ def _day_in(text: str, patterns: tuple[str, ...]) -> date | None:
     return None
 
 
-@lru_cache(_CACHED)
-def _read_clock(text: str) -> tuple[timedelta, tzinfo | None]:
-    """Return the time since midnight, and the zone if there is one. Raises ValueError."""
-    found = _CLOCK.fullmatch(text)
-    assert found is not None
-    hour = int(found["hour"])
-    minute = int(found["minute"])
-    second = float(f"{found['second'] or 0}.{found['fraction'] or 0}")
-    if found["half"] and hour <= 12:
-        hour = hour % 12 + (12 if found["half"].lower() == "p" else 0)
-    since_midnight = timedelta(hours=hour, minutes=minute, seconds=second)
-    zone = _fixed_zone(found["zone"]) if found["zone"] else None
-    has_unknown_zone = found["zone"] and zone is None  # an abbreviation such as CST stands for several zones
-    if has_unknown_zone or minute >= 60 or second >= 60 or since_midnight > timedelta(days=1):  # meters write 24:00
-        raise ValueError(text)
-    return since_midnight, zone
-
-
 def _format_of(text: str, order: str) -> str:
     """Return the value of --time-format that reads a timestamp in one of the orders."""
     found = _DATE_AND_CLOCK.fullmatch(text)
     assert found is not None
     codes = iter(next(one for one in _ORDERS[order] if _day_in(found["day"], (one,))).split())
     replacements = {
+        "weekday": "%a" if len(found["weekday"] or "") == len("Mon") else "%A",
         "day": _PARTS.sub(lambda _: next(codes), found["day"]),
         "hour": "%I" if found["half"] else "%H",
         "minute": "%M",
         "second": "%S",
         "fraction": "%f",
-        "zone": "%z",
+        "half": "%p",
+        "zone": "%z" if re.fullmatch(r"Z|[+-]\d\d:?\d\d", found["zone"] or "") else "%Z",
     }
     for group, code in reversed(replacements.items()):
         if found[group]:
             text = text[: found.start(group)] + code + text[found.end(group) :]
-    return re.sub("[AaPp][Mm]", "%p", text)
+    return text

@@ -16,6 +16,7 @@ from highway.importing.readings.formats import open_table
 from highway.importing.readings.options import Options, Target
 from highway.importing.readings.spool import Spool
 from highway.importing.readings.table import UnusableFileError
+from highway.importing.readings.zones import zone_written
 from highway.readings.adjusting import adjusted, unscaled
 
 NOW_MS = 1_798_000_000_000  # in December 2026
@@ -82,7 +83,10 @@ def test_usual_encodings_are_detected(read, encoding):
         ("time,v\n45364.5,1", 2, "format the column as date"),
         ("date,hour,v\n2024-03-13,5,1", 2, "--time-format"),
         ("time,v\n1.71E+12,1", 2, "can't be read as a date"),
-        ("time,v\n2024-03-13 12:00 CST,1", 2, "can't be read as a date"),
+        ("time,v\n2024-03-13 12:00 CST,1", 2, "doesn't fit the time zone Europe/Berlin"),
+        ("time,v\n2024-03-13 13:00 AM,1", 2, "can't be read as a date"),
+        ("time,v\n2024-03-13 24:01,1", 2, "can't be read as a date"),
+        ("time,v\n2024-03-31 02:00,1", 2, "correct or delete the row"),
         ("date,time,v\n2024-03-13,noon,1", 2, "can't be read as a date"),
         ("date,time,v\n2024-03-13,12:00,1\n2024-03-13,,1", 3, "has no time"),
         ("time,v\n2024-03-13,1\nTotal,1", 3, "delete the row"),
@@ -110,8 +114,83 @@ def test_a_doubtful_file_is_refused(read, text, line, phrase):
     assert refusal.value.line == line
 
 
-def test_the_formats_that_an_ambiguous_date_suggests_work(read):
-    text = "date,time,v\n1/2/2024,1:00:00.5 PM,1"
+@pytest.mark.parametrize(
+    ("text", "pattern", "in_utc"),
+    [
+        ("2024-03-13 1:30p", "%Y-%m-%d %I:%M%p", "03-13 12:30"),
+        ("2024-03-13 12:30a", "%Y-%m-%d %H:%M%p", "03-12 23:30"),
+        ("13 Apr 2024 03:00 p.m.", "%d %b %Y %H:%M %p", "04-13 13:00"),
+        ("2024-03-13 15:00 PM", "%Y-%m-%d %H:%M %p", "03-13 14:00"),
+        ("24.03.24 24:00", "%d.%m.%y %H:%M", "03-24 23:00"),
+        ("202403312400", "%Y%m%d%H%M", "03-31 22:00"),
+        ("2024-03-13T24:00:00Z", "iso8601", "03-14 00:00"),
+        ("2024-03-13 12:00 UTC", "%Y-%m-%d %H:%M %Z", "03-13 12:00"),
+        ("2024-03-13 12:00 GMT+0530", "%Y-%m-%d %H:%M %Z%z", "03-13 06:30"),
+        ("2024-03-13 12:00 -03:30", "%Y-%m-%d %H:%M %Z", "03-13 15:30"),
+        ("2024-10-27 02:30 CEST", "%Y-%m-%d %H:%M %Z", "10-27 00:30"),
+        ("2024-10-27 2:30 AM CET", "%Y-%m-%d %I:%M %p %Z", "10-27 01:30"),
+    ],
+)
+def test_every_part_of_a_time_counts_with_and_without_a_format(read, text, pattern, in_utc):
+    for form in None, pattern:
+        assert read(f"time,v\n{text},1", time_format=form, time_zone=BERLIN)[0][0] == f"2024-{in_utc}"
+
+
+@pytest.mark.parametrize(
+    ("header", "suffix", "flag", "entry", "in_utc"),
+    [
+        ("time", "", "+05:30", None, "06:30"),
+        ("time (UTC+05:30)", "", None, None, "06:30"),
+        ("time (+05:30)", "", None, None, "06:30"),
+        ("Date/Time (Europe/Berlin)", "", None, "Asia/Tokyo", "10:00"),
+        ("time (Europe/Berlin)", "", "UTC", None, "12:00"),
+        ("time (Europe/Berlin)", "MESZ", None, None, "10:00"),
+        ("time (Etc/GMT-1)", "", None, None, "11:00"),
+        ("time (CET)", "", None, "Europe/Berlin", "10:00"),
+        ("time (CET)", "", "UTC", None, "12:00"),
+        ("time (CET)", "+02:00", None, None, "10:00"),
+        ("time (SGT)", "", None, "Asia/Singapore", "04:00"),
+        ("time", "SGT", "Asia/Singapore", None, "04:00"),
+        ("time", "CET", "+01:00", None, "11:00"),
+        ("time", "PDT", None, "America/Los_Angeles", "19:00"),
+        ("time", "AEST", "Australia/Sydney", None, "02:00"),
+    ],
+)
+def test_noon_is_read_in_the_named_zone(read, header, suffix, flag, entry, in_utc):
+    text = f"{header},v\n2024-07-01 12:00 {suffix},1"
+    assert read(text, Description(time_zone=entry), time_zone=flag and zone_written(flag))[0][0][-5:] == in_utc
+
+
+@pytest.mark.parametrize(
+    ("header", "suffixes", "entry"),
+    [
+        ("time (CET)", [""], None),
+        ("time (SGT)", [""], None),
+        ("time (Europe/Berln)", [""], None),
+        ("time_pst", [""], "Europe/Berlin"),
+        ("time", ["CEST"], None),
+        ("time", ["CST"], "America/Chicago"),
+        ("time", ["CET", "CEST"], "Etc/GMT-1"),
+        ("time", ["BRT", "BRST"], "Etc/GMT+3"),
+    ],
+)
+def test_an_abbreviation_that_fits_no_named_zone_is_refused(read, header, suffixes, entry):
+    rows = [f"2024-07-01 12:00 {suffix},1" for suffix in suffixes]
+    with pytest.raises(UnusableFileError, match="--time-zone") as refusal:
+        read("\n".join([f"{header},v", *rows]), Description(time_zone=entry))
+    assert refusal.value.line == 1 + len(rows)
+
+
+@pytest.mark.parametrize(
+    "header", ["Time (ISO)", "Time (LST)", "time (localtime)", "CREATED_AT", "ZEIT", "Date (DD/MM/YY)", "time_west"]
+)
+def test_other_words_in_a_header_are_no_zones(read, header):
+    assert read(f"{header},°C\n2024-03-12 13:00,21.5") == SAMPLE[:1]
+
+
+@pytest.mark.parametrize("cells", ["1/2/2024,1:00:00.5 PM", "Thu 1/2/2024,1:00p", "1/2/2024,2:00 p.m. GMT+1"])
+def test_the_formats_that_an_ambiguous_date_suggests_work(read, cells):
+    text = f"date,time,v\n{cells},1"
     with pytest.raises(UnusableFileError) as refusal:
         read(text)
     forms = re.findall("'(.*?)'", refusal.value.hint)
