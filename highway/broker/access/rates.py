@@ -1,4 +1,4 @@
-"""What each client sends, compared with `publish_rate`, `publish_bytes` and `new_topics`.
+"""Enforce the per-client rate limits `publish_rate`, `publish_bytes` and `new_topics`.
 
 A packet waits until the rates allow it, so that no message is dropped. It is counted when it is handled, with the size
 that it expands to, and may leave a debt. The token buckets belong to a `rate_key`, so that a client can't
@@ -14,14 +14,18 @@ from highway.broker.core import Core
 from .authentication import Identity
 from .token_bucket import TokenBuckets
 
-# A client above its rate gets a turn this often at most, with all that the rate has allowed since.
+# A throttled client waits at least this long, and may then send everything that its rate has allowed meanwhile.
 MIN_WAIT_S = 0.1
-# It looks again this often at least, because a reload may raise the rate, and its timer keeps a packet in memory.
+# A throttled client is rechecked at least this often, because a reload may raise the rate, and its timer keeps a packet
+# in memory.
 MAX_WAIT_S = 1.0
 
 
 def rate_key(client_id: str, identity: Identity) -> str:
-    """Return the key of a client's rates. It names the user too, so that no other user can leave it a debt."""
+    """Return the key of a client's token buckets.
+
+    The key includes the user, so that another user with the same client id can't drain the buckets.
+    """
     owner = identity.owner
     return client_id if owner == client_id else f"{client_id}\0{owner}\0{identity.listener}"
 
@@ -49,15 +53,15 @@ class ClientRates:
         self._bytes.take(key, settings.publish_bytes, size, now)
 
     def allows_topic(self, key: str) -> bool:
-        """Return whether a client may use another new topic without a debt."""
+        """Return whether the `new_topics` rate allows a client at least one more topic now."""
         return self._topics.left(key, self._core.settings.new_topics, self._core.clock.monotonic()) >= 1
 
     def charge_topics(self, key: str, count: int) -> bool:
-        """Count topics that were not in use before; return whether the client is in debt now."""
+        """Count new topics against the `new_topics` rate; return whether the client has now exceeded it."""
         return self._topics.take(key, self._core.settings.new_topics, count, self._core.clock.monotonic()) > 0
 
     def delay(self, key: str, *, is_message: bool) -> tuple[float, str]:
-        """Return the seconds after which a client should ask again, and the limit that it has reached; 0: go on."""
+        """Return (seconds until the next check, name of the exceeded limit), or (0.0, "") if the client may continue."""
         settings, now = self._core.settings, self._core.clock.monotonic()
         needs = (
             ("publish_rate", self._messages, settings.publish_rate, int(is_message)),

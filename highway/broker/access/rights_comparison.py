@@ -1,4 +1,4 @@
-"""Compare the rights that the access rules give two clients."""
+"""Compare the permissions that the access rules give two clients."""
 
 from highway.mqtt.topics import intersection
 
@@ -6,11 +6,11 @@ from .authorisation import Right, Rights
 
 
 def has_all_rights(own: Rights | None, other: Rights | None) -> bool:
-    """Return whether the rules allow a client all that they allow another one. Plugins are not asked.
+    """Return whether the rules of `own` allow everything that those of `other` allow. Plugins are not asked.
 
-    A topic that only the other may use matches one of its allowing rules, and either none of the first client's rules or
-    a denying one. So it is enough to try these filters and their intersections. A filter that only several allowing
-    rules cover together counts as denied, as it does in a SUBSCRIBE.
+    A topic that only `other` may use matches an allow rule of `other`, and either no rule or a deny rule of `own`. It
+    is therefore enough to test the allowed filters of `other`, and their intersections with the denied filters of
+    `own`. A filter that only several allow rules cover together counts as denied, as it does in a SUBSCRIBE.
     """
     if own is None or own is other:
         return True

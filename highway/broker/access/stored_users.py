@@ -1,10 +1,10 @@
-"""Users that a program has made over the API. Like bans, they are part of the stored state.
+"""Users that were created through the API. Like bans, they are part of the stored state.
 
-    Y/<user>    when it was made and last rotated, and the hashes of its secrets, oldest first (JSON)
+    Y/<user>    when the user was created and last rotated, and the hashes of its secrets, oldest first (JSON)
     y/<user>    the hash of the newest secret that it has logged in with after a rotation
 
-A rotation adds a secret. An older one ends when a later one is used, or at its time. So a device that has slept
-through several rotations can log in with whichever secret has reached it.
+A rotation adds a secret. An older secret becomes invalid when a newer one is used, or at its deadline. So a device that
+has slept through several rotations can log in with whichever secret has reached it.
 
 Only operators write Y/, and only logins give y/ a value. In a cluster, the last write of a key wins: with one key, a
 login at one node could undo a removal or a rotation at another.
@@ -28,9 +28,9 @@ from highway.stored_keys import STORED_USER, USED_SECRET
 
 from .urgent_state import UrgentState
 
-MAX_SECRETS = 8  # of one user; a program may go on rotating a device that never returns
+MAX_SECRETS = 8  # limit per user, because a program may keep rotating the secret of a device that never returns
 
-_Secret: TypeAlias = tuple[str, int | None]  # its hash, and the Unix time in ms at which it ends
+_Secret: TypeAlias = tuple[str, int | None]  # (hash, expiry in Unix ms or None)
 
 
 class StoredUser(NamedTuple):
@@ -39,19 +39,22 @@ class StoredUser(NamedTuple):
     name: str
     since_ms: int
     rotated_ms: int | None
-    rotating: bool  # it hasn't logged in with its newest secret since the rotation
-    old_until_ms: int | None  # while it is rotating: when its oldest secret ends, or has ended
+    rotating: bool  # whether the user has yet to log in with its newest secret after a rotation
+    old_until_ms: int | None  # during a rotation, the Unix time at which the oldest secret expires or has expired
 
 
 class StoredUsers:
-    """The stored users. The changes raise StorageError, and their caller waits until they are durable."""
+    """The stored users.
+
+    Methods that change them may raise StorageError, and the caller must wait until the change is durable.
+    """
 
     def __init__(self, storage: Engine, clock: Clock) -> None:
         self._storage = storage
         self._clock = clock
         self._users = UrgentState(storage, STORED_USER)
         self._used = UrgentState(storage, USED_SECRET)
-        self._unsynced: set[str] = set()  # hashes in y/ that a crash could still undo
+        self._unsynced: set[str] = set()  # hashes of the secrets whose first use is recorded but not yet synced
 
     def __contains__(self, name: str) -> bool:
         return self._users.get(name) is not None
@@ -67,11 +70,11 @@ class StoredUsers:
         return StoredUser(name, row["since_ms"], row["rotated_ms"], bool(newer), until_ms)
 
     def __iter__(self) -> Iterator[StoredUser]:
-        """Yield the users by name. They may change meanwhile."""
+        """Yield the users, sorted by name. Users that are removed during the iteration are skipped."""
         return (self[name] for name in self.names() if name in self)
 
     def _row(self, name: str) -> dict[str, Any] | None:
-        """Return what is stored of a user, without the secrets that a later one has replaced."""
+        """Return a user's stored record, without the secrets that are older than the last one used."""
         value = self._users.get(name)
         if value is None:
             return None
@@ -86,11 +89,14 @@ class StoredUsers:
     # Logins.
 
     def is_correct(self, name: str, password: bytes) -> bool | None:
-        """Return whether a password is a valid secret of a user; None if it is, but `note_use` has to come first."""
+        """Return whether a password is a valid secret of a user.
+
+        None means that it is valid, but `note_use` must record its first use before the login is accepted.
+        """
         value = self._users.get(name)
         if value is None:
             return False
-        # The time that a comparison takes tells only of the hash, which doesn't lead to the secret.
+        # No constant-time comparison is needed: timing could reveal only the hash, not the secret.
         digest, secrets = _hash(password), from_json(value)["secrets"]
         # A shortcut for most logins: the newest secret is the only one, or was used before.
         is_newest = digest == secrets[-1][0]
@@ -102,7 +108,7 @@ class StoredUsers:
         return True if digest == secrets[0][0] and digest not in self._unsynced else None
 
     def note_use(self, name: str, secret: bytes, done: Callable[[StorageError | None], None]) -> None:
-        """End the secrets of a user that are older than this one, and call `done` when that is durable."""
+        """Invalidate the user's secrets that are older than `secret`, and call `done` when that is durable."""
         digest = _hash(secret)
         if self.is_correct(name, secret) is None:  # a still newer secret may have been used since the caller's check
             self._used.put({name: digest.encode()})
@@ -116,7 +122,7 @@ class StoredUsers:
     # Changes.
 
     def add(self, secrets: Mapping[str, str]) -> None:
-        """Make users with these secrets, by name."""
+        """Create users. `secrets` maps each name to its secret."""
         now_ms = self._clock.now_ms()
         rows = {
             name: to_json({"since_ms": now_ms, "rotated_ms": None, "secrets": [(_hash(secret.encode()), None)]})
@@ -125,9 +131,10 @@ class StoredUsers:
         self._users.put(rows)
 
     def rotate(self, secrets: Mapping[str, str], until_ms: int | None) -> None:
-        """Make these the newest secrets of existing users, by name. Their other ones end at `until_ms` at the latest.
+        """Give existing users new secrets, by name. Their older secrets expire at `until_ms` at the latest.
 
-        A user may have had its secret before. If it is the newest one already, only the deadline can change.
+        A user may be given a secret that it had before. If that is already its newest secret, only the deadline can
+        change.
         """
         now_ms, rows, used_before = self._clock.now_ms(), {}, []
         for name, secret in secrets.items():
@@ -143,7 +150,8 @@ class StoredUsers:
             older = [(other, _earlier(end_ms, until_ms)) for other, end_ms in others]
             rows[name] = to_json(row | {"secrets": [*older, (digest, None)]})
         self._users.put(rows)
-        if used_before:  # a use before this rotation must not end the secrets that the device has got since
+        # Forget the earlier use of a reissued secret, which would invalidate the device's current secret.
+        if used_before:
             self._used.put(dict.fromkeys(used_before))
 
     def remove(self, names: Sequence[str]) -> None:
@@ -161,7 +169,10 @@ def _unexpired(secrets: Sequence[_Secret], now_ms: int) -> list[_Secret]:
 
 
 def _still_needed(secrets: Sequence[_Secret], now_ms: int) -> list[_Secret]:
-    """Return the secrets that a rotation keeps. The oldest valid one always stays, because the device has had it."""
+    """Return the secrets that a rotation keeps.
+
+    The oldest valid secret is always kept, because the device may still use it.
+    """
     oldest, *newer = _unexpired(secrets, now_ms)
     return [oldest, *newer[-(MAX_SECRETS - 2) :]]
 

@@ -7,7 +7,7 @@ messages can be counted after they were handled, and none has to be dropped.
 import math
 from typing import NamedTuple
 
-# Buckets that are kept. 65,536 take 12 MB.
+# The maximum number of buckets in one `TokenBuckets`. 65,536 take 12 MB.
 MAX_BUCKETS = 65_536
 MIN_BUCKETS = 100  # with fewer buckets, removing full ones saves nothing
 
@@ -42,7 +42,7 @@ class TokenBucket:
         return -self._left / self._per_s if self._left < 0 else 0.0
 
     def wait_s(self, amount: float, now: float) -> float:
-        """Return the seconds until `amount` is left."""
+        """Return the seconds until the bucket has refilled to `amount`."""
         return max(0.0, (amount - self.left(now)) / self._per_s)
 
     def left(self, now: float) -> float:
@@ -55,8 +55,8 @@ class TokenBuckets:
 
     def __init__(self) -> None:
         self._rate: Rate | None = None
-        # (amount that was left, time of that), the least recently used first. Each CONNECT uses two buckets, and a
-        # `TokenBucket` would take three times as long.
+        # Maps a name to (remaining amount, time of the last update), the least recently used first. These are plain
+        # tuples, because each CONNECT uses two buckets, and a `TokenBucket` would take three times as long.
         self._known: dict[str, tuple[float, float]] = {}
         self._limit = MIN_BUCKETS  # the number of buckets at which full ones are removed
 

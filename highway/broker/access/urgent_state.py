@@ -1,4 +1,4 @@
-"""Stored state whose changes take effect at once, also while the disk is full.
+"""Stored state whose changes take effect at once, even while the disk is full.
 
 Storage applies a change only when it has space, and the client to lock out may have filled the disk.
 """
@@ -9,12 +9,13 @@ from highway.storage import Durability, Engine
 
 
 class UrgentState:
-    """The stored keys with one prefix. Keys are given without it."""
+    """Access to the stored keys that have one prefix. The methods take and return keys without the prefix."""
 
     def __init__(self, storage: Engine, prefix: bytes) -> None:
         self._storage = storage
         self._prefix = prefix
-        self._early: dict[str, bytes | None] = {}  # changes that were made on a full disk
+        # Changes that the storage has not applied yet, because the disk is full.
+        self._early: dict[str, bytes | None] = {}
 
     def get(self, name: str) -> bytes | None:
         if name in self._early:

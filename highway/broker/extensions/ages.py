@@ -1,4 +1,4 @@
-"""Tell a bridge with `bookmarks` how old its messages are. No wall clock is involved, so the two may differ.
+"""Tell a bridge that uses `bookmarks` how old its messages are. This works even if the brokers' wall clocks differ.
 
     CONNACK, SUBACK   highway-clock: <ms>             a monotonic clock of this broker
     PUBLISH           highway-age: <age> <clock>      in ms, when it is sent; after the origin
@@ -21,7 +21,7 @@ def clock_ms(core: Core) -> int:
 
 
 def age(kind: BridgeKind, core: Core, commit_ms: int) -> bytes:
-    """Return the user property for a message that is sent now; b"" for a client that knows none."""
+    """Return the `highway-age` property for a message that is sent now; b"" if the client doesn't support it."""
     if kind < BridgeKind.BOOKMARKING:
         return b""
     age_ms = core.time.older_age_ms(commit_ms) if commit_ms else 0

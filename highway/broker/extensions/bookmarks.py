@@ -1,7 +1,8 @@
 """Bookmarks let the bridge of a gateway own its position in the logs of this broker.
 
-The session of the bridge is only a cache of that position: it may end, or a copy of the gateway may use it. So each SUBACK
-has a bookmark, which the gateway stores, and with which a new subscription continues. All is in user properties:
+The session of the bridge is only a cache of that position: it may end, or a copy of the gateway may use it. So each
+SUBACK has a bookmark, which the gateway stores, and with which a new subscription continues. The exchange uses user
+properties:
 
     CONNECT     bridge-visit: <name>                    a random name for this use of the session
                 bridge-visited: <broker> <name> ...     once for each broker that the gateway has bookmarks of: the names
@@ -12,10 +13,10 @@ has a bookmark, which the gateway stores, and with which a new subscription cont
                 bridge-bookmark-refused: 1              one of those in the SUBSCRIBE is not from this broker, belongs to another user,
                                                         or is too old to tell what was deleted since
 
-A session whose last visit the gateway doesn't know is replaced by a new one. A bookmark is signed, because it reaches into
-the past without the right to replay. Like a session, it serves only its owner, gives only what that had subscribed to,
-and only with the right to subscribe. Its topics aren't new to the subscription, so their retained messages don't come again.
-The key `T/` has the secret.
+A session whose last visit the gateway doesn't know is replaced by a new one. A bookmark is signed, because it reaches
+into the past without the `replay` permission. Like a session, it serves only its owner, covers only what the owner had
+subscribed to, and needs the `subscribe` permission. Its topics aren't new to the subscription, so their retained
+messages don't come again. The signing secret is stored under `T/`.
 """
 
 import hmac
@@ -30,7 +31,7 @@ BOOKMARK = "bridge-bookmark"
 REFUSED = "bridge-bookmark-refused"
 
 MAX_VISIT_CHARS = 32
-MAX_BOOKMARK_CHARS = 60_000  # it is one user property; that is about 2,500 logs
+MAX_BOOKMARK_CHARS = 60_000  # a bookmark must fit into one user property; this allows about 2,500 logs
 _SIGNATURE_CHARS = 32
 _LOG_CHARS = 12
 
@@ -39,11 +40,11 @@ class Bookmark(NamedTuple):
     """The position of one subscription."""
 
     topic_filter: str
-    time_ms: int  # the commit time at which it was made
-    generations: list[str]  # the last ones at that time, the oldest first
-    offsets: dict[str, int]  # by `Signer.alias` of the log. Other logs have had no message of the filter
-    owner: str | None  # of the session
-    has_retained: bool  # the retained messages that the subscription began with were sent before it
+    time_ms: int  # when the bookmark was created, on the commit clock
+    generations: list[str]  # the broker's most recent generations when the bookmark was created, the oldest first
+    offsets: dict[str, int]  # keyed by the log's `Signer.alias`; unlisted logs have had no matching message
+    owner: str | None  # the user that owns the session
+    has_retained: bool  # whether the subscription's initial retained messages were sent before this bookmark
 
 
 def values_of(properties: Properties, name: str) -> list[str]:
@@ -69,7 +70,7 @@ class Signer:
         return hmac.digest(self._secret, purpose + text.encode(), "sha256").hex()
 
     def alias(self, log: str) -> str:
-        """Return what stands for a log. Its name may have a topic that the client is denied."""
+        """Return an opaque alias for a log, because the real name may contain a topic that the client must not see."""
         return self._digest(b"log ", log)[:_LOG_CHARS]
 
     def write(self, bookmark: Bookmark) -> str:

@@ -1,6 +1,6 @@
-"""What a bridge and the broker at its other end add to their packets, and how that is told from the publisher's own.
+"""The user properties that a bridge and its remote broker add to their packets.
 
-All of it is in user properties. Those of a PUBLISH follow the publisher's, which may have the same names.
+In a PUBLISH, they follow the publisher's own properties, which may have the same names.
 
     CONNECT   bridge: 2               a Highway's bridge, and the version of these conventions
               bridge: 3               in addition, because earlier releases read only the first, and know only 1 and 2
@@ -56,36 +56,39 @@ TIME_TOPIC = b"$SYS/highway/time"  # no client can publish there
 OPEN_ALARMS_TOPIC = b"$SYS/highway/open-alarms"
 ALARM_PREFIX = "alarms"
 FLAG_COPIED_TRAIL = 0b0010_0000
-FLAG_WILL = 0b0100_0000  # of a will that this broker has published
+FLAG_WILL = 0b0100_0000  # record flag: this broker published the message as a client's Last Will
 IS_WILL = user_property("highway-will", "1")
 # The producer of a retained message that a bridge sends again, because the other broker may have lost it.
 RESTORING = "$retained"
 HAS_QOS_0 = user_property(QOS, "0")
 
-ORIGINAL_TIME = user_property("original-time", "")[:-1]  # up to the last byte of the value's length
+# The encoded property up to, but excluding, the low byte of its value's length.
+ORIGINAL_TIME = user_property("original-time", "")[:-1]
 _MAX_TIME_DIGITS = 13
-# How the properties of an unpacked reading begin. `expires_after` puts a Message Expiry Interval in front.
+# Matches the start of an unpacked reading's properties: `hops: 0`, after the Message Expiry Interval that
+# `expires_after` may add.
 _NO_HOPS = re.compile(rb"(?:\x02....)?" + re.escape(user_property("hops", "0")), re.DOTALL)
-_PRODUCER = user_property("producer", "")[:-2]  # without the length of the value
+_PRODUCER = user_property("producer", "")[:-2]  # the encoded property up to, but excluding, its value's length
 _SEQUENCE = re.compile(rb"&\0\x08sequence\0.[0-9]{1,18}", re.DOTALL)
-# More than a log can have. Times this, a commit time still has at most the 18 digits of a sequence.
+# More offsets than a log can assign in one millisecond. A commit time multiplied by this still fits into the 18 digits
+# of a sequence number.
 _OFFSETS_PER_MS = 100_000
 
 
 class BridgeKind(enum.IntEnum):
-    """Whether a client is the bridge of a broker, and of which."""
+    """The kind of bridge that a client is, if any."""
 
     NONE = 0
-    MARKED = 1  # by mosquitto's bridge bit, in MQTT 3.1 and 3.1.1
-    LOCAL = 2  # of this broker; it publishes what it has fetched
+    MARKED = 1  # has set mosquitto's bridge bit, in MQTT 3.1 or 3.1.1
+    LOCAL = 2  # this broker's own bridge, which publishes the messages that it has fetched
     HIGHWAY_1 = 3
     HIGHWAY_2 = 4
     BOOKMARKING = 5  # version 2, with `bookmarks`
-    ACKNOWLEDGING = 6  # version 3, with `bookmarks` and a session: it gets the messages with QoS 0 with QoS 1
+    ACKNOWLEDGING = 6  # version 3, with `bookmarks` and a session; QoS 0 messages are sent to it with QoS 1
 
     @property
     def is_highway(self) -> bool:
-        """Whether the client gets the origin of each stored message."""
+        """Whether the client is another Highway's bridge, which gets the origin of each stored message."""
         return self >= BridgeKind.HIGHWAY_1
 
 
@@ -108,7 +111,7 @@ def bridge_kind(packet: ConnectPacket, *, is_internal: bool) -> BridgeKind:
 
 
 def as_meant_by(kind: BridgeKind, packet: SubscribePacket) -> SubscribePacket:
-    """Return a SUBSCRIBE with the options that it stands for if a bridge has sent it."""
+    """Return a SUBSCRIBE with the options that this kind of bridge implies. Other clients' packets are unchanged."""
     if kind is BridgeKind.MARKED:
         # A shared subscription can't have No Local: 5.0 [MQTT-3.8.3-4].
         subscriptions = [
@@ -117,7 +120,8 @@ def as_meant_by(kind: BridgeKind, packet: SubscribePacket) -> SubscribePacket:
         ]
         return replace(packet, subscriptions=subscriptions)
     if kind.is_highway:
-        # It asks for offsets and gets `origin`. It would take the `timestamp` of a retained message for the publisher's.
+        # Drop `with-offset`, because the bridge gets its offsets from `origin`. It would mistake the `timestamp` that
+        # the option adds to a retained message for a property of the publisher.
         properties = Properties()
         for name, value in packet.properties.user_properties:
             if name in (VISIT, BOOKMARK):
@@ -132,7 +136,10 @@ def identity(producer: str, sequence: int) -> bytes:
 
 
 def split_identity(block: bytes) -> tuple[bytes, bytes]:
-    """Return the property block of a bridge's message without its identity, and the identity; b"" if it has none."""
+    """Split a property block into (other properties, trailing `producer` and `sequence`).
+
+    The second part is b"" if the block doesn't end with that pair.
+    """
     start = block.rfind(_PRODUCER)
     if start < 0:
         return block, b""
@@ -143,16 +150,17 @@ def split_identity(block: bytes) -> tuple[bytes, bytes]:
     try:
         check_stored_properties(block[:start])
     except MqttError:
-        return block, b""  # these bytes are the end of another property's value
+        return block, b""  # a false match inside another property's value
     return block[:start], block[start:]
 
 
 class Trail(NamedTuple):
-    """The way of a message so far."""
+    """How many bridges a message has crossed, and when the first broker stored it."""
 
     hops: int = 0
     original_ms: int = 0  # Unix time; 0 if the message has no trail
-    max_hops: int = 0  # of the bridge that has fetched it, if that allows more hops: brokers further on may fetch it
+    # The hop limit of the bridge that fetched the message; while it exceeds `hops`, further brokers may fetch it.
+    max_hops: int = 0
     is_reversed: bool = False
 
     def encode(self) -> bytes:
@@ -166,7 +174,10 @@ NO_TRAIL = Trail()
 
 
 def split_trail(block: bytes) -> tuple[bytes, Trail]:
-    """Return a property block without the trail, and the trail. One of its two names alone is the publisher's."""
+    """Split a property block into (other properties, trail).
+
+    Only an adjacent pair of `hops` and `original-time` is a trail. Either name alone belongs to the publisher.
+    """
     if b"original-time" not in block:
         return block, NO_TRAIL
     return _split_trail(block)
@@ -180,7 +191,8 @@ def _split_trail(block: bytes) -> tuple[bytes, Trail]:
         start = end - 2
         found = dict(pairs[start:end])
         hops, original_ms = number_in(found.get("hops", "")), number_in(found.get("original-time", ""))
-        if not original_ms or not (hops or found.get("hops") == "0"):  # 0: a reading that a sink has unpacked
+        # 0 hops is valid: it marks a reading that a sink has unpacked.
+        if not original_ms or not (hops or found.get("hops") == "0"):
             continue
         trail = Trail(hops, original_ms, is_reversed=pairs[start][0] != "hops")
         if start and pairs[start - 1][0] == "highway-max-hops":
@@ -206,7 +218,7 @@ def original_time_ms(flags: int, block: bytes) -> int | None:
 def unpacked_time_ms(flags: int, block: bytes) -> int | None:
     """Return the time of a reading that a sink of this broker has unpacked; None for other records.
 
-    The origin must have it, because the bridge of release 0.4.0 doesn't take a trail without hops for one.
+    This time must be sent in `highway-origin`, because the bridge of release 0.4.0 ignores a trail with 0 hops.
     """
     return original_time_ms(flags, block) if _NO_HOPS.match(block) else None
 
@@ -217,7 +229,7 @@ def is_will(flags: int, block: bytes) -> bool:
 
 
 def has_copied_trail(block: bytes) -> bool:
-    """Return whether the properties of a client that is no bridge have the trail of another message."""
+    """Return whether an ordinary client has copied `hops` and `original-time` from another message into its own."""
     _, trail = split_trail(block)
     return trail.original_ms > 0 and not trail.is_reversed
 
@@ -228,7 +240,8 @@ def origin(kind: BridgeKind, generations: Generations, offset: int, flags: int, 
     sequence = offset + generations.period_at(commit_ms).start * _OFFSETS_PER_MS
     if kind is BridgeKind.HIGHWAY_1:
         return user_property("offset", str(sequence)) + user_property("timestamp", str(wall_ms))
-    if flags < FLAG_COPIED_TRAIL:  # one comparison for the two highest flags, which are rare
+    # The usual case: neither FLAG_COPIED_TRAIL nor FLAG_WILL, the two highest flags, is set.
+    if flags < FLAG_COPIED_TRAIL:
         return user_property(ORIGIN, f"{generations.name_at(commit_ms)} {sequence} {wall_ms} 0")
     is_copy, will = bool(flags & FLAG_COPIED_TRAIL), IS_WILL if flags & FLAG_WILL else b""
     return will + user_property(ORIGIN, f"{generations.name_at(commit_ms)} {sequence} {wall_ms} {is_copy:d}")

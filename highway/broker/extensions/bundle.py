@@ -36,9 +36,10 @@ from highway.mqtt import PublishPacket, ReasonCode, check_stored_properties
 from highway.storage import FLAG_RETAIN, MAX_PROPERTIES_BYTES, pick
 
 BUNDLE_TOPIC = b"$bridge"
-MAX_BUNDLE_BYTES = 80 * 1024  # of the topic names, properties and payloads of all messages that a bridge sends
-MAX_ACCEPTED_BYTES = 2 * MAX_BUNDLE_BYTES  # of the same, and of the payload after decompression
-MAX_MESSAGES = 1000  # their sequences fit into one user property
+MAX_BUNDLE_BYTES = 80 * 1024  # the sender's limit for the topic names, properties and payloads in one bundle
+# The receiver's limit for the size of the messages, and for the decompressed payload.
+MAX_ACCEPTED_BYTES = 2 * MAX_BUNDLE_BYTES
+MAX_MESSAGES = 1000  # per bundle, so that the sequences of refused messages fit into one user property
 
 _ALL_FLAGS = bytes(retain | qos for retain in (0, FLAG_RETAIN) for qos in range(3))
 _HEAD = ">IHI"
@@ -75,7 +76,7 @@ def _arrays(count: int, blocks: int) -> str:
 
 
 def encode_bundle(bundle: Bundle) -> bytes:
-    """Return the payload for some messages. Together they have at most MAX_BUNDLE_BYTES."""
+    """Encode a bundle as a compressed payload. The caller must keep its size within MAX_BUNDLE_BYTES."""
     sequences, flags, topic_names, properties, payloads = bundle
     topics = b"\0".join(topic_names)
     numbers = {block: number for number, block in enumerate(dict.fromkeys(properties))}

@@ -22,7 +22,8 @@ from highway.errors import StorageError
 from highway.storage import Engine
 from highway.stored_keys import GENERATIONS
 
-# Older generations become part of the first one. Their messages would be stored again if they were sent again.
+# Beyond this number, the oldest generations are merged into the first. Their messages then change identity, so a
+# receiver wouldn't recognise them as duplicates.
 MAX_GENERATIONS = 1000
 _NEVER_MS = 1 << 63
 
@@ -37,7 +38,8 @@ class Generations:
         rows = [(0, first_name)] if stored is None else json.loads(stored)
         self.names: list[str] = [name for _, name in rows]
         self._begins_ms: list[int] = [begin_ms for begin_ms, _ in rows]
-        self._unstored: bytes | None = None  # the list, until this generation has its first message
+        # The encoded list of generations, until `store` writes it before the first append.
+        self._unstored: bytes | None = None
 
     def _stored(self) -> bytes | None:
         return self._storage.meta.get(GENERATIONS)
@@ -53,7 +55,10 @@ class Generations:
         return range(self._begins_ms[following - 1], end_ms)
 
     def last_ms_of(self, names: list[str]) -> int:
-        """Return the last commit time of the newest known one of some generations. Without one, there is no limit."""
+        """Return the last commit time of the newest generation in `names` that this broker knows.
+
+        Return `_NEVER_MS` if it knows none, or if that generation is the current one.
+        """
         following = max((number + 1 for number, name in enumerate(self.names) if name in names), default=0)
         return self._begins_ms[following] - 1 if 0 < following < len(self.names) else _NEVER_MS
 
@@ -61,7 +66,8 @@ class Generations:
         """Begin a generation, before the broker accepts messages. Removed logs had messages up to `removed_ms`."""
         storage = self._storage
         newest_ms = max((log.last_ms for log in storage.logs.values()), default=0)
-        newest_ms = max(newest_ms, min(removed_ms, storage.time.now_ms()))  # a database has marks for them
+        # A sink's database may still refer to the messages of removed logs.
+        newest_ms = max(newest_ms, min(removed_ms, storage.time.now_ms()))
         # Generations without messages are dropped, so that a broker that keeps crashing doesn't fill the list.
         first, *later = [row for row in zip(self._begins_ms, self.names, strict=True) if row[0] <= newest_ms]
         rows = [first, *later[-MAX_GENERATIONS:], (storage.time.now_ms(), secrets.token_hex(6))]
@@ -69,14 +75,15 @@ class Generations:
         self._begins_ms = [begin_ms for begin_ms, _ in rows]
         self.names = [name for _, name in rows]
         if storage.meta.get(GENERATIONS) is None:
-            with suppress(StorageError):  # a read-only disk takes no messages either
-                self.store()  # other brokers know this one by the first name
+            with suppress(StorageError):  # safe to ignore, because no message can be stored either
+                self.store()  # store now, because other brokers identify this broker by the first generation's name
 
     def store(self) -> None:
         """Store a new generation; call this before each append. Raises StorageError if the disk has failed.
 
-        The journal keeps its order, so no message survives a crash without its generation. Later starts write nothing,
-        because a broker that keeps crashing would leave a journal file each time.
+        The journal keeps its order, so no message survives a crash without its generation. Except for the first start,
+        this write waits for the first message, because a broker that keeps crashing would leave a journal file each
+        time.
         """
         if self._unstored is not None:
             self._storage.put([(GENERATIONS, self._unstored)])

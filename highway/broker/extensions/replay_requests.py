@@ -84,12 +84,12 @@ _FORMS = {
 
 
 class LogRequest(NamedTuple):
-    """What a topic filter or topic name stands for that begins with `keyword`, one of `_FORMS`."""
+    """A parsed `$replay`, `$log`, `$fetch` or `$range` request. `keyword` is its first topic level."""
 
     keyword: bytes
-    start: From  # of a replay, or the offset of a message; `$range` has none
-    topic_filter: bytes  # a topic name with `$fetch` and `$range`
-    is_plain: bool = False  # see `plain_replays`
+    start: From  # where a replay starts, or the offset to fetch; unused for `$range`
+    topic_filter: bytes  # for `$fetch` and `$range`, a topic name without wildcards
+    is_plain: bool = False  # whether the request uses the first release's format; see `plain_replays`
 
 
 def parse_from(text: bytes, now_ms: int) -> From:
@@ -203,7 +203,7 @@ class ReplayOptions:
 
     @property
     def is_replay(self) -> bool:
-        """Return whether these options make a replay of an ordinary filter."""
+        """Return whether these options turn an ordinary subscription into a replay."""
         return bool(self.start_text or self.until or self.rate)
 
 

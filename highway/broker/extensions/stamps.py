@@ -20,17 +20,17 @@ from highway.mqtt import check_stored_properties
 from .bridge_properties import Trail, identity
 from .replay_requests import user_property
 
-MAX_SLOTS = 1000  # a gateway needs one for each log that it sends
-USUAL_BYTES = 16  # of a stamp that doesn't set its slot
-SLOT_BYTES = MAX_PRODUCER_BYTES + 300  # of memory, at most
+MAX_SLOTS = 1000  # per connection; a gateway needs one slot for each log that it forwards
+USUAL_BYTES = 16  # the typical size of a stamp that refers to an existing slot
+SLOT_BYTES = MAX_PRODUCER_BYTES + 300  # upper bound for the memory of one slot
 
-_START = user_property("", "")[:-2]  # without the length of the value
+_START = user_property("", "")[:-2]  # a user property with an empty name, up to but excluding its value's length
 _STAMP = re.compile(rb"(\d{1,3}) (-?\d{1,18}) (-?\d{1,18})(?: (\d{1,18}) (.{1,%d}))?" % MAX_PRODUCER_BYTES, re.DOTALL)
 _MAX_STAMP_BYTES = MAX_PRODUCER_BYTES + 70
 
 
 class Stamp(NamedTuple):
-    """What a stamp stands for."""
+    """The decoded content of a stamp: a message's identity and trail."""
 
     producer: str
     sequence: int
@@ -43,14 +43,14 @@ class Stamp(NamedTuple):
 
 
 class StampWriter:
-    """The slots of one connection, on the side of the bridge."""
+    """Encodes the stamps of one connection, at the bridge."""
 
     def __init__(self) -> None:
-        # The slot and its last stamp by producer and hops, the least recently used first.
+        # Maps (producer, hops) to (slot number, last stamp), the least recently used first.
         self._slots: OrderedDict[tuple[str, int], tuple[int, Stamp]] = OrderedDict()
 
     def write(self, stamp: Stamp) -> bytes:
-        """Return the user property for a stamp. It must be sent, because later ones build on it."""
+        """Encode a stamp as a user property. The caller must send it, because later stamps are relative to it."""
         key = stamp.producer, stamp.hops
         if key in self._slots:
             slot, last = self._slots.pop(key)
@@ -69,7 +69,7 @@ class StampWriter:
 
 
 class StampReader:
-    """The slots of one connection, on the side of the broker."""
+    """Decodes the stamps of one connection, at the receiving broker."""
 
     def __init__(self) -> None:
         self._slots: dict[int, Stamp] = {}
@@ -80,7 +80,10 @@ class StampReader:
         return len(self._slots) * SLOT_BYTES
 
     def expand(self, block: bytes) -> bytes:
-        """Return a property block with the long form of its stamp, if it has one. Raises ProtocolError if that is invalid."""
+        """Replace the stamp in a property block, if any, with its long form.
+
+        Raises ProtocolError if the stamp is invalid.
+        """
         start = block.rfind(_START, -_MAX_STAMP_BYTES)
         value_at = start + len(_START) + 2
         is_last = start >= 0 and int.from_bytes(block[value_at - 2 : value_at], "big") == len(block) - value_at
@@ -89,7 +92,7 @@ class StampReader:
         try:
             check_stored_properties(block[:start])
         except MqttError:
-            return block  # these bytes are the end of another property's value
+            return block  # a false match inside another property's value
         return block[:start] + self._read(block[value_at:]).long_form()
 
     def _read(self, value: bytes) -> Stamp:

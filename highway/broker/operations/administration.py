@@ -33,8 +33,8 @@ from .lag import Lag, groups_of, lag_in, session_lag
 logger = logging.getLogger("highway.broker")
 
 MAX_SESSIONS_SHOWN = 2000
-MAX_MEMBERS_SHOWN = 20  # of a group
-MAX_UNACKED_SHOWN = 20  # for each of them
+MAX_MEMBERS_SHOWN = 20  # members listed per shared group
+MAX_UNACKED_SHOWN = 20  # unacknowledged offsets listed per group member
 
 
 def status(broker: Broker) -> dict[str, Any]:
@@ -94,7 +94,7 @@ def log_of(broker: Broker, name: str, totals: LogTotals) -> dict[str, Any]:
 
 
 def session_of(broker: Broker, client_id: str) -> Session:
-    """Return the session of a client. Raises HighwayError, which says how the last one ended, if there is none."""
+    """Return a client's session. If there is none, raise a HighwayError that says how the last session ended."""
     session = broker.sessions.get(client_id)
     if session is None:
         history = broker.sessions.histories.get(client_id.encode(), {})
@@ -109,7 +109,7 @@ def user_of(session: Session) -> str | None:
 
 
 def session_summary(session: Session, lag: Lag | None = None) -> dict[str, Any]:
-    """Return the state of one session, without its subscriptions and positions; `lag` if that is known already."""
+    """Return the state of one session, without its subscriptions and positions. Pass `lag` to avoid recomputing it."""
     inflight, oldest = session.inflight, next(iter(session.inflight), None)
     full_since_ms = inflight.full_since_ms
     catching_up = session.connection is not None and any(not cursor.live for cursor in session.subscriptions.cursors())
@@ -123,7 +123,7 @@ def session_summary(session: Session, lag: Lag | None = None) -> dict[str, Any]:
         "protocol": session.version or None,
         "persistent": session.persistent,
         "state": "OFFLINE" if session.connection is None else "CATCHUP" if catching_up else "LIVE",
-        "since_ms": since_ms,  # of the last connect or disconnect
+        "since_ms": since_ms,  # the time of the last connect or disconnect
         "subscriptions": len(session.subscriptions),
         "lag": lag.messages,
         "lag_is_upper_bound": lag.is_upper_bound,
@@ -171,7 +171,7 @@ def _position(cursor: Cursor, lag: Lag) -> dict[str, Any]:
         "replays": isinstance(cursor.reader, SessionReader) and bool(cursor.reader.source),
         "state": _state(cursor),
         "log_start_offset": cursor.feed.log.log_start_offset,
-        "lag_is_counted": not lag.unlisted,  # otherwise the lag is all that the log has stored since, on any topic
+        "lag_is_counted": not lag.unlisted,  # if False, the lag includes the log's messages on all topics
         **_progress(cursor, lag),
     }
 
@@ -237,7 +237,7 @@ def session_detail(session: Session) -> dict[str, Any]:
 
 
 def _group_rows(name: bytes, group: Group) -> Iterator[dict[str, Any]]:
-    """Yield the state of a group in each log that it reads; `name` is that of the session's subscription."""
+    """Yield the state of a group in each log that it reads. `name` is the `$share` filter as the client wrote it."""
     unacked = _unacked(group)
     for cursor in group.cursors.values():
         yield {
@@ -308,7 +308,8 @@ def reset_session(
                 kept = _first_kept(broker.router.copies, feed, filters, start)
                 starts[feed] = max(offset, feed.log.log_start_offset) if kept is None else kept
                 reader.place(feed, starts[feed])
-                if starts[feed] < feed.visible_end:  # nothing was kept for it there
+                # No copies were kept for the rewound range, so this session must be notified of gaps there.
+                if starts[feed] < feed.visible_end:
                     broker.core.store(
                         broker.router.harmless_gaps.exclude(feed, [own_exception(client_id)], feed.visible_end)
                     )
@@ -324,7 +325,10 @@ def reset_session(
 
 
 def _first_kept(kept: MessageCopies, feed: Feed, topic_filters: Iterable[bytes], start: From) -> int | None:
-    """Return the first offset from `start` on that only a kept copy has. The last n messages are those of the log."""
+    """Return the first offset from `start` on that exists only as a copy, or None.
+
+    A start of the form `-n` (the last n messages) never includes copies.
+    """
     for offset in kept.offsets(feed, topic_filters):
         commit_ms = kept.in_log(feed)[offset].commit_ms
         is_included = (

@@ -22,8 +22,9 @@ from highway.broker.sessions.session import Session
 from highway.record_fields import OFFSET, TOPIC
 from highway.storage import Record
 
-MAX_EXAMINED = 100  # messages of one reader in one log; a list of all sessions must stay quick
-_RETRY_MS = 60_000  # after a failed read; each failed pass logs an error, and a dashboard asks all the time
+MAX_EXAMINED = 100  # the most messages to examine per reader and log, so that listing all sessions stays quick
+# Request no refill for this long after a read error; otherwise each dashboard poll would log an error.
+_RETRY_MS = 60_000
 
 
 class Lag(NamedTuple):
@@ -31,12 +32,12 @@ class Lag(NamedTuple):
 
     messages: int
     is_upper_bound: bool
-    first_offset: int = 0  # in one log: no message below it waits
+    first_offset: int = 0  # for the lag in a single log: no waiting message has a lower offset
     unlisted: frozenset[Feed] = frozenset()  # the logs for which `Refills.refill` would give a better number
 
 
 def session_lag(session: Session) -> Lag:
-    """Return the lag of a session in all logs, also those that were created while it was offline."""
+    """Return the lag of a session in all logs, including those that were created while it was offline."""
     lags = [
         lag_in(reader, feed)
         for reader in session.subscriptions.readers
@@ -72,9 +73,10 @@ def lag_in(reader: Reader, feed: Feed) -> Lag:
         end = min(end, reader.end_in(feed))
     lag = _in_log(reader, feed, offset, end, router)
     if position == offset and not isinstance(reader, Group):
-        return lag  # kept messages count only below the start of the log
+        return lag  # the position is within the log, so no copies of deleted messages are waiting
     kept: list[int] = []
-    if feed in router.copies.feeds:  # an offline reader collects its filters each time, and may have thousands of logs
+    # Checked first, because `reader.filters` is slow for an offline reader, and there may be thousands of logs.
+    if feed in router.copies.feeds:
         kept = [one for one in router.copies.offsets(feed, reader.filters, position) if one < offset]
     if isinstance(reader, Group) and feed in reader.cursors:
         kept += reader.cursors[feed].without_member
@@ -102,7 +104,10 @@ def _in_log(reader: Reader, feed: Feed, offset: int, end: int, router: Router) -
 
 
 def _can_be_listed(reader: Reader, feed: Feed, offset: int, router: Router) -> bool:
-    """Return whether a pass may list the messages of a reader, because none has found them too many yet."""
+    """Return whether refilling the backlogs may give a reader an exact lag.
+
+    It can't if the log is unreadable, or the reader has too many filters or has missed too many messages.
+    """
     topic_filters = filters_in(reader, feed)
     log = feed.log
     has_failed = log.read_error is not None and feed.core.time.age_ms(log.read_error_ms) < _RETRY_MS
@@ -113,7 +118,7 @@ def _can_be_listed(reader: Reader, feed: Feed, offset: int, router: Router) -> b
 
 
 def lag_among(reader: Reader, feed: Feed, records: Sequence[Record | None]) -> Lag:
-    """Return how many of the messages that match its filters a reader is going to get, under today's rules."""
+    """Count the `records` that a reader will receive under the current access rules. They must match its filters."""
     if not records:
         return Lag(0, is_upper_bound=False)
     if isinstance(reader, SessionReader) and reader.offsets.differ_in(feed):
@@ -124,7 +129,7 @@ def lag_among(reader: Reader, feed: Feed, records: Sequence[Record | None]) -> L
     if isinstance(taker, SessionReader):
         rights = _possible_rights(taker)
         fates = [_will_get(taker, rights, record) for record in records]
-    else:  # some member gets each message, but the rights of the members may differ
+    else:  # a group: its members' permissions may differ, so delivery is certain only without access rules
         assert isinstance(taker, Group)
         is_open = taker.core.settings.acl is None
         fates = [True if is_open and record and _is_plain(record) else None for record in records]
@@ -138,7 +143,7 @@ def _is_plain(record: Record) -> bool:
 
 
 def _possible_rights(reader: SessionReader) -> Sequence[Rights | None]:
-    """Return the rights that a client has, or those that it may return with; none if they are unknown."""
+    """Return a client's permissions or, if it is offline, each set that it may reconnect with; empty if unknown."""
     if reader.online is not None:
         return [reader.online.recipient.rights]
     session = reader.session
@@ -146,7 +151,7 @@ def _possible_rights(reader: SessionReader) -> Sequence[Rights | None]:
 
 
 def _will_get(reader: SessionReader, rights: Sequence[Rights | None], record: Record | None) -> bool | None:
-    """Return whether a reader is going to get a message that matches its filters; None if that is open."""
+    """Return whether a reader is going to get a message that matches its filters; None if that is uncertain."""
     if record is None or reader.until_ms:
         return None
     _, flags, commit_ms, topic_name, stored, _ = record
@@ -154,13 +159,13 @@ def _will_get(reader: SessionReader, rights: Sequence[Rights | None], record: Re
     if expires(properties):
         return False if reader.session.core.unexpired(properties, commit_ms) is None else None
     if publisher == reader.session.client_id:
-        return None  # No Local may exclude it
+        return None  # the client's own message, which No Local may exclude
     verdicts = {_is_allowed(reader, one, topic_name) for one in rights}
     return verdicts.pop() if len(verdicts) == 1 else None
 
 
 def _is_allowed(reader: SessionReader, rights: Rights | None, topic_name: bytes) -> bool | None:
-    """Return whether a message is sent or skipped; None if it waits, because its subscription is denied."""
+    """Return True if a message will be sent, False if it will be skipped, and None if it waits for a permission."""
     if rights is None:
         return True
     verdict = rights.verdict(reader.right, topic_name)

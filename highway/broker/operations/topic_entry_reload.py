@@ -1,4 +1,4 @@
-"""Use other topic entries, and remove empty logs, while clients stay connected.
+"""Apply changed topic entries, and remove empty logs, while clients stay connected.
 
 When the topic entries change, the following is updated:
 
@@ -24,18 +24,19 @@ from highway.broker.publishing.append_buffer import AppendBuffer
 
 # Limits for one turn of the event loop: logs that are removed, and readers that are examined.
 MAX_LOGS, MAX_READERS = 50, 1000
-PAUSE_S = 0.5  # because each removal clears the table of routes
+PAUSE_S = 0.5  # pause between rounds of removals, because each round clears the routing table
 
 
 def change_entries(core: Core, router: Router, groups: Groups) -> None:
-    """Use the topic entries of the settings instead of the earlier ones or, at the start, those of the last run."""
+    """Apply the configured topic entries, after a reload or at startup."""
     begun = router.logs.begun
     router.logs.change(core.settings.all_entries)
     router.clear()
     if router.logs.begun == begun:
         return
     router.follow_epoch()
-    for group in groups.values():  # a member at another node would begin the group at the end of such a log
+    # Include offline groups: otherwise another node would start them at a new log's end, and skip messages.
+    for group in groups.values():
         group.enter_new_logs()
         core.store(group.puts())
 
@@ -83,7 +84,7 @@ def _remove_some(core: Core, router: Router, empty: list[Feed], *, at_once: bool
 
 
 def _place_absent(router: Router, feed: Feed) -> list[Cursor]:
-    """Give positions to the readers that were offline for the whole life of a log, so that they learn of their loss."""
+    """Create cursors for the readers that were offline for a log's whole life, so that they get a gap notice."""
     readers = {reader for subscribers in router.filters.match(feed.topic_name) for reader in subscribers.offline}
     absent = [reader for reader in readers if feed not in reader.cursors and reader.reaches(feed)]
     return [reader.place(feed, reader.position_in(feed)) for reader in absent]

@@ -28,7 +28,7 @@ from .lag import lag_among, lag_in
 MAX_LISTED = 10
 # The search for unsent messages ends early after this much work.
 _MAX_LOGS = 100
-_MAX_BATCHES = 50  # in each log
+_MAX_BATCHES = 50  # batches read per log
 
 
 class NothingToSkipError(HighwayError):
@@ -39,7 +39,7 @@ class NothingToSkipError(HighwayError):
 
 
 async def waiting_detail(session: Session) -> dict[str, Any]:
-    """Return the fields `stuck` and `waiting` of a session, as a lookup (see `turns.Lookups`)."""
+    """Return the fields `stuck` and `waiting` of a session. Run this with `turns.Lookups`."""
     inflight, stuck = session.inflight, None
     if (diagnosis := await diagnose(session)) is not None:
         stuck = {
@@ -99,7 +99,7 @@ async def _records_from(reader: SessionReader, feed: Feed, start: int, count: in
 
 
 class Choice(NamedTuple):
-    """What an operator has said about the message to skip. If several match, it is the largest."""
+    """An operator's criteria for the message to skip. If several messages match, the largest is chosen."""
 
     topic: str | None = None
     log: str | None = None
@@ -129,7 +129,7 @@ async def skip_unacknowledged(broker: Broker, client_id: str, choice: Choice = O
     if fault := storage.fault or storage.outage:
         raise StorageError(f"nothing was skipped, because the session can't be stored now: {fault}")
 
-    # Without a connection, no late acknowledgement can meet another message under this packet id.
+    # Disconnect first. Otherwise a late acknowledgement could be applied to a new message that reuses the packet id.
     disconnect(broker, client_id)
     if session.inflight.get(packet_id) != entry:
         raise NothingToSkipError(f"nothing was skipped: client {client_id!r} no longer waits for {message}")
@@ -180,7 +180,10 @@ def _refuse_if_shared(entry: Entry, name: str) -> None:
 
 
 def _retained_copies(session: Session, content: tuple[bytes, bytes] | None) -> list[int]:
-    """Return the packet ids of the copies of a retained message. A device that subscribes at each wake has one for each."""
+    """Return the packet ids of all unacknowledged copies of a retained message.
+
+    A device that subscribes at each wake-up gets another copy each time.
+    """
     return [
         packet_id
         for packet_id, (_, where, _) in session.inflight.unacknowledged()
@@ -193,7 +196,8 @@ def _drop(session: Session, packet_ids: list[int], entry: Entry, message: Waitin
     core, inflight = session.core, session.inflight
     inflight.forget_failures()
     if state == RELEASED:
-        # The client has forgotten its QoS 2 exchanges, and would be stuck at each of them. No message is lost.
+        # The client has forgotten its QoS 2 exchanges, and would get stuck at each PUBREL, so drop them all. It has
+        # already received these messages.
         session.note(logging.WARNING, "an operator skipped the unanswered PUBRELs, the first for %s", message)
         inflight.remove([other for other, (_, _, its_state) in inflight if its_state == RELEASED])
         core.store([session.put()])
@@ -202,7 +206,8 @@ def _drop(session: Session, packet_ids: list[int], entry: Entry, message: Waitin
     if cursor is not None and isinstance(offset, int):
         log, gap = cursor.feed.log.name, Gap(offset, offset + 1, SKIPPED, core.clock.now_ms())
         if isinstance(cursor, GroupCursor):
-            session.note_gap(ANY_READER, log, gap)  # the other members have missed nothing
+            # Notify only this session; the other group members have missed nothing.
+            session.note_gap(ANY_READER, log, gap)
         else:
             cursor.reader.note_gap(log, gap)
     give_up(session, packet_ids)

@@ -8,7 +8,7 @@ all of its messages:
 
 A packet that reads a log must call `flush` first, so that all earlier messages are in the log.
 
-The way of a message continues at `Feed.append` (`logs/feed.py`).
+The message path continues in `Feed.append` (`logs/feed.py`).
 """
 
 import logging
@@ -27,8 +27,9 @@ from highway.storage import FAST, FLAG_RETAIN, Durability
 
 from .retained import Retained
 
-# A batch is appended when those of its messages that aren't plain have this size. A packet with a topic alias has only a
-# few bytes, but its record has the whole topic name: the packets of one read could otherwise expand to gigabytes.
+# The buffer is flushed once the messages from `add` (those off the fast path) reach this size. A packet with a topic
+# alias has only a few bytes, but its record has the whole topic name: the packets of one read could otherwise expand to
+# gigabytes.
 MAX_BATCH_BYTES = 64 * 1024
 
 _FEED = attrgetter("feed")
@@ -43,7 +44,7 @@ class PublishingClient(Served, Protocol):
     """Number of answers that wait for the disk."""
 
     answers_wait_for: Durability
-    """The durability that the last of them waits for."""
+    """The durability that the client's most recent unsent answer waits for."""
 
     def send_answer(self, data: bytes, pubacks: int) -> None:
         """Send an answer that acknowledges `pubacks` QoS 1 messages."""
@@ -71,9 +72,9 @@ class AppendBuffer:
         self._core = core
         self._retained = retained
         self._answers: list[Answer] = []
-        self._bytes = 0  # size of the messages that `add` has added
+        self._bytes = 0  # total size of the messages from `add` since the last flush
         self._puts: dict[Feed, Puts] = {}  # changes that are stored atomically with the messages
-        self._durability: dict[Feed, Durability] = {}  # if a message requests more than the durability of its log
+        self._durability: dict[Feed, Durability] = {}  # the highest durability that a message has requested, by log
 
     def watch_failures(self, restore: Callable[[Puts], None]) -> None:
         """Call `restore` with the changes of each failed append.
@@ -130,7 +131,10 @@ class AppendBuffer:
         self._released.update((key, None) for key, _ in puts)
 
     def keep_only(self, indexes: Sequence[int]) -> None:
-        """Replace `batch` by a new one with only these messages. No answer may wait for a removed or a later one."""
+        """Keep only the messages at `indexes`, in a new `batch`.
+
+        Queued answers refer to messages by index, so none may refer to a removed message, or to a message after it.
+        """
         self.batch = self.batch.select(indexes)
 
     def add_bundle(self, routes: Sequence[Route], bundle: Bundle, client_id: str) -> None:
@@ -139,7 +143,8 @@ class AppendBuffer:
         for index, flags in enumerate(bundle.flags, len(batch.payloads)):
             if flags & FLAG_RETAIN:
                 batch.note_retained(index, client_id)
-        # Readers must not see them before the sync: the bridge would resend what a crash takes, and they would get it twice.
+        # Hide the messages until they are synced. Otherwise, after a crash, the bridge would resend messages that
+        # subscribers have already received.
         self._durability.update(dict.fromkeys(map(_FEED, routes), Durability.SAFE))
         batch.extend(routes, bundle.flags, bundle.properties, bundle.payloads)
         self._bytes += MAX_BATCH_BYTES
@@ -205,9 +210,9 @@ class AppendBuffer:
                 continue
             try:
                 client.send_answer(data, pubacks)
-            except Exception as error:  # noqa: BLE001  it is logged
+            except Exception as error:  # noqa: BLE001  `failed` logs the error
                 client.failed(error)
-        # Ascending, because the durability that one client's answers wait for never decreases.
+        # Ascending order keeps each client's answers in order: a later answer never needs a lower durability.
         for durability, answers_due in sorted(waiting.items()):
             self._core.storage.after(durability, partial(_send_stored, answers_due))
 
@@ -226,7 +231,7 @@ class AppendBuffer:
                 feed.append(part, requested.get(feed, FAST), puts.get(feed, ()))
             except Exception as error:
                 # An error in one log must not prevent the appends to the others.
-                if error is not feed.log.fault:  # storage has logged that once
+                if error is not feed.log.fault:  # the storage has already logged the log's own fault
                     logger.exception("log %s: append failed, %d messages refused", feed.log.name, len(part.payloads))
                 outcomes[feed] = error if isinstance(error, StorageError) else StorageError(repr(error))
                 for restore in self._on_failure:
@@ -248,7 +253,7 @@ def _by_feed(batch: Batch) -> list[tuple[Feed | None, Batch]]:
 
 
 def _worst(outcomes: dict[Feed | None, Outcome], routes: Sequence[Route]) -> Outcome:
-    """Return an error of the logs of some messages; if there is none, the highest durability that they need."""
+    """Return an append error of any log in `routes`, or else the highest durability that these logs need."""
     durability = FAST
     for feed in set(map(_FEED, routes)):
         outcome = outcomes[feed]
@@ -269,7 +274,7 @@ def _send_stored(answers: list[Answer], error: StorageError | None) -> None:
         if error is None:
             try:
                 client.send_answer(data, pubacks)
-            except Exception as fault:  # noqa: BLE001  it is logged
+            except Exception as fault:  # noqa: BLE001  `failed` logs the error
                 client.failed(fault)
         else:
             serve(client, client.end_unstored, error)

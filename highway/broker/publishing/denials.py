@@ -14,16 +14,17 @@ from highway.mqtt import ReasonCode
 
 logger = logging.getLogger("highway.broker")
 
-# Topics of one bundle that get a log line, which takes about 30 microseconds. All of its messages are counted.
+# At most this many denied topics of one bundle are logged, because a line takes about 30 microseconds. All denied
+# messages are still counted.
 MAX_LOGGED_TOPICS = 100
 
 
 class Denial(enum.StrEnum):
-    """Why a message is denied, in the words of the log."""
+    """Why a message is denied. Each value is the text of the log line."""
 
     RULES = "publish denied by the access rules"
     WILL = "will dropped: denied by the access rules"
-    UNMATCHED = "publish denied: no topic entry matches"  # or the topic is reserved
+    UNMATCHED = "publish denied: no topic entry matches"  # also used for reserved topics
 
 
 def note_denied(
@@ -45,7 +46,7 @@ def note_refused_in_bundle(bundle: Bundle, refused: Mapping[int, int], publisher
             why = Denial.RULES if is_denied else Denial.UNMATCHED
             _count(session.core, why, count)
             line = why.value
-        else:  # the limit or the log that refused it has counted it
+        else:  # already counted by the limit or the log that refused the message
             line = f"publish refused: {ReasonCode(reason_code).name.lower().replace('_', ' ')}"
         if number < MAX_LOGGED_TOPICS:
             logger.warning(line, extra=about(client=session.client_id, user=session.user, topic=topic_name))

@@ -27,9 +27,9 @@ UNREADABLE = "UNREADABLE"  # the log can't be read now; the same request may suc
 
 
 async def fetch(feeds: Collection[Feed], request: LogRequest) -> Record:
-    """Return the requested message, as a lookup (see `turns.Lookups`). Raises StorageError if it does not exist.
+    """Return the requested message. Run this with `turns.Lookups`. Raises StorageError if it does not exist.
 
-    `feeds` are all logs that may hold the topic. The offsets of a topic always increase, also across logs, so at most
+    `feeds` are all logs that may hold the topic. The offsets of a topic always increase, even across logs, so at most
     one of the logs has a message on the topic at an offset.
     """
     await let_others_run()
@@ -43,11 +43,11 @@ async def fetch(feeds: Collection[Feed], request: LogRequest) -> Record:
             if record[TOPIC] == request.topic_filter:
                 return without_publisher(record)
         elif isinstance(error, OffsetError):
-            error = record  # a log that can't be read now may have the message
+            error = record  # a read error outranks "not found", because the unreadable log may have the message
     try:
         raise error
     finally:
-        error = record = None  # type: ignore[assignment]  # the traceback refers to this frame
+        error = record = None  # type: ignore[assignment]  # break the reference cycle through the traceback
 
 
 def reach(feeds: Collection[Feed]) -> tuple[int, int]:
@@ -80,11 +80,14 @@ class Fetcher:
         return None if special is None else (special, asked, asked.response_topic)
 
     def may_fetch(self, packet: PublishPacket, rights: Rights) -> bool:
-        """Return whether a client may get the reply; True if there is none. Raises Undecided like `Rights.may`."""
+        """Return whether a client may make a `$fetch` request.
+
+        An invalid request gives True, because it gets no reply. Raises Undecided like `Rights.may`.
+        """
         request = self._request_of(packet)
         if request is None:
             return True
-        # The client causes the reply, so it needs the right to publish on the Response Topic.
+        # The client causes the reply, so it needs permission to publish on the Response Topic.
         return rights.may(Right.FETCH, request[0].topic_filter) and rights.may(Right.PUBLISH, request[2])
 
     def answer(self, packet: PublishPacket, publisher: Recipient) -> bool:
@@ -122,7 +125,7 @@ class Fetcher:
         properties = publish_properties(b"" if record is None else record[PROPERTIES])
         properties.correlation_data = asked.correlation_data
         properties.response_topic = None
-        if properties.message_expiry_interval == 0:  # it was stored as expired, but the reply must arrive
+        if properties.message_expiry_interval == 0:  # the message was stored as expired, but the reply must arrive
             properties.message_expiry_interval = None
         user_properties = {"status": status, "offset": str(offset)}
         if record is not None:

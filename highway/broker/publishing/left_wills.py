@@ -1,4 +1,4 @@
-"""Match the wills that the stop of a broker or node has left with devices that are back under a new client id.
+"""Match the wills left over from a broker or node stop with devices that have reconnected under a new client id.
 
 Many clients choose a random id at each start, so their return cancels no will. A *successor* is a client that has
 connected since the stop, under an id that the broker didn't know then, and is still connected. It replaces one will with
@@ -12,13 +12,14 @@ from collections.abc import Iterable
 
 
 class LeftWills:
-    """The left wills that aren't due yet, and the possible successors. Without such wills, it holds nothing."""
+    """The pending wills from before a stop, and the new clients ("successors") that may replace them."""
 
     def __init__(self) -> None:
-        self.waiting: set[str] = set()  # the client ids of the left wills
-        self._known: set[str] = set()  # ids that can't be successors: they are old, or have replaced a will already
-        self._successors: dict[bytes, set[str]] = {}  # their ids, by signature
-        self._signatures: dict[str, bytes] = {}  # by the id of the successor
+        self.waiting: set[str] = set()  # the client ids of the pending wills
+        # Ids that can't replace a will: they existed before the stop, or have replaced one already.
+        self._known: set[str] = set()
+        self._successors: dict[bytes, set[str]] = {}  # will signature -> ids of the new clients with that will
+        self._signatures: dict[str, bytes] = {}  # id of a new client -> its will signature
 
     def add(self, client_ids: Iterable[str], known: Iterable[str]) -> None:
         """Add the wills that a stop has left. Clients that are connected now, or are `known`, replace none of them."""
@@ -32,7 +33,7 @@ class LeftWills:
         self.waiting.discard(client_id)
         if not self.waiting:
             for table in self.waiting, self._known, self._successors, self._signatures:
-                table.clear()  # this also frees the memory of an empty one
+                table.clear()  # even an empty table keeps its allocated memory until it is cleared
 
     def connected(self, client_id: str, signature: bytes) -> None:
         """Note a new connection with a will. Call it only while wills are waiting."""

@@ -46,12 +46,13 @@ MAX_PRODUCERS = 100_000
 MAX_PRODUCER_BYTES = 256
 # Sequences below the highest one that are remembered individually. They take up to 256 bytes, and none without gaps.
 WINDOW = 2048
-_PRODUCER_KEY = PRODUCER + b"%b\0%b"  # with the log and the producer
+_PRODUCER_KEY = PRODUCER + b"%b\0%b"  # filled in with the log name and the producer id
 _IS_WHOLE_WINDOW = 0x80
-MAX_GAPS = 8  # remembered gaps below these sequences, 16 bytes each
-# The blocks of a bridge that may have unacknowledged messages. Its older ones matter only after a restore or a seek.
+MAX_GAPS = 8  # the number of gaps that are remembered below the window, 16 bytes each
+# This many recent sequence blocks of a bridge may have unacknowledged messages. Older blocks matter only after a
+# restore or a seek, so they are evicted first.
 RECENT_BLOCKS = 8
-MAX_OLD_BLOCKS = 20_000  # of all bridges: 40 million offsets
+MAX_OLD_BLOCKS = 20_000  # limit for all bridges together; covers 40 million offsets
 _BLOCK_MARK = "#block-"
 
 _HINT = "send it with a new sequence if it must be stored"
@@ -78,7 +79,7 @@ class Requests(NamedTuple):
 
 
 NO_REQUESTS = Requests(Durability.FAST, "", 0)
-_known: TopicCache[Requests] = TopicCache(1024)  # by property block
+_known: TopicCache[Requests] = TopicCache(1024)  # cache of parsed requests, keyed by the raw property block
 
 
 def requests_of(properties: bytes) -> Requests:
@@ -90,7 +91,8 @@ def requests_of(properties: bytes) -> Requests:
         return known
     given = dict(reversed(publish_properties(properties).user_properties))
     requests = Requests(_durability(given.get("durability")), *_sequence(given))
-    return requests if requests.producer else _known.remember(properties, requests)  # a sequence is used only once
+    # A block with a sequence number is unique, so it isn't cached.
+    return requests if requests.producer else _known.remember(properties, requests)
 
 
 def _durability(text: str | None) -> Durability:
@@ -142,7 +144,7 @@ class StoredSequences(NamedTuple):
         """Return the state after a sequence that was not stored has been added."""
         ahead = sequence - self.highest
         if ahead > 0:
-            count = min(ahead, WINDOW + 2)  # after more missing ones, the result is the same
+            count = min(ahead, WINDOW + 2)  # bounds the shift; a larger jump gives the same bitmap and borders
             missing = self.missing << count | (1 << count - 1) - 1
             leaving = missing >> WINDOW
             if not leaving and not len(self.borders) % 2:
@@ -173,7 +175,10 @@ class StoredSequences(NamedTuple):
         return after, new
 
     def _borders_behind(self, leaving: int, count: int) -> tuple[int, ...]:
-        """Return `borders` with the gaps among the next `count` sequences, for which `leaving` has the missing ones."""
+        """Return `borders`, extended by the gaps among the `count` sequences that leave the window.
+
+        `leaving` has a bit set for each of these sequences that is missing.
+        """
         borders = self.borders
         in_gap = len(borders) % 2
         # A bit is set where a sequence and the one before it differ.
@@ -205,7 +210,7 @@ class StoredSequences(NamedTuple):
 
 
 def _limited(floor: int, borders: tuple[int, ...]) -> tuple[int, tuple[int, ...]]:
-    """Return both values after the removal of the oldest gaps above the limit."""
+    """Forget the oldest gaps beyond MAX_GAPS, and return the new (floor, borders)."""
     excess = len(borders) - 2 * MAX_GAPS
     if excess <= 0:
         return floor, borders
@@ -226,7 +231,8 @@ class Producers:
         self._last: OrderedDict[bytes, StoredSequences] = OrderedDict()
         for key, value in [*convert_producers(core), *meta.items(PRODUCER)]:
             self._last[key] = StoredSequences.decode(value)
-        self._recent_blocks: dict[bytes, list[bytes]] = {}  # keys by family, the last used one last
+        # The keys of recent blocks, grouped by the part before `_BLOCK_MARK`; the most recently used last.
+        self._recent_blocks: dict[bytes, list[bytes]] = {}
         self._old_blocks: OrderedDict[bytes, None] = OrderedDict()
         for key in self._last:
             self._use_block(key)
@@ -264,7 +270,7 @@ class Producers:
         return puts
 
     def _use_block(self, key: bytes) -> None:
-        """If a key is that of a block, make it the most recent one of its family."""
+        """If `key` belongs to a bridge's sequence block (see `block_producer`), mark it as the most recently used."""
         family, is_block, _ = key.rpartition(_BLOCK_MARK.encode())
         if not is_block:
             return
@@ -285,7 +291,7 @@ class Producers:
         return key
 
     def restore(self, puts: Puts) -> None:
-        """Use the stored sequences of the producers in `puts`: other nodes changed them, or `puts` were not stored."""
+        """Reload the producers in `puts` from storage, after a failed append or a change by another node."""
         for key, _ in puts:
             if key.startswith(PRODUCER):
                 stored = self._meta.get(key)

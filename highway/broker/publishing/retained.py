@@ -22,7 +22,7 @@ from highway.broker.topic_tables import deep_bytes
 from highway.log_lines import about
 from highway.storage import FLAG_QOS_MASK, Durability
 
-_EXPIRED_AT_ONCE = 2000  # with more, deleting them would block the event loop
+_EXPIRED_AT_ONCE = 2000  # expired messages to delete per turn; more would block the event loop
 
 logger = logging.getLogger("highway.broker")
 
@@ -36,11 +36,13 @@ class Retained:
     def __init__(self, core: Core, feeds: Mapping[str, Feed]) -> None:
         """Load the stored retained messages."""
         self._core = core
-        self._bytes = 0  # of all retained messages but those of `set_sys`, to which the limits don't apply
+        # Total size of the retained messages, except those from `set_sys`, which are exempt from the limits.
+        self._bytes = 0
         self._sys_count = 0
         self._expiry_ms: dict[bytes, int] = {}  # when the retained message of a topic expires, if it does
-        self._expiring: list[tuple[int, bytes]] = []  # a heap of the same; it also has items of replaced messages
-        # The log and the offset of the changes that aren't due, by topic.
+        # Heap of (expiry time, topic); may have stale items of replaced messages.
+        self._expiring: list[tuple[int, bytes]] = []
+        # For each topic, the (log, offset) of its retained messages whose `delay` has not passed yet.
         self._delayed: dict[bytes, list[tuple[str, int]]] = {}
         for message in load_retained(core.storage.meta):
             core.retained.set(message.topic_name, message)
@@ -50,7 +52,7 @@ class Retained:
             self._add_delayed(message._replace(log=log, offset=offset), feeds.get(log))
 
     def _add_delayed(self, message: Message, feed: Feed | None) -> None:
-        """Take a change that is stored for a delayed log."""
+        """Schedule a stored retained message of a delayed log, which takes effect when its delay has passed."""
         self._delayed.setdefault(message.topic_name, []).append((message.log, message.offset))
         self._set_when_due(message, feed)
 
@@ -79,18 +81,19 @@ class Retained:
         if feed.is_delayed:
             return self._delayed_puts(batch)
         puts = [retained_put(message) for message in batch.retained_changes]
-        # A topic may have left a delayed log, whose changes must not replace these when they are due.
+        # If a topic has moved out of a delayed log, drop its pending retained messages there. They would otherwise
+        # replace these newer messages when their delay has passed.
         older = [place for name in latest for place in self._delayed_places(name)]
         return [*puts, *(delayed_drop(*place) for place in older)]
 
     def _delayed_puts(self, batch: Batch) -> Puts:
-        """Return what stores the changes of a batch until they are due."""
+        """Register a batch's retained messages as delayed; return the puts that store them until they are due."""
         for message in batch.retained_changes:
             self._delayed.setdefault(message.topic_name, []).append((message.log, message.offset))
         return [delayed_put(message, message.log, message.offset) for message in batch.retained_changes]
 
     def _delayed_places(self, topic_name: bytes) -> Sequence[tuple[str, int]]:
-        """Return the log and the offset of each change of a topic that is stored for a delayed log."""
+        """Return the (log, offset) of each retained message of a topic that still waits for its delay."""
         return self._delayed.get(topic_name, ())
 
     def set(self, message: Message, *, is_stored: bool = True) -> None:
@@ -109,7 +112,8 @@ class Retained:
         if not is_replaced and (before is None or self._follows(message, before)):
             is_current = is_stored  # whether the change is in storage already
             if message.payload and self._is_refused(message):
-                # The older message is out of date, and deleted. A newer one that isn't visible yet stays stored.
+                # A limit refuses this message, so delete the topic's outdated retained message too. If storage already
+                # has a still newer message that isn't visible yet, leave that one stored.
                 key, value = retained_put(message)
                 is_current = is_stored and core.storage.meta.get(key) != value
                 message = message._replace(payload=b"")
@@ -127,7 +131,7 @@ class Retained:
         core.counters.retained = len(retained)
 
     def _follows(self, message: Message, before: Message) -> bool:
-        """Return whether a message replaces the retained one. The offsets of a topic increase, also across logs."""
+        """Return whether a message replaces the retained one. The offsets of a topic increase, even across logs."""
         return message.offset < 0 or message.offset >= before.offset
 
     def _take_delayed(self, message: Message) -> list[tuple[str, int]]:
