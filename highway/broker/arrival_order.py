@@ -7,7 +7,7 @@ those of one millisecond in different logs may come in any order.
 from collections.abc import Callable
 
 COUNTER_BITS = 20
-NO_BOUND = 1 << 80  # an order after that of every message
+NO_BOUND = 1 << 80  # higher than the arrival order of any message
 
 
 class ArrivalOrder:

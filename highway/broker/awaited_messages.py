@@ -1,12 +1,12 @@
 """Keep the commands of sleeping sensors when a flood of other messages pushes them out of their log.
 
-A size limit protects the disk, and the built-in retention of `other` is no choice of the operator. Neither says that a
-message is worthless. So before they delete, the QoS 1 and 2 messages that sessions wait for are copied to the stored
-state (`logs.message_copies`): those in backlogs, and those that are unacknowledged. A retention time that the operator wrote, and
-a trim, delete the copies too.
+Size limits only protect the disk, and the operator didn't choose the built-in retention of the log `other`. Before
+either deletes messages, the broker therefore copies the unsent and unacknowledged QoS 1 and 2 messages to the stored
+state (`logs.message_copies`). A configured retention time, or a trim, deletes the copies too.
 
-The bounds count for each reader from its own position, so one that never returns uses up nothing of the others. When all
-copies together reach their bound, the costliest ones give way to cheaper ones; `_Allowance` has both rules.
+Each reader's limits count from its own position, so a reader that never returns doesn't use up the allowance of others.
+When the total limit is reached, the copies with the highest cost are evicted. `_Allowance` implements the readers'
+limits and defines the cost.
 """
 
 import heapq
@@ -39,14 +39,14 @@ from .turns import let_others_run
 
 logger = logging.getLogger("highway.broker")
 
-# The stored state is in memory, and is written again with each snapshot.
+# Limit for all copies together. They are in the stored state, which is kept in memory and rewritten with each snapshot.
 MAX_KEPT_BYTES = 32 * 1024 * 1024
-# For one subscription, or for the unacknowledged messages of one session, in one log.
+# Limits per log for the copies of one subscription, or of one session's unacknowledged messages.
 MAX_WAITING = 1000
 MAX_WAITING_BYTES = 1024 * 1024
-# Added to each waiting time, so that sizes decide between readers that have all been there a moment ago.
+# Added to the waiting time in a copy's cost, so that size decides between readers that were all connected recently.
 _GRACE_MS = 10 * 60 * 1000
-# Ranking examines all copies, so the logs that retention visits in one round share a ranking.
+# A ranking is reused for this long, so one round of retention shares it. Building a ranking examines all copies.
 _RANKING_S = 5.0
 
 _Key = tuple[str, int]  # the log and the offset of a copy
@@ -60,7 +60,7 @@ class _Claim(NamedTuple):
 
 
 class _Allowance:
-    """Counts the copies for one filter by ascending offset, each against the nearest reader before it.
+    """Enforces the limits on one filter's copies, in offset order. Each counts for the nearest reader before it.
 
     A copy that is within the bounds of any reader is within those of the nearest one. Its cost is bytes times waiting time:
 
@@ -78,7 +78,7 @@ class _Allowance:
         self._count = self._size = self._seen_ms = self._since_ms = 0
 
     def admits(self, offset: int) -> bool:
-        """Move on to an offset; return whether a reader may have a copy of it."""
+        """Advance to `offset`; return whether a reader waits for that message and is still within its limits."""
         while self._ahead and self._ahead[-1].position <= offset:
             self._seen_ms = max(self._seen_ms, self._ahead.pop().seen_ms)
             self._is_open, self._count, self._size = True, 0, 0
@@ -93,17 +93,17 @@ class _Allowance:
         return self._size * (max(0, self._now_ms - self._since_ms) + _GRACE_MS)
 
     def close(self) -> None:
-        """Admit nothing more up to the next reader."""
+        """Refuse further copies until `admits` reaches the next reader's position."""
         self._is_open = False
 
 
 class _Ranking:
-    """The copies by their cost. One that several readers wait for has the lowest of its costs."""
+    """The copies, ordered by cost for eviction. A copy that several readers wait for has its lowest cost."""
 
     def __init__(self, made_at: float) -> None:
         self.made_at = made_at  # monotonic time
         self._costs: dict[_Key, int] = {}
-        self._heap: list[tuple[int, _Key]] = []  # by negative cost; it may have earlier costs too
+        self._heap: list[tuple[int, _Key]] = []  # (negated cost, key); items that differ from `_costs` are stale
 
     def add(self, key: _Key, cost: int) -> None:
         if cost < self._costs.get(key, math.inf):
@@ -121,12 +121,13 @@ class _Ranking:
 
 
 class _Waiting(NamedTuple):
-    """Messages for one filter, or without a filter those that a session or group has not completed."""
+    """Messages to copy: the unsent ones of a filter, or (with no filter) those that await acknowledgement."""
 
     topic_filters: frozenset[bytes]
     messages: dict[int, Record | None]  # by offset; None if the record must be read
     claims: list[_Claim]
-    # Those that sent them. A crash forgets what was in flight, and then they look for the copies by their filters.
+    # The readers that sent the unacknowledged messages. The copies must carry their filters: after a crash, the
+    # in-flight state is lost, and readers find copies only by filter.
     readers: Collection[Reader] = ()
 
 
@@ -134,9 +135,10 @@ class _Waiting(NamedTuple):
 class NeededCopies:
     """What sessions need of the copies of one log."""
 
-    costs: dict[int, int] = field(default_factory=dict)  # of the copies that a reader has a claim to, by offset
+    costs: dict[int, int] = field(default_factory=dict)  # offset -> eviction cost, for each copy that a reader needs
     in_flight: set[int] = field(default_factory=set)
-    # The position by filter, also of subscriptions with QoS 0, for which nothing is kept.
+    # The lowest reader position for each filter. This includes QoS 0 subscriptions, although nothing is copied for
+    # them.
     lowest: dict[bytes, int] = field(default_factory=dict)
 
     def claim(self, offset: int, cost: int) -> None:
@@ -150,7 +152,7 @@ class NeededCopies:
 
 
 class AwaitedMessages:
-    """Makes the copies before retention deletes, and deletes them when no session waits for them."""
+    """Copies undelivered messages before retention deletes them, and deletes copies that are no longer needed."""
 
     def __init__(self, core: Core, router: Router, sessions: Sessions) -> None:
         self._sessions = sessions
@@ -159,10 +161,10 @@ class AwaitedMessages:
         self._copies = router.copies
         self._core.storage.before_retention = self._before_retention
         self._is_closed = False
-        self._ranking: _Ranking | None = None  # only while the copies are at their bound
+        self._ranking: _Ranking | None = None  # exists only after the copies have reached MAX_KEPT_BYTES
 
     def close(self) -> None:
-        """End all tasks. The retention that waits for one happens after the next start."""
+        """Cancel all tasks. A deletion that was waiting for its copies is put off until the next start."""
         self._is_closed = True
 
     def _before_retention(self, log: str, to_offset: int, reason: str, proceed: Callable[[], None]) -> None:
@@ -183,7 +185,7 @@ class AwaitedMessages:
         proceed()
 
     def _keeps_awaited(self, feed: Feed, reason: str) -> bool:
-        """Return whether awaited messages outlast a deletion. They don't if the operator has chosen it."""
+        """Return whether to copy undelivered messages before a deletion: only for size limits and built-in retention."""
         return reason == SIZE or (reason == AGE and self._has_built_in_retention(feed))
 
     def _has_built_in_retention(self, feed: Feed) -> bool:
@@ -204,7 +206,7 @@ class AwaitedMessages:
             await let_others_run()
             if unsent := self._unsent(subscribers, feed, end):
                 waiting.append(_Waiting(frozenset([subscribers.topic_filter]), unsent, self._claims(subscribers, feed)))
-        # This comes second, because a message may be sent meanwhile.
+        # Collect unacknowledged messages last, so that a message sent during the loop above isn't missed.
         for offsets, readers in self._unacknowledged(feed):
             await let_others_run()
             # Messages below the start of the log were kept or lost in an earlier round.
@@ -216,17 +218,19 @@ class AwaitedMessages:
         if left_out:
             what = "retention deletes up to %s that sessions wait for, too many to keep: raise the limits of the log"
             logger.warning(what, counted(left_out, "message"), extra=about(log=feed.log.name))
-        if end <= feed.visible_end:  # backlogs don't list delayed messages yet
+        # Beyond the visible end, losses are unknown, because backlogs don't list delayed messages yet.
+        if end <= feed.visible_end:
             await self._note_losers(feed, end)
 
     async def _note_losers(self, feed: Feed, end: int) -> None:
         """Store which filters lose messages below `end` in spite of the copies."""
-        losers: dict[bytes, int] = {}  # each with the end of its loss, so that readers beyond that are told nothing
+        # Filter -> the offset after its last lost message; readers beyond that get no gap notice.
+        losers: dict[bytes, int] = {}
         for subscribers in self._router.filters.in_log(feed):
             await let_others_run()
             if lost_end := self._end_of_loss(subscribers, feed, end):
                 losers[subscribers.topic_filter] = lost_end
-        # A crash moves a position back to these messages, and their copies may be missing.
+        # Unacknowledged messages without a copy count as lost too, because a crash rewinds the reader to them.
         for offsets, readers in self._unacknowledged(feed):
             for reader in readers:
                 kept = set(self._copies.offsets(feed, reader.filters))
@@ -279,7 +283,10 @@ class AwaitedMessages:
                 yield group.cursors[feed].owed, {group}
 
     def _consumers(self, feed: Feed) -> tuple[Collection[Session], Collection[Group]]:
-        """Return the sessions and groups that may have read a log. A fleet may have a log for each of its sessions."""
+        """Return the sessions and groups that may have read a log.
+
+        For a single-topic log, this avoids a scan of all sessions, because a fleet may have one such log per session.
+        """
         if feed.all_cursors is None:
             return self._sessions.values(), list(self._sessions.groups.values())
         owners = {cursor.reader.session_or_group for cursor in feed.all_cursors}
@@ -288,7 +295,7 @@ class AwaitedMessages:
         return sessions.union(*(group.holders for group in groups)), [group for group in groups if group.members]
 
     def _claims(self, subscribers: Subscribers, feed: Feed) -> list[_Claim]:
-        """Return the claims of the subscriptions to a filter with QoS 1 or 2."""
+        """Return the position and last connection time of each QoS 1 or 2 subscriber to a filter."""
         readers = {one: reader for reader, one in chain(subscribers.online.items(), subscribers.offline.items())}
         positions = subscribers.positions(feed)
         return [_Claim(position, self._seen_ms(readers[one])) for one, position in positions if one.qos]
@@ -320,7 +327,7 @@ class AwaitedMessages:
         return left_out
 
     async def _copy_one(self, feed: Feed, waiting: _Waiting, offset: int, allowance: _Allowance) -> bool:
-        """Copy a message if it has QoS 1 or 2; return False if there is no room for it."""
+        """Copy a message if it has QoS 1 or 2; return False if it doesn't fit into MAX_KEPT_BYTES."""
         kept = self._copies
         record: Record | StorageError | None = waiting.messages[offset] or kept.record(feed, offset)
         if record is None:
@@ -376,14 +383,14 @@ class AwaitedMessages:
         self._core.store([*puts, *(self._copies.remove(feed, offset) for offset in offsets)])
 
     def tidy(self) -> None:
-        """Delete the copies that no session has a claim to, and those older than the operator's retention time."""
+        """Delete the copies that no session needs, and those older than the operator's retention time."""
         if not self._core.lookups.waiting(self):
             self._ranking = None
             if self._copies.feeds:
                 run(self._in_turn(self._tidy))
 
     async def _tidy(self, ranking: _Ranking | None = None) -> None:
-        """Tidy all logs, and add the copies that stay to `ranking`."""
+        """Delete the unneeded copies of all logs, and add the remaining copies to `ranking`."""
         for feed in list(self._copies.feeds):
             await self._tidy_log(feed, ranking)
 
@@ -411,7 +418,8 @@ class AwaitedMessages:
         for subscribers in self._router.filters.in_log(feed):
             await let_others_run()
             if offsets := kept.offsets(feed, [subscribers.topic_filter]):
-                # A crash moves a position back to the unacknowledged messages, which had bounds of their own.
+                # Allow twice the limit: a crash rewinds a reader to its unacknowledged messages, which were copied
+                # under a separate allowance.
                 claim(offsets, _Allowance(self._claims(subscribers, feed), now_ms, times=2))
                 positions = (at for _, at in subscribers.positions(feed))
                 needs.add_position(subscribers.topic_filter, min(positions, default=NO_LIMIT))
@@ -422,7 +430,7 @@ class AwaitedMessages:
         return needs
 
     def _is_too_old(self, feed: Feed, copy: Copy) -> bool:
-        """Return whether the operator wants a message of this age deleted."""
+        """Return whether a copy is older than its log's configured retention time. Built-in retention doesn't count."""
         retention_ms = feed.log.settings.retention_ms
         if retention_ms is None or self._has_built_in_retention(feed):
             return False

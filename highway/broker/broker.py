@@ -44,7 +44,8 @@ from .turns import Scheduler, TimerHandle
 logger = logging.getLogger("highway.broker")
 
 EXPIRY_INTERVAL_S = 30.0
-# After a start, the members of groups have this long to come back for the messages that a crash has left with them.
+# After startup, group members have this long to reconnect. Then the unacknowledged QoS 1 messages that a crash has left
+# in their sessions return to the group.
 MEMBERS_RETURN_S = 300.0
 
 
@@ -71,16 +72,17 @@ class Broker:
             settings, storage, scheduler, clock, deliver_pending, sync_delay_ms, generation, peers=parts.peers
         )
         if begins_generation:
-            core.generations.begin(RemovedLogs(core).last_ms)  # before any message; wills may be published at once
+            # Do this first, because wills may be published during startup.
+            core.generations.begin(RemovedLogs(core).last_ms)
         self._started = clock.monotonic()
         if lost := warning(storage.report.lost_state, shown=1000):
             logger.error(lost)
             core.store(cautious_puts(storage.meta, storage.report.lost_state))
 
-        callbacks = FeedCallbacks(  # the router and the dispatcher are created after the logs
-            routes=lambda topic_names: self.router.routes(topic_names),  # noqa: PLW0108  looked up at the call
-            resolve=lambda routes: self.router.resolve(routes),  # noqa: PLW0108  likewise
-            retain=lambda feed, batch: self.dispatcher.retain(feed, batch),  # noqa: PLW0108  likewise
+        callbacks = FeedCallbacks(  # lambdas, because the router and the dispatcher don't exist yet
+            routes=lambda topic_names: self.router.routes(topic_names),  # noqa: PLW0108  late binding
+            resolve=lambda routes: self.router.resolve(routes),  # noqa: PLW0108  late binding
+            retain=lambda feed, batch: self.dispatcher.retain(feed, batch),  # noqa: PLW0108  late binding
             deliver_live=lambda feed, batch: deliver_live(feed, batch, self.router),
         )
         self.logs = Logs(core, callbacks, parts.feed_type)
@@ -108,7 +110,7 @@ class Broker:
         # Remove all empty logs before clients connect, because a crash may have restored removed logs.
         run(remove_empty_logs(core, router, dispatcher.buffer, at_once=True))
         change_entries(core, router, groups)
-        self._timers: dict[str, TimerHandle] = {}  # the next one of each regular task
+        self._timers: dict[str, TimerHandle] = {}  # the timers of background tasks, which `close` cancels
         self._start_tasks()
         wills.start(self.sessions)
 
@@ -128,7 +130,7 @@ class Broker:
         return self.core.clock.monotonic() - self._started
 
     def connect(self, link: Link, identity: Identity | None = None) -> Client:
-        """Return the client of a new network connection; only a part of this process has an `identity` already."""
+        """Create the client for a new connection. Only internal clients, such as bridges, pass an `identity`."""
         identity = identity or Identity()
         return Client(link, identity, self.core, self.clients, self.admission.rates, self._handlers.handle)
 

@@ -1,4 +1,4 @@
-"""One bound for the caches by topic name that each client or group has: decisions about rights, and delivery options.
+"""One memory limit for all per-client and per-group topic caches, such as permissions and delivery options.
 
 Clients choose the names, and a fleet has as many caches as devices. When they are too large together, the largest ones
 are emptied. So a device that uses each topic once doesn't slow down the others.
@@ -14,22 +14,25 @@ from .topic_tables import MAX_NAME_BYTES
 T = TypeVar("T")
 
 MAX_CACHED_BYTES = 32 * 1024 * 1024
-# Entries of one cache. For a reader of 100,000 topics, it is cheaper to compute results again (2 us each) than to keep
-# 40 MB of them.
+# The maximum number of entries in one cache. For a reader of 100,000 topics, it is cheaper to compute results again (2
+# us each) than to keep 40 MB of them.
 MAX_ENTRIES = 4096
-USUAL_ENTRIES = 8  # of a cache that isn't counted, so that a sensor costs nothing here
-ENTRY_BYTES = 100  # in addition to the name
+USUAL_ENTRIES = 8  # this many entries of each cache aren't counted, so a typical sensor needs no bookkeeping
+ENTRY_BYTES = 100  # memory of a cache entry, in addition to its topic name
 
 
 class ClientCaches:
-    """The caches with more than USUAL_ENTRIES. That of a client which has left stays until its room is needed."""
+    """Tracks the caches with more than USUAL_ENTRIES. A disconnected client's cache stays until it is evicted."""
 
     def __init__(self) -> None:
-        self._counted: dict[int, tuple[dict[bytes, Any], int]] = {}  # each cache with its size, by its id
+        self._counted: dict[int, tuple[dict[bytes, Any], int]] = {}  # id(cache) -> (cache, counted bytes)
         self.total = 0
 
     def remember(self, cache: dict[bytes, T], name: bytes, value: T) -> T:
-        """Put a result into a cache unless the name is too long, and return it. This may empty any cache before."""
+        """Cache `value` unless `name` is too long, and return it.
+
+        This may first clear any cache, including this one.
+        """
         if len(name) <= MAX_NAME_BYTES:
             if len(cache) >= USUAL_ENTRIES:
                 self._count(cache, ENTRY_BYTES + len(name))
@@ -39,7 +42,8 @@ class ClientCaches:
     def _count(self, cache: dict[bytes, Any], size: int) -> None:
         _, before = self._counted.get(id(cache), (cache, 0))
         self.total += size
-        if len(cache) == USUAL_ENTRIES:  # its owner may have emptied it
+        # The first counted entry: reset the size, because the cache's owner may have cleared it.
+        if len(cache) == USUAL_ENTRIES:
             self.total, before = self.total - before, 0
         self._counted[id(cache)] = cache, before + size
         if len(cache) >= MAX_ENTRIES:

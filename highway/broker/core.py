@@ -36,7 +36,7 @@ def serve(served: Served, call: Callable[..., object], *args: Any) -> None:
     """Call `call`, and let `served` handle an exception."""
     try:
         call(*args)
-    except Exception as error:  # noqa: BLE001  it is logged
+    except Exception as error:  # noqa: BLE001  `failed` logs the error
         served.failed(error)
 
 
@@ -49,26 +49,29 @@ class Core:
     scheduler: Scheduler
     clock: Clock
     deliver: InitVar[Callable[[Any], bool]]
-    sync_delay_ms: Callable[["Core", Puts], int | None]  # see `deferred_syncs`
+    # Returns how long changes may stay unsynced; see `deferred_syncs`.
+    sync_delay_ms: Callable[["Core", Puts], int | None]
     generation: str  # the name of the first generation, which identifies the broker to bridges
     generations: Generations = field(init=False)
     counters: Counters = field(default_factory=Counters)
     devices: Devices = field(default_factory=Devices)
     caches: ClientCaches = field(default_factory=ClientCaches)
     memory_budget: MemoryBudget = field(init=False)
-    dirty_sessions: dict[str, None] = field(default_factory=dict)  # the client ids of `Session.mark_dirty`
+    # Client ids of the sessions whose positions must be stored.
+    dirty_sessions: dict[str, None] = field(default_factory=dict)
     last_missed: tuple[str, str] = ("", "")  # the last reader that missed stored messages, and the log
-    warned_of_qos_2: set[str] = field(default_factory=set)  # the logs of entries with `expires_after`
+    # Logs with `expires_after` for which the warning about QoS 2 has been logged.
+    warned_of_qos_2: set[str] = field(default_factory=set)
     peers: Peers = field(default_factory=Peers)
     deliveries: Deliveries = field(init=False)
     reads: ReadSlots = field(default_factory=ReadSlots)
     lookups: Lookups = field(init=False)
     syncs: SessionSyncs = field(init=False)
     order: ArrivalOrder = field(init=False)
-    time: Times = field(init=False)  # the clock of the logs
+    time: Times = field(init=False)  # the clock for commit times, which never goes back
     tasks: Tasks = field(init=False)  # starts all background work
     retained: TopicMap[Message] = field(default_factory=TopicMap)
-    _catchup: TokenBuckets = field(default_factory=TokenBuckets)  # of bytes, by name of the reader
+    _catchup: TokenBuckets = field(default_factory=TokenBuckets)  # enforces `limits.catchup_bytes` for each reader
 
     def __post_init__(self, deliver: Callable[[Any], bool]) -> None:
         self.clock = self.storage.time.corrected(self.clock)
@@ -110,12 +113,13 @@ class Core:
     def unexpired(self, properties: bytes, stored_ms: int, *, must_be_sent: bool = False) -> bytes | None:
         """Return the properties with which a client gets a message now; None if it has expired. See `remaining`.
 
-        A command that comes late does harm, so the older age counts while the clock is doubted.
+        While the wall clock is in doubt, the greater of the two possible ages is used, because a late command can do
+        harm.
         """
         return remaining(properties, stored_ms, self.time.older_age_ms, must_be_sent=must_be_sent)
 
     def note_refusal(self, client_id: str, peer: str, reason: str) -> None:
-        """Note for the list of devices why a client was refused something; `client_id` is "" if it isn't known."""
+        """Record in the device list why a client's request was refused. `client_id` is "" if it isn't known."""
         self.devices.note_refusal(client_id, Refusal(self.clock.now_ms(), reason, peer))
 
     def note_missed(self, reader: str, log: str, count: int) -> None:

@@ -6,9 +6,9 @@
     retained messages for an unchanged subscription      the logs of its topics
     the time at which a session's client came or left    the log with the longest one
 
-Nothing else waits, and nothing that concerns a SAFE log. Changes that are stored together wait for the shortest of their
-intervals. Only the sync is deferred, so only a power cut can take such a change. That may repeat QoS 1 messages, and lose
-or revive a will, within the time for which the operator has accepted the loss of that log's messages.
+Nothing else waits, and nothing that concerns a SAFE log. Changes that are stored together wait for the shortest of
+their intervals. Only the sync is deferred, so only a power cut can lose such a change. That may repeat QoS 1 messages,
+and lose or revive a will, within the time for which the operator has accepted the loss of that log's messages.
 
 A CONNECT with both Clean Start and a session expiry replaces a stored session, so it doesn't wait.
 """
@@ -92,7 +92,8 @@ def _of_subscription(core: Core, before: dict[str, Any], after: dict[str, Any]) 
 def _of_session(core: Core, before: dict[str, Any], after: dict[str, Any]) -> int:
     if before | _OF_A_VISIT != after | _OF_A_VISIT:
         return _USUAL
-    # After a power cut, the earlier time of expiry applies again. That must not end the session of a punctual client.
+    # A power cut would restore the old expiry time. Don't defer the sync once less than half of the expiry interval is
+    # left, or the session of a client that connects regularly could expire.
     expires_at_ms = before["expires_at_ms"]
     if expires_at_ms is not None and expires_at_ms - core.time.now_ms() < before["expiry_ms"] / 2:
         return _USUAL

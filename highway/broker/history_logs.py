@@ -7,7 +7,7 @@ from highway.stored_keys import HISTORY_LOG_PREFIX
 
 
 def history_log_of(log: str) -> str:
-    """Return the name of the log with the history of a log of messages."""
+    """Return the name of the history log that belongs to a message log."""
     return HISTORY_LOG_PREFIX + log
 
 
@@ -17,5 +17,5 @@ def is_history_log(name: str) -> bool:
 
 
 def message_log_of(history_log: str) -> str:
-    """Return the name of the log of messages whose history a log has."""
+    """Return the name of the message log that a history log belongs to."""
     return history_log.removeprefix(HISTORY_LOG_PREFIX)

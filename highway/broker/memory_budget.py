@@ -1,24 +1,25 @@
-"""One budget for what clients make the broker keep beyond the usual: `limits.max_held_bytes`.
+"""The memory quota that all clients share: `limits.max_held_bytes`.
 
-The limits of one client are wide, and a device can invent client ids. So each holder has a usual size, which the limits
-of sessions and connections bound, and all that exceeds it counts here. A user gets no more than it leaves free: alone
-that is half of the budget, so that others still find room. Anonymous clients count as one user.
+The per-client limits are generous, and a device can invent client ids. So each object that holds client data (a
+"holder") has a fixed allowance, whose total is bounded by the session and connection limits. Memory beyond the
+allowance is charged here. A user may take at most half of what the other users leave free. Anonymous clients count as
+one user.
 
-    holder                  counts                                    without room
+    holder                  counts                                    if the quota is exhausted
     client id               its will                                  `publishing/wills.py`
     `Subscriptions`         filters, and positions in many logs       the filter is refused
     `Session`               packet ids of unreleased QoS 2 messages   the connection is closed
     `Inflight`              copies of messages that no log holds      the message is sent with QoS 0
     `Client`                the topic names of its aliases            the connection is closed
 
-Stored state is always loaded, also above the limit. Sizes are estimates in bytes. Owner: the event loop.
+Stored state is always loaded, even above the limit. Sizes are estimates in bytes. Owner: the event loop.
 """
 
 from collections import Counter
 from collections.abc import Callable, Hashable
 
 LIMIT = "max_held_bytes"
-USUAL_BYTES = 64 * 1024  # of each part of a session: 70 subscriptions, or 200 packet ids
+USUAL_BYTES = 64 * 1024  # the free allowance of each part of a session: about 70 subscriptions, or 200 packet ids
 
 
 def why_refused(what: str) -> str:
@@ -27,7 +28,7 @@ def why_refused(what: str) -> str:
 
 
 class MemoryBudget(dict[Hashable, tuple[str | None, int]]):
-    """The user and the counted size of each holder that has more than is usual."""
+    """Maps each object that exceeds its free allowance (a "holder") to its user and its charged bytes."""
 
     def __init__(self, limit: Callable[[], int], limited: Counter[str]) -> None:
         """`limited` counts the refusals."""
@@ -38,7 +39,10 @@ class MemoryBudget(dict[Hashable, tuple[str | None, int]]):
         self.total = 0
 
     def has_room(self, holder: Hashable, owner: str | None, size: int) -> bool:
-        """Return whether a holder may have this size. One that doesn't grow always may."""
+        """Return whether the quota allows a holder to have `size` bytes, and count a refusal.
+
+        A holder that doesn't grow is never refused.
+        """
         _, before = self.get(holder, (None, 0))
         growth = size - before
         if growth <= 0 or self._by_owner[owner] + growth <= self._limit() - self.total - growth:
@@ -47,14 +51,14 @@ class MemoryBudget(dict[Hashable, tuple[str | None, int]]):
         return False
 
     def take(self, holder: Hashable, owner: str | None, size: int) -> bool:
-        """Set the size of a holder if there is room; return whether there is."""
+        """Set a holder's charge to `size` if the quota allows it; return whether it does."""
         has_room = self.has_room(holder, owner, size)
         if has_room:
             self.set(holder, owner, size)
         return has_room
 
     def set(self, holder: Hashable, owner: str | None, size: int) -> None:
-        """Set the size of a holder, whether there is room or not. With 0 or less, it isn't counted any more."""
+        """Set a holder's charge to `size`, even beyond the quota. A size of 0 or less releases the holder."""
         self.release(holder)
         if size > 0:
             self[holder] = owner, size
@@ -62,7 +66,7 @@ class MemoryBudget(dict[Hashable, tuple[str | None, int]]):
             self.total += size
 
     def shrink(self, holder: Hashable, size: int) -> None:
-        """Lower the size of a holder, if it is counted with more."""
+        """Lower a holder's charge to `size`. Never raise it."""
         owner, before = self.get(holder, (None, 0))
         if before > max(size, 0):
             self.set(holder, owner, size)

@@ -27,8 +27,8 @@ class Message(NamedTuple):
     properties: bytes
     stored_ms: int = 0  # commit time at which the broker accepted it
     publisher: str = ""  # client id for No Local; "" for wills, and messages of the broker
-    # The position at which a retained message is in a log as well. It is not stored, because subscriptions that are
-    # made after a restart begin after it.
+    # The log and offset of a retained message's record. They aren't stored, because any subscription made after a
+    # restart begins after that offset.
     log: str = ""
     offset: int = -1
 
@@ -58,13 +58,16 @@ def mark_publisher(client_id: str, properties: bytes) -> bytes:
 
 
 def mark_no_publisher(flags: int, properties: bytes) -> tuple[int, bytes]:
-    """Return the flags and properties to store for a message of no client; unchanged if the mark has no room."""
+    """Return flags and properties that mark a message as not published by a client, such as a will.
+
+    They are unchanged if the mark would make the properties too long.
+    """
     stored = _NO_PUBLISHER + properties
     return (flags | FLAG_PUBLISHER, stored) if len(stored) <= MAX_PROPERTIES_BYTES else (flags, properties)
 
 
 def has_no_publisher(flags: int, stored: bytes) -> bool:
-    """Return whether a record is marked as the message of no client."""
+    """Return whether a record is marked as not published by a client, such as a will."""
     return bool(flags & FLAG_PUBLISHER) and stored.startswith(_NO_PUBLISHER)
 
 
@@ -84,7 +87,7 @@ def split_publisher(flags: int, stored: bytes) -> tuple[str, bytes]:
 
 
 def without_publisher(record: Record) -> Record:
-    """Return a record with only the properties of its message."""
+    """Return a record without the publisher's client id that `mark_publisher` puts before its properties."""
     offset, flags, stored_ms, topic_name, stored, payload = record
     _, properties = split_publisher(flags, stored)
     return offset, flags & ~FLAG_PUBLISHER, stored_ms, topic_name, properties, payload
@@ -123,18 +126,18 @@ def limit_expiry(flags: int, stored: bytes, payload: bytes, seconds: int) -> byt
     if expires(block):
         position = start + _positions[block]
         return stored[:position] + min(interval, stored[position : position + 4]) + stored[position + 4 :]
-    # In front, because the trail of a bridge must stay last.
+    # Put the expiry interval first, because a bridge's `hops` and `original-time` must stay last.
     limited = stored[:start] + bytes([PropertyId.MESSAGE_EXPIRY_INTERVAL]) + interval + block
     check_properties(limited)
     return limited
 
 
 def remaining(block: bytes, stored_ms: int, age_of: AgeOf, *, must_be_sent: bool = False) -> bytes | None:
-    """Return the block with the remaining seconds, or None if the message has expired.
+    """Return a property block with the message's age subtracted from its expiry interval; None if it has expired.
 
     5.0 [MQTT-3.3.2-5], [MQTT-3.3.2-6]. `stored_ms` is the commit time at which the broker accepted the message, and
-    `age_of` one of the storage's two ages. For a client, call `Core.unexpired`, which chooses it. An expired message
-    that `must_be_sent` has 0 seconds left.
+    `age_of` converts a commit time to an age. For delivery to a client, call `Core.unexpired` instead. An expired
+    message that `must_be_sent` has 0 seconds left.
     """
     position = _positions[block]
     if position < 0:

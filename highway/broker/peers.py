@@ -1,4 +1,4 @@
-"""The other nodes of a broker. This is all that its parts know of clusters; the folder `cluster` has the code for those."""
+"""The broker's only interface to other cluster nodes. The folder `cluster` has the implementation for clusters."""
 
 from collections.abc import Callable, Sequence
 
@@ -9,12 +9,12 @@ from .extensions.generations import Generations
 
 
 class Peers:
-    """The peers of a single broker, which has none."""
+    """The interface to other nodes, with the behaviour of a single broker. `ClusterPeers` overrides it."""
 
     may_subscribe = False  # whether a topic may have subscribers that this broker doesn't know
-    may_publish = False  # whether messages that this broker doesn't know yet may come before its next one
-    may_take_sessions = False  # whether others may change what is stored for a session
-    late_ms = 0  # how long others may still use the earlier topic entries after a change
+    may_publish = False  # whether other nodes may have stored messages that this broker hasn't seen yet
+    may_take_sessions = False  # whether other nodes may change what is stored for a session
+    late_ms = 0  # how long other nodes may still use the earlier topic entries after a change
     generations_type = Generations
 
     def export_state(self, state: dict[bytes, bytes]) -> dict[bytes, bytes]:
@@ -22,28 +22,28 @@ class Peers:
         return state
 
     def import_state(self, state: dict[bytes, bytes]) -> dict[bytes, bytes]:
-        """Store the parts of a single broker's state that an unused engine doesn't keep as puts; return the others."""
+        """Import a single broker's state into an empty engine; return the keys that the caller must still store."""
         return state
 
     async def take_client(self, login: Login, claim: Sequence[object], opened_at: float) -> None:
-        """Wait until no other node serves a client, and the registry has its session if there is one.
+        """Move a client to this node: wait until its previous node has released it, and its session, if any, is loaded.
 
-        `claim` is its `admission.Claim`, and `opened_at` that of its link. That node checks both before anything changes.
-        Raises ProtocolError to refuse the client.
+        `claim` is the client's `admission.Claim`, and `opened_at` is when its connection was opened. The previous node
+        checks both before anything changes. Raises ProtocolError to refuse the client.
         """
 
     def end_before_change(self, log: Log) -> int:
-        """Return where a log ended before any node used the topic entries that come into force here now."""
+        """Return a log's end offset from before any node applied the new topic entries."""
         return log.log_end_offset
 
     def check_safe(self) -> None:
         """Raise StorageError if a publisher can't have the durability SAFE."""
 
     def watch(self, close_connections: Callable[[], None]) -> None:
-        """Call `close_connections` whenever clients have to use other nodes, or may do so already."""
+        """Call `close_connections` whenever this node loses its lease, or was paused long enough for clients to move."""
 
     def follow(self, prefix: bytes, changed: Callable[[bytes], None]) -> None:
         """Call `changed` with each stored key that begins with `prefix` when another node has changed it."""
 
     def before_reads(self) -> None:
-        """Check what `watch` does before received packets are handled."""
+        """Detect a long pause of the process before received packets are handled; see `watch`."""

@@ -22,14 +22,15 @@ from .turns import TURN_S, TimerHandle
 # Interval at which changed positions are stored. After a crash, a QoS 1 subscriber gets the messages of at most this
 # time again.
 POSITIONS_INTERVAL_S = 1.0
-# Positions in one log that are stored per interval, on average, although they have only passed messages for others.
+# A LIVE cursor also moves past messages that it doesn't receive. On average, at most this many such positions are
+# stored per log and interval.
 IDLE_POSITIONS = 200
 # A busy broker syncs right after each regular round. That sync must not start a second round.
 _JUST_STORED_S = 0.05
 
 
 class PositionStore:
-    """The rounds of one broker."""
+    """Stores the changed positions of online sessions and groups, in periodic rounds."""
 
     def __init__(self, core: Core, logs: Logs, clients: ConnectedClients, groups: Groups) -> None:
         self._core = core
@@ -37,7 +38,7 @@ class PositionStore:
         self._clients = clients
         self._groups = groups
         self._timer: TimerHandle | None = None
-        self._start_round: Callable[[], None] | None = None  # only between two rounds
+        self._start_round: Callable[[], None] | None = None  # starts the next round; None while a round is running
         self._early_from = 0.0  # the monotonic time from which a round may start early
         core.storage.before_timed_sync = self._start_early
         run(core.tasks.retrying("store the positions", self._store_positions, self._sleep))
@@ -51,7 +52,8 @@ class PositionStore:
         for round_number in count(1):
             await wait_for(self._schedule_round)
             self._start_round = None
-            await self._store_round(round_number)  # its variables must not keep logs and clients during the sleep
+            # A separate method, so that its local variables don't keep logs and clients alive between rounds.
+            await self._store_round(round_number)
 
     def _schedule_round(self, start: Callable[[], None]) -> None:
         self._start_round = start
@@ -61,7 +63,8 @@ class PositionStore:
     def _start_early(self) -> None:
         now = self._core.clock.monotonic()
         if self._start_round is not None and self._timer is not None and now >= self._early_from:
-            self._early_from = now + POSITIONS_INTERVAL_S  # a log may have a much shorter `sync_interval`
+            # At most one early round per interval, even if a log syncs much more often.
+            self._early_from = now + POSITIONS_INTERVAL_S
             self._timer.cancel()
             self._start_round()
 
@@ -75,7 +78,7 @@ class PositionStore:
             await self._sleep(0)
 
     def _store_some(self, left: list[str | Group]) -> bool:
-        """Store the positions of as many client ids and groups as fit into one turn; return whether to go on."""
+        """Store positions for as many items of `left` as fit into one turn; return whether to continue with the rest."""
         core = self._core
         puts: Puts = []
         turn_ends = core.clock.monotonic() + TURN_S
@@ -97,12 +100,12 @@ class PositionStore:
             return []
         try:
             return served.checkpoint() if isinstance(served, Group) else served.session.checkpoint()
-        except Exception as error:  # noqa: BLE001  it is logged
+        except Exception as error:  # noqa: BLE001  `failed` logs the error
             served.failed(error)
             return []
 
     async def _sleep(self, seconds: float) -> None:
-        """Like `Core.sleep`, but for ever if the broker is closed meanwhile."""
+        """Like `Core.sleep`, but never return if `close` is called meanwhile."""
         await wait_for(partial(self._set_timer, seconds))
 
     def _set_timer(self, seconds: float, callback: Callable[[], None]) -> None:

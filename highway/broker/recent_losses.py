@@ -22,7 +22,7 @@ _PREFIX = RECENT_LOSS + b"\0"
 
 
 class Part(StrEnum):
-    """What has lost data. The values are stored."""
+    """The component that has lost data. The values appear in storage keys, so they must not change."""
 
     FORWARDER = "forwarder"
     ALARM_CHECK = "alarm check"
@@ -31,13 +31,13 @@ class Part(StrEnum):
 
 
 class Loss(NamedTuple):
-    """The losses of one part that followed each other within a day."""
+    """The accumulated losses of one component. The count restarts after a day without a loss."""
 
     part: Part
-    name: str  # of a bridge, a sink or a log
+    name: str  # the name of the bridge, sink or log
     messages: int
-    last_ms: int  # commit time
-    total: int  # the part's lifetime counter at that time, if it needs that to recognise a new loss
+    last_ms: int  # when the last loss happened, on the commit clock
+    total: int  # the component's lifetime loss counter at `last_ms`, if it needs that to recognise a new loss
     is_upper_bound: bool = False  # `messages` may include other topics of the same logs
 
 

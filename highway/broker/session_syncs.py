@@ -17,7 +17,7 @@ Puts: TypeAlias = "list[tuple[bytes, bytes | None]]"
 
 
 class SessionSyncs:
-    """The requests of the current turn of the event loop."""
+    """Combines the sync requests from one turn of the event loop into one write."""
 
     def __init__(self, storage: Engine, scheduler: Scheduler, store: Callable[[Puts, Durability], None]) -> None:
         self._storage = storage
@@ -37,7 +37,7 @@ class SessionSyncs:
         self._changes[changes] = None
 
     async def _sync(self) -> None:
-        await wait_for(self._scheduler.call_soon)  # for the other requests of this turn
+        await wait_for(self._scheduler.call_soon)  # wait for the other requests of this turn
         requested, self._changes = self._changes, {}
         callbacks, self._callbacks = self._callbacks, []
         self._store([put for changes in requested for put in changes()], Durability.SAFE)

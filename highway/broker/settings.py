@@ -29,18 +29,18 @@ class TopicEntry:
     log: str
     delay_ms: int = 0  # subscribers see a message this long after its commit time
     per_topic: bool = False  # each topic has a log of its own, `<log>/<topic>`
-    max_logs: int = 10_000  # maximum number of such logs; further topics go to the next matching entry
-    retention_is_built_in: bool = False  # the log is `other` with its one day, which the operator didn't choose
+    max_logs: int = 10_000  # limit for the logs of a `per_topic` entry; further topics go to the next matching entry
+    retention_is_built_in: bool = False  # whether this is the log `other` with its default retention of one day
     expires_after_s: int = 0  # the maximum Message Expiry Interval of new messages; 0 for none
 
     @property
     def allows_plain(self) -> bool:
-        """Whether messages may be stored without a look at each. A key that isn't known to allow that forbids it."""
+        """Whether messages may use the fast path: only if all fields outside KEYS_OF_LOGS have their defaults."""
         others = [key for key in fields(self) if key.name not in KEYS_OF_LOGS]
         return all(getattr(self, key.name) == key.default for key in others)
 
 
-# The fields of an entry that are about its logs as a whole, and so need no look at a single message.
+# The `TopicEntry` fields that concern whole logs, and so need no check of individual messages.
 KEYS_OF_LOGS = frozenset({"topic_filter", "log", "delay_ms", "per_topic", "max_logs", "retention_is_built_in"})
 
 
@@ -56,7 +56,7 @@ class BrokerSettings:
     acl_denied_closes: bool = False  # whether a denied publish closes an MQTT 3.1.1 connection
     acl_grants_wide: bool = False  # whether every subscription is granted, and only its messages are checked
     acl_drops_wills: bool = False  # whether a client with a denied will connects without it
-    checks_names: bool = False  # whether users are authenticated, so that a name that is only claimed has no rights
+    checks_names: bool = False  # whether users are authenticated; if so, access rules ignore unauthenticated user names
     # Limits of clients.
     max_connections: int = 10_000
     max_connections_per_address: int = 10_000
@@ -79,7 +79,7 @@ class BrokerSettings:
     max_subscriptions: int = 10_000
     max_sessions: int = 250_000
     max_idle_sessions_per_user: int = 10_000
-    session_expiry_ms: int | None = 90 * _DAY_MS  # None: never
+    session_expiry_ms: int | None = 90 * _DAY_MS  # None: sessions never expire
     will_grace_ms: int = 30_000
     max_retained: int = 250_000
     max_retained_bytes: int = 128 * 1024 * 1024
@@ -87,10 +87,11 @@ class BrokerSettings:
     plain_replays: bool = False  # new replays have the form of the first release: see `plain_replays`
     descriptions: dict[str, Description] = field(default_factory=dict)  # by log; they override `time_fields`
     max_read_delay_ms: int = 2  # how long a busy broker may gather packets before it reads them; 0: not at all
-    max_held_bytes: int = 128 * 1024 * 1024  # see `memory_budget`
+    max_held_bytes: int = 128 * 1024 * 1024  # the memory quota that all clients share; see `memory_budget`
     share_ahead_ms: int | None = None  # see `delivery.groups.work_ahead`; None: a member gets a whole window
     listener_inflight: dict[str, int] = field(default_factory=dict)  # `max_inflight` of the listeners that set it
-    long_syncs_ms: dict[str, int] = field(default_factory=dict)  # by log: see `deferred_syncs`
+    # The `sync_interval` of each log that has a long one; see `deferred_syncs`.
+    long_syncs_ms: dict[str, int] = field(default_factory=dict)
     is_metered: bool = field(init=False)  # whether there is a limit for the rate of publishers
     _rules: RuleIndex = field(init=False, compare=False, repr=False)
 
@@ -102,7 +103,7 @@ class BrokerSettings:
     def all_entries(self) -> tuple[TopicEntry, ...]:
         """The entries, and after them one for the topics that begin with `$`, which `#` doesn't match.
 
-        Unless `entries` has it, it names the log of `#`, or else the last log for many topics.
+        If `entries` has no such entry, it is a copy of the entry `#`, or else of the last entry without `per_topic`.
         """
         shared = [entry for entry in self.entries if not entry.per_topic]
         if not shared or any(entry.topic_filter == DOLLAR_TOPICS for entry in shared):
@@ -122,14 +123,14 @@ class BrokerSettings:
 
     @property
     def rules_name_listeners(self) -> bool:
-        """Whether the rights of a client may depend on its listener."""
+        """Whether the permissions of a client may depend on its listener."""
         return self._rules.names_listeners
 
     def rights_for(self, identity: Identity, client_id: str) -> Rights | None:
-        """Return the rights of a client, or None if it may do everything."""
+        """Return the permissions of a client, or None if it may do everything."""
         if identity.is_internal:
             return None
-        # The identity may be older than these settings.
+        # Ignore an unauthenticated user name if authentication was enabled after the client logged in.
         user = None if self.checks_names and identity.owner is None else identity.user
         authoriser = None if identity.observer is None else identity.observer.authoriser
         if self.acl is None:
@@ -137,15 +138,15 @@ class BrokerSettings:
         return self._rules.rights_of(user, client_id, identity.listener, authoriser)
 
     def possible_rights(self, owner: str | None, last_user: str | None, client_id: str) -> list[Rights | None]:
-        """Return the rights that the client of an offline session has at each listener; none if they are unknown."""
+        """Return the permissions that an offline session's client would have at each listener; empty if unknown."""
         if self.acl is None:
             return [None]
         user = owner if self.checks_names else owner or last_user
         if user is None and not self.checks_names and self._rules.names_users:
-            return []  # a name that nothing checks isn't stored
+            return []  # the rules depend on the user name, but unauthenticated names aren't stored
         return [self._rules.rights_of(user, client_id, listener) for listener in self._rules.listeners]
 
     def may_allow(self, user: str | None, client_id: str, right: Right, topic: bytes) -> bool:
-        """Return whether the access rules allow a topic to a client at any listener."""
+        """Return whether the access rules allow a topic to a client on at least one listener."""
         listeners = self._rules.listeners
         return self.acl is None or any(self._rules.rights_of(user, client_id, at).may(right, topic) for at in listeners)

@@ -1,4 +1,4 @@
-"""Mappings with no item or one, of which a fleet has a dozen for each of its 100,000 sessions.
+"""Memory-saving mappings for zero items or one. Each of a fleet's 100,000 sessions has about a dozen of them.
 
 An empty dict takes 64 bytes, and one that has or had an item 224. `NO_ITEMS` takes none, and `OneItem` 48.
 
@@ -52,7 +52,7 @@ class OneItem(Mapping[K, V]):
             raise KeyError(key)
         return self.value
 
-    # `Mapping` has the next three, at several times the cost.
+    # These three methods override those of `Mapping`, which are several times slower.
 
     def get(self, key: K, default: Any = None) -> Any:
         return self.value if key == self.key else default
@@ -65,7 +65,7 @@ class OneItem(Mapping[K, V]):
 
 
 def with_item(mapping: Mapping[K, V], key: K, value: V) -> Mapping[K, V]:
-    """Add an item, or replace its value. Use only the result afterwards."""
+    """Return the mapping with an item added or replaced. The argument may be modified, so use only the result."""
     if type(mapping) is dict:
         mapping[key] = value
         return mapping
@@ -75,7 +75,7 @@ def with_item(mapping: Mapping[K, V], key: K, value: V) -> Mapping[K, V]:
 
 
 def without(mapping: Mapping[K, V], key: K) -> Mapping[K, V]:
-    """Remove an item if it exists. Use only the result afterwards."""
+    """Return the mapping without `key`. The argument may be modified, so use only the result."""
     if type(mapping) is dict:
         mapping.pop(key, None)
         is_empty = not mapping

@@ -1,7 +1,7 @@
-"""The description of each log in the stored state.
+"""Keep each log's payload description in the stored state.
 
-Stored readings can't be read correctly without it, and they outlive their topic entry. In the state, it reaches commands,
-backups, a migration, and every node of a cluster.
+Stored readings can't be read correctly without their description, and they outlive their topic entry. In the stored
+state, the description is available to commands, backups, a migration, and every node of a cluster.
 
     key: DESCRIPTION, the name of the entry's log      value: {"description": <`Description.as_json`>}
 
@@ -32,7 +32,10 @@ def read_descriptions(state: KeyValues) -> dict[str, Description]:
 def with_earlier_keys(
     storage: Engine, before: Mapping[str, Description], configured: Mapping[str, Description]
 ) -> dict[str, Description]:
-    """Return the descriptions that follow `before`. A log with a history remembers the time keys that they replace."""
+    """Return the `configured` descriptions, to replace those in `before`.
+
+    For a log with a history, the result also records which time keys applied to the messages that are already stored.
+    """
     after = dict(configured)
     for name, description in configured.items():
         log = storage.logs.get(name)
@@ -43,7 +46,7 @@ def with_earlier_keys(
 
 
 def with_stored_edits(storage: Engine, in_force: Mapping[str, Description]) -> dict[str, Description]:
-    """Return the descriptions of a node with the stored offsets of their edits.
+    """Return this node's descriptions, using the stored offsets at which their time keys changed.
 
     Nodes that apply an edit at the same time may see different ends of the log. The node that stores last decides.
     """
@@ -68,5 +71,5 @@ def description_puts(state: KeyValues, descriptions: Mapping[str, Description]) 
 def store_descriptions(storage: Engine, descriptions: Mapping[str, Description]) -> None:
     """Store the descriptions that are about to take effect. `Engine.after` reports when they are durable."""
     if puts := description_puts(storage.meta, descriptions):
-        with suppress(StorageError):  # the engine reports a failed disk, and the next start stores them
+        with suppress(StorageError):  # the engine reports the disk failure, and the next start stores the descriptions
             storage.put(puts, SAFE)

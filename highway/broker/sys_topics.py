@@ -51,11 +51,11 @@ class Counters:
     bytes_received: int = 0  # on all connections, MQTT headers included
     bytes_sent: int = 0
     catchup_fallbacks: int = 0  # changes of subscriptions from LIVE to CATCHUP
-    clients_connected: int = 0  # now
+    clients_connected: int = 0  # currently connected clients
     clients_expired: int = 0  # sessions ended by their expiry
     clients_maximum: int = 0  # most connections at one time
     connections: int = 0  # sockets accepted
-    connections_open: int = 0  # now, including those without a CONNECT yet
+    connections_open: int = 0  # currently open connections, including those without a CONNECT yet
     # Answers to CONNECT, by result: "accepted", or the reason code's name in small letters.
     connects: Counter[str] = field(default_factory=lambda: Counter(accepted=0))
     control_sent: int = 0  # control packets of every type but PUBLISH
@@ -70,18 +70,18 @@ class Counters:
     malformed_packets: int = 0  # connections closed because of a protocol error
     messages_received: int = 0  # control packets of every type
     offset_not_found: int = 0  # fetches of an offset that does not exist, by MQTT or HTTP
-    publish_bytes_received: int = 0  # payloads of PUBLISH packets, as mosquitto counts them
+    publish_bytes_received: int = 0  # payload bytes of PUBLISH packets, as mosquitto counts them
     publish_bytes_sent: int = 0
     publish_received: int = 0
     publish_sent: int = 0
     repeated: int = 0  # messages that their producer had sent before; they are acknowledged, and not stored again
-    retained: int = 0  # retained messages, now
-    shared_subscriptions: int = 0  # of those, to `$share/...`
+    retained: int = 0  # current number of retained messages
+    shared_subscriptions: int = 0  # current number of `$share/...` subscriptions, which `subscriptions` includes
     skipped: Counter[str] = field(default_factory=Counter)  # messages that subscribers never get, see `SKIPPED_BECAUSE`
-    sessions: int = 0  # online or offline, now
-    stored_bytes: int = 0  # size of the logs on disk, now
-    stored_messages: int = 0  # records in the logs, now
-    subscriptions: int = 0  # of all sessions, now
+    sessions: int = 0  # current number of sessions, online or offline
+    stored_bytes: int = 0  # current size of the logs on disk
+    stored_messages: int = 0  # current number of records in the logs
+    subscriptions: int = 0  # current number of subscriptions in all sessions
 
     @property
     def clients_disconnected(self) -> int:
@@ -99,8 +99,8 @@ class Counters:
         return self.dropped_slow + self.dropped_member_left + self.dropped_unmatched + self.acl_denied + skipped
 
 
-# Below `$SYS/broker/`. Exporters derive metric names from them, so only letters, digits, `_`, `/` and spaces are
-# allowed. `active` and `inactive` are mosquitto's older words for connected and disconnected.
+# Topic names below `$SYS/broker/`. Exporters derive metric names from them, so only letters, digits, `_`, `/` and
+# spaces are allowed. `active` and `inactive` are mosquitto's older words for connected and disconnected.
 SYS_TOPICS: dict[bytes, Callable[[Counters], int]] = {
     b"clients/total": lambda counters: counters.sessions,
     b"clients/maximum": lambda counters: counters.clients_maximum,

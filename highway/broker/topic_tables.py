@@ -1,9 +1,9 @@
-"""Tables by topic: a mapping of topic names and filters with look-up by another one, and cached results.
+"""Tables keyed by topic: `TopicMap` for wildcard look-ups, and `TopicCache` for bounded caches.
 
 `TopicMap` finds the filters that match a topic name, the names that match a filter, or the filters that have a topic in
 common with another one. The cost must depend on the depth of the topic and the number of hits, not on the size of the
-table. Hence its keys are also in a trie. If only one key exists below a level, and has no `+`, it is there in place of
-further nodes. Most tables are wide and shallow (`device/<id>/status`), and so need no node per name.
+table. Hence its keys are also in a trie. If only one key exists below a level, and has no `+`, the key itself is stored
+there instead of further nodes. Most tables are wide and shallow (`device/<id>/status`), and so need no node per name.
 
 A client can make one look-up take a millisecond, with 8,192 filters `own/(a|+)/(a|+)/...` that all match the same topic.
 So callers that look up many topics check the time.
@@ -24,13 +24,16 @@ T = TypeVar("T")
 _Node: TypeAlias = "dict[bytes | None, Any]"
 
 MAX_NAME_BYTES = 512
-_IN_TRIE = {DOLLAR_TOPICS: b"#"}  # it is the `#` of the trie for topics that begin with `$`
+_IN_TRIE = {DOLLAR_TOPICS: b"#"}  # DOLLAR_TOPICS is stored as `#` in the separate trie for topics that begin with `$`
 _USUAL_LEVELS = 10
 _NODE_BYTES = 230
 
 
 def deep_bytes(topic: bytes) -> int:
-    """Return the memory that an unusually deep name or filter may take in a trie. A level needs only one byte of it."""
+    """Estimate the trie memory for a topic's levels beyond the tenth.
+
+    A level may take only one byte in the name, but a whole node in the trie.
+    """
     return max(0, topic.count(b"/") + 1 - _USUAL_LEVELS) * _NODE_BYTES
 
 
@@ -70,7 +73,8 @@ class TopicMap(dict[bytes, T], Generic[T]):
 
     def __init__(self) -> None:
         super().__init__()
-        # [MQTT-4.7.2-1] A wildcard at the first level doesn't match a name that starts with `$`, so these are apart.
+        # [MQTT-4.7.2-1] A wildcard at the first level doesn't match a name that starts with `$`, so such names have
+        # their own trie.
         self._roots: tuple[_Node, _Node] = {}, {}
 
     def set(self, topic: bytes, value: T) -> None:
@@ -80,7 +84,7 @@ class TopicMap(dict[bytes, T], Generic[T]):
 
     def _insert(self, topic: bytes) -> None:
         node, has_plus = self._roots[topic.startswith(b"$")], b"+" in topic
-        older: list[bytes | None] = []  # the levels of the key that moves down
+        older: list[bytes | None] = []  # the levels of an existing key that has to move deeper into the trie
         for depth, level in enumerate([*_IN_TRIE.get(topic, topic).split(b"/"), None], 1):
             child = node.get(level)
             if child is None:
@@ -125,7 +129,7 @@ class TopicMap(dict[bytes, T], Generic[T]):
     def find(self, topic: bytes) -> list[bytes]:
         """Return all keys that match a topic name, or any name that matches a topic filter."""
         hits: list[bytes] = []
-        names: list[bytes] = []  # those in place of a node, whose next levels must be compared
+        names: list[bytes] = []  # keys stored in place of a node; their remaining levels are compared at the end
         nodes, levels = [self._roots[topic.startswith(b"$")]], _IN_TRIE.get(topic, topic).split(b"/")
         for level in levels:
             if level == b"#":
@@ -169,7 +173,7 @@ def _overlap(levels: list[bytes], key: list[bytes]) -> bool:
 
 
 def _keys_below(nodes: list[_Node]) -> list[bytes]:
-    """Return all keys in some nodes and below, a topic before those below it, as with other brokers."""
+    """Return all keys in the subtrees of `nodes`. A topic precedes its subtopics, as with other brokers."""
     hits: list[bytes] = []
     for node in nodes:  # the list grows while it is read
         hits += [node[None]] if None in node else []

@@ -50,10 +50,10 @@ class Scheduler(Protocol):
 
 
 class Served(Protocol):
-    """A client, a session or the group of a shared subscription: an error while serving it affects no other."""
+    """A client, session or shared group. An error while serving one of them must not affect the others."""
 
     def failed(self, error: Exception) -> None:
-        """Log an error that occurred while serving it, and disconnect its client.
+        """Log an error that occurred while serving this object, and disconnect its client, if it has one.
 
         The connection is closed in a later turn of the event loop, so that the caller can continue with other clients.
         """
@@ -71,10 +71,12 @@ class Deliveries:
         self._clock = clock
         self._deliver = deliver
         self._max_turns = max_turns
-        self._scheduled: OrderedDict[Served, None] = OrderedDict()  # in the order of their turns
-        self._timers: dict[Served, tuple[float, TimerHandle]] = {}  # with the monotonic time at which each ends
+        # Targets that await a delivery, in round-robin order.
+        self._scheduled: OrderedDict[Served, None] = OrderedDict()
+        self._timers: dict[Served, tuple[float, TimerHandle]] = {}  # target -> (monotonic due time, timer)
         self._is_due = False
-        self._interrupted_at: float | None = None  # monotonic time, if the last turn didn't reach all targets
+        # Monotonic time at which the last turn ran out; None if it served all targets.
+        self._interrupted_at: float | None = None
         self.turn_ends = 0.0  # monotonic time at which deliveries of this turn must stop
 
     def schedule(self, target: Served) -> None:
@@ -85,13 +87,16 @@ class Deliveries:
             self._scheduler.call_soon(self._run)
 
     def call_within(self, target: Served, delay_s: float, wake: Callable[[], None]) -> bool:
-        """Call `wake` after a delay; return False if the timer of the target ends earlier, and so stays as it is."""
+        """Call `wake` after `delay_s`.
+
+        Each target has one timer: if its current timer is due earlier, keep that timer and return False.
+        """
         ends_at = self._clock.monotonic() + delay_s
         if target in self._timers:
             earlier_end, timer = self._timers[target]
             if earlier_end <= ends_at:
                 return False
-            timer.cancel()  # a reader that must wait longer asks again
+            timer.cancel()  # if the target still has to wait after the earlier wake-up, it sets a new timer
         self._timers[target] = ends_at, self._scheduler.call_later(delay_s, self._timer_ended, target, wake)
         return True
 
@@ -119,7 +124,7 @@ class Deliveries:
                 try:
                     if self._deliver(target):
                         scheduled[target] = None
-                except Exception as error:  # noqa: BLE001  it is logged
+                except Exception as error:  # noqa: BLE001  `failed` logs the error
                     target.failed(error)
                 if (now := monotonic()) >= end:
                     self._interrupted_at = now if left else None
@@ -130,7 +135,7 @@ class Deliveries:
                 self._scheduler.call_soon(self._run)
 
 
-# Four for each thread of the storage's pool: one is being read, one is next, and two are being sent.
+# The number of read slots: four per storage thread. One batch is being read, one is queued, and two are being sent.
 MAX_READS = 8
 
 Done: TypeAlias = "Callable[[RecordBatch | StorageError], None]"
@@ -162,7 +167,7 @@ class ReadSlots:
 
     def _serve(self) -> None:
         if self._serving:
-            return  # `done` of the request that is being served released its slot: the loop below continues
+            return  # a re-entrant call from a `done` callback; the running loop will use the freed slot
         self._serving = True
         try:
             while self._free and self._waiting:
@@ -324,8 +329,8 @@ class Lookups:
         except StopIteration as end:
             outcome = end.value
         except StorageError as error:
-            # It was a result in a variable of the lookup, which its traceback refers to. The frames must stay as they
-            # are, because other tasks may have got the same error.
+            # Drop the traceback to break a reference cycle: its frames hold the error in a local variable. Don't clear
+            # the frames, because other tasks may have received the same error.
             outcome = error.with_traceback(None)
         except Exception as error:  # noqa: BLE001  passed to `done`
             outcome = error
@@ -339,6 +344,6 @@ class Lookups:
     def _have_read(self, client: Hashable, lookup: _Lookup, result: object = None) -> None:
         self._free += 1
         queue = self._queues.get(client)
-        if queue is not None and queue[0] is lookup:  # false if it was cancelled
+        if queue is not None and queue[0] is lookup:  # the lookup may have been cancelled during the read
             self._ready[client] = result
         self._wake()

@@ -36,15 +36,19 @@ _EARLIER_WINDOW = 1024
 
 
 class SessionUpgrade:
-    """The sessions that are being loaded, as far as they have to be converted and stored again."""
+    """Converts the sessions of earlier releases while they are loaded, and stores them in the current format."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._sessions: dict[Session, None] = {}  # to store again
-        self._starts: dict[SessionReader, dict[Subscription, dict[str, int]]] = {}  # where they continue, by log
+        self._sessions: dict[Session, None] = {}  # the sessions that `finish` must store again
+        # For each subscription in the old format: log name -> offset at which it continues.
+        self._starts: dict[SessionReader, dict[Subscription, dict[str, int]]] = {}
 
     def note_session(self, session: Session, row: Mapping[str, Any]) -> None:
-        """Store when the client left, if that is missing. Otherwise it would seem to have just left at each start."""
+        """Mark a session for storing if it lacks its disconnect time.
+
+        Otherwise its client would seem to have just left after every restart.
+        """
         if row["expiry_ms"] is None and "left_ms" not in row:
             self._sessions[session] = None
 
@@ -57,12 +61,12 @@ class SessionUpgrade:
         return [{"retained_owed": one["name"] in owed, **one} for one in row["subscriptions"]]
 
     def note_subscription(self, reader: SessionReader, subscription: Subscription, row: Mapping[str, Any]) -> None:
-        """Note the offsets that a subscription has in place of marks."""
+        """Remember the start offsets of a subscription in the old format, which `finish` converts to marks."""
         if "marks" not in row and (starts := row.get("paused_at") or row["since"]):
             self._starts.setdefault(reader, {})[subscription] = starts
 
     def finish(self) -> None:
-        """Make the marks, now that the cursors are loaded, and store the changed sessions in today's form."""
+        """Convert the old start offsets, and store the changed sessions. Call this once the cursors are loaded."""
         for reader, starts in self._starts.items():
             if _mark_starts(reader, starts):
                 self._sessions[reader.session] = None
@@ -77,7 +81,7 @@ class SessionUpgrade:
 
 
 def _mark_starts(reader: SessionReader, starts: Mapping[Subscription, Mapping[str, int]]) -> bool:
-    """Make marks of the offsets at which subscriptions continue; return whether any still matters."""
+    """Convert old per-subscription start offsets to marks (see `positions`); return whether any mark was needed."""
     matters = False
     for subscription, offsets in starts.items():
         for log, offset in offsets.items():
@@ -89,7 +93,8 @@ def _mark_starts(reader: SessionReader, starts: Mapping[Subscription, Mapping[st
             done = positions.DoneBelow(offset, subscription.topic_filter, positions.topic_set(lower))
             positions.mark(reader, subscription, feed, done)
             if subscription.is_paused and others:
-                # The release has not stored which of these messages the others have got. So all are sent, as it would do.
+                # The earlier release didn't store which of these messages the overlapping subscriptions received. Send
+                # them all, as that release would.
                 positions.restore_postponed(reader, feed, subscription.topic_filter, offset)
             matters = True
     return matters
@@ -107,10 +112,11 @@ def is_stored_plain(row: Mapping[str, Any]) -> bool:
 
 
 def convert_producers(core: Core) -> list[tuple[bytes, bytes]]:
-    """Store the sequences in the keys `P/` under `i/`, and return the new keys and values, also if the disk is full.
+    """Convert the producer sequences under `P/` to `i/`; return the new keys and values, even if the disk is full.
 
-    A value of `P/` has the highest sequence as u64, and a bit for each missing one of the 1024 before it. Nothing is known
-    below these. The new value says so with its only number, and is one for `widen_window`.
+    A value of `P/` has the highest sequence as u64, and a bit for each missing one of the 1024 before it. Nothing is
+    known below these. The new value records this as its `floor`. It keeps the 1024-bit window, which `widen_window`
+    extends on loading.
     """
     converted: list[tuple[bytes, bytes]] = []
     puts: Puts = []

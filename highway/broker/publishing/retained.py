@@ -177,7 +177,7 @@ class Retained:
         return False
 
     def _exceeded_limit(self, message: Message) -> str:
-        """Return the name of the limit that doesn't allow a message to be retained, or ""."""
+        """Return the name of the limit that retaining this message would exceed, or ""."""
         settings, retained = self._core.settings, self._core.retained
         before = retained.get(message.topic_name)
         growth = _size(message) - _size(before)
@@ -188,7 +188,7 @@ class Retained:
         return ""
 
     def _is_refused(self, message: Message) -> bool:
-        """Return whether a limit doesn't allow a message to be retained. This is counted and logged."""
+        """Return whether retaining this message would exceed a limit. If so, count and log the refusal."""
         limit = self._exceeded_limit(message)
         if not limit:
             return False
@@ -198,8 +198,12 @@ class Retained:
         return True
 
     def set_sys(self, messages: Sequence[Message]) -> list[Message]:
-        """Retain all `$SYS` messages; return those that changed. As this is called regularly, delete expired messages."""
-        # In a cluster, a deletion could overtake another node's new message, so only a limit causes one.
+        """Retain all `$SYS` messages; return those that changed.
+
+        This is called regularly, so it also deletes expired retained messages.
+        """
+        # In a cluster, deleting an expired message could remove a new one from another node. Expired messages are
+        # therefore deleted there only when a limit is reached.
         if not self._core.peers.may_publish:
             for _ in range(_EXPIRED_AT_ONCE):
                 if not self._delete_expired():
@@ -213,7 +217,7 @@ class Retained:
 
 
 def _size(message: Message | None) -> int:
-    """Return what a retained message counts towards the limit of bytes; 0 if there is none."""
+    """Return the size that a message counts towards `max_retained_bytes`; 0 for None or an empty payload."""
     if message is None or not message.payload:
         return 0
     return len(message.topic_name) + deep_bytes(message.topic_name) + len(message.payload) + len(message.properties)

@@ -20,7 +20,7 @@ _LEVELS = {b"NBIRTH": 4, b"DBIRTH": 5}
 
 
 def is_birth(topic_name: bytes) -> bool:
-    """Return whether a topic is that of a birth certificate, and its name is not too long for a copy."""
+    """Return whether a topic is a Sparkplug NBIRTH or DBIRTH topic, and is short enough to take `PREFIX`."""
     if len(PREFIX) + len(topic_name) > MAX_TOPIC_BYTES:
         return False
     levels = topic_name.split(b"/")

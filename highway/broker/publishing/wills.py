@@ -8,8 +8,9 @@ client has at most one will, that of its newest connection.
 The access rules are checked when a will is published, for the user of the CONNECT, because they may have changed since,
 even while the broker was stopped.
 
-Wills count in `memory_budget`: a large one with what exceeds the usual size, and one that waits without a session in full.
-Without room, a large will is refused at CONNECT, and one without a session is published at once, as MQTT allows.
+A will's size beyond USUAL_WILL_BYTES is charged to `memory_budget`. A delayed will without a session is charged in
+full. If the budget is exhausted, a large will is refused at CONNECT, and one without a session is published at once, as
+MQTT allows.
 """
 
 import logging
@@ -36,14 +37,14 @@ from .left_wills import LeftWills
 logger = logging.getLogger("highway.broker")
 
 _STORED = struct.Struct(">BIHH")  # first byte of the PUBLISH, delay in seconds, length of topic name and of properties
-_FLAG_USER = 0x40  # of the first byte: the length (u16) and the name of the user follow
-_FLAG_CLAIMED = 0x08  # of the first byte, in place of DUP: nothing has checked the name of the user
-_FLAG_LISTENER = 0x80  # of the first byte: the length (u8) and the name of the listener follow the user
+_FLAG_USER = 0x40  # in a stored will's first byte: the user name follows the header, with a u16 length
+_FLAG_CLAIMED = 0x08  # in a stored will's first byte, in place of DUP: the user name was not authenticated
+_FLAG_LISTENER = 0x80  # in a stored will's first byte: the listener name follows the user, with a u8 length
 _USER_LENGTH = struct.Struct(">H")
 
 USUAL_WILL_BYTES = 2048
-_WAITING_BYTES = 800  # the timer and the key of a will
-_COPIES = 2  # one in memory, and one in the journal or a checkpoint that is being written or read
+_WAITING_BYTES = 800  # estimated memory for a delayed will's timer and key
+_COPIES = 2  # a will counts twice: in the stored state, and in the journal or checkpoint that is being written or read
 
 
 class Wills:
@@ -56,19 +57,20 @@ class Wills:
         self._left = LeftWills()
 
     def note_stop(self, known: Iterable[str], connected: Container[str]) -> list[str]:
-        """Note the wills that a stop has left, and return the client ids of those that `start` has yet to schedule.
+        """Find the wills left over from a broker or node stop; return the client ids of those without a timer yet.
 
-        Call it before clients can return. `known` are the ids of the sessions, and those in `connected` are online.
+        Call this before clients can reconnect. `known` has the ids of all sessions, and `connected` those of online
+        clients.
         """
         stored = (key[2:].decode() for key, _ in self._core.storage.meta.items(WILL))
         left = [one for one in stored if one not in connected and one not in self._timers and self._own(one)]
         if not self._left.waiting.issuperset(left):
-            self._drop_replaced()  # those of an earlier stop
+            self._drop_replaced()  # settle the wills of an earlier stop first, because `add` forgets their successors
             self._left.add(left, known)
         return left
 
     def start(self, sessions: Mapping[str, Session], connected: Container[str] = ()) -> None:
-        """Schedule the wills of connections that ended when the broker stopped, or another node.
+        """Schedule the wills of connections that ended because this broker or another node stopped.
 
         A client that reconnects within `limits.will_grace` cancels its will. The clients in `connected` are online.
         """
@@ -92,13 +94,13 @@ class Wills:
             self._core.memory_budget.set(client_id, identity.owner, _excess(will))
             if self._left.waiting:
                 self._left.connected(client_id, _signature(will, identity))
-            # Without need the listener is left out, so that nodes with an older version can read the will.
+            # Store the listener only if the access rules need it, because nodes with an older release can't read it.
             listener = identity.listener if self._core.settings.rules_name_listeners else ""
             return [(key, encode_will(will, identity.user, listener, is_claimed=identity.owner is None))]
         return [] if self._core.storage.meta.get(key) is None else [(key, None)]
 
     def note_listener(self, client_id: str, identity: Identity) -> None:
-        """Store the listener with the will of a connected client, if new rules need it or it has a new name."""
+        """Update the listener name in a connected client's stored will, if the access rules depend on listeners."""
         stored = self._core.storage.meta.get(_key(client_id))
         if stored is None or not self._core.settings.rules_name_listeners:
             return
@@ -143,7 +145,10 @@ class Wills:
             self._timers[client_id] = self._core.scheduler.call_later(delay_s, self.session_ended, client_id)
 
     def _own(self, client_id: str) -> bytes | None:
-        """Return the stored will of a client, if this node has to publish it. Otherwise stop counting it."""
+        """Return a client's stored will if this node is responsible for it.
+
+        Otherwise release the will's memory budget and return None.
+        """
         storage, key = self._core.storage, _key(client_id)
         stored = storage.meta.get(key)
         if stored is not None and storage.keeps(key):
@@ -152,7 +157,7 @@ class Wills:
         return None
 
     def _may_wait(self, client_id: str, owner: str | None, size: int) -> bool:
-        """Count a will that waits without a session; return False if a limit doesn't allow that."""
+        """Charge a delayed will without a session to the memory budget; return False if that exceeds a limit."""
         core = self._core
         if len(self._timers) >= core.settings.max_sessions:
             limit = "max_sessions"
@@ -166,7 +171,10 @@ class Wills:
         return False
 
     def connected(self, client_id: str, owner: str | None) -> None:
-        """Cancel the waiting will of a client id. If it is that of another user, whose device stays away, publish it."""
+        """Cancel the pending will of a client id that has connected.
+
+        If the will belongs to another user, publish it instead, because that user's device has not returned.
+        """
         stored = self._own(client_id) if client_id in self._timers else None
         if stored is not None and decode_will(stored)[1].owner not in (None, owner):
             self.session_ended(client_id)
@@ -188,7 +196,7 @@ class Wills:
             self._end(client_id)
 
     def _end(self, client_id: str) -> None:
-        """Publish a will that is due, unless a stop has left it and its device is back."""
+        """Publish a will that is due, unless its device has reconnected under a new id after a broker stop."""
         if client_id in self._left.waiting and self._drop_if_replaced(client_id):
             return
         self.resumed(client_id)
@@ -196,7 +204,7 @@ class Wills:
             self._publish(client_id, stored)
 
     def _drop_if_replaced(self, client_id: str) -> bool:
-        """Delete a left will if it has a successor, and return whether it had one."""
+        """Delete a will if its device has reconnected under a new id (see `left_wills`); return whether it has."""
         stored = self._own(client_id) if self._left.has_successors else None
         successor = None if stored is None else self._left.take_successor(_signature(*decode_will(stored)))
         if successor is None:
@@ -207,7 +215,7 @@ class Wills:
         return True
 
     def _drop_replaced(self) -> None:
-        """Match the left wills before they are due, because a further stop makes the broker forget their successors."""
+        """Delete the wills whose devices have reconnected under a new id, before another stop loses that knowledge."""
         for client_id in list(self._left.waiting):
             self._drop_if_replaced(client_id)
 
@@ -245,12 +253,12 @@ class Wills:
 
 
 def _excess(will: Will) -> int:
-    """Return what a will takes beyond the usual size; negative for most."""
+    """Return the bytes to charge for a will's size beyond USUAL_WILL_BYTES; negative for a smaller will."""
     return _COPIES * (len(will.topic_name) + len(will.properties) + len(will.payload) - USUAL_WILL_BYTES)
 
 
 def _signature(will: Will, identity: Identity) -> bytes:
-    """Return what is equal for the identical wills of one user, at any listener."""
+    """Return a hash of a will and its user. The hash doesn't depend on the client id or the listener."""
     return blake2b(encode_will(will, identity.user, is_claimed=identity.owner is None), digest_size=16).digest()
 
 

@@ -20,18 +20,19 @@ if TYPE_CHECKING:
     from .group import Group
 
 
-# Records that a group delivers in one turn of the event loop.
+# The maximum number of records that a group delivers in one turn of the event loop.
 TURN_RECORDS = 1024
-# Messages of one log that are set aside for offline members, 8 stored bytes each. With more, the group waits.
+# Limit per log for the messages that a group holds back for offline members, and separately for moved topics. Each
+# takes 8 stored bytes. At the limit, the whole group waits.
 MAX_SET_ASIDE = 10_000
 
 
 class GroupCursor(Cursor):
     """The position of a group in one log.
 
-    The log of a single topic has only messages for the group, so the position there never moves by itself. Its cursor
-    stays LIVE while all members are offline, and the log wakes it. So thousands of idle logs cost nothing when the last
-    member leaves or the first one returns.
+    Every message in a single-topic log matches the group, so the position there moves only with a delivery. Such a
+    cursor stays LIVE while all members are offline, and the log wakes it. So thousands of idle logs cost nothing when
+    the last member leaves or the first one returns.
     """
 
     __slots__ = (
@@ -57,16 +58,18 @@ class GroupCursor(Cursor):
         # Messages below this offset waited because no member could take them. `limits.catchup_bytes` applies to them, and
         # not to later ones.
         self.behind_until = feed.visible_end
-        # Messages below this offset are older than the group, which began with a `$replay`. Members need the right to
-        # replay for them.
+        # Messages below this offset are older than the group, which began with a `$replay`. Members need the `replay`
+        # permission for them.
         self.history_until = 0
         self._returned = list(returned)  # offsets that members did not acknowledge, ascending
         self._aside: list[int] = []  # offsets that only offline members may get
-        # Offsets on topics that wait for their former log, and the first of them by filter: see `moved_topics`.
+        # The skipped offsets of moved topics that wait for their former log (see `moved_topics`). `_postponed` has the
+        # first such offset for each filter.
         self._behind_former: list[int] = []
         self._postponed: dict[bytes, int] = NO_ITEMS
-        self.moved: MovedTopics | None = None  # during a turn, if the log has such topics
-        self._refused: Record | None = None  # the last one that no member could take; see `next_messages.keep_next`
+        self.moved: MovedTopics | None = None  # set only during `advance`, and only if topics have moved to this log
+        # The record that had to wait last, cached so that it isn't read from disk again.
+        self._refused: Record | None = None
 
     @property
     def next_offset(self) -> int:
@@ -79,7 +82,7 @@ class GroupCursor(Cursor):
 
     @property
     def stands_still(self) -> bool:
-        """Return whether an idle cursor needs no care: its position stays, and its log has all messages below it."""
+        """Return whether the position stays valid while the cursor is idle, instead of following the log's end."""
         return bool(self.feed.topic_name) and self._offset <= self.feed.visible_end
 
     def go_live(self) -> None:
@@ -92,7 +95,7 @@ class GroupCursor(Cursor):
 
     def seek(self, offset: int) -> None:
         super().seek(offset)
-        self.wake()  # also while all members are offline
+        self.wake()  # `Cursor.seek` wakes only online readers, but an offline group must queue the cursor too
 
     def wake(self) -> None:
         if self.feed.topic_name:
@@ -126,14 +129,14 @@ class GroupCursor(Cursor):
         self.exact_until = max(self.exact_until, end)
 
     def note_all_given(self) -> None:
-        """Like `note_given`, for exactly the messages that the cursor has passed."""
+        """Record that all messages below the cursor were given to members, so a crash must not give them out again."""
         self.exact_until = self.next_offset
 
     def note_stored(self, offsets: list[int]) -> None:
         self.stored = offsets
 
     def set_aside(self, offset: int) -> bool:
-        """Keep a message for later while the group goes on; return False if too many are kept."""
+        """Hold a message back for an offline member while the group continues; return False at MAX_SET_ASIDE."""
         if len(self._aside) >= MAX_SET_ASIDE:
             return False
         self._aside.append(offset)
@@ -153,13 +156,13 @@ class GroupCursor(Cursor):
         return True
 
     def release(self) -> None:
-        """Examine the messages again that have waited for a former log."""
+        """Queue the messages that have waited for a former log, so that they are examined again."""
         self._returned = sorted(self._returned + self._behind_former)
         self._behind_former, self._postponed = [], NO_ITEMS
 
     def reconsider(self) -> None:
         if self._aside:
-            self.exact_until = self.next_offset  # as in `to_store`, which may not have seen them
+            self.exact_until = self.next_offset  # a crash must not repeat all messages since the first held-back one
         self._returned, self._aside = sorted(self._returned + self._aside), []
         self.wake()
 
@@ -170,7 +173,7 @@ class GroupCursor(Cursor):
         self.wake()
 
     def _add_returned(self, offset: int) -> None:
-        """Let a message wait for a member, once. After a crash, two members may have had it."""
+        """Queue an offset for redelivery, unless it is waiting already. After a crash, two members may return it."""
         index = bisect_left(self._returned, offset)
         if self._returned[index : index + 1] != [offset] and offset not in chain(self._aside, self._behind_former):
             self._returned.insert(index, offset)
@@ -183,7 +186,8 @@ class GroupCursor(Cursor):
         go to other members after a crash.
         """
         if self._returned or self._aside or self._behind_former:
-            self.exact_until = self.next_offset  # otherwise a crash would repeat all messages since the first of them
+            # Otherwise a crash would repeat all messages since the oldest waiting one.
+            self.exact_until = self.next_offset
         lowest = min([self.first_waiting, lowest_in_flight, *self._aside, *self._postponed.values()])
         if lowest >= self.exact_until:
             return [lowest]
@@ -194,7 +198,7 @@ class GroupCursor(Cursor):
     def advance(self, budget: int) -> int:
         """Give up to `budget` records to members, returned ones first; return the number of records."""
         if self._postponed and MovedTopics(self).released():
-            self.exact_until = self.next_offset  # as in `to_store`, which may not have seen them
+            self.exact_until = self.next_offset  # a crash must not repeat all messages since the first postponed one
             self.release()
         if self.live and not self._returned:
             return 0
@@ -210,7 +214,10 @@ class GroupCursor(Cursor):
         return given
 
     def _records(self) -> Iterator[Record]:
-        """Yield the next records while they can be read, and report gaps. The caller passes each record."""
+        """Yield the next records that can be read now, and report gaps.
+
+        The caller must call `_pass_to` for each record before taking the next.
+        """
         refused, self._refused = self._refused, None
         if refused is not None and self.feed.log.log_start_offset <= refused[OFFSET] == self.first_waiting:
             yield refused
@@ -255,7 +262,7 @@ class GroupCursor(Cursor):
             elif self.next_offset == start:
                 return
             elif core.clock.monotonic() >= core.deliveries.turn_ends:
-                self.wake()  # a thousand batches may have no message for the group
+                self.wake()  # continue in the next turn, because there may be thousands of batches without a match
                 return
         if start >= self.feed.visible_end:
             go_live(self, router)

@@ -12,10 +12,10 @@ A QoS 2 message is sent only when the position of the group after it is stored, 
 packet id. After a crash, it is resent to the same session with the same packet id, or not at all. A group that has never
 had a persistent member ends with the broker, and doesn't wait for the disk.
 
-Only the logs with something to do take turns, and only positions that may have changed are examined when they are stored.
-So idle logs cost nothing, and neither do offline members (`offline_members`). A message that access rules deny to all online members
-is set aside while an offline member may get it, and later messages go on. All members learn about gaps in the log, or
-if none of them can, the next one that uses MQTT 5.
+Only the logs with something to do take turns, and only positions that may have changed are examined when they are
+stored. So idle logs cost nothing, and neither do offline members (`offline_members`). A message that access rules deny
+to all online members is held back while an offline member may get it, and later messages go on. All members learn about
+gaps in the log, or if none of them can, the next one that uses MQTT 5.
 """
 
 from __future__ import annotations
@@ -58,7 +58,8 @@ from .work_ahead import WorkAhead
 
 logger = logging.getLogger("highway.broker")
 
-# Sessions with messages of a group in flight that are examined at once when a member goes offline (2 us each).
+# When a member goes offline, the group stores its positions at once only if at most this many sessions have its
+# messages in flight. Examining a session takes 2 us.
 MANY_HOLDERS = 100
 
 
@@ -87,7 +88,8 @@ class Member(Membership):
     def add(self, subscription: Subscription) -> None:
         if subscription.name not in self.subscriptions:
             self.session.subscriptions.count_added(subscription.name)
-        others = without(self.subscriptions, subscription.name)  # it becomes the newest one
+        # Re-insert the subscription at the end, so that it is the newest.
+        others = without(self.subscriptions, subscription.name)
         self.subscriptions = with_item(others, subscription.name, subscription)
         self._use_newest()
 
@@ -136,7 +138,8 @@ class OnlineMember(OnlineReader):
 
     def __init__(self, reader: Member, recipient: Recipient) -> None:
         super().__init__(reader, recipient)
-        self._unread: list[GroupCursor] = []  # positions that were before the member's `replay-until` at the last look
+        # Cursors that had not reached the member's `replay-until` at the last check.
+        self._unread: list[GroupCursor] = []
         ahead_ms = recipient.core.settings.share_ahead_ms
         is_limited = ahead_ms is not None and not recipient.has_receive_maximum
         self.ahead = WorkAhead(recipient, ahead_ms or 0) if is_limited else None
@@ -154,7 +157,10 @@ class OnlineMember(OnlineReader):
         return quota if self.ahead is None else min(quota, self.ahead.room + self.ahead.expected_without_id)
 
     def decide_options(self, topic_name: bytes, granted: Sequence[Subscription]) -> DeliveryOptions:
-        """Return how the member gets messages on a topic: NOTHING if it has no right to the subscription."""
+        """Return the member's delivery options for a topic.
+
+        The result is DENIED if only the topic is denied, and NOTHING if the whole subscription is denied.
+        """
         allowed = self.recipient.may(self.reader.right, topic_name)
         if allowed:
             return granted[0].options
@@ -166,7 +172,7 @@ class OnlineMember(OnlineReader):
         return DENIED if selects else NOTHING
 
     def may_replay(self, topic_name: bytes) -> bool:
-        """Return whether the client's rights allow messages on a topic that are older than the group."""
+        """Return whether the client has the `replay` permission, which messages older than the group need."""
         return bool(self.recipient.may(Right.REPLAY, topic_name))
 
     def can_take(self, *, is_logged: bool = True) -> bool:
@@ -195,7 +201,7 @@ class OnlineMember(OnlineReader):
             return False
         while self._unread and not self._is_unread(self._unread[-1]):
             self._unread.pop()
-        if not self._unread:  # messages may have been returned in the others since
+        if not self._unread:  # recheck all cursors, because members may have returned messages since the last check
             self._unread = list(filter(self._is_unread, self.reader.group.cursors.values()))
         for cursor in self._unread[-1:]:
             cursor.feed.wake_on_advance(cursor)
@@ -212,32 +218,38 @@ class Group(Reader, Consumer):
         self.core = core
         self.source = source
         self.topic_filter = topic_filter
-        self.members: dict[Session, Member] = {}  # all sessions that subscribe, online or offline; none after its end
+        # All subscribed sessions, online or offline; empty once the group has ended.
+        self.members: dict[Session, Member] = {}
         self.cursors: dict[Feed, GroupCursor] = {}
         self.dirty = False  # positions moved since they were stored: the next `checkpoint` stores them
         self.router = router
         self.loaded = ()
-        self._end_membership: Callable[[Member], None] = lambda _: None  # see `begin`
+        # Called at a member's `replay-until`; set by `begin`.
+        self._end_membership: Callable[[Member], None] = lambda _: None
         self._filters = frozenset([topic_filter])
         self._ending: set[OnlineMember] = set()  # online members with a `replay-until`
-        self.is_durable = False  # it has had a persistent member, so a crash may not end it
-        # Each cursor is due, following, or idle at a position that stands still.
-        self._due: OrderedDict[GroupCursor, None] = OrderedDict()  # in the order of their turns
-        self._following: set[GroupCursor] = set()  # idle ones that move with the end of their log
-        self._moved: dict[GroupCursor, None] = {}  # what is stored of these may be out of date
-        self._with_aside: set[GroupCursor] = set()  # these have set messages aside
+        self.is_durable = False  # whether the group has ever had a persistent member, and so may survive a crash
+        # Each cursor is in `_due`, in `_following`, or idle at a fixed position in a single-topic log.
+        self._due: OrderedDict[GroupCursor, None] = OrderedDict()  # cursors with work to do, in round-robin order
+        self._following: set[GroupCursor] = set()  # idle cursors that move with the end of their log
+        self._moved: dict[GroupCursor, None] = {}  # cursors whose stored position may be out of date
+        self._with_aside: set[GroupCursor] = set()  # cursors that hold messages back for offline members
         self._offline = OfflineMembers(core.caches)
-        self._wanting_history: set[Member] = set()  # see `Member.requests_history`
-        self.routed = Subscription(source, topic_filter, 2)  # the only entry of the group in the router
+        self._wanting_history: set[Member] = set()  # members that asked for messages older than the group
+        # The one subscription that represents all members in the router.
+        self.routed = Subscription(source, topic_filter, 2)
         self.holders: set[Session] = set()  # sessions that may have messages of the group in flight
-        self.active_holders: set[Session] = set()  # those that are online, or haven't stored these messages
-        self._holders_kept = 0  # when sessions without a message in flight were last removed from `holders`
+        # The `holders` that are online, or whose in-flight messages aren't stored.
+        self.active_holders: set[Session] = set()
+        self._holders_kept = 0  # the size of `holders` after `checkpoint` last pruned it
         self._logs_seen = -1  # value of `Logs.begun` when cursors were last added for new logs
-        self._online: OrderedDict[OnlineMember, None] = OrderedDict()  # in the order of their turns
+        self._online: OrderedDict[OnlineMember, None] = OrderedDict()  # online members, in round-robin order
         # The packets and the offsets for each member, until the end of this turn.
         self._given: dict[OnlineMember, tuple[Outlet, list[int]]] = {}
-        self.matches = ComputedCache(core.caches, partial(matches, topic_filter))  # by topic name
-        self._unreported: list[tuple[str, Gap]] = []  # for the next MQTT 5 member, because there was none
+        # Topic name -> whether it matches the group's filter.
+        self.matches = ComputedCache(core.caches, partial(matches, topic_filter))
+        # Gaps found while no member used MQTT 5; the next MQTT 5 member is notified of them.
+        self._unreported: list[tuple[str, Gap]] = []
 
     @property
     def name(self) -> str:
@@ -270,11 +282,11 @@ class Group(Reader, Consumer):
     # Positions.
 
     def has_cursor(self, cursor: Cursor) -> bool:
-        """Return False for a cursor that is left only because a message in flight refers to it."""
+        """Return whether the group still uses a cursor. A message in flight may refer to a removed cursor."""
         return self.cursors.get(cursor.feed) is cursor
 
     def note_move(self, cursor: GroupCursor) -> None:
-        """Have a position examined when positions are stored next."""
+        """Mark a cursor as moved, so that the next `puts` checks whether its position must be stored."""
         if self.has_cursor(cursor):
             self._moved[cursor] = None
 
@@ -335,7 +347,7 @@ class Group(Reader, Consumer):
             position.advance(1)  # reports that the messages are gone
             position.report_gap(position.next_offset, feed.visible_end)
         self._forget(position)
-        self.wake()  # another log may have waited for this one
+        self.wake()  # a cursor in another log may have been waiting for the removed log
         return puts
 
     def close(self) -> None:
@@ -351,7 +363,8 @@ class Group(Reader, Consumer):
         puts: Puts = []
         in_flight, unstored = self._lowest_in_flight(), cache(self.unstored_offsets)
         for cursor in list(self._moved if cursors is None else cursors):
-            if cursor not in in_flight:  # otherwise an acknowledgement changes it
+            # A cursor with messages in flight stays marked, because acknowledgements will change its stored position.
+            if cursor not in in_flight:
                 self._moved.pop(cursor, None)
             offsets = cursor.to_store(in_flight.get(cursor, cursor.next_offset), unstored)
             if offsets != cursor.stored:
@@ -363,7 +376,10 @@ class Group(Reader, Consumer):
         return puts
 
     def add_holder(self, session: Session, *, is_active: bool = True) -> None:
-        """Note that a session has messages of the group in flight; `is_active` unless it is offline and has stored them."""
+        """Record that a session has messages of the group in flight.
+
+        Pass `is_active=False` if the session is offline and has stored them.
+        """
         self.holders.add(session)
         if is_active:
             self.active_holders.add(session)
@@ -403,7 +419,8 @@ class Group(Reader, Consumer):
     def checkpoint(self) -> Puts:
         """Return the changes that store the positions, and reset `dirty`; see `PositionStore`."""
         self.dirty = False
-        if len(self.holders) > 2 * self._holders_kept:  # sessions that have left the group say nothing when they end
+        # Prune occasionally, because the group isn't told when a former member's session ends.
+        if len(self.holders) > 2 * self._holders_kept:
             self.holders = {session for session in self.holders if session.inflight}
             self._holders_kept = len(self.holders)
         self._moved.update(dict.fromkeys(self._following))
@@ -434,7 +451,8 @@ class Group(Reader, Consumer):
 
     def join(self, session: Session, subscription: Subscription) -> Member:
         """Add a subscription of a session, and return its membership."""
-        # When a member joins, the group has a position in each of its logs. So the oldest one stands for its start.
+        # Use the oldest member's start time for the group. That is safe, because the group already has a position in
+        # each log that it was reading when that member joined.
         self.routed.begin_by(subscription.begun_ms)
         member = self.members.get(session)
         if member is None:
@@ -450,11 +468,11 @@ class Group(Reader, Consumer):
         """End a group without members; return the changes that delete its positions."""
         self.close()
         puts = self.drop_puts(self.cursors)
-        self.cursors, self.loaded = {}, ()  # both refer to the group
+        self.cursors, self.loaded = {}, ()  # break the reference cycles: cursors and loaders refer to the group
         return puts
 
     def member_changed(self, member: Member) -> None:
-        """Note that a member has joined, left, come online or gone offline, or has other options or rights."""
+        """Note that a member has joined, left, come online or gone offline, or has other options or permissions."""
         session, is_member = member.session, bool(member.subscriptions)
         self.is_durable |= session.persistent
         if is_member and member.online is None:
@@ -508,14 +526,17 @@ class Group(Reader, Consumer):
                     self.give_turn(cursor)
 
     def reconsider(self) -> None:
-        """Offer the messages that were set aside again, because the members or their rights have changed."""
+        """Retry the messages held back for offline members, because the members or their permissions have changed."""
         while self._with_aside:
             self._with_aside.pop().reconsider()
 
     def _next_member(
         self, topic_name: bytes, cursor: GroupCursor | None = None, offset: int = 0
     ) -> OnlineMember | None:
-        """Return the next member in turn that may get a message, in a log or not, and can take it now; or None."""
+        """Return the next member, round-robin, that may read a message and can take it now; or None.
+
+        `cursor` is None for a message that is in no log.
+        """
         for _ in range(len(self._online)):
             member = next(iter(self._online))
             self._online.move_to_end(member)
@@ -558,13 +579,13 @@ class Group(Reader, Consumer):
                 self._due.move_to_end(cursor)
                 may_wait |= bool(cursor.feed.former_logs)
             else:
-                break  # it is the first one when a member has room again
+                break  # no member can take a message; this cursor stays first in line
             budget -= given
             if budget <= 0:
                 return True
         for member in [member for member in self._ending if member.has_ended()]:
             self._end_membership(member.reader)
-        # A cursor may have waited for one in another log.
+        # Ask for another turn if a cursor has moved, because a moved topic in another log may be waiting for it.
         return has_moved and may_wait
 
     def sees_offsets(self, _feed: Feed) -> bool:
@@ -589,7 +610,8 @@ class Group(Reader, Consumer):
         if member is None:
             if self._pass_over(cursor, topic_name, offset):
                 return True
-            # A member with free places in its window only waits for its rate to be measured, and isn't behind.
+            # The group isn't behind if only `share_ahead` holds a member back: that window grows as the member's rate
+            # is measured.
             if not any(other.room <= 0 < other.recipient.inflight.quota for other in self._online):
                 cursor.note_behind()
             return False
@@ -607,13 +629,13 @@ class Group(Reader, Consumer):
         return is_given
 
     def _pass_over(self, cursor: GroupCursor, topic_name: bytes, offset: int) -> bool:
-        """Skip a message or set it aside if no online member may ever get it, and return whether this was done.
+        """Skip or hold back a message that no online member may ever get; return whether the cursor can move on.
 
-        This is the case if access rules deny its topic. Members without a right to the subscription (NOTHING) are
+        This is the case if access rules deny its topic. Members without permission for the subscription (NOTHING) are
         ignored. If all online members are such members, the group waits for another one.
 
         It is also the case for messages that are older than the group when all members that requested them have left,
-        and no online member has the right to them.
+        and no online member has the `replay` permission for them.
         """
         is_unwanted = offset < cursor.history_until and not self._wanting_history
         if is_unwanted and not any(member.may_replay(topic_name) for member in self._online):
@@ -631,7 +653,7 @@ class Group(Reader, Consumer):
         return True
 
     def _is_awaited(self, topic_name: bytes) -> bool | None:
-        """Return whether an absent member may get the messages on a topic; None: the group is woken when that is known."""
+        """Return whether an offline member may read a topic. None means not known yet: the group will be woken."""
         is_awaited = self._offline.may_get(self.core.settings, topic_name)
         if is_awaited is None:
             self.wake()
@@ -640,7 +662,7 @@ class Group(Reader, Consumer):
     def flush(self, cursor: GroupCursor) -> None:
         """Send each member the packets of this turn.
 
-        Everything that must be stored before is stored atomically.
+        In a durable group, QoS 2 messages wait until their packet ids and the group's position are stored atomically.
         """
         given, self._given = self._given, {}
         holders = [member.reader.session for member in given if member.recipient.inflight]
@@ -657,7 +679,7 @@ class Group(Reader, Consumer):
             outlet.flush(partial(self._take_back, member.reader.session, cursor, offsets) if waits else None)
 
     def _take_back(self, session: Session, cursor: GroupCursor, offsets: list[int]) -> None:
-        """Deliver QoS 2 messages to another member, because a session ends whose client has not been sent them."""
+        """Return QoS 2 messages to the group, because the member's session ends before they were sent."""
         unsent = set(offsets)
         for packet_id, (position, where, state) in list(session.inflight):
             if position is cursor and state == SENT_2 and isinstance(where, int) and where in unsent:

@@ -21,14 +21,14 @@ TURN_MEMBERS = 200
 
 
 class Reading(NamedTuple):
-    """What access rules know of a member, and the right that it needs."""
+    """The names that access rules use for a group member, and the permission that the member needs."""
 
     user: str | None
     client_id: str
     right: Right
 
 
-_Place = tuple[bool, Right, int]  # whether members are anonymous, their right, and `OwnRule.place`
+_Place = tuple[bool, Right, int]  # (is anonymous, needed permission, `OwnRule.place`)
 
 
 class _Kind(NamedTuple):
@@ -38,9 +38,9 @@ class _Kind(NamedTuple):
 
     @property
     def exceptions(self) -> set[tuple[bytes, _Place]]:
-        """Return the filter and place of each rule that can turn a denial into a right.
+        """Return the filter and place of each own rule that can allow a topic which the common rules deny.
 
-        For a replay, a rule that denies can do that too, by hiding another one: see `RuleSet.deciding`.
+        For a replay, a deny rule can have that effect too, by hiding another deny rule: see `RuleSet.deciding`.
         """
         rules = [rule for rule in self.rules if rule.allow or self.right is Right.REPLAY]
         return {(rule.topic_filter, (self.is_anonymous, self.right, rule.place)) for rule in rules}
@@ -48,7 +48,7 @@ class _Kind(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _Members:
-    """The members of one kind."""
+    """A count of the offline members that have equal access rules, with one of them as an example."""
 
     kind: _Kind
     example: Reading
@@ -62,10 +62,10 @@ class _Index:
     settings: BrokerSettings
     caches: ClientCaches
     of_member: dict[Hashable, _Members] = field(default_factory=dict)
-    # By whether they are anonymous and by right, which is all that the common rules depend on.
+    # Keyed by (is anonymous, needed permission), because the common rules depend on nothing else.
     kinds: dict[tuple[bool, Right], dict[_Kind, _Members]] = field(default_factory=dict)
     by_filter: TopicMap[dict[_Place, set[_Members]]] = field(default_factory=TopicMap)
-    answers: dict[bytes, bool] = field(default_factory=dict)  # by topic name
+    answers: dict[bytes, bool] = field(default_factory=dict)  # cached results of `may_get`, by topic name
 
     def add(self, member: Hashable, reading: Reading) -> None:
         kind = _Kind(reading.user is None, reading.right, self.settings.rules.own_rules(*reading))
@@ -100,7 +100,8 @@ class _Index:
     def may_get(self, topic_name: bytes) -> bool:
         answer = self.answers.get(topic_name)
         if answer is None:
-            candidates = self._candidates(sensor_of(topic_name) or topic_name)  # an alarm needs both rights
+            # An alarm also needs permission for its sensor's topic, so search by that topic.
+            candidates = self._candidates(sensor_of(topic_name) or topic_name)
             answer = any(self.settings.may_allow(*one.example, topic_name) for one in candidates)
             self.caches.remember(self.answers, topic_name, answer)
         return answer
@@ -128,7 +129,7 @@ class OfflineMembers:
         self._caches = caches
         self._readings: dict[Hashable, Reading] = {}
         self._index: _Index | None = None
-        self._unindexed: dict[Hashable, Reading] = {}  # while there is an index
+        self._unindexed: dict[Hashable, Reading] = {}  # members that have yet to be added to `_index`, if it exists
 
     def add(self, member: Hashable, reading: Reading) -> None:
         """Add a member, or replace what is known of it."""

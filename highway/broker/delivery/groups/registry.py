@@ -70,7 +70,10 @@ def groups_in_flight(session: Session) -> list[Group]:
 
 
 def return_unacknowledged(session: Session) -> None:
-    """Give the QoS 1 messages that an offline session has of groups to their next members. Its client may never return."""
+    """Return an offline session's unacknowledged QoS 1 messages to their groups, for other members.
+
+    The session's client may never reconnect.
+    """
     inflight = session.inflight
     returned = {
         packet_id: (cursor, where, state)
@@ -80,14 +83,15 @@ def return_unacknowledged(session: Session) -> None:
     for packet_id, entry in returned.items():
         return_to_group(entry)
         session.notices.put_back(packet_id)
-    if not inflight.stored.keys().isdisjoint(returned):  # the positions are stored first, so that a crash loses none
+    # Store the groups' positions before the session drops the messages, so that a crash loses none.
+    if not inflight.stored.keys().isdisjoint(returned):
         session.core.store([put for group in groups_in_flight(session) for put in group.puts()], Durability.FAST)
     if returned:
         inflight.remove(returned)
 
 
 def report_abandoned(session: Session) -> None:
-    """Count and log the QoS 2 messages of groups that end with a session, and that its client may not have got.
+    """Count and log the unacknowledged QoS 2 group messages of a session that is ending, which may be lost.
 
     No other member may get them: 5.0 [MQTT-4.8.2-5].
     """
@@ -103,6 +107,6 @@ def return_to_group(entry: Entry) -> None:
     """Return a message that a session will not acknowledge to its group, for another member, except for QoS 2."""
     cursor, where, state = entry
     if isinstance(cursor, GroupCursor) and isinstance(where, int):
-        cursor.reader.mark_dirty()  # its stored position may depend on this message
+        cursor.reader.mark_dirty()  # the group's stored position may depend on this message
         if state == SENT_1:
             cursor.redeliver(where)

@@ -1,8 +1,8 @@
-"""The small window of a group's member, with `limits.share_ahead`.
+"""The reduced in-flight window of a group member, which `limits.share_ahead` enables.
 
-A member gets a few messages, and as many more as it acknowledges in that time. The others wait in the log for the members
-that are quicker, or that join later. Only the group's own messages count, so the client's other subscriptions neither
-fill this window nor enlarge it.
+A member gets `MIN_AHEAD` messages, plus as many as it acknowledges within `share_ahead`. Further messages wait in the
+log for the members that are quicker, or that join later. Only the group's own messages count, so the client's other
+subscriptions neither fill this window nor enlarge it.
 
 It is not the default, because a worker that acknowledges only after more than `MIN_AHEAD` messages would wait for ever.
 """
@@ -13,7 +13,7 @@ MIN_AHEAD = 20
 
 
 class _Rate:
-    """About how many messages were counted in the second before the last count."""
+    """A moving estimate of messages per second. It is updated only by `count`."""
 
     __slots__ = ("_counted_at", "per_second")
 
@@ -34,9 +34,9 @@ class WorkAhead:
     def __init__(self, recipient: Recipient, ahead_ms: int) -> None:
         self._recipient = recipient
         self._ahead_s = ahead_ms / 1000
-        self._packet_ids: set[int] = set()  # of the group's unacknowledged messages
+        self._packet_ids: set[int] = set()  # packet ids of the member's unacknowledged messages from this group
         self._acknowledged = _Rate()
-        self._without_id = _Rate()  # messages with QoS 0
+        self._without_id = _Rate()  # the rate of QoS 0 messages, which have no packet id
 
     @property
     def room(self) -> int:
@@ -45,7 +45,7 @@ class WorkAhead:
 
     @property
     def expected_without_id(self) -> int:
-        """Return how many messages with QoS 0 the member is likely to take in addition, which need no room."""
+        """Estimate how many QoS 0 messages the member takes within `share_ahead`. They don't use its window."""
         return int(self._ahead_s * self._without_id.per_second)
 
     def note_given(self, packet_id: int) -> None:
