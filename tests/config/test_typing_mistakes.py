@@ -51,6 +51,7 @@ def load(folder, right="", typed="", ending="\n"):
         ("ts", "ts,", "time_field: the ',' at the end"),
         ("ts", 'ts\n    time_format: "%d.%m.%Y %H:MM"', "'MM' has no '%'"),
         ("ts", 'ts\n    time_format: "%d.%M.%Y %H:%m"', "%m is the month"),
+        ("ts", 'ts\n    time_format: "%m/%d/%Y %H:%M %p"', "write %I"),
         ("unit: C", "path: t, temp", "'t, temp' is one path"),
         ("cold/+", "cold/ #", "write 'cold/#'"),
         ("http: {", "http: {bind: '127.0.0,1', ", "looks like no IP address"),

@@ -101,6 +101,8 @@ def _entry_mistakes(document: Document, path: KeyPath, entry: TopicSection) -> I
         yield (*path, "time_format"), f"{letters[0]!r} has no '%', and matches only itself; write a time as %H:%M:%S"
     if codes := _MONTH_OR_MINUTE.search(entry.time_format or ""):
         yield (*path, "time_format"), f"check {codes[0]!r}: %m is the month, and %M the minute"
+    if {"%H", "%p"} <= set(re.findall("%.", entry.time_format or "")):
+        yield (*path, "time_format"), "%p is ignored with %H, so 3:00 PM is read as 03:00; write %I for a 12-hour clock"
 
 
 def _equals_mistake(text: str, *, is_quoted: bool) -> str:
