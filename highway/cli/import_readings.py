@@ -3,8 +3,9 @@
 import base64
 import fcntl
 import hashlib
+import json
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 from itertools import groupby, takewhile
@@ -12,27 +13,29 @@ from operator import itemgetter
 from pathlib import Path
 
 from highway.broker.extensions.replay_requests import From, FromKind
-from highway.cli.admin_socket import ask
+from highway.cli.admin_socket import ask, listed
 from highway.cli.exits import CommandError, Exit
-from highway.cli.import_preview import preview_lines, preview_of
-from highway.cli.output import print_object, progress, remark, size, wants_json
+from highway.cli.import_preview import preview_lines, preview_of, preview_of_removal
+from highway.cli.output import Row, print_object, progress, remark, size, wants_json
 from highway.cli.query.source import Request, SelectedReadings
 from highway.cli.terminal import say
 from highway.clock import SystemClock
 from highway.config.text_files import is_special_file, why_unreadable
 from highway.descriptions import Description
-from highway.importing.readings.checked_file import CheckedFile
+from highway.importing.readings.checked_file import CheckedFile, topics_in
 from highway.importing.readings.formats import open_table
 from highway.importing.readings.options import Options, Target
-from highway.importing.readings.plan import Plan
+from highway.importing.readings.plan import Plan, compared_period
+from highway.importing.readings.removal import Removal
 from highway.importing.readings.spool import Spool
-from highway.importing.readings.table import UnusableFileError
+from highway.importing.readings.table import Advance, UnusableFileError
 from highway.importing.readings.time_columns import time_names_of
 from highway.log_lines import counted
 from highway.readings.imports import FILE_ID_BYTES
 from highway.readings.selection import Period
 
 _REQUEST_BYTES = 128 * 1024  # and one more record; the broker accepts 1 MiB, and appends a request without a pause
+_RUN_AGAIN = "run it again: the same command completes it, and stores nothing twice"
 
 
 def period_between(start: From, until: From) -> Period:
@@ -44,25 +47,57 @@ def period_between(start: From, until: From) -> Period:
 
 def import_readings(path: Path, options: Options, data_dir: Path, *, applies: bool) -> None:
     """Print what the import of a file changes, and store that if it `applies`. Raises CommandError."""
-    with _explained_errors(path), _locked(path, options) as file_id, closing(Spool()) as spool:
+    with _explained_errors(path, applies=applies), _locked(path, options) as file_id, closing(Spool()) as spool:
         file = _check(path, options, data_dir, spool)
         plan = Plan(file, file_id, spool)
         _compare(plan, file, data_dir)
         _check_space(plan, file)
         preview = preview_of(file, plan, spool)
-        for line in () if wants_json() else preview_lines(preview):
-            say(line)
+        _show(preview)
         if applies:
-            _send(spool, plan, data_dir)
+            with progress("storing  ", plan.bytes_by_log.total()) as advance:
+                _send(spool.records(), data_dir, advance)
     print_object(preview | {"applied": applies}, [f"imported {counted(plan.new, 'reading')}"] if applies else [])
     if not applies:
         remark("nothing was stored; add --apply to import")
 
 
+def remove_readings(path: Path, options: Options, data_dir: Path, *, applies: bool) -> None:
+    """Print the readings that a file has imported, and remove them if `applies` is set. Raises CommandError."""
+    with _explained_errors(path, applies=applies), _locked(path, options) as file_id:
+        topics = (
+            {options.topic} if options.topic else topics_in(open_table(path, options, options.time_columns), options)
+        )
+        request = Request((), _filter_for(list(topics)), From(FromKind.EARLIEST), From(FromKind.LATEST), None)
+        stored = SelectedReadings(data_dir, request)
+        removal = Removal(file_id, topics, stored.all_imported())
+        _warn_of_damage(stored)
+        if not removal.readings:
+            what = f"nothing to remove: no readings of {path} are stored in {listed(topics)}"
+            hint = "--remove needs the unchanged file, and the same --from, --until and --where as the import"
+            raise CommandError(f"{what}; {hint}", Exit.NOT_FOUND)
+        preview = preview_of_removal(removal, options)
+        _show(preview)
+        if applies:
+            _send(removal.records(), data_dir, lambda _: None)
+    print_object(preview | {"applied": applies}, [f"removed {counted(removal.readings, 'reading')}"] if applies else [])
+    if not applies:
+        remark("nothing was removed; add --apply to remove these readings")
+
+
+def _show(preview: Row) -> None:
+    for line in () if wants_json() else preview_lines(preview):
+        say(line)
+
+
 @contextmanager
-def _explained_errors(path: Path) -> Iterator[None]:
+def _explained_errors(path: Path, *, applies: bool) -> Iterator[None]:
     try:
         yield
+    except KeyboardInterrupt:
+        if not applies:
+            raise
+        raise CommandError(f"the change was interrupted; {_RUN_AGAIN}") from None
     except UnusableFileError as error:
         place = path if error.line is None else f"{path}, line {error.line}"
         raise CommandError(f"{place}: {error}; nothing was stored", Exit.USAGE) from error
@@ -90,6 +125,9 @@ def _locked(path: Path, options: Options) -> Iterator[bytes]:
             pass  # NFS locks only files that are open for writing
         digest = hashlib.file_digest(file, "sha256")
         digest.update(b"%d %d" % options.period)  # replacing a part of a file must leave its other parts
+        if options.conditions:  # without --where, the id must equal the one that earlier releases stored
+            conditions = sorted((column.casefold().split(), value) for column, value in options.conditions)
+            digest.update(json.dumps(conditions).encode())
         yield digest.digest()[:FILE_ID_BYTES]
 
 
@@ -116,11 +154,15 @@ def _check(path: Path, options: Options, data_dir: Path, spool: Spool) -> Checke
 
 def _compare(plan: Plan, file: CheckedFile, data_dir: Path) -> None:
     topic_filter = _filter_for([sensor.topic for sensor in file.sensors.values()])
-    start, until = (From(FromKind.TIME, time_ms) for time_ms in file.period)
+    start, until = (From(FromKind.TIME, time_ms) for time_ms in compared_period(file.period))
     with progress("comparing", file.readings) as advance:
         stored = SelectedReadings(data_dir, Request((), topic_filter, start, until, None))
         plan.compare_with(stored.read_for_import())
         plan.make_records(advance)
+    _warn_of_damage(stored)
+
+
+def _warn_of_damage(stored: SelectedReadings) -> None:
     for warning in [*stored.warnings(), *stored.faults.values()]:
         say(f"highway: {warning}", err=True)
 
@@ -145,20 +187,19 @@ def _check_space(plan: Plan, file: CheckedFile) -> None:
             raise CommandError(f"{what}: {hint}; nothing was stored", Exit.REFUSED)
 
 
-def _send(spool: Spool, plan: Plan, data_dir: Path) -> None:
-    with progress("storing  ", plan.bytes_by_log.total()) as advance:
-        for log, records, byte_count in _requests(spool):
-            try:
-                ask(data_dir, "POST", "imports", body=records, log=log)
-            except CommandError as error:
-                hint = "the import may be incomplete; the same command completes it, and stores nothing twice"
-                raise CommandError(f"{error.message}\n{hint}", Exit(error.exit_code)) from error
-            advance(byte_count)
+def _send(records: Iterable[tuple[str, str, bytes]], data_dir: Path, advance: Advance) -> None:
+    for log, body, byte_count in _requests(records):
+        try:
+            ask(data_dir, "POST", "imports", body=body, log=log)
+        except CommandError as error:
+            text = f"{error.message}\nthe change may be incomplete; {_RUN_AGAIN}"
+            raise CommandError(text, Exit(error.exit_code)) from error
+        advance(byte_count)
 
 
-def _requests(spool: Spool) -> Iterator[tuple[str, list[tuple[str, str]], int]]:
+def _requests(all_records: Iterable[tuple[str, str, bytes]]) -> Iterator[tuple[str, list[tuple[str, str]], int]]:
     """Yield a log, some of its records as the broker takes them, and their size."""
-    for log, of_log in groupby(spool.records(), key=itemgetter(0)):
+    for log, of_log in groupby(all_records, key=itemgetter(0)):
         records: list[tuple[str, str]] = []
         byte_count = 0
         for _, topic, payload in of_log:

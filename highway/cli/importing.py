@@ -101,9 +101,24 @@ def _field(text: str) -> tuple[str, str]:
     return name, column or name
 
 
+def _condition(text: str) -> tuple[str, str]:
+    column, equals, value = map(str.strip, text.partition("="))
+    if not column or not equals:
+        raise click.BadParameter(f"{text!r} is not COLUMN=VALUE; write it as meter=hall, or as 'Meter ID=4711'")
+    return column, value
+
+
 @importing.command()
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @click.option("-t", "--topic", metavar="TOPIC", help="The sensor's topic.  [default: the column `topic`]")
+@click.option(
+    "--where",
+    "conditions",
+    metavar="COLUMN=VALUE",
+    type=_condition,
+    multiple=True,
+    help="Select the rows with this value, such as one sensor's. May be repeated for other columns.",
+)
 @click.option(
     "--time-column",
     "time_columns",
@@ -113,7 +128,10 @@ def _field(text: str) -> tuple[str, str]:
 )
 @click.option("--time-format", metavar="FORMAT", type=_time_format, help="Such as '%d/%m/%Y %H:%M', or s or ms.")
 @click.option(
-    "--time-zone", metavar="ZONE", type=_zone, help="Such as Europe/Berlin or +01:00.  [default: the entry's, or UTC]"
+    "--time-zone",
+    metavar="ZONE",
+    type=_zone,
+    help="Such as Europe/Berlin or +01:00.  [default: the header's, the entry's, or UTC]",
 )
 @click.option(
     "--field",
@@ -131,11 +149,12 @@ def _field(text: str) -> tuple[str, str]:
 @click.option(
     "--replace", "replaces", is_flag=True, help="Supersede the topic's earlier imports of this file or period."
 )
-@click.option("--apply", is_flag=True, help="Store the readings.")
+@click.option("--remove", is_flag=True, help="Undo the import of this file with the same --from, --until and --where.")
+@click.option("--apply", is_flag=True, help="Store or remove the readings.")
 @broker_options
 @json_option
 def readings(
-    file: Path, *, decimal: str | None, start: str, until: str, apply: bool, data_dir: Path, **others: Any
+    file: Path, *, decimal: str | None, start: str, until: str, remove: bool, apply: bool, data_dir: Path, **others: Any
 ) -> None:
     """Add the readings in a CSV, JSON Lines or Parquet file to the history of a running broker.
 
@@ -145,9 +164,9 @@ def readings(
     Charts and queries read imported readings. Alarms, last values, subscribers, bridges and sinks don't.
 
     Exit code 2 when a row or a topic can't be imported, 6 when the history has no space for the readings. In both cases,
-    nothing is stored.
+    nothing is stored. Exit code 3 when --remove finds nothing to remove.
     """
-    from highway.cli.import_readings import import_readings, period_between  # noqa: PLC0415  slow to import
+    from highway.cli.import_readings import import_readings, period_between, remove_readings  # noqa: PLC0415  slow
     from highway.importing.readings.options import Options  # noqa: PLC0415
 
     period = period_between(parse_position(start), parse_position(until))
@@ -156,4 +175,9 @@ def readings(
         check_topic_name(options.topic)
     if len({column for _, column in options.fields}) < len(options.fields):
         raise click.UsageError("--field names a column twice")
-    import_readings(file, options, data_dir, applies=apply)
+    if len(dict(options.conditions)) < len(options.conditions):
+        raise click.UsageError("--where names a column twice; run the command once for each value")
+    if remove and options.replaces:
+        raise click.UsageError("--remove imports nothing, so leave out --replace")
+    run = remove_readings if remove else import_readings
+    run(file, options, data_dir, applies=apply)

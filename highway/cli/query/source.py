@@ -124,9 +124,13 @@ class _Log:
         yield from self._imported()
         yield from self._published(prefers_messages=prefers_messages)
 
-    def read_for_import(self) -> Iterator[Part | BlockPart]:
+    def all_imported(self) -> Iterator[BlockPart]:
         if self._imports is not None:
             yield from self._imports.parts(0, Period())
+
+    def read_for_import(self) -> Iterator[Part | BlockPart]:
+        if self._imports is not None:
+            yield from self.all_imported()
             yield from self._published(prefers_messages=False)
 
     def _published(self, *, prefers_messages: bool) -> Iterator[Part | BlockPart]:
@@ -357,6 +361,11 @@ class SelectedReadings:
         """
         for log in self._logs.values():
             yield from log.read_for_import()
+
+    def all_imported(self) -> Iterator[BlockPart]:
+        """Yield the imported readings of the selected topics, whatever the selected period."""
+        for log in self._logs.values():
+            yield from log.all_imported()
 
     def sample(self) -> Sample:
         filled = [log for log in self._logs.values() if log.may_have_readings]

@@ -11,6 +11,7 @@ from highway.readings.selection import Period
 from .fields import Fields, message_columns
 from .options import Options, Target
 from .repeated_hour import RepeatedHours
+from .row_filter import RowFilter
 from .spool import Spool
 from .table import Advance, Cells, Table, UnusableFileError, quoted
 from .time_columns import column_named, find_time_columns, missing_column, time_names_of
@@ -19,6 +20,23 @@ from .zones import FileZone
 
 # A chart expects no reading that is dated further ahead of the time at which it was stored.
 _MAX_LEAD_MS = 3_600_000
+
+
+def topics_in(table: Table, options: Options) -> set[str]:
+    """Return the values of the column `topic` in the rows that --where selects. Raises UnusableFileError."""
+    return {topic for _, topic, _ in _with_topics(table, RowFilter(table, options.conditions).rows(), options)}
+
+
+def _with_topics(table: Table, rows: Iterator[tuple[int, Cells]], options: Options) -> Iterator[tuple[int, str, Cells]]:
+    """Yield (line, text in the column `topic`, cells) for each row. With --topic, that column is optional."""
+    column = None
+    for line, cells in rows:
+        column = column or column_named("topic", cells) or ("topic" if options.topic else None)
+        if column is None:
+            error = missing_column("'topic'", cells, "name the sensor with --topic")
+            error.line = line
+            raise error
+        yield line, str(table.value(column, cells.get(column), is_text=True) or ""), cells
 
 
 class Layout:
@@ -36,7 +54,8 @@ class Layout:
             lambda: (self.time_text(cells) for _, cells in table.rows()),
             datetime.fromtimestamp(now_ms / 1000, UTC).date(),
         )
-        used = [*self.time_columns, column_named("topic", first_row) or "topic"]
+        selecting = ["topic", *(column for column, _ in options.conditions)]
+        used = [*self.time_columns, *(column_named(name, first_row) or name for name in selecting)]
         self.fields = Fields(table, first_row, used, description, options)
 
     def time_text(self, cells: Cells) -> str:
@@ -64,6 +83,7 @@ class CheckedFile:
         """`target_of` raises UnusableFileError for a topic that can't have imports."""
         self.table = table
         self.options = options
+        self.row_filter = RowFilter(table, options.conditions)
         self._target_of = target_of
         self._now_ms = now_ms
         self._by_cell: dict[str, Sensor] = {}  # by the text in the column `topic`
@@ -99,11 +119,8 @@ class CheckedFile:
             raise UnusableFileError(f"the file has no readings{where}", f"it was read as {self.table.summary}")
 
     def _readings(self, advance: Advance) -> Iterator[tuple[int, int, int, Any]]:
-        topic_column = None
-        for line, cells in self.table.rows(advance):
+        for line, topic, cells in _with_topics(self.table, self.row_filter.rows(advance), self.options):
             try:
-                topic_column = topic_column or self._topic_column(cells)
-                topic = str(self.table.value(topic_column, cells.get(topic_column), is_text=True) or "")
                 sensor = self._by_cell.get(topic) or self._add_sensor(topic, cells)
                 time_ms = self._time_of(sensor, line, cells)
                 content = sensor.layout.fields.content_of(line, cells)
@@ -115,16 +132,12 @@ class CheckedFile:
             else:
                 yield line, sensor.number, time_ms, content
 
-    def _topic_column(self, first_row: Cells) -> str:
-        column = column_named("topic", first_row)
-        if column is None and self.options.topic is None:
-            raise missing_column("'topic'", first_row, "name the sensor with --topic")
-        return column or "topic"
-
     def _add_sensor(self, cell: str, cells: Cells) -> Sensor:
         if self.options.topic and self._by_cell:
             what = f"the file has several topics, {quoted(next(iter(self._by_cell)))} and {quoted(cell)}"
-            raise UnusableFileError(what, "leave out --topic, which would mix their readings")
+            raise UnusableFileError(
+                what, "leave out --topic, which would mix their readings, or add --where topic=NAME"
+            )
         topic = self.options.topic or cell
         if not topic:
             raise UnusableFileError("the row has no topic", "add it, or delete the row")

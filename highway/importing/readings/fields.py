@@ -4,8 +4,10 @@ Readers then need no second rule for imported values: `path`, `scale` and `valid
 dots, so `gps.lat` needs no nested object.
 """
 
+from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 
 from highway.descriptions import DescribedField, Description
@@ -13,7 +15,9 @@ from highway.readings.adjusting import unscaled
 from highway.readings.decoding import WHOLE, parse_payload
 from highway.readings.values import to_level
 
+from .numbers import numbers_in
 from .options import Options
+from .row_filter import FirstValues
 from .table import Cells, Table, UnusableFileError, quoted
 from .time_columns import column_named
 
@@ -31,6 +35,28 @@ _MAX_COLUMNS = 10_000
 def message_columns(columns: Collection[str]) -> frozenset[str]:
     """Return the columns that are no fields if a file is one of Highway's exports; otherwise none."""
     return next((_MESSAGE_COLUMNS | signs for signs in _SIGNS_OF_EXPORT if signs.issubset(columns)), frozenset())
+
+
+def keys_of(content: Any) -> Collection[str]:
+    """Return the paths by which a reader finds the values of an imported payload."""
+    if isinstance(content, dict):
+        return content
+    return [WHOLE if isinstance(content, list) else _BARE]
+
+
+def field_names(content: Any, description: Description) -> frozenset[str]:
+    """Return the names of the fields in an imported payload."""
+    return _names_of(tuple(keys_of(content)), description)
+
+
+@lru_cache(1024)
+def _names_of(keys: tuple[str, ...], description: Description) -> frozenset[str]:
+    return frozenset(described_name(key, description) or key for key in keys)
+
+
+def described_name(key: str, description: Description) -> str | None:
+    """Return the name of the entry's field that reads a payload key, if there is one."""
+    return next((field.name for field in description.fields if key in field.paths), None)
 
 
 @dataclass
@@ -60,7 +86,7 @@ class Fields:
     def __init__(
         self, table: Table, first_row: Cells, used: Collection[str], description: Description, options: Options
     ) -> None:
-        """The columns `used` have the time and the topic."""
+        """`used` lists the time, topic and --where columns, which are imported only if --field names them."""
         self._table = table
         self._description = description
         self._is_raw = options.is_raw
@@ -72,6 +98,7 @@ class Fields:
             self._chosen = {"payload": WHOLE}
             self._is_raw = True
         self._is_bare = (set(self._chosen.values()) or first_row.keys() - self._ignored) == {_BARE}
+        self._first_cells: defaultdict[str, FirstValues] = defaultdict(FirstValues)
         self.by_column: dict[str, Field | None] = {}  # of all columns so far; None for one that isn't imported
 
     @property
@@ -79,12 +106,30 @@ class Fields:
         """The columns that could be fields, but aren't imported."""
         return [column for column, field in self.by_column.items() if field is None and column not in self._ignored]
 
+    def text_columns(self) -> dict[str, FirstValues]:
+        """Return the first values of the columns, imported or not, in which at least half of those values are text."""
+        return {
+            column: first
+            for column, first in self._first_cells.items()
+            if column not in self._ignored
+            and 2 * sum(self._is_text(column, cell) for cell in first.values) >= len(first.values)
+        }
+
+    def _is_text(self, column: str, cell: str) -> bool:
+        if (field := self.by_column[column]) and field.is_text:
+            return field.name != WHOLE
+        if not cell.isdigit() and numbers_in(cell):  # an ambiguous 1,234 in an unused column must not raise an error
+            return False
+        return isinstance(self._table.value(column, cell, is_text=False), str)
+
     def content_of(self, line: int, cells: Cells) -> Any:
         """Return the parsed payload for a row; None if it has no value. Raises UnusableFileError."""
         content: dict[str, Any] = {}
         for column, cell in cells.items():
             if column not in self.by_column:
                 self.by_column[column] = self._field_for(column)
+            if cell and isinstance(cell, str):
+                self._first_cells[column].add(cell)
             field = self.by_column[column]
             if field is None or (value := self._table.value(column, cell, is_text=field.is_text)) is None:
                 continue

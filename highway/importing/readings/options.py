@@ -19,6 +19,7 @@ class Options(NamedTuple):
     decimal_mark: str | None = None
     encoding: str | None = None
     period: Period = Period()
+    conditions: tuple[tuple[str, str], ...] = ()  # (column, value) for each --where
     replaces: bool = False
 
 

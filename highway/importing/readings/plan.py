@@ -4,9 +4,9 @@ Rows and stored readings are compared as multisets: of three identical rows, two
 that was interrupted anywhere is completed by running it again, and needs no state of its own.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import groupby, islice
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -15,13 +15,15 @@ from highway.descriptions import Description
 from highway.history.topic_blocks import MAX_STORED_BYTES
 from highway.readings.block_encoding import encode_block
 from highway.readings.blocks import MAX_READINGS
-from highway.readings.decoding import WHOLE, Decoder, FieldReader, parse_payloads
+from highway.readings.decoding import Decoder, FieldReader, parse_payloads
 from highway.readings.imports import Replacement, imported_block
 from highway.readings.runs import BlockPart, Run
 from highway.readings.selection import NO_END, Part, Period
 from highway.readings.values import to_level, to_text
 
 from .checked_file import CheckedFile, Sensor
+from .fields import described_name, field_names, keys_of
+from .overlap import MAX_SKEW_MS, Overlap
 from .spool import Moment, Spool
 from .table import Advance, UnusableFileError
 
@@ -47,6 +49,10 @@ class Plan:
         # Readings of earlier imports, by (sensor, file id).
         self._superseded: Counter[tuple[int, bytes]] = Counter()
         self._spared: Counter[tuple[int, bytes]] = Counter()
+        self.from_same_file = 0  # readings that this file imported earlier, and that share a field with its rows
+        self.replaceable = 0  # imported readings that --replace would supersede, and that share a field with the rows
+        self.lost_by_replace: set[str] = set()  # fields that --replace would delete, and that the rows don't have
+        self.overlaps = {sensor.topic: Overlap() for sensor in file.sensors.values()}
         self.new = 0
         self.conflicting = 0  # new readings with the time and a field of a stored one
         self.simultaneous = 0  # rows of the file that have the same topic and time, but different values
@@ -62,21 +68,28 @@ class Plan:
         """The number of readings that stay of the imports that are superseded in part."""
         return sum(self._spared[key] for key in self._superseded)
 
-    @property
-    def from_same_file(self) -> int:
-        """The number of readings that stay of earlier imports of this file."""
-        return sum(count for (_, file_id), count in self._spared.items() if file_id == self._file_id)
+    @cached_property
+    def _keys_by_sensor(self) -> dict[int, set[str]]:
+        """The payload keys that occur in each sensor's rows."""
+        keys: defaultdict[int, set[str]] = defaultdict(set)
+        for number, content in self._spool.contents():
+            keys[number].update(keys_of(content))
+        return keys
 
     def compare_with(self, stored: Iterable[Part | BlockPart]) -> None:
-        """Take note of the stored readings: all imported ones, and the others at least for the period of the file."""
+        """Record the stored readings. Pass all imported readings, and the published ones in `compared_period`."""
         for part in stored:
-            self._spool.add_stored(self._in_messages(part) if isinstance(part, Part) else self._in_block(part))
+            if isinstance(part, Part):
+                self._spool.add_stored(self._in_messages(part), is_published=True)
+            else:
+                self._spool.add_stored(list(self._in_block(part)), is_published=part.file_id is None)
 
     def _in_messages(self, part: Part) -> Iterator[tuple[int, int, Any]]:
         contents = parse_payloads(part.messages.payloads)
         times, _ = Decoder(description=part.description).dates(part.messages, contents)
         for topic, time_ms, content in zip(part.messages.topics, times, contents, strict=True):
-            if (sensor := self._by_topic.get(topic)) is not None:
+            sensor = self._by_topic.get(topic)
+            if sensor is not None and compared_period(sensor.period).overlaps(time_ms, time_ms):
                 yield sensor.number, time_ms, content
 
     def _in_block(self, part: BlockPart) -> Iterator[tuple[int, int, Any]]:
@@ -84,7 +97,7 @@ class Plan:
         if sensor is None:
             return
         for whole in self._remaining(part, sensor):
-            run = whole.within(*sensor.period)
+            run = whole.within(*compared_period(sensor.period))
             if run.times:
                 yield from ((sensor.number, *reading) for reading in zip(run.times, run.contents(), strict=True))
 
@@ -93,6 +106,7 @@ class Plan:
         runs = [part.run]
         if part.file_id is None:
             return runs
+        self._note_replaceable(part, sensor)
         if self._file.options.replaces:
             runs = self._replacement(sensor).spared(part.file_id, part.run)
         spared = sum(len(run.times) for run in runs)
@@ -101,6 +115,20 @@ class Plan:
             self._superseded[sensor.number, part.file_id] += len(part.run.times) - spared
             self._replaced_in.add((part.log, sensor.number))
         return runs
+
+    def _note_replaceable(self, part: BlockPart, sensor: Sensor) -> None:
+        """Record what --replace does to an imported block, or would do if it were given."""
+        is_same_file = part.file_id == self._file_id
+        run = part.run if is_same_file else part.run.within(*self._replacement(sensor).period)
+        if not run.times:
+            return
+        description = sensor.layout.target.description
+        in_rows = {described_name(key, description) or key for key in self._keys_by_sensor[sensor.number]}
+        for names, count in Counter(field_names(content, description) for content in run.contents()).items():
+            self.lost_by_replace |= names - in_rows
+            if names & in_rows:
+                self.replaceable += count
+                self.from_same_file += count if is_same_file else 0
 
     def _replacement(self, sensor: Sensor) -> Replacement:
         chosen = self._file.options.period
@@ -129,6 +157,7 @@ class Plan:
         unreported = 0
         for moment in self._spool.moments():
             new, other_values = _unmatched(moment, self._file.sensors[moment.sensor].layout.target.description)
+            self._note_overlap(moment, len(new))
             self.conflicting += min(len(new), other_values)
             if moment.in_file[1:] != moment.in_file[:-1]:  # not all are equal
                 self.simultaneous += len(moment.in_file)
@@ -141,17 +170,32 @@ class Plan:
                 unreported = 0
         advance(unreported)
 
+    def _note_overlap(self, moment: Moment, new_rows: int) -> None:
+        """A published reading can count twice only if it has a field of the rows, and no row was skipped for it."""
+        sensor = self._file.sensors[moment.sensor]
+        if moment.published and new_rows == len(moment.in_file):
+            readers = (_reader_of(key, sensor.layout.target.description) for key in self._keys_by_sensor[sensor.number])
+            if any(reader.find(content) is not None for reader in readers for content in moment.published):
+                self.overlaps[sensor.topic].add_published(moment.time_ms)
+        if new_rows:
+            self.overlaps[sensor.topic].add_new_row(moment.time_ms)
+
+
+def compared_period(rows: Period) -> Period:
+    """Return the period of the published readings that the rows of a period may repeat."""
+    return Period(max(0, rows.from_ms - MAX_SKEW_MS), rows.until_ms)
+
 
 def _unmatched(moment: Moment, description: Description) -> tuple[Sequence[int], int]:
     """Return the indexes of the rows that aren't stored, and the number of stored readings with other values.
 
     Only the fields of the rows are compared. A message may have more, such as its timestamp.
     """
-    if not moment.stored:
+    if not moment.stored or not moment.in_file:
         return range(len(moment.in_file)), 0
     if moment.stored == moment.in_file:
         return (), 0
-    keys = {key for content in moment.in_file for key in _keys_of(content)}
+    keys = {key for content in moment.in_file for key in keys_of(content)}
     readers = [_reader_of(key, description) for key in keys]
 
     def values_of(content: Any) -> tuple[Any, ...]:
@@ -167,15 +211,9 @@ def _unmatched(moment: Moment, description: Description) -> tuple[Sequence[int],
     return new, sum(count for count in stored.values() if count > 0)
 
 
-def _keys_of(content: Any) -> Iterable[str]:
-    if isinstance(content, dict):
-        return content
-    return [WHOLE if isinstance(content, list) else "value"]
-
-
 @lru_cache(1024)
 def _reader_of(key: str, description: Description) -> FieldReader:
-    described = next((field.name for field in description.fields if key in field.paths), None)
+    described = described_name(key, description)
     return FieldReader(key) if described is None else FieldReader(described, description)
 
 

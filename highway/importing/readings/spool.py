@@ -15,7 +15,7 @@ from highway.readings.selection import Period
 _SCHEMA = """
     pragma journal_mode = off;
     create table file (line integer primary key, sensor, time, content);
-    create table stored (sensor, time, content);
+    create table stored (sensor, time, content, is_published);
     create table records (log, topic, payload);
 """
 
@@ -28,6 +28,7 @@ class Moment(NamedTuple):
     lines: list[int]
     in_file: list[Any]  # one for each of the lines
     stored: list[Any]
+    published: list[Any]  # the part of `stored` that wasn't imported
 
 
 class Spool:
@@ -64,27 +65,34 @@ class Spool:
         rows = self._database.execute("select sensor, time, content from file order by line limit ?", (count,))
         return [(sensor, time_ms, _unpacked(content)) for sensor, time_ms, content in rows]
 
-    def add_stored(self, readings: Iterable[tuple[int, int, Any]]) -> None:
+    def contents(self) -> Iterator[tuple[int, Any]]:
+        """Yield (sensor, parsed payload) for each row of the file."""
+        for sensor, content in self._database.execute("select sensor, content from file"):
+            yield sensor, _unpacked(content)
+
+    def add_stored(self, readings: Iterable[tuple[int, int, Any]], *, is_published: bool) -> None:
         """Add (sensor, time in ms, parsed payload) for readings that the broker has."""
-        packed = ((sensor, time_ms, marshal.dumps(content)) for sensor, time_ms, content in readings)
-        self._database.executemany("insert into stored values (?, ?, ?)", packed)
+        packed = ((sensor, time_ms, marshal.dumps(content), is_published) for sensor, time_ms, content in readings)
+        self._database.executemany("insert into stored values (?, ?, ?, ?)", packed)
 
     def moments(self) -> Iterator[Moment]:
-        """Yield the times that the file has, sorted by sensor and time."""
+        """Yield the times that have a row or a stored reading, sorted by sensor and time."""
         rows = self._database.execute(
-            "select sensor, time, line, content from file union all select sensor, time, null, content from stored"
-            " order by 1, 2, 3"
+            "select sensor, time, line, content, 0 from file"
+            " union all select sensor, time, null, content, is_published from stored order by 1, 2, 3"
         )
         for (sensor, time_ms), group in groupby(rows, key=itemgetter(0, 1)):
-            moment = Moment(sensor, time_ms, [], [], [])
-            for _, _, line, content in group:
+            moment = Moment(sensor, time_ms, [], [], [], [])
+            for _, _, line, packed, is_published in group:
+                content = _unpacked(packed)
                 if line is None:
-                    moment.stored.append(_unpacked(content))
+                    moment.stored.append(content)
                 else:
                     moment.lines.append(line)
-                    moment.in_file.append(_unpacked(content))
-            if moment.lines:
-                yield moment
+                    moment.in_file.append(content)
+                if is_published:
+                    moment.published.append(content)
+            yield moment
 
     def add_record(self, log: str, topic: str, payload: bytes) -> None:
         self._database.execute("insert into records values (?, ?, ?)", (log, topic, payload))

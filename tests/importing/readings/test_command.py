@@ -2,6 +2,7 @@
 
 import base64
 import csv
+import hashlib
 import itertools
 import json
 import random
@@ -14,11 +15,13 @@ import yaml
 from highway.cli import import_readings
 from highway.cli.admin_socket import ask
 from highway.cli.exits import CommandError, Exit
+from highway.importing.readings.options import Options
 from highway.readings.imports import Replacement
 from highway.readings.selection import Period
 from tests.harness.access import SiteBroker
 from tests.harness.broker_process import ROOT, wait_until
 from tests.harness.commands import highway
+from tests.harness.depth import seeds
 from tests.harness.publisher import publish_all
 from tests.history.api import FIRST_S, get
 
@@ -115,6 +118,11 @@ def test_a_topic_that_cannot_have_imports_is_refused_with_its_line(room, topic, 
         ("--topic room/+", "name one topic"),
         ("--time-column date,time", "one --time-column for each column"),
         ("--from 13.03.2024", "TIME is an age"),
+        ("--where temp", "is not COLUMN=VALUE"),
+        ("--where meter=a", "no column 'meter'"),
+        ("--where temp=2", "column 'temp' has '20'"),
+        ("--where temp=2 --where temp=20", "once for each value"),
+        ("--remove --replace", "leave out --replace"),
     ],
 )
 def test_a_mistyped_flag_gets_advice(room, flags, advice):
@@ -190,6 +198,104 @@ def test_imports_are_found_in_the_former_entry_of_a_topic(room, broker):
     room.write((1, 2))
     room.apply("--replace")
     assert room.readings() == [(1, 2)]
+
+
+def test_remove_needs_only_the_flags_that_select_rows(room, broker, tmp_path):
+    other = Room(broker, tmp_path)
+    room.file.write_text("time,meter,T\n01/01/2025 1:00,a,1\n01/01/2025 2:00,b,2\n")
+    flags = "--time-format", "%d/%m/%Y %H:%M", "--field", "temp=T"
+    for sensor, meter in (room, "a"), (room, "b"), (other, "b"):
+        sensor.apply("--where", f"meter={meter}", *flags)
+    ran = room.run("--remove", "--apply")
+    assert (ran.code, "the same --from, --until and --where" in ran.err) == (Exit.NOT_FOUND, True)
+    assert b"import them again" in room.run("--remove", "--where", "meter=b").out
+    assert room.apply("--remove", "--where", "Meter = b")["removed"] == 1
+    assert (room.readings(), other.readings()) == ([(1, 1)], [(2, 2)])
+
+
+def test_remove_takes_the_topics_from_the_file_and_an_age_from_the_preview(room, broker):
+    room.file.write_text(f"topic,time,temp\n{room.topic},2025-01-01,1\n")
+    selection = shlex.split(room.apply("--until", "1d")["selection"])
+    assert broker.run("import", "readings", room.file, "--remove", "--apply", *selection).code == 0
+    assert room.readings() == []
+
+
+def test_the_id_of_a_file_without_where_never_changes(room):
+    room.write((1, 20))
+    with import_readings._locked(room.file, Options(period=Period(1, 2))) as file_id:
+        assert file_id == hashlib.sha256(room.file.read_bytes() + b"1 2").digest()[:8]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(3))
+def test_imports_replacements_and_removals_follow_a_model(room, seed):
+    rng = random.Random(seed)
+    files = [sorted(rng.sample(range(8), 4)) for _ in range(3)]
+    room.publish(3, 3)
+    source_by_hour = {}
+    for _ in range(15):
+        hours, flags = rng.choice(files), rng.choice([[], ["--replace"], ["--remove"]])
+        room.write(*((hour, hour) for hour in hours))
+        finds_nothing = flags == ["--remove"] and hours not in source_by_hour.values()
+        assert room.run("--apply", *flags).code == (Exit.NOT_FOUND if finds_nothing else 0)
+        if flags == ["--remove"]:
+            source_by_hour = {hour: file for hour, file in source_by_hour.items() if file != hours}
+        else:
+            replaced = range(hours[0], hours[-1] + 1) if flags else ()
+            kept = {hour: file for hour, file in source_by_hour.items() if hour not in replaced}
+            source_by_hour = {hour: hours for hour in hours if hour != 3} | kept
+        assert room.readings() == [(hour, hour) for hour in sorted([3, *source_by_hour])]
+
+
+def test_the_preview_lists_a_few_values_of_each_text_column(room):
+    rows = [f"2025-01-01 {hour}:00;{'ab'[hour // 8]};n{hour};1.234;{hour}" for hour in range(9)]
+    room.file.write_text("\n".join(["time;meter;remark;ambiguous;temp", *rows]))
+    assert [note for note in room.apply("--field", "temp")["notes"] if note.startswith("column '")] == [
+        "column 'meter' has 'a', 'b'",
+        "column 'remark' has 'n0', 'n1', 'n2', 'n3', 'n4' and others",
+    ]
+
+
+@pytest.mark.parametrize("skew_ms", [-4, 4])
+def test_the_advice_after_a_parallel_run_leaves_each_reading_once(room, skew_ms):
+    for hour in 3, 4, 5:
+        room.publish(hour, hour)
+    rows = [f"{(FIRST_S + 3600 * hour) * 1000 + skew_ms},{hour}" for hour in range(1, 6)]
+    room.file.write_text("\n".join(["time,temp", *rows]))
+    advice = re.search(r"--until \S+", room.run("--apply").out.decode())[0]
+    room.apply("--remove")
+    assert "published" not in str(room.apply(*advice.split())["notes"])
+    assert [temp for _, temp in room.readings()] == [1, 2, 3, 4, 5]
+
+
+def test_filling_a_gap_or_adding_a_field_gets_no_warning_of_published_readings(room):
+    for hour in 1, 3:
+        room.publish(hour, hour)
+    room.write((0, 0), (1, 1), (2, 2), (3, 3))
+    assert room.apply()["notes"] == []
+    room.file.write_text(room.file.read_text().replace("temp", "humidity"))
+    assert "published" not in str(room.apply()["notes"])
+
+
+def test_replace_is_not_advised_where_it_would_delete_another_field(room):
+    room.file.write_text("time,temp,hum\n2025-01-01 5:00,20,55\n")
+    room.apply("--field", "temp")
+    assert "imported before" not in str(room.apply("--field", "hum")["notes"])
+    shifted = room.run("--field", "hum", "--time-zone", "+01:00").out
+    assert (b"imported before" in shifted, b"--replace" in shifted) == (True, False)
+    room.file.write_text("time,hum\n2025-01-01 5:00,56\n")
+    assert b"--replace" not in room.run().out
+    assert b"also deletes imported readings of temp" in room.run("--replace").out
+
+
+def test_an_import_that_ctrl_c_interrupts_says_to_run_it_again(room, monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    room.write((1, 20))
+    monkeypatch.setattr(import_readings, "_send", interrupt)
+    ran = room.run("--apply")
+    assert (ran.code, "run it again" in ran.err) == (Exit.FAILURE, True)
 
 
 @pytest.mark.parametrize("flags", [[], ["--replace"]])

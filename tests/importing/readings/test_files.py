@@ -208,6 +208,17 @@ def test_a_time_of_day_replaces_the_midnight_that_a_spreadsheet_adds_to_a_date(r
     assert read("Date,Time,°C\n2024-03-12 00:00:00,13:00,21.5", time_columns=("Date", "Time")) == SAMPLE[:1]
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "time,ID,kind,°C\nTotal,8,air,1\n2024-03-12 13:00,7,air,21.5\n2024-03-12 13:00,7,soil,9",
+        '{"note": 1}\n{"time": "2024-03-12 13:00", "id": 7, "kind": "air", "°C": 21.5}',
+    ],
+)
+def test_where_selects_rows_before_they_are_checked(read, text):
+    assert read(text, conditions=(("id", "7"), ("kind", "air"))) == SAMPLE[:1]
+
+
 def test_a_column_can_be_named_as_the_file_spells_it(read):
     assert read("time,Temp  1\n2024-03-12 13:00,21.5", fields=(("°C", "Temp  1"),)) == SAMPLE[:1]
 
