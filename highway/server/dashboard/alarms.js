@@ -1,6 +1,6 @@
 // The open alarms of sensors with their buttons, and the mutes.
 
-import { get, request } from "./api.js";
+import { getPromptly, request } from "./api.js";
 import { h, hide, put, show, showChanged } from "./dom.js";
 import { selects } from "./filters.js";
 import { toMinute } from "./format.js";
@@ -25,7 +25,7 @@ export class AlarmDesk {
   async refresh() {
     if (this.isAsking) return;
     this.isAsking = true;
-    const [mutes] = await Promise.all([get("alarms/mutes").catch(() => this.mutes), checkRights(this.guard)]);
+    const [mutes] = await Promise.all([getPromptly("alarms/mutes").catch(() => this.mutes), checkRights(this.guard)]);
     this.isAsking = false;
     if (JSON.stringify(mutes) === JSON.stringify(this.mutes)) return;
     this.mutes = mutes;

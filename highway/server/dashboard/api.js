@@ -1,6 +1,9 @@
 // Requests to the broker. If it requires a token, this browser tab remembers it.
 
+import { PATIENCE_MS } from "./freshness.js";
+
 const TOKEN = "highway-token";
+const RECONNECT_MS = 1000;
 
 export class Problem extends Error {
   constructor(status, body) {
@@ -16,7 +19,7 @@ export function setToken(token) {
 
 export async function request(path, options = {}) {
   const token = sessionStorage.getItem(TOKEN);
-  const headers = token ? { Authorization: `Bearer ${token}` } : {};
+  const headers = { "Highway-Compress": "true", ...(token && { Authorization: `Bearer ${token}` }) };
   const response = await fetch(`api/v1/${path}`, { ...options, headers, cache: "no-store" });
   if (!response.ok) throw new Problem(response.status, await response.json().catch(() => ({})));
   return response;
@@ -26,12 +29,24 @@ export async function get(path) {
   return (await request(path)).json();
 }
 
-async function* linesOf(response, separator) {
+// Like `get`, for a small answer that is requested repeatedly. Requests that hang would use up the browser's six connections.
+export async function getPromptly(path) {
+  const attempt = new AbortController();
+  const timer = setTimeout(() => attempt.abort(), PATIENCE_MS);
+  try {
+    return await (await request(path, { signal: attempt.signal })).json();
+  } finally {
+    clearTimeout(timer);
+  }
+}
+
+async function* linesOf(response, separator, onData = () => {}) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   for (;;) {
     const { done, value } = await reader.read();
     if (done) break;
+    onData();
     const parts = (rest + value).split(separator);
     rest = parts.pop();
     yield* parts;
@@ -47,24 +62,43 @@ export async function* records(log, query, signal) {
   }
 }
 
+// Reads one connection's events until it ends. A cut network closes no connection, so silence is an error too.
+async function readEvents(path, signal, onEvent, onOpen) {
+  const attempt = new AbortController();
+  const abort = () => attempt.abort();
+  let timer;
+  const restartTimer = () => {
+    clearTimeout(timer);
+    timer = setTimeout(abort, PATIENCE_MS);
+  };
+  signal.addEventListener("abort", abort);
+  restartTimer();
+  try {
+    const response = await request(path, { signal: attempt.signal });
+    onOpen();
+    for await (const block of linesOf(response, "\n\n", restartTimer)) {
+      const fields = Object.fromEntries(block.split("\n").map((line) => line.split(/: (.*)/s, 2)));
+      if (fields.event) onEvent(fields.event, JSON.parse(fields.data));
+    }
+  } catch (error) {
+    throw attempt.signal.aborted ? new Error("The broker doesn't answer.") : error;
+  } finally {
+    clearTimeout(timer);
+    signal.removeEventListener("abort", abort);
+    abort();
+  }
+}
+
+// The broker's own refusals have a title. A proxy's 404 or 429 may end when the broker is back.
+const isFinal = (error) => error instanceof Problem && (error.status === 401 || (error.status < 500 && Boolean(error.body.title)));
+
 // Server-sent events through fetch, because EventSource can't send a token. Reconnects until `signal` is aborted.
 export async function listen(path, signal, onEvent, onState) {
   while (!signal.aborted) {
-    try {
-      const response = await request(path, { signal });
-      onState(true);
-      for await (const block of linesOf(response, "\n\n")) {
-        const fields = Object.fromEntries(block.split("\n").map((line) => line.split(/: (.*)/s, 2)));
-        if (fields.event) onEvent(fields.event, JSON.parse(fields.data));
-      }
-    } catch (error) {
-      if (signal.aborted) return;
-      onState(false, error);
-      if (error instanceof Problem && error.status < 500) return;
-    }
-    if (!signal.aborted) {
-      onState(false);
-      await new Promise((resolve) => setTimeout(resolve, 1000));
-    }
+    const error = await readEvents(path, signal, onEvent, () => onState(true)).catch((failure) => failure);
+    if (signal.aborted) return;
+    onState(false, error);
+    if (isFinal(error)) return;
+    await new Promise((resolve) => setTimeout(resolve, RECONNECT_MS));
   }
 }

@@ -6,6 +6,7 @@ import { ClientsPage } from "./clients.js";
 import { DevicesPage } from "./devices.js";
 import { h, put, show } from "./dom.js";
 import { span } from "./format.js";
+import { PATIENCE_MS, noteDisconnected, noteState, showFreshness } from "./freshness.js";
 import { LogPage } from "./log.js";
 import { Overview } from "./overview.js";
 import { SensorsPage } from "./sensors.js";
@@ -15,6 +16,7 @@ const HOUR_MS = 3_600_000;
 const STEP_MS = 5000; // between two samples, as in the history that the broker sends
 
 const KEEP_RATES = 60;
+const TICK_MS = 1000;
 
 const page = document.getElementById("page");
 const health = document.getElementById("health");
@@ -24,6 +26,7 @@ const uptime = document.getElementById("uptime");
 const model = { samples: [], latest: [], rates: new Map(), state: null };
 let shown = null;
 let shownPath = null;
+let clockOffsetMs = Infinity; // The smallest difference between the page's clock and the broker's uptime on this connection.
 
 function route() {
   // An address that names no page opens the sensors if entries describe them. The first state tells that.
@@ -55,6 +58,13 @@ function setHealth(text, kind) {
   health.className = `pill ${kind}`;
 }
 
+// On a link that is too slow, states keep arriving but are older and older. The error makes `listen` drop that queue.
+function checkDelay(state) {
+  const offsetMs = performance.now() - state.uptime_seconds * 1000;
+  clockOffsetMs = Math.min(clockOffsetMs, offsetMs);
+  if (offsetMs - clockOffsetMs > PATIENCE_MS) throw new Error("The broker's state arrives too late.");
+}
+
 function onEvent(event, value) {
   if (event === "history") {
     model.samples = value;
@@ -63,6 +73,8 @@ function onEvent(event, value) {
   }
   if (event === "rates") model.rates = new Map(Object.entries(value));
   if (event !== "state") return;
+  checkDelay(value);
+  noteState();
   const before = model.state;
   model.state = value;
   addSample([value.time_ms, value.publish_received, value.publish_sent, value.publish_dropped]);
@@ -116,11 +128,22 @@ function onState(connected, error) {
   if (error instanceof Problem && error.status === 401) {
     setHealth("token required", "warn");
     askForToken();
-  } else if (!connected) {
+  } else if (connected) {
+    clockOffsetMs = Infinity;
+  } else {
     setHealth("no connection", "bad");
+    noteDisconnected();
   }
 }
 
+// Ages keep counting without an answer from the broker.
+function tick() {
+  if (document.hidden) return;
+  showFreshness();
+  shown?.showAges?.();
+}
+
 addEventListener("hashchange", route);
+setInterval(tick, TICK_MS);
 route();
 listen("events", new AbortController().signal, onEvent, onState);

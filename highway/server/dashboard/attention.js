@@ -67,11 +67,15 @@ export class AttentionList {
     } else if (!document.hidden) {
       this.refresher.soon();
     }
-    const problems = items.filter((item) => !isSummarised(item));
-    showChanged(this.errors, problems.filter(({ level }) => level === "error").map(problemLine));
-    showChanged(this.warnings, problems.filter(({ level }) => level !== "error").map(problemLine));
+    this.showProblems();
     showChanged(this.calm, !items.length && h("div", { class: "calm" }, "Nothing needs attention"));
     this.showSummaries();
+  }
+
+  showProblems() {
+    const problems = this.items.filter((item) => !isSummarised(item));
+    showChanged(this.errors, problems.filter(({ level }) => level === "error").map(problemLine));
+    showChanged(this.warnings, problems.filter(({ level }) => level !== "error").map(problemLine));
   }
 
   // Counts both kinds, because the state lists a silence at a gateway as an alarm. After a failure, a line has no number.

@@ -4,6 +4,7 @@ import { request } from "./api.js";
 import { h, put, show } from "./dom.js";
 import { number } from "./format.js";
 import { Guard, checkRights } from "./guard.js";
+import { Refresher } from "./refresher.js";
 
 const LIMIT = 100;
 const REFRESH_MS = 5000;
@@ -15,7 +16,7 @@ export class ClientsPage {
     this.online = true;
     this.connected = h("button", { type: "button", "aria-pressed": "true", onclick: () => this.choose(true) });
     this.offline = h("button", { type: "button", id: "offline", "aria-pressed": "false", onclick: () => this.choose(false) });
-    this.search = h("input", { type: "search", id: "search", class: "wide", "aria-label": "Search", placeholder: "Client, user or address", spellcheck: "false", autocomplete: "off", oninput: () => this.load() });
+    this.search = h("input", { type: "search", id: "search", class: "wide", "aria-label": "Search", placeholder: "Client, user or address", spellcheck: "false", autocomplete: "off", oninput: () => this.refresher.now() });
     this.problem = h("p", { class: "problem", role: "alert" });
     this.body = h("tbody");
     this.note = h("p", { class: "note", id: "note" });
@@ -30,8 +31,8 @@ export class ClientsPage {
       h("section", { class: "card" },
         h("div", { class: "head" }, h("strong", {}, "Clients"), h("div", { class: "group" }, this.connected, this.offline), h("span", { class: "spacer" }), this.search),
         this.problem, guard.note, guard.element, this.note));
-    this.load();
-    this.timer = setInterval(() => this.load(), REFRESH_MS);
+    this.refresher = new Refresher((signal) => this.load(signal), () => REFRESH_MS);
+    this.refresher.now();
   }
 
   update({ state }) {
@@ -43,15 +44,13 @@ export class ClientsPage {
     this.online = online;
     this.connected.setAttribute("aria-pressed", String(online));
     this.offline.setAttribute("aria-pressed", String(!online));
-    this.load();
+    this.refresher.now();
   }
 
-  async load() {
-    if (this.reading) this.reading.abort();
-    this.reading = new AbortController();
+  async load(signal) {
     try {
       const query = new URLSearchParams({ online: this.online, limit: LIMIT, search: this.search.value.trim() });
-      const response = await request(`sessions?${query}`, { signal: this.reading.signal });
+      const response = await request(`sessions?${query}`, { signal });
       this.set(await response.json());
       put(this.problem, "");
     } catch (error) {
@@ -90,7 +89,7 @@ export class ClientsPage {
     if (!confirm(`Disconnect this client? It may connect again at once.\n\n${client.slice(0, 200)}`)) return;
     try {
       await request(`disconnect?${new URLSearchParams({ client })}`, { method: "POST" });
-      await this.load();
+      if (this.body.isConnected) await this.refresher.now();
     } catch (error) {
       this.fail(error);
     }
@@ -101,7 +100,6 @@ export class ClientsPage {
   }
 
   close() {
-    clearInterval(this.timer);
-    this.reading.abort();
+    this.refresher.stop();
   }
 }

@@ -7,6 +7,7 @@ import { h, put, show } from "./dom.js";
 import { ago, day, number, span } from "./format.js";
 import { checkRights } from "./guard.js";
 import { PublishCard, RetainedCard } from "./messages.js";
+import { Refresher } from "./refresher.js";
 import { PILLS, stateCounts } from "./states.js";
 
 const ROWS = 50;
@@ -35,7 +36,7 @@ export class DevicesPage {
     this.previous = h("button", { type: "button", hidden: true, onclick: () => this.turn(this.skip - ROWS) }, "Previous");
     this.next = h("button", { type: "button", hidden: true, onclick: () => this.turn(this.skip + ROWS) }, "Next");
     const table = h("table", { class: "stacked devices" }, h("thead", {}, h("tr", {}, COLUMNS.map((name) => h("th", {}, name)))), this.body);
-    this.desk = new AlarmDesk(table, () => this.load(), { subject: "Acknowledge, Mute, Ban, Forget and Dismiss need" });
+    this.desk = new AlarmDesk(table, () => this.refresher.now(), { subject: "Acknowledge, Mute, Ban, Forget and Dismiss need" });
     const cards = [new PublishCard(), new RetainedCard()];
     this.guards = cards.map((card) => card.guard);
     show(page,
@@ -46,17 +47,22 @@ export class DevicesPage {
         this.desk.element,
         h("div", { class: "group" }, this.previous, this.next)),
       cards.map((card) => card.element));
-    this.load();
+    this.refresher = new Refresher((signal) => this.load(signal), () => REFRESH_MS);
+    this.refresher.now();
   }
 
   update() {}
 
+  showAges() {
+    for (const row of this.rows.values()) row.set(row.device);
+  }
+
   turn(skip, delayMs = 0) {
     this.close();
     this.skip = Math.max(0, skip);
-    this.timer = setTimeout(() => {
+    this.typing = setTimeout(() => {
       keepList(this.asked());
-      this.load();
+      this.refresher.now();
     }, delayMs);
   }
 
@@ -64,10 +70,7 @@ export class DevicesPage {
     return { search: this.search.value.trim(), state: this.onlySilent.checked ? "silent" : "" };
   }
 
-  async load() {
-    this.close();
-    this.reading = new AbortController();
-    const { signal } = this.reading;
+  async load(signal) {
     this.desk.refresh();
     checkRights(...this.guards);
     try {
@@ -75,9 +78,9 @@ export class DevicesPage {
       this.set(await (await request(`devices?${query}`, { signal })).json());
       put(this.problem, "");
     } catch (error) {
-      if (!signal.aborted) put(this.problem, error.message);
+      if (!signal.aborted) put(this.problem, `These states are not up to date: ${error.message}`);
     }
-    if (!signal.aborted) this.timer = setTimeout(() => this.load(), REFRESH_MS);
+    this.body.classList.toggle("outdated", Boolean(this.problem.textContent));
   }
 
   // Keep the elements of existing rows, so that a refresh keeps the focus and the selection.
@@ -85,7 +88,7 @@ export class DevicesPage {
     const rows = new Map();
     for (const device of devices) {
       const key = JSON.stringify([device.topic, device.client]);
-      rows.set(key, this.rows.get(key) || this.row(device));
+      rows.set(key, { ...(this.rows.get(key) || this.row(device)), device });
       rows.get(key).set(device);
     }
     if ([...rows.keys()].join() !== [...this.rows.keys()].join()) show(this.body, [...rows.values()].map((row) => row.element));
@@ -154,7 +157,7 @@ export class DevicesPage {
       await request(path, { method });
       put(this.outcome, done);
       this.outcome.className = "note";
-      if (this.body.isConnected) await this.load();
+      if (this.body.isConnected) await this.refresher.now();
     } catch (error) {
       put(this.outcome, error.message);
       this.outcome.className = "problem";
@@ -162,7 +165,7 @@ export class DevicesPage {
   }
 
   close() {
-    clearTimeout(this.timer);
-    this.reading?.abort();
+    clearTimeout(this.typing);
+    this.refresher.stop();
   }
 }

@@ -1,6 +1,6 @@
 // Disables the buttons that the broker would refuse, and says what they need.
 
-import { get, setToken } from "./api.js";
+import { getPromptly, setToken } from "./api.js";
 import { h, show } from "./dom.js";
 
 function askForAnotherToken() {
@@ -41,6 +41,6 @@ export class Guard {
 
 // Asks the broker. Without an answer the buttons stay as they are; the page shows the lost connection.
 export async function checkRights(...guards) {
-  const rights = await get("rights").catch(() => null);
+  const rights = await getPromptly("rights").catch(() => null);
   if (rights) guards.forEach((guard) => guard.set(rights.lacks));
 }

@@ -10,7 +10,7 @@ import { adviceForText, showsReadings, withHeldValues } from "./held.js";
 import { POINTS, Panels, labelled } from "./panels.js";
 import { AlarmList, alarmsDuring } from "./past.js";
 import { DEFAULT_FROM, PeriodControls, between, withTimes, withoutTimes } from "./period.js";
-import { Refresher } from "./refresher.js";
+import { CHART, Refresher } from "./refresher.js";
 import { MAX_SERIES, SeriesControls } from "./series.js";
 
 const STEPS = [["", "none"], ["1m", "1 minute"], ["15m", "15 minutes"], ["1h", "1 hour"], ["1d", "1 day"], ["week", "calendar week"], ["month", "calendar month"]];
@@ -102,7 +102,7 @@ export class HistoryCard {
   constructor(topic, onSeries) {
     this.topic = this.pageTopic = topic;
     this.onSeries = onSeries;
-    this.refresher = new Refresher((signal) => this.load(signal), () => (this.view.until ? null : IDLE_MS));
+    this.refresher = new Refresher((signal) => this.load(signal), () => (this.view.until ? null : IDLE_MS), CHART);
     this.closing = new AbortController();
     const fail = (text) => put(this.problem, text);
     this.period = new PeriodControls((settings, replaces) => this.change(settings, replaces), fail);

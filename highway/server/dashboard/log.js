@@ -131,6 +131,10 @@ export class LogPage {
     if (log) this.setFacts(log);
   }
 
+  showAges() {
+    this.sensor?.showAnswers();
+  }
+
   fail(error) {
     if (error.name === "AbortError") return;
     const range = error instanceof Problem && error.body.high_watermark !== undefined && error.body.title === "OFFSET_NOT_FOUND"

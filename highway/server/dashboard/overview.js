@@ -230,6 +230,10 @@ export class Overview {
     return speed > 0 ? `${behind}, ${span(reader.lag / speed)} to go` : behind;
   }
 
+  showAges() {
+    this.attention.showProblems();
+  }
+
   close() {
     this.attention.close();
     for (const chart of this.charts) chart.plot.close();

@@ -1,26 +1,32 @@
 // Loads something again and again, one request at a time, without keeping the broker busy.
 
-const LEAST_MS = 2000;
-const PAUSE = 20; // before the next request, as a multiple of the time that the last one took
+import { PATIENCE_MS, connection, isDisconnected, noteWaiting } from "./freshness.js";
+
+const MIN_PAUSE_MS = 2000;
+const PAUSE_FACTOR = 20; // The pause is this multiple of a load's duration, which leaves the broker 95% of its time.
+const MAX_TIMEOUT_FACTOR = 4;
+
+// Values and states must be current: the longest pause and the timeout add up to less than 30 s.
+const VALUES = { maxPauseMs: 10_000, timeoutMs: PATIENCE_MS, mustBeCurrent: true };
+// A chart may take the broker a minute, and then pauses for twenty.
+export const CHART = { maxPauseMs: Infinity, timeoutMs: 150_000, mustBeCurrent: false };
 
 export class Refresher {
   // `load` gets an AbortSignal, and handles its own errors. It runs again after `idleMs()`, or never if that is null.
-  constructor(load, idleMs) {
+  constructor(load, idleMs, pace = VALUES) {
     this.load = load;
     this.idleMs = idleMs;
+    this.pace = pace;
     this.allowedAt = 0;
+    this.lastDurationMs = Infinity;
+    // A request from before the connection was restored may never be answered.
+    this.onRestored = () => (this.reading ? this.run() : this.soon());
   }
 
-  async now() {
-    this.stop();
-    this.reading = new AbortController();
-    const { signal } = this.reading;
-    const began = Date.now();
-    await this.load(signal);
-    if (signal.aborted) return;
-    this.reading = null;
-    this.allowedAt = Date.now() + Math.max(LEAST_MS, PAUSE * (Date.now() - began));
-    this.wait(this.isStale ? 0 : this.idleMs());
+  // Loads at once, because the page shows something else now. Earlier durations no longer apply.
+  now() {
+    this.lastDurationMs = Infinity;
+    return this.run();
   }
 
   // There is news: load as soon as the pause allows it.
@@ -29,12 +35,42 @@ export class Refresher {
     if (!this.reading) this.wait(0);
   }
 
-  wait(ms) {
-    clearTimeout(this.timer);
-    if (ms !== null) this.timer = setTimeout(() => this.now(), Math.max(ms, this.allowedAt - Date.now()));
+  stop() {
+    this.cancel();
+    noteWaiting(this, false);
+    connection.removeEventListener("restored", this.onRestored);
   }
 
-  stop() {
+  async run(timeoutMs = this.pace.timeoutMs) {
+    this.cancel();
+    this.reading = new AbortController();
+    const { signal } = this.reading;
+    connection.addEventListener("restored", this.onRestored);
+    noteWaiting(this, this.pace.mustBeCurrent);
+    // The connection may be dead or only slow, so the next attempt gets more time.
+    this.timer = setTimeout(() => this.run(Math.min(2 * timeoutMs, MAX_TIMEOUT_FACTOR * this.pace.timeoutMs)), timeoutMs);
+    const began = performance.now();
+    await this.load(signal);
+    if (signal.aborted) return;
+    this.reading = null;
+    noteWaiting(this, false);
+    this.pauseAfter(isDisconnected() ? 0 : performance.now() - began);
+    this.wait(this.isStale ? 0 : this.idleMs());
+  }
+
+  // The quicker of the last two loads sets the pause, because a single slow answer is usually the network's fault.
+  pauseAfter(durationMs) {
+    const pauseMs = Math.min(this.pace.maxPauseMs, PAUSE_FACTOR * Math.min(durationMs, this.lastDurationMs));
+    this.allowedAt = performance.now() + Math.max(MIN_PAUSE_MS, pauseMs);
+    this.lastDurationMs = durationMs;
+  }
+
+  wait(ms) {
+    clearTimeout(this.timer);
+    if (ms !== null) this.timer = setTimeout(() => this.run(), Math.max(ms, this.allowedAt - performance.now()));
+  }
+
+  cancel() {
     clearTimeout(this.timer);
     this.reading?.abort();
     this.reading = null;

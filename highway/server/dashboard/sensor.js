@@ -59,14 +59,21 @@ export class SensorCard {
       const [last, { devices: [device] }] = await Promise.all([ask("values"), ask("devices")]);
       this.values = withoutDuplicate(last.values);
       this.alarms = device?.alarms ?? [];
-      this.open.set(device ?? { alarms: [] });
-      this.showValues();
-      this.showState(device, last);
+      this.answers = { device, last };
+      this.showAnswers();
       put(this.problem, "");
     } catch (error) {
       if (!signal.aborted) put(this.problem, `These values are not up to date: ${error.message}`);
     }
     this.element.classList.toggle("outdated", Boolean(this.problem.textContent));
+  }
+
+  showAnswers() {
+    if (!this.answers) return;
+    const { device, last } = this.answers;
+    this.open.set(device ?? { alarms: [] });
+    this.showValues();
+    this.showState(device, last);
   }
 
   showState(device, last) {

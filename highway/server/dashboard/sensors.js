@@ -36,6 +36,7 @@ class Row {
   }
 
   set(sensor) {
+    this.sensor = sensor;
     const { topic, log, state, last_ms: lastMs, values, future, alarms } = sensor;
     const newestMs = values.length ? Math.max(...values.map(({ time }) => time)) : lastMs;
     if (log) this.link.href = topicAddress(log, topic);
@@ -82,6 +83,10 @@ export class SensorsPage {
   }
 
   update() {}
+
+  showAges() {
+    for (const row of this.rows.values()) row.set(row.sensor);
+  }
 
   turn(skip, delayMs = 0) {
     this.refresher.stop();

@@ -4,6 +4,7 @@ import { request } from "./api.js";
 import { h, put, show, svg } from "./dom.js";
 import { day, number, span } from "./format.js";
 import { outages, thinningMs } from "./outages.js";
+import { Refresher } from "./refresher.js";
 
 const REFRESH_MS = 2000;
 const ROWS = 100; // added by each "Show more"
@@ -43,7 +44,7 @@ class Row {
     this.name.href = `#/log/${encodeURIComponent(latest.log)}/${encodeURIComponent(path)}`;
     const payload = latest.payload ?? `binary, ${number(latest.bytes)} B`;
     put(this.value, latest.future ? `dated in the future: ${payload}` : payload);
-    put(this.age, span(Math.max(0, (Date.now() - latest.timestamp) / 1000)));
+    this.showAge();
     this.age.title = day(latest.timestamp);
     if (!this.points) return;
     if (!this.points.length) this.field = latest.field;
@@ -51,13 +52,18 @@ class Row {
     this.draw();
   }
 
-  async open(wanted) {
+  showAge() {
+    const { latest } = this.item;
+    if (latest) put(this.age, span(Math.max(0, (Date.now() - latest.timestamp) / 1000)));
+  }
+
+  async open(wanted, signal) {
     this.toggle.setAttribute("aria-expanded", String(wanted));
     if (this.below) this.below.element.remove();
     this.below = wanted ? new Level(this.level.page, { parent: this.item.path }) : null;
     if (!wanted) return;
     this.element.append(this.below.element);
-    await this.below.load();
+    await this.below.load(signal);
   }
 
   async loadChart() {
@@ -101,17 +107,17 @@ class Level {
     this.rows = new Map(); // path -> Row
     this.wanted = ROWS;
     this.list = h("ul");
-    this.more = h("button", { type: "button", hidden: true, onclick: () => { this.wanted += ROWS; page.load(); } }, "Show more");
+    this.more = h("button", { type: "button", hidden: true, onclick: () => { this.wanted += ROWS; page.refresher.now(); } }, "Show more");
     this.element = h("div", { class: "level" }, this.list, this.more);
   }
 
-  async load() {
+  async load(signal) {
     const items = [];
     let next = null;
     do {
       const part = { ...this.query, limit: Math.min(MOST_ROWS, this.wanted - items.length) };
       if (next !== null) part.page = next;
-      const answer = await (await this.page.request(`tree?${new URLSearchParams(part)}`)).json();
+      const answer = await (await this.page.request(`tree?${new URLSearchParams(part)}`, signal)).json();
       items.push(...answer.rows);
       next = answer.next;
       this.page.setStatus(answer);
@@ -120,8 +126,8 @@ class Level {
     const isFirst = !this.rows.size;
     this.set(items);
     // Don't make the reader open a level that has a single one below it.
-    if (isFirst && items.length === 1 && items[0].topics && !this.query.search) await this.rows.get(items[0].path).open(true);
-    else for (const row of this.rows.values()) await row.below?.load();
+    if (isFirst && items.length === 1 && items[0].topics && !this.query.search) await this.rows.get(items[0].path).open(true, signal);
+    else for (const row of this.rows.values()) await row.below?.load(signal);
   }
 
   // Keep the elements of existing rows, so that a refresh keeps the focus and the selection.
@@ -154,13 +160,18 @@ export class TreePage {
       this.problem,
       h("div", { class: "row titles" }, h("span", {}, "Topic"), h("span", {}, "Last value"), h("span", { class: "age" }, "Age"), h("span", {}, "Last hour")),
       this.tree));
+    this.refresher = new Refresher((signal) => this.load(signal), () => REFRESH_MS);
     this.start();
   }
 
   update() {}
 
-  request(path) {
-    return request(path, { signal: this.reading.signal });
+  showAges() {
+    for (const { row } of this.tree.querySelectorAll(".row")) row.showAge();
+  }
+
+  request(path, signal = this.reading.signal) {
+    return request(path, { signal });
   }
 
   start() {
@@ -169,22 +180,16 @@ export class TreePage {
     const text = this.search.value.trim();
     this.top = new Level(this, text ? { search: text } : {});
     show(this.tree, this.top.element);
-    this.load();
+    this.refresher.now();
   }
 
-  // Loads all open levels, and again REFRESH_MS after that.
-  async load() {
-    clearTimeout(this.timer);
-    const { signal } = this.reading;
+  // Loads all open levels.
+  async load(signal) {
     try {
-      await this.top.load();
+      await this.top.load(signal);
       put(this.problem, "");
     } catch (error) {
-      if (!signal.aborted) put(this.problem, error.message);
-    }
-    if (!signal.aborted) {
-      clearTimeout(this.timer);
-      this.timer = setTimeout(() => this.load(), REFRESH_MS);
+      if (!signal.aborted) put(this.problem, `These values are not up to date: ${error.message}`);
     }
   }
 
@@ -212,7 +217,7 @@ export class TreePage {
   }
 
   close() {
-    clearTimeout(this.timer);
+    this.refresher.stop();
     this.reading.abort();
     this.visible.disconnect();
   }

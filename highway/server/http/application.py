@@ -38,6 +38,7 @@ from . import (  # noqa: F401  they fill ROUTES
 )
 from .api import Api
 from .authorisation import authorise, is_over_tcp
+from .compressed import compress_answers
 from .ignored_parameters import name_ignored_parameters
 from .openapi import ROUTES
 from .problems import HEADERS, HttpProtocol, answer_problems
@@ -52,7 +53,8 @@ class Application(web.AppRunner):
     def __init__(self, reloader: Reloader, sampler: Sampler, token: str | None = None) -> None:
         """Create the application; a `token` replaces the configured ones. Await `setup` before the first request."""
         tokens = (lambda: reloader.settings.http_tokens) if token is None else token
-        app = web.Application(middlewares=[answer_problems, authorise(tokens, lambda: reloader.settings)])
+        middlewares = [answer_problems, authorise(tokens, lambda: reloader.settings), compress_answers]
+        app = web.Application(middlewares=middlewares)
         app.on_response_prepare.extend([_add_headers, name_ignored_parameters])
         app.add_routes([web.get("/", _dashboard), web.static("/dashboard", DASHBOARD)])
         api = Api(reloader.broker, reloader, sampler, sampler.health.monitor)

@@ -23,6 +23,7 @@ from highway.record_fields import PAYLOAD
 from highway.tasks import aligned_s
 
 from .api import Api, log_filter_in
+from .compressed import CompressibleStream
 from .openapi import LOG_TOPIC, operation, query
 from .records import record_as_json
 
@@ -32,6 +33,9 @@ MAX_RECORDS = 100  # per interval; 400 a second are more than a person can read
 # Newest records to read per interval. A filter that matches few records must not make the broker read all of them.
 MAX_SCANNED = 2000
 MAX_BYTES = 1 << 18  # payloads per interval
+_KEEP_ALIVE_INTERVALS = 20  # This is 5 s. The dashboard gives up on a stream that is silent for 15 s.
+# Without the second header, nginx holds events back until they fill its buffer.
+_HEADERS = {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
 
 
 @operation("get", "/api/v1/events", {"text/event-stream": {}}, query("log", "Follow this log"), LOG_TOPIC)
@@ -40,7 +44,7 @@ async def events(api: Api, request: web.Request) -> web.StreamResponse:
     feed = api.feed(request.query["log"]) if "log" in request.query else None
     topic_filter = log_filter_in(request)
     begin = 0 if feed is None else feed.visible_end
-    response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+    response = CompressibleStream(request, _HEADERS) if feed is None else web.StreamResponse(headers=_HEADERS)
     # The stream ends only if the client disconnects, or if the log can't be read. Then the dashboard connects again.
     with contextlib.suppress(ConnectionError, StorageError):
         await response.prepare(request)
@@ -73,7 +77,7 @@ async def _tail(
             await _send(response, "skipped", skipped)
         if shown:
             await _send(response, "records", [record_as_json(record) for record in shown])
-        elif interval % 40 == 0:
+        elif interval % _KEEP_ALIVE_INTERVALS == 0:
             await response.write(b": keep-alive\n\n")  # so that both sides notice a lost connection
         offset = new.stop
         await asyncio.sleep(TAIL_INTERVAL_S)

@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
+import gzip
+import json
+import zlib
+from contextlib import closing
+from http.client import HTTPConnection
+
 import pytest
 
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.http import Events, request
 from tests.harness.publisher import publish_all
+from tests.harness.timing import PATIENCE_S
+
+ACCEPTS_GZIP = {"Accept-Encoding": "gzip, deflate"}
+ASKS_FOR_GZIP = ACCEPTS_GZIP | {"Highway-Compress": "true"}
 
 
 def test_overview_comes_with_its_history_and_then_once_a_second(broker: BrokerProcess, http_port: int) -> None:
@@ -67,3 +77,24 @@ def test_a_client_may_disconnect_from_the_stream(broker: BrokerProcess, http_por
     with Events(http_port, "/api/v1/events") as stream:
         assert [stream.next()[0] for _ in range(4)] == ["history", "rates", "state", "state"]
     assert not broker.lines("Traceback|ERROR", since=mark)
+
+
+def test_compressed_states_are_small_and_arrive_one_by_one(broker: BrokerProcess, http_port: int) -> None:
+    with closing(HTTPConnection("127.0.0.1", http_port, PATIENCE_S)) as connection:
+        connection.request("GET", "/api/v1/events", headers=ASKS_FOR_GZIP)
+        response, decoder = connection.getresponse(), zlib.decompressobj(wbits=31)
+        chunks = [response.read1() for _ in range(5)]
+    *_, state = map(decoder.decompress, chunks)
+    assert json.loads(state.removeprefix(b"event: state\ndata: "))["writable"]
+    assert len(chunks[-1]) < len(state) / 5
+
+
+def test_nothing_is_compressed_for_a_library_that_accepts_gzip_by_default(
+    broker: BrokerProcess, http_port: int
+) -> None:
+    with closing(HTTPConnection("127.0.0.1", http_port, PATIENCE_S)) as connection:
+        connection.request("GET", "/api/v1/events", headers=ACCEPTS_GZIP)
+        assert connection.getresponse().readline() == b"event: history\n"
+    path = "/api/v1/history?topic=highway/A1/speed&points=all"
+    plain, compressed = (request(http_port, path, headers=one).body for one in (ACCEPTS_GZIP, ASKS_FOR_GZIP))
+    assert gzip.decompress(compressed) == plain
