@@ -18,6 +18,7 @@ from highway.config.history_changes import HistoryRules, StoredHistories, histor
 from highway.config.schema import HttpSection, ListenerSection
 from highway.config.secret_files import is_credential
 from highway.config.settings import Settings, to_settings
+from highway.config.sink_urls import KINDS_WITH_URL, MaskedUrl
 from highway.config.topic_entries import BUILT_IN_LOGS, OTHER_LOG
 from highway.config.topic_moves import moved_topics
 from highway.config.yaml_output import to_tree
@@ -305,6 +306,9 @@ def _differences(before: Any, after: Any, key: str) -> Iterator[tuple[str, Any, 
 
 def _change(key: str, before: Any, after: Any) -> Change:
     parts = key.split(".")
+    if parts[0] == "sinks" and parts[3:] == ["url"] and parts[2] in KINDS_WITH_URL:
+        old, new = (MaskedUrl(parts[2], url).shown for url in (before, after))
+        return Change(key, "a hidden part has changed" if old == new else f"{old} -> {new}")
     if parts[0] in ("listeners", "topics"):
         del parts[1:2]  # the name
     if after is None and parts[0] in _REMOVED and len(parts) == 1:

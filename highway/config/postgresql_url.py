@@ -5,9 +5,10 @@ asyncpg knows only some of libpq's parameters. It sends all others to the server
 connection pooler may silently drop one such as `channel_binding`.
 """
 
+import re
 import ssl
 from typing import NamedTuple
-from urllib.parse import quote, unquote
+from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
 from highway.errors import HighwayError
 
@@ -23,6 +24,9 @@ _TUNING = {
 
 _VERIFY_SERVER = (
     "remove it, and authenticate the server with sslmode=verify-full and sslrootcert=FILE or sslrootcert=system"
+)
+NO_CHANNEL_BINDING = (
+    f"channel_binding=require is not enforced, and only some connection poolers accept it: {_VERIFY_SERVER}"
 )
 # The parameters that asyncpg lacks, each with the values that permit what asyncpg does anyway, and the remedy for others.
 _UNSUPPORTED: dict[str, tuple[tuple[str, ...], str]] = {
@@ -40,6 +44,7 @@ _UNSUPPORTED: dict[str, tuple[tuple[str, ...], str]] = {
 }
 _SYNONYMS_OF_REQUIRE = ("ssl=true", "requiressl=1")
 _MODES_WITHOUT_VERIFICATION = ("allow", "prefer")
+_MODES_THAT_REQUIRE_TLS = ("require", "verify-ca", "verify-full")
 
 
 class PostgresqlUrl(NamedTuple):
@@ -61,11 +66,43 @@ def translate_url(url: str) -> PostgresqlUrl:
         parameters |= _system_verification(parameters.get("sslmode"))
 
     warning = ""
+    if "channel_binding" in parameters:
+        if parameters.get("sslmode") not in _MODES_THAT_REQUIRE_TLS:
+            raise HighwayError("the sink doesn't support channel_binding=require in its URL", _VERIFY_SERVER)
+        warning = NO_CHANNEL_BINDING
     has_ca_files = "sslrootcert" in parameters or "sslcrl" in parameters
     if has_ca_files and parameters.get("sslmode", "prefer") in _MODES_WITHOUT_VERIFICATION:
         warning = "sslrootcert and sslcrl have no effect while TLS is optional: write sslmode=verify-full"
     query = "&".join(f"{name}={value}" for name, value in parameters.items())
     return PostgresqlUrl(f"{base}?{query}" if query else base, connect_timeout_s, warning)
+
+
+def failover_dsns(dsn: str) -> list[str]:
+    """Return the URLs to try in turn while attempts time out. Each host comes first in one of them.
+
+    asyncpg has one timeout for all hosts, so it never gets past a silent host. Every URL still names all hosts, because
+    asyncpg uses the whole list for `target_session_attrs` and to find a password in .pgpass.
+    """
+    url = urlsplit(dsn)
+    user, at, hosts = url.netloc.rpartition("@")
+    # Python's URL parser accepts brackets only if the first host has them, so IPv6 addresses are percent-encoded.
+    hosts = re.sub(r"\[(.*?)\]", lambda address: address[1].replace(":", "%3A"), hosts)
+    parameters = dict(parse_qsl(url.query))
+    count = len((hosts or parameters.get("host", "")).split(","))
+
+    def starting_at(first: int, **changes: str) -> str:
+        changes |= {name: _rotated(parameters[name], first) for name in parameters.keys() & {"host", "port"}}
+        return f"{url.scheme}://{user}{at}{_rotated(hosts, first)}{url.path}?{urlencode(parameters | changes)}"
+
+    dsns = [dsn, *map(starting_at, range(1, count))]
+    if count > 1 and parameters.get("target_session_attrs") == "prefer-standby":  # libpq also makes a second pass
+        dsns += [starting_at(first, target_session_attrs="any") for first in range(count)]
+    return dsns
+
+
+def _rotated(comma_separated: str, first: int) -> str:
+    items = comma_separated.split(",")
+    return ",".join(items[first:] + items[:first])
 
 
 def _supported_parameters(query: str) -> dict[str, str]:
@@ -81,6 +118,8 @@ def _supported_parameters(query: str) -> dict[str, str]:
         if pair in _SYNONYMS_OF_REQUIRE:
             if not parameters.get("sslmode", "").startswith("verify-"):
                 parameters["sslmode"] = "require"
+        elif pair == "channel_binding=require":  # Neon's URLs have this, and work because its pooler ignores it
+            parameters[name] = value
         elif name in _UNSUPPORTED:
             harmless_values, remedy = _UNSUPPORTED[name]
             if value not in harmless_values:

@@ -20,6 +20,8 @@ _MAX_CHARACTERS = 800
 ENVIRONMENT = "environment "  # the start of a variable's mark
 _SECRET_NAME = re.compile(r"secret|passw|passphrase|token|private|credential|(^|_|api)(key|pass|pwd?)$", re.IGNORECASE)
 _NAME_BEFORE_VALUE = re.compile(r"\b(\w+)[ \t=]+(?=\S)")
+# Ends where a web URL's user or path begins, or the first query value of any URL.
+_BEFORE_URL_SECRET = re.compile(r"https?://(?=[^\s/]*@)|https?:/+[^\s/?]+[/?](?=\S)|[?&][\w.-]+=", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -67,6 +69,8 @@ def is_secret_name(name: str) -> bool:
 
 def hide_named_secret(written: str) -> str:
     """Return a key or value up to the secret in it. YAML reads `password abc` and `token=abc` as one text."""
+    if url := _BEFORE_URL_SECRET.search(written, endpos=_MAX_CHARACTERS):
+        written = written[: url.end()] + HIDDEN
     for match in _NAME_BEFORE_VALUE.finditer(written, endpos=_MAX_CHARACTERS):
         if is_secret_name(match[1]):
             return written[: match.end()] + HIDDEN

@@ -50,8 +50,8 @@ def _url(example: str, *schemes: str) -> AfterValidator:
         try:
             url = urlsplit(text)
             secret = url.password or parse_qs(url.query).keys() & {"password", "p"}
-        except ValueError as error:
-            raise ValueError(f"this is not a URL such as {example}: {error}") from None
+        except ValueError:
+            raise ValueError(f"this is not a URL such as {example}: check the part before the path") from None
         if url.scheme not in schemes:
             raise ValueError(f"this is not a URL such as {example}")
         if secret:

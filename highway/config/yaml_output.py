@@ -9,6 +9,7 @@ from highway.config.other_log import keys_from_defaults
 from highway.config.problems import KeyPath
 from highway.config.schema import LogKeys
 from highway.config.settings import Settings
+from highway.config.sink_urls import KINDS_WITH_URL, MaskedUrl
 from highway.config.variables import escape
 from highway.config.yaml_loader import Document
 from highway.log_lines import hide_credentials
@@ -41,8 +42,8 @@ def shown_tree(settings: Settings) -> dict[str, Any]:
     for key in ("servers", "monitors"):
         tree["storage"][key] = [hide_credentials(address) for address in tree["storage"][key]]
     for sink in tree["sinks"].values():
-        for target in sink.keys() & {"postgresql", "influxdb", "http"}:
-            sink[target]["url"] = hide_credentials(sink[target]["url"])
+        for target in sink.keys() & KINDS_WITH_URL:
+            sink[target]["url"] = MaskedUrl(target, sink[target]["url"]).shown
     return tree
 
 

@@ -25,6 +25,7 @@ _FAILURES: dict[int, Failure] = {
 class HttpTarget(PostingTarget):
     """A web server."""
 
+    kind = "http"
     content_type = "application/json"
 
     def __init__(self, section: SinkSection) -> None:

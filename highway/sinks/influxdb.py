@@ -42,6 +42,7 @@ _QUOTED = re.compile(r"""'[^']*'?|(?<="original_line":) *"(\\.|[^"\\])*"?""")
 class InfluxdbTarget(PostingTarget):
     """An HTTP connection to InfluxDB."""
 
+    kind = "influxdb"
     content_type = "text/plain; charset=utf-8"
 
     def __init__(self, section: SinkSection) -> None:

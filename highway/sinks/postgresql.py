@@ -19,13 +19,14 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import lru_cache
 from typing import Any
 
-from highway.config.postgresql_url import translate_url
+from highway.config.sink_urls import MaskedUrl
 from highway.config.sinks import SinkSection
 from highway.extras import install_command
 from highway.forwarding.forwarder import CLOSE_TIMEOUT_S
 from highway.forwarding.policy import Failure
 from highway.log_lines import rfc3339
 
+from .postgresql_connection import open_connection
 from .rows import Row
 from .sink import RefusedError, TargetError
 from .timeouts import Patience
@@ -80,7 +81,7 @@ class PostgresqlTarget:
     def __init__(self, section: SinkSection) -> None:
         assert section.postgresql is not None
         self._postgresql = section.postgresql
-        self.address = section.postgresql.url
+        self.address = MaskedUrl("postgresql", section.postgresql.url).shown
         schema, _, self._table = section.postgresql.table.rpartition(".")
         self._schema = schema or None
         self._positions_table = _quoted(schema, "highway_positions")
@@ -99,21 +100,13 @@ class PostgresqlTarget:
 
     async def connect(self) -> None:
         try:
-            asyncpg = await asyncio.to_thread(importlib.import_module, "asyncpg")
+            await asyncio.to_thread(importlib.import_module, "asyncpg")
         except ImportError as error:
             install = install_command("postgresql")
             raise TargetError(f"PostgreSQL needs asyncpg: {install} ({error})") from error
         secret = self._postgresql.password
         password = None if secret is None else await asyncio.to_thread(secret.read)
-        url = translate_url(self._postgresql.url)
-        async with self._patience.watch():
-            with _translated():
-                self._connection = await asyncpg.connect(
-                    url.dsn,
-                    password=password,
-                    timeout=url.connect_timeout_s,
-                    statement_cache_size=0,  # PgBouncer doesn't support prepared statements
-                )
+        self._connection = await open_connection(self._postgresql.url, password, self._patience)
         async with self._transaction():
             await self._prepare_tables()
 

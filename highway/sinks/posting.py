@@ -1,6 +1,7 @@
 """What the targets that get their rows by HTTP have in common. Owner: the event loop."""
 
 import asyncio
+import re
 import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
@@ -8,8 +9,8 @@ from email.utils import mktime_tz, parsedate_tz
 from time import time
 from typing import Any, NamedTuple
 
+from highway.config.sink_urls import MaskedUrl
 from highway.config.sinks import PostedSection, SinkSection
-from highway.log_lines import hide_credentials
 from highway.tls import explain
 
 from .rows import Row
@@ -34,10 +35,12 @@ class PostingTarget(ABC):
     """A server that takes rows in POST requests. It keeps no marks, so it gets each message at least once."""
 
     has_marks = False
+    kind: str  # the target's key in the configuration
     content_type: str
 
     def __init__(self, section: SinkSection, server: PostedSection, url: str) -> None:
-        self.address = hide_credentials(server.url)
+        self._masked_url = MaskedUrl(self.kind, server.url)
+        self.address = self._masked_url.shown
         self._section = section
         self._server = server
         self._url = url
@@ -101,17 +104,30 @@ class PostingTarget(ABC):
                 while not response.ok and (part := await response.content.read(_MAX_ANSWER_BYTES - len(body))):
                     body += part
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            # Only a TLS handshake ends with a reset while the connection is being made.
-            is_connecting = isinstance(error, aiohttp.ClientConnectorError)
-            if is_connecting and isinstance(cause := error.__cause__, ssl.SSLError | ConnectionResetError):
-                raise TargetError(f"TLS failed: {explain(cause, '`cafile`')}") from error
-            raise TargetError(hide_credentials(str(error)) or "the server doesn't answer") from error
-        text = body.decode(errors="replace").strip()
-        return Answer(response.status, response.reason or "", text, retry_after_s(response.headers))
+            raise TargetError(_describe(error)) from error
+        phrase, text = map(self._masked_url.hide_in, (response.reason or "", body.decode(errors="replace").strip()))
+        return Answer(response.status, phrase, text, retry_after_s(response.headers))
 
     async def close(self) -> None:
         if self._session is not None:
             await self._session.close()
+
+
+def _describe(error: Exception) -> str:
+    """Return why a request has failed. aiohttp's own messages quote the URL, or an answer that may repeat the URL."""
+    import aiohttp  # noqa: PLC0415  see `PostingTarget.connect`
+
+    # Only a TLS handshake ends with a reset while the connection is being made.
+    is_connecting = isinstance(error, aiohttp.ClientConnectorError)
+    if is_connecting and isinstance(cause := error.__cause__, ssl.SSLError | ConnectionResetError):
+        return f"TLS failed: {explain(cause, '`cafile`')}"
+    if isinstance(error, aiohttp.InvalidURL):
+        return "the host or port in `url` is invalid"
+    if isinstance(error, aiohttp.ClientResponseError | aiohttp.ClientPayloadError):
+        return "the server's answer is incomplete or not HTTP; check the scheme and port in `url`"
+    if isinstance(error, aiohttp.ServerDisconnectedError):
+        return "Server disconnected"
+    return re.sub(r"https?://\S+", "the sink's URL", str(error)) or "the server doesn't answer"
 
 
 def retry_after_s(headers: Mapping[str, str]) -> float:

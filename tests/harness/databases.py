@@ -134,7 +134,7 @@ class Postgresql(_Database):
 class Pgbouncer(_Database):
     """PgBouncer, whose clients all share one connection to a PostgreSQL, a transaction at a time."""
 
-    def __init__(self, database: Postgresql) -> None:
+    def __init__(self, database: Postgresql, *more_settings: str) -> None:
         self._program = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
         if self._program is None:
             pytest.skip("PgBouncer is not installed (Debian: pgbouncer)")
@@ -143,7 +143,7 @@ class Pgbouncer(_Database):
         self.url = f"postgresql://highway@127.0.0.1:{self.port}/postgres"
         settings = ["[databases]", f"postgres = host=127.0.0.1 port={database.port} user=highway password=secret"]
         settings += ["[pgbouncer]", "listen_addr = 127.0.0.1", f"listen_port = {self.port}", "unix_socket_dir ="]
-        settings += ["auth_type = any", "pool_mode = transaction", "default_pool_size = 1"]
+        settings += ["auth_type = any", "pool_mode = transaction", "default_pool_size = 1", *more_settings]
         self.directory.chmod(0o755)
         (self.directory / "pgbouncer.ini").write_text("\n".join(settings))
 

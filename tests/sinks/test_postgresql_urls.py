@@ -1,17 +1,24 @@
 """PostgreSQL URLs as providers print them, and the permissions that the guide names."""
 
+import asyncio
+import os
 import re
 import shutil
 import socket
+import subprocess
+import sys
 
 import pytest
 
-from highway.config.postgresql_url import translate_url
+from highway.config.postgresql_url import failover_dsns, translate_url
 from highway.errors import HighwayError
+from highway.sinks.postgresql_connection import open_connection
+from highway.sinks.timeouts import Patience
 from tests.harness.broker_process import ROOT
 from tests.harness.certificates import Authority
 from tests.harness.commands import highway
-from tests.harness.databases import Postgresql
+from tests.harness.databases import Pgbouncer, Postgresql
+from tests.sinks.conftest import secret_file
 
 URL = "postgresql://highway@db.example/plant"
 
@@ -24,7 +31,7 @@ def authority(tmp_path_factory):
 @pytest.fixture(scope="module")
 def database(authority):
     with Postgresql() as database:
-        certificate = shutil.copy(authority.server().both, database.directory)
+        certificate = shutil.copy(authority.server().both, database.directory / "server.pem")
         if database.user:
             shutil.chown(certificate, database.user)
         for setting in "ssl = on", f"ssl_cert_file = '{certificate}'", f"ssl_key_file = '{certificate}'":
@@ -77,6 +84,8 @@ def test_synonyms_are_translated(query, expected):
 @pytest.mark.parametrize(
     ("query", "remedy"),
     [
+        ("channel_binding=require", "sslmode=verify-full"),
+        ("channel_binding=require&sslmode=prefer", "sslmode=verify-full"),
         ("gssencmode=require", "sslmode=verify-full"),
         ("require_auth=scram-sha-256", "sslmode=verify-full"),
         ("sslcrldir=/lists", "sslcrl=FILE"),
@@ -118,11 +127,122 @@ def test_the_system_cas_verify_the_server(sink_to, database, authority, tmp_path
     assert sink_to(url).wait_until_sent()["acknowledged"] == 1
 
 
-def test_required_channel_binding_stops_the_sink_but_not_the_broker(sink_to, database):
+def test_a_server_that_refuses_channel_binding_leads_to_the_remedy(sink_to, database):
     sink = sink_to(f"{database.url}?sslmode=require&channel_binding=require")
     for text in error_of(sink), highway("config", "check", sink.process.config).err:
-        assert re.search(r"channel_binding=require.*sslmode=verify-full", text)
+        assert re.search(r"channel_binding=require is not enforced.*sslmode=verify-full", text)
     assert database.query("SELECT to_regclass('readings')") == [(None,)]
+
+
+@pytest.mark.parametrize("tls", ["sslmode=require", "sslmode=verify-ca", "sslmode=verify-full", "ssl=true"])
+def test_channel_binding_is_passed_on_if_tls_is_required(tls):
+    url = translate_url(f"{URL}?channel_binding=require&{tls}")
+    assert "channel_binding=require" in url.dsn
+    assert "not enforced" in url.warning
+
+
+def test_channel_binding_works_through_a_pooler_that_ignores_it(sink_to, database):
+    tls = [f"client_tls_{name}_file = {database.directory}/server.pem" for name in ("cert", "key")]
+    tls.append("client_tls_sslmode = require")
+    query = "?sslmode=require&channel_binding=require"
+    with Pgbouncer(database, *tls) as pooler, pytest.raises(HighwayError, match="not enforced"):
+        port_reached(pooler.url + query)
+    with Pgbouncer(database, *tls, "ignore_startup_parameters = channel_binding") as pooler:
+        sink = sink_to(pooler.url + query)
+        assert sink.wait_until_sent()["acknowledged"] == 1
+        sink.process.wait_for_line("channel_binding=require is not enforced")
+
+
+def port_reached(url, password="secret", timeout_ms=3_600_000):
+    async def ask():
+        connection = await open_connection(url, password, Patience(timeout_ms))
+        try:
+            return await connection.fetchval("SELECT inet_server_port()")
+        finally:
+            await connection.close()
+
+    return asyncio.run(ask())
+
+
+@pytest.fixture
+def silent_port():
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        yield silent.getsockname()[1]
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "127.0.0.1:{},127.0.0.1:{}/postgres?target_session_attrs=prefer-standby",
+        "/postgres?host=127.0.0.1,127.0.0.1&port={},{}&options=-c%20work_mem%3D8MB",
+    ],
+)
+def test_connect_timeout_applies_to_each_host(rest, database, silent_port):
+    url = f"postgresql://highway@{rest.format(silent_port, database.port)}&connect_timeout=2"
+    assert port_reached(url) == database.port
+
+
+def test_failover_skips_a_read_only_host_and_keeps_the_password_of_pgpass(database, silent_port, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    secret_file(tmp_path / ".pgpass", f"127.0.0.1:{silent_port}:*:highway:secret")
+    with Postgresql() as read_only:
+        read_only.query("ALTER USER highway SET default_transaction_read_only = on")
+        hosts = ",".join(f"127.0.0.1:{port}" for port in (silent_port, read_only.port, database.port))
+        url = f"postgresql://highway@{hosts}/postgres?target_session_attrs=read-write"
+        assert port_reached(url, None, timeout_ms=2000) == database.port
+
+
+def test_an_ipv6_host_keeps_its_port_in_any_position():
+    assert failover_dsns("postgresql://[::1]:1,b:2/c?user=d")[1:] == ["postgresql://b:2,%3A%3A1:1/c?user=d"]
+
+
+CONNECT = """
+import asyncio, os, sys
+from highway.sinks.postgresql_connection import open_connection
+from highway.sinks.timeouts import Patience
+
+async def connect(url):
+    connection = await open_connection(url, "secret", Patience(60_000))
+    return await connection.fetchval("SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()")
+
+async def main():
+    print(*await asyncio.gather(*map(connect, sys.argv[1:]), return_exceptions=True), os.environ["HOME"], sep="\\n")
+
+asyncio.run(main())
+"""
+
+
+def test_a_closed_home_directory_counts_as_empty(database, authority, tmp_path):
+    home = tmp_path / "home"
+    home.mkdir(0o000)
+    modes = ["verify-full", "prefer", "require", f"verify-full&sslrootcert={authority.cafile}", "disable"]
+    unprivileged = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteuid() == 0 else []
+    command = [*unprivileged, sys.executable, "-c", CONNECT, *(f"{database.url}?sslmode={mode}" for mode in modes)]
+    output = subprocess.check_output(command, env={**os.environ, "HOME": str(home)}, text=True)
+    home.rmdir()
+    refusal, *others = output.splitlines()
+    assert "sslrootcert=FILE" in refusal
+    assert others == ["True", "True", "True", "False", str(home)]
+
+
+def test_the_ca_in_a_readable_home_directory_is_used(database, authority, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / ".postgresql").mkdir()
+    shutil.copy(authority.cafile, tmp_path / ".postgresql" / "root.crt")
+    assert port_reached(f"{database.url}?sslmode=verify-full") == database.port
+
+
+@pytest.mark.parametrize("rest", ["?work_mem=hunter2", "?options=-c%20work_mem%3Dhunter2", "&sslpassword=hunter2"])
+def test_a_secret_that_the_server_quotes_is_hidden(rest, sink_to, database):
+    sink = sink_to(database.url + rest)
+    status = sink.wait_for(lambda status: status["error"])
+    assert "(hidden)" in status["error"]
+    assert "hunter2" not in f"{status}{sink.process.stderr}"
+
+
+def test_a_password_that_is_read_as_a_port_is_not_quoted():
+    with pytest.raises(HighwayError, match="a host or port in `url` is invalid"):
+        port_reached("postgresql://highway:hunter2/x@db.example/plant")
 
 
 def test_the_privileges_of_the_guide_suffice_and_messages_wait_under_row_level_security(sink_to, database):

@@ -1,0 +1,87 @@
+"""Open a connection with asyncpg, treating silent hosts and an inaccessible home directory as libpq does."""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from highway.config.postgresql_url import NO_CHANNEL_BINDING, failover_dsns, translate_url
+from highway.config.sink_urls import MaskedUrl
+
+from .sink import TargetError
+from .timeouts import Patience
+
+
+async def open_connection(url: str, password: str | None, patience: Patience) -> Any:
+    """Return a connection to the first suitable host of a sink's URL. Raises HighwayError."""
+    dsn, timeout_s, _ = translate_url(url)
+    remaining = failover_dsns(dsn)
+    while True:
+        try:
+            async with patience.watch():
+                with _without_closed_home(), _explained(MaskedUrl("postgresql", url)):
+                    return await _connect(remaining.pop(0), password, timeout_s)
+        except TargetError as error:
+            # After any other failure, asyncpg has already tried the other hosts if that makes sense.
+            if not (remaining and isinstance(error.__cause__, TimeoutError)):
+                raise
+
+
+async def _connect(dsn: str, password: str | None, timeout_s: int | None) -> Any:
+    import asyncpg  # noqa: PLC0415  optional
+
+    # The cache is off because PgBouncer doesn't support prepared statements.
+    return await asyncpg.connect(dsn, password=password, timeout=timeout_s, statement_cache_size=0)
+
+
+@contextmanager
+def _explained(url: MaskedUrl) -> Iterator[None]:
+    """Raise the errors of a connection attempt as TargetError, without the secrets of the URL."""
+    import asyncpg  # noqa: PLC0415  optional
+
+    try:
+        yield
+    except asyncpg.PostgresError as error:
+        text = url.hide_in(str(error.args[0]))
+        raise TargetError(f"PostgreSQL: {text}", NO_CHANNEL_BINDING if "channel_binding" in text else "") from error
+    except (asyncpg.InterfaceError, asyncpg.InternalClientError, OSError) as error:
+        raise TargetError(f"PostgreSQL: {url.hide_in(str(error)) or 'no answer'}") from error
+    except (ValueError, IndexError, OverflowError) as error:  # from asyncpg's URL parser, which may quote a password
+        raise TargetError("a host or port in `url` is invalid", "write postgresql://USER@HOST:PORT/DATABASE") from error
+
+
+@contextmanager
+def _without_closed_home() -> Iterator[None]:
+    """Point HOME at /dev/null for one connection attempt if the process may not enter its home directory.
+
+    asyncpg looks for optional TLS files in ~/.postgresql, and fails if permission is denied. The only argument that
+    prevents the search is a ready TLS context, with which asyncpg would ignore `sslmode` and the other TLS parameters.
+    Attempts of several sinks may overlap, because asyncpg reads HOME before it first waits.
+    """
+    if not _is_home_closed():
+        yield
+        return
+    home, variable = Path.home(), os.environ.get("HOME")
+    os.environ["HOME"] = os.devnull
+    try:
+        yield
+    except TargetError as error:
+        if f"{os.devnull}/.postgresql/root.crt" not in error.detail:
+            raise
+        remedy = "add sslrootcert=FILE or sslrootcert=system to `url`"
+        raise TargetError(f"`sslmode` needs a CA file, and the broker may not read {home}", remedy) from error
+    finally:
+        if variable is None:
+            del os.environ["HOME"]
+        else:
+            os.environ["HOME"] = variable
+
+
+def _is_home_closed() -> bool:
+    with suppress(RuntimeError):  # the user has no home directory
+        try:
+            (Path.home() / ".postgresql").lstat()
+        except OSError as error:
+            return isinstance(error, PermissionError)
+    return False
