@@ -42,7 +42,10 @@ def show_plan(data_dir: Path, log: str | None, before: str | None) -> None:
     """
     if before is not None and log is None:
         raise click.UsageError("--before needs a LOG")
-    print_objects(ask(data_dir, "GET", "retention", log=log, before=before), _row, _NOTHING)
+    planned = ask(data_dir, "GET", "retention", log=log, before=before)
+    print_objects(planned, _row, _NOTHING)
+    for warning in dict.fromkeys(deletion["warning"] for deletion in planned if "warning" in deletion):
+        remark(warning)
 
 
 @retention.command()

@@ -46,6 +46,7 @@ class StoredHistories:
     descriptions: Mapping[str, Description] = field(default_factory=dict)  # including logs whose entry is gone
     cut_percents: Mapping[str, int] = field(default_factory=dict)  # what a new `max_bytes` deletes of each history
     trimmed_percents: Mapping[str, int] = field(default_factory=dict)  # what its own new limits delete at once
+    space_warnings: Sequence[str] = ()  # how a lack of disk space changes what a new `max_bytes` deletes
 
 
 def routes_of(settings: Settings) -> list[Route]:
@@ -141,6 +142,8 @@ class _Comparison:
                 f"storage.max_bytes: the histories take more than three quarters of {format_size(new.max_bytes or 0)}, "
                 f"so this limit deletes their oldest readings, about {percent}% of all in log {log}"
             )
+        for warning in self._stored.space_warnings:
+            yield f"storage.max_bytes: {warning}"
 
     def unapplied_fields(self) -> Iterator[str]:
         """Yield the warnings of `fields` that a topic gets, while its history in another log is read with other ones."""

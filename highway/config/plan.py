@@ -104,7 +104,7 @@ class Change:
 
     def to_json(self) -> dict[str, Any]:
         found = {"key": self.key, "change": self.text, "needs_restart": self.needs_restart}
-        return found if self.deletes is None else {**found, "deletes": self.deletes._asdict()}
+        return found if self.deletes is None else {**found, "deletes": self.deletes.to_json()}
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,6 +251,8 @@ def _losses(
             text = f"deletes the oldest readings, about {percents[message_log_of(name)]}% of all"
         elif name in with_history:
             text += "; the history keeps the readings that it has"
+        if deletion.warning:
+            text += f"; {deletion.warning}"
         yield Change(key, text, needs_consent=True, deletes=deletion)
 
 

@@ -42,19 +42,21 @@ async def stored_histories(
     epochs = stored_epochs(storage.meta)
     routes = [[Route(rule.topic_filter, rule.log) for rule in epoch.entries] for epoch in epochs]
     logs = {entry_of(name) for name, log in storage.logs.items() if has_records(log)}
-    cut = {} if new_max_bytes is None else await _cut_percents(storage, new_max_bytes)
-    return StoredHistories(logs, routes, descriptions, cut, await _percents(storage, deletions))
+    by_total = {} if new_max_bytes is None else await _deleted_by_total(storage, new_max_bytes)
+    cut, trimmed = await _percents(storage, by_total), await _percents(storage, deletions)
+    space_warnings = [deletion.warning for deletion in by_total.values() if deletion.warning]
+    return StoredHistories(logs, routes, descriptions, cut, trimmed, space_warnings)
 
 
-async def _cut_percents(storage: Engine, max_bytes: int) -> dict[str, int]:
-    """Return how much of each history a limit for all logs deletes, by log of messages."""
+async def _deleted_by_total(storage: Engine, max_bytes: int) -> dict[str, Deletion]:
+    """Return what a limit for all logs deletes, by log."""
     preview = partial(storage.plan_retention, [], only_new=True, max_bytes=max_bytes)
     try:
         deletions: dict[str, Deletion] = await result_of(preview)
     except StorageError as error:  # one unreadable log must not prevent a start
         logger.warning("configuration: can't tell which readings storage.max_bytes deletes: %s", error)
         return {}
-    return await _percents(storage, deletions)
+    return deletions
 
 
 async def _percents(storage: Engine, deletions: Mapping[str, Deletion]) -> dict[str, int]:

@@ -99,12 +99,15 @@ async def _losses(storage: Engine, shortened: list[LogSettings], max_bytes: int 
     except StorageError as error:
         return f"messages that can't be counted ({error})"
     counts: dict[str, int] = {}
+    warnings: set[str] = set()
     for name, deletion in deletions.items():
         if is_history_log(name):
             continue  # `history_check.py` announces their readings
         entry = name.partition("/")[0]  # a `per_topic` entry may have thousands of logs
         counts[entry] = counts.get(entry, 0) + deletion.records
-    return _by_log(counts)
+        if deletion.warning and max_bytes is None:  # `history_check.py` has the warnings about `max_bytes`
+            warnings.add(deletion.warning)
+    return "; ".join([_by_log(counts), *sorted(warnings)])
 
 
 def _by_log(counts: dict[str, int]) -> str:

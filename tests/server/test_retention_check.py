@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+import highway
 from highway.clock import SystemClock
 from highway.config import Source
 from highway.config.last_run import LAST_RUN, read_last_run
@@ -15,6 +16,8 @@ from highway.server.engines import close_storage, open_storage
 from highway.server.retention_check import RetentionCheck, size_limit_of
 from highway.storage.backup.backup import create_backup
 from highway.storage.backup.restore import restore_backup
+from highway.storage.log import retention
+from tests.harness import commands
 from tests.harness.broker_process import BrokerProcess, wait_until
 
 ENTRY = {"topic": "a/#", "log": "a", "retention": "unlimited"}
@@ -53,6 +56,26 @@ def test_a_lower_total_deletes_what_it_announces(broker):
         deleted = broker.wait_for_line("segment deleted: log=a").partition("messages=")[2].split()[0]
         assert broker.lines(f"the lower storage.max_bytes deletes about {deleted} messages of the log a")
     assert int(deleted) < 100
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("free_bytes", [0, 2**30])
+@pytest.mark.parametrize("key", ["retention_bytes", "max_bytes"])
+def test_each_preview_warns_if_a_full_disk_costs_a_whole_segment(broker, monkeypatch, caplog, key, free_bytes):
+    def warns(*words):
+        ran = commands.highway(*words, "--data-dir", broker.data)
+        return warning in ran.out.decode() + ran.err
+
+    warning = "deletes a whole segment of log a"
+    monkeypatch.setattr(retention, "space_for_copies", lambda *_: free_bytes)
+    with highway.Broker(broker.config):
+        if key == "max_bytes":
+            broker.write_config({"topics": [ENTRY], "storage": {key: "1MiB"}})
+        else:
+            broker.write_config({"topics": [ENTRY | {key: "1MiB", "segment_bytes": "128KiB"}]})
+        assert warns("config", "diff") == (not free_bytes)
+    with highway.Broker(broker.config):
+        assert (warning in caplog.text) == warns("retention", "plan") == (not free_bytes)
 
 
 @pytest.mark.parametrize("change", [{"retention": "1s"}, {"cleanup": "compact"}])

@@ -73,7 +73,7 @@ async def retention(api: Api, request: web.Request) -> web.Response:
     logs = [_log_named(api, name).settings for name in names]
     storage = api.broker.core.storage
     found: dict[str, Deletion] = await result_of(partial(storage.plan_retention, logs, max_bytes=storage.max_bytes))
-    return web.json_response([found[name]._asdict() for name in names if name in found])
+    return web.json_response([found[name].to_json() for name in names if name in found])
 
 
 @operation(
@@ -108,7 +108,7 @@ async def _delete_before(api: Api, request: web.Request, *, dry_run: bool) -> we
         return web.json_response([])
     is_kept = api.reloader.histories.reaches(log.name, deletion.to_offset)
     history = {"history": history_log_of(log.name)} if is_kept else {}
-    return web.json_response([deletion._asdict() | history])
+    return web.json_response([deletion.to_json() | history])
 
 
 async def _offset_in_history(api: Api, history: Log, text: str) -> int:

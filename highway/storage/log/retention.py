@@ -1,6 +1,6 @@
 """Retention: deleting whole sealed segments, the oldest first, by age and by size.
 
-Only an oversized segment is deleted in parts (`segment_facts`). The plans treat each part like a segment.
+Only an oversized segment is deleted in parts (`segment_facts`, `cuts`). The `plans` treat each part like a segment.
 
 The time of a segment is the commit time of its newest record, never the time of the file. It is never later than the
 time of the segments after it, so that a single wrong time can't keep old segments. Its age is the one that
@@ -19,25 +19,23 @@ unreadable earlier.
 
 import logging
 import math
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import pairwise
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from highway.coroutines import answer_to, run, wait_for_all
 from highway.errors import StorageError
 from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.core import Core
-from highway.storage.segment.format import SEGMENT_HEADER_BYTES
 from highway.storage.segment.segment import Segment
 from highway.storage.settings import LogSettings
 
+from .cuts import Cut, space_for_copies
 from .deletions import AGE, ORDER, SIZE
 from .log import Log
+from .plans import Plan, Round, plan, plan_round
 from .segment_facts import SegmentFacts, facts_of, is_oversized, joined_parts, parts_of
-from .size_limit import choose_segments
-from .writer import roll_bytes
+from .writer import SETTLING_CHECKPOINTS, roll_bytes
 
 # The preview of a new retention includes messages that will expire within this time: an operator who notices a mistake
 # could not correct it earlier.
@@ -59,26 +57,19 @@ class Deletion(NamedTuple):
     from_offset: int
     to_offset: int
 
+    @property
+    def warning(self) -> str:
+        """How a lack of disk space changes the deletion; empty if it doesn't."""
+        return ""
 
-def plan(
-    facts: Sequence[SegmentFacts], expired_ms: int, retention_bytes: int | None, expirable_end: float = math.inf
-) -> list[str]:
-    """Return one reason for each segment to delete, from the oldest on; the last segment is never deleted.
+    def to_json(self) -> dict[str, Any]:
+        return self._asdict() | ({"warning": self.warning} if self.warning else {})
 
-    By size, the last segment with records isn't deleted either. Records committed before `expired_ms` have expired,
-    but only those below the offset `expirable_end` are deleted for that.
-    """
-    total = sum(fact.length for fact in facts)
-    reasons = []
-    for fact, following in pairwise(facts):
-        if fact.last_ms < expired_ms and following.base_offset <= expirable_end:
-            reasons.append(AGE)
-        elif retention_bytes is not None and total > retention_bytes and total > fact.length:
-            reasons.append(SIZE)
-        else:
-            break
-        total -= fact.length
-    return reasons
+
+class _DeletionWithWarning(Deletion):
+    """A deletion whose warning is no seventh field, because programs may unpack the tuple."""
+
+    warning = ""
 
 
 def _deletion(log: Log, facts: Sequence[SegmentFacts], first: int, until: int) -> Deletion | None:
@@ -98,10 +89,6 @@ def _deletion(log: Log, facts: Sequence[SegmentFacts], first: int, until: int) -
     )
 
 
-# A log, the facts of its segments, and a reason for each segment to delete, from the oldest on.
-_Plan: TypeAlias = "tuple[Log, list[SegmentFacts], list[str]]"
-
-
 def _units(log: Log, segments: Sequence[Segment], settings: LogSettings, max_bytes: int | None) -> list[SegmentFacts]:
     """Return the facts of a log's segments, with the oversized ones in parts. Call it in the pool."""
     units: list[SegmentFacts] = []
@@ -113,34 +100,20 @@ def _units(log: Log, segments: Sequence[Segment], settings: LogSettings, max_byt
     return units
 
 
-def _plan_total(plans: Sequence[_Plan], limit: int) -> tuple[Counter[str], bool]:
-    """Return how many more segments of each log `max_bytes` takes, and whether that meets the limit."""
-    lengths = {}
-    kept_bytes = 0
-    for log, facts, reasons in plans:
-        left = [fact.length for fact in facts[len(reasons) :]]
-        if log.settings.cleanup == "compact":
-            kept_bytes += sum(left)  # the oldest records of a compacted log may be the only ones of their topics
-        elif left:
-            # An empty segment takes the place of the active one.
-            header_bytes = min(SEGMENT_HEADER_BYTES, left[-1])
-            kept_bytes += header_bytes
-            left[-1] -= header_bytes
-            lengths[log.name] = left
-    chosen = choose_segments(lengths, limit, kept_bytes)
-    left_bytes = sum(sum(segments[chosen[name] :]) for name, segments in lengths.items())
-    return chosen, kept_bytes + left_bytes <= limit
-
-
 class Reaper:
     """Applies retention to all logs, one round at a time. Only the loop thread uses it."""
 
-    def __init__(self, core: Core, logs: Mapping[str, Log], checkpointer: Checkpointer) -> None:
+    def __init__(
+        self, core: Core, logs: Mapping[str, Log], checkpointer: Checkpointer, copy: Callable[[Sequence[Cut]], None]
+    ) -> None:
+        """After each round, `copy` gets the durable cuts whose copies fit on the disk."""
         self.warnings: list[str] = []  # see `interface.Engine`
         self.running = False
         self._core = core
         self._logs = logs
         self._checkpointer = checkpointer
+        self._copy = copy
+        self._cuts: list[Cut] = []  # those of the latest round whose copies fit
         self._time = core.time
         self._announcing = 0  # number of deletions that wait for the broker
 
@@ -155,6 +128,11 @@ class Reaper:
         counted = self._core.deletions.bytes.items()
         return {reason: sum(size for (_, why), size in counted if why == reason) for reason in (AGE, SIZE, ORDER)}
 
+    @property
+    def copy_bytes(self) -> int:
+        """The free disk space that the pending cuts rely on."""
+        return max((cut.needed_bytes for cut in self._cuts if cut.is_pending), default=0)
+
     def run(self) -> None:
         """Begin a round, unless one is running."""
         if not self.running:
@@ -163,15 +141,26 @@ class Reaper:
     async def _run(self) -> None:
         self.running = True
         try:
-            plans = await self._plan()
-            in_use = self._plan_global(plans)
+            own_plans = await self._plan()
+            limits = {log: log.settings.retention_bytes for log, _, _ in own_plans}
+            planned = plan_round(own_plans, limits, self._core.settings.max_bytes, await self._free_bytes(own_plans))
+            self._cuts = planned.copied
+            self._warn(planned)
+            _spare_postponed(planned)
+            in_use = [(log, facts, reasons) for log, facts, reasons in planned.plans if len(reasons) == len(facts)]
             for start in range(0, len(in_use), _LOGS_AT_ONCE):
                 await self._seal_for_size(in_use[start : start + _LOGS_AT_ONCE])
-            await self._delete([plan for plan in plans if plan[2]])
+            if await self._delete([plan for plan in planned.plans if plan[2]]):
+                self._copy(await self._settle(planned.copied))
         finally:
             self.running = False
 
-    async def _plan(self) -> list[_Plan]:
+    async def _free_bytes(self, plans: Sequence[Plan]) -> float:
+        """Return the disk space for copies. It is measured only if a segment is oversized."""
+        oversized = {fact.part_of for _, facts, _ in plans for fact in facts if fact.part_of is not None}
+        return await self._core.pool.call(partial(space_for_copies, self._core, oversized)) if oversized else math.inf
+
+    async def _plan(self) -> list[Plan]:
         """Return what each log deletes by its own settings."""
         plans = []
         logs = [log for log in self._logs.values() if log.faults.writing is None]
@@ -184,7 +173,8 @@ class Reaper:
     ) -> dict[str, Deletion]:
         """Return what retention would delete with other settings; see `Engine.plan_retention`.
 
-        This includes what a shorter retention would delete within the next `soon_ms`.
+        This includes what a shorter retention would delete within the next `soon_ms`. It also includes postponed
+        cuts, because they follow without another announcement once the disk has space.
         """
 
         def reasons_for(log: Log, facts: list[SegmentFacts], settings: LogSettings) -> list[str]:
@@ -201,15 +191,18 @@ class Reaper:
             if log.tail.bytes:  # the tail counts as one more segment, without a length
                 facts.append(SegmentFacts(log.tail.segment_end, 0, log.tail.count_records(), log.last_ms))
             plans.append((log, facts, reasons_for(log, facts, settings)))
-        for_total: Counter[str] = Counter()
-        if max_bytes is not None:
-            for_total, _ = _plan_total(plans, max_bytes)
+        limits = {log: settings.retention_bytes for log, settings in changes}
+        planned = plan_round(plans, limits, max_bytes, await self._free_bytes(plans))
         found = {}
-        for log, facts, reasons in plans:
+        for log, facts, reasons in planned.plans:
             first = len(reasons_for(log, facts, log.settings)) if only_new else 0
-            deletion = _deletion(log, facts, first, len(reasons) + for_total[log.name])
+            deletion = _deletion(log, facts, first, len(reasons))
             if deletion is not None:
                 found[log.name] = deletion
+        for cut in (*planned.deleted_whole, *planned.spared_histories):
+            if cut.log.name in found:
+                found[cut.log.name] = warned = _DeletionWithWarning(*found[cut.log.name])
+                warned.warning = cut.no_space_warning()
         return found
 
     async def trim(self, log: Log, offset: int, *, dry_run: bool) -> Deletion | None:
@@ -232,7 +225,7 @@ class Reaper:
         except Exception as error:
             raise StorageError(f"can't read the segments now: {error}", "try again later") from error
 
-    async def _look_at(self, logs: Sequence[Log], *, seal: bool) -> list[_Plan]:
+    async def _look_at(self, logs: Sequence[Log], *, seal: bool) -> list[Plan]:
         """Return what to delete from each log; with `seal`, first seal the active segments that are old enough."""
         pool, now_ms = self._core.pool, self._time.now_ms()
         if seal:
@@ -254,23 +247,8 @@ class Reaper:
         """Return the commit time before which records have expired, now or `ahead_ms` later."""
         return 0 if retention_ms is None else self._time.younger_than(retention_ms - ahead_ms)
 
-    def _plan_global(self, plans: Sequence[_Plan]) -> list[_Plan]:
-        """Add the sealed segments that `max_bytes` takes to the plans; return those whose active one it needs too."""
-        limit = self._core.settings.max_bytes
-        if limit is None:
-            return []
-        chosen, is_reachable = _plan_total(plans, limit)
-        self._warn_of_limit(is_reachable=is_reachable)
-        in_use = []
-        for log, facts, reasons in plans:
-            sealed = len(facts) - 1 - len(reasons)
-            reasons.extend([SIZE] * min(chosen[log.name], sealed))
-            if chosen[log.name] > sealed:
-                in_use.append((log, facts, reasons))
-        return in_use
-
-    async def _seal_for_size(self, plans: Sequence[_Plan]) -> None:
-        """Seal the active segments, and add them to the plans. A log that is being written waits for the next round."""
+    async def _seal_for_size(self, plans: Sequence[Plan]) -> None:
+        """Seal the active segments, which these plans delete. A log that is being written waits for the next round."""
         logs = [log for log, _, _ in plans]
         await wait_for_all([partial(log.roll, at_once=True) for log in logs])
         current = {log: facts for log, facts, _ in await self._look_at(logs, seal=False)}
@@ -278,18 +256,22 @@ class Reaper:
             newer = [fact for fact in current.get(log, ()) if fact.base_offset >= facts[-1].base_offset]
             if len(newer) > 1 and newer[0].base_offset == facts[-1].base_offset:
                 facts[-1:] = newer
-                reasons.append(SIZE)
+            else:
+                reasons.pop()
 
-    def _warn_of_limit(self, *, is_reachable: bool) -> None:
-        if is_reachable:
-            self.warnings = []
-        elif not self.warnings:
-            self.warnings = [
+    def _warn(self, planned: Round) -> None:
+        """Update `warnings`, and log each one once. A deleted segment is only logged, because it is no lasting state."""
+        warnings = [cut.no_space_warning() for cut in planned.spared_histories]
+        if not planned.meets_max_bytes:
+            warnings.append(
                 "storage.max_bytes can't be met, because histories, compacted and empty logs take most of it: raise it"
-            ]
-            _logger.warning("%s", self.warnings[0])
+            )
+        for text in dict.fromkeys([*warnings, *(cut.no_space_warning() for cut in planned.deleted_whole)]):
+            if text not in self.warnings:
+                _logger.warning("%s", text)
+        self.warnings = warnings
 
-    async def _move_starts(self, plans: Sequence[_Plan]) -> bool:
+    async def _move_starts(self, plans: Sequence[Plan]) -> bool:
         """Move the log starts when the broker is ready for that; return whether all have moved."""
         self._announcing += 1
         try:
@@ -308,7 +290,7 @@ class Reaper:
             self._announcing -= 1
         return True
 
-    async def _delete(self, plans: Sequence[_Plan]) -> bool:
+    async def _delete(self, plans: Sequence[Plan]) -> bool:
         """Delete the planned segments after a checkpoint has made the new log starts durable.
 
         Return False if the checkpoint failed. Then the next round tries again; after a crash before it, the segments
@@ -327,7 +309,7 @@ class Reaper:
             segments = log.remove_segments(first_kept.base_offset)
             gone += [(log, segment, *planned[segment.base_offset]) for segment in segments]
             if first_kept.continues:
-                await self._cut_first_segment(log, deleted[-1], reasons[-1])
+                self._count_cut(log, deleted[-1], reasons[-1])
         try:
             await self._core.pool.call(partial(self._delete_files, [segment for _, segment, _, _ in gone]))
         except OSError as error:
@@ -338,12 +320,20 @@ class Reaper:
             _logger.info("segment deleted: log=%s segment=%s reason=%s messages=%d bytes=%d", *fields)
         return True
 
-    async def _cut_first_segment(self, log: Log, deleted: SegmentFacts, reason: str) -> None:
-        """Have maintenance free the deleted parts of a log's first segment. It rewrites only sealed segments."""
+    async def _settle(self, cuts: Sequence[Cut]) -> list[Cut]:
+        """Seal the segments of some cuts, and write checkpoints; return the cuts whose files may now be replaced."""
+        if not cuts:
+            return []
+        active = [cut.log for cut in cuts if cut.segment is cut.log.writer.segments[-1]]
+        await wait_for_all([partial(log.roll, at_once=True) for log in active])
+        sealed = [cut for cut in cuts if cut.segment is not cut.log.writer.segments[-1]]
+        for _ in range(SETTLING_CHECKPOINTS):
+            if not await answer_to(self._checkpointer.request):
+                return []
+        return sealed
+
+    def _count_cut(self, log: Log, deleted: SegmentFacts, reason: str) -> None:
         first = log.writer.segments[0]
-        first.tidy = False
-        if first is log.writer.segments[-1]:
-            await wait_for_all([partial(log.roll, at_once=True)])
         self._core.deletions.count(log.name, reason, deleted.records, deleted.length)
         fields = log.name, first.path.name, reason, deleted.records, deleted.length
         _logger.info("start of a segment deleted: log=%s segment=%s reason=%s messages=%d bytes=%d", *fields)
@@ -356,6 +346,15 @@ class Reaper:
                 _logger.warning("retention can't delete a segment; the next start deletes it: %s", error)
         for directory in {segment.path.parent for segment in segments}:
             self._core.filesystem.sync_dir(directory)
+
+
+def _spare_postponed(planned: Round) -> None:
+    """Remove the parts from the plans that a size limit would delete without freeing their space."""
+    reasons_of = {log: reasons for log, _, reasons in planned.plans}
+    for cut in planned.postponed:
+        reasons = reasons_of[cut.log]
+        while len(reasons) > cut.parts.start and reasons[-1] == SIZE:
+            reasons.pop()
 
 
 def _read_each(logs: Sequence[Log], read: Callable[[Log, list[Segment]], T]) -> Callable[[], list[tuple[Log, T]]]:

@@ -2,7 +2,7 @@
 
 A segment is oversized if it was written before a size limit was lowered. Deleting it whole could take a whole log for a
 small excess. So retention sees it as several parts, and moves the log start into it. Maintenance then rewrites the file
-without the deleted records.
+without the deleted records (`cuts`).
 
 Call these functions in the pool, because they may read indexes from the disk.
 """
@@ -27,6 +27,8 @@ class SegmentFacts(NamedTuple):
     records: int  # of a part: estimated from its length
     last_ms: int  # commit time of the segment's newest record, but never later than that of the segments after it
     continues: bool = False  # it is a later part of the segment before it
+    part_of: Segment | None = None  # the oversized segment, if this is a part
+    unfreed_bytes: int = 0  # of a first part: the deleted frames before it, which are still in the file
 
 
 def facts_of(segments: Sequence[Segment], last_ms: int) -> list[SegmentFacts]:
@@ -65,16 +67,19 @@ def parts_of(segment: Segment, whole: SegmentFacts, log_start: int, part_bytes: 
     entries = range(max(index.locate(log_start), 0), len(index))
     base_offset = whole.base_offset
     start, _ = index.region(entries.start)
+    unfreed_bytes = start - index.region(0)[0]
     for entry in entries:
         _, end = index.region(entry)
         is_last = entry == entries[-1]
         if end - start < part_bytes and not is_last:
             continue
         records = whole.records * end // whole.length - whole.records * start // whole.length
-        yield SegmentFacts(base_offset, end - start, records, whole.last_ms, base_offset != whole.base_offset)
+        continues = base_offset != whole.base_offset
+        yield SegmentFacts(base_offset, end - start, records, whole.last_ms, continues, segment, unfreed_bytes)
         if not is_last:
             base_offset = index.offset_of(entry + 1)
             start = end
+            unfreed_bytes = 0
 
 
 def joined_parts(facts: Sequence[SegmentFacts]) -> list[SegmentFacts]:

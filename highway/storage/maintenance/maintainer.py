@@ -12,9 +12,10 @@ from highway.errors import CorruptionError
 from highway.record_fields import OFFSET
 from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.core import Core
+from highway.storage.disk.filesystem import is_full
+from highway.storage.log.cuts import Cut
 from highway.storage.log.deletions import COMPACTION
 from highway.storage.log.log import Log
-from highway.storage.log.segment_facts import is_oversized
 from highway.storage.segment.segment import Segment
 from highway.storage.settings import KIB, MIB, LogSettings
 
@@ -36,10 +37,20 @@ class Maintainer(Background):
         super().__init__(core, RATE, _REST)
         self._logs = logs
         self._checkpointer = checkpointer
+        self._cuts: Sequence[Cut] = ()  # these wait for the running task
+
+    def copy_cuts(self, cuts: Sequence[Cut]) -> None:
+        """Free the deleted parts of sealed segments, even on a full disk: now, or else as the next round."""
+        self._cuts = [cut for cut in cuts if cut.is_pending and cut.log.fault is None]
+        if self._cuts and not (self.closed or self.running) and self._core.committer.can_write:
+            cuts, self._cuts = self._cuts, ()
+            self._rest = _REST
+            self.run(self._copy_all(cuts))
 
     def begin_round(self) -> None:
         """Look for work in all logs; request a checkpoint if a sealed segment still has to wait for one."""
         committer = self._core.committer
+        self.copy_cuts(self._cuts)
         if self.closed or self.running or committer.fault is not None:
             return
         healthy = [log for log in self._logs.values() if log.fault is None]
@@ -98,17 +109,25 @@ class Maintainer(Background):
         if log.settings.cleanup == "compact":
             return Compactor(self._core, log).run(settled) if is_due(settled) else None
         untidy = [segment for segment in settled if not segment.tidy]
-        if untidy and self._is_cut(log, untidy[0]):
-            return self._drop_deleted(log, untidy[0], log.log_start_offset)
         return self._merge_frames(log, untidy) if untidy and log.settings.merges_frames else None
 
-    def _is_cut(self, log: Log, segment: Segment) -> bool:
-        """Return whether a size limit has deleted the first parts of a segment."""
-        has_deleted = segment.base_offset < log.log_start_offset
-        return has_deleted and is_oversized(segment, log.settings, self._core.settings.max_bytes)
+    def _copy_all(self, cuts: Sequence[Cut]) -> Task:
+        for cut in cuts:
+            try:
+                with closing(self._drop_deleted(cut)) as rewriting:
+                    for step in rewriting:
+                        yield partial(self._use, cut.log, step) if isinstance(step, Rewritten) else step
+                        if not self._core.committer.can_write:
+                            return
+            except OSError as error:
+                _logger.warning("deleted part of a segment not freed: path=%s error=%s", cut.segment.path, error)
+                if is_full(error):  # for example, because of a quota, or a change of `compression`
+                    cut.segment.min_copy_bytes = self._core.filesystem.free_bytes(self._core.layout.logs)
 
-    def _drop_deleted(self, log: Log, segment: Segment, log_start: int) -> Rewriting:
-        yield from rewrite(segment, self._core.filesystem, log.settings, lambda record: record[OFFSET] >= log_start)
+    def _drop_deleted(self, cut: Cut) -> Rewriting:
+        filesystem = self._core.filesystem
+        yield from rewrite(cut.segment, filesystem, cut.log.settings, lambda record: record[OFFSET] >= cut.offset)
+        cut.segment.copied_from = cut.offset
 
     def _merge_frames(self, log: Log, segments: Sequence[Segment]) -> Rewriting:
         for segment in segments:

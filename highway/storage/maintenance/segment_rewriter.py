@@ -25,10 +25,8 @@ from highway.storage.segment.byte_order import to_big_endian
 from highway.storage.segment.format import CODECS, FRAME_RECORDS, FrameHeader, SegmentHeader
 from highway.storage.segment.index import SparseIndex
 from highway.storage.segment.records import MAX_DELTA_MS, Record, RecordBatch, SparseBatch, encode_record
-from highway.storage.segment.segment import INDEX_SUFFIX, Segment
+from highway.storage.segment.segment import COPY_SUFFIX, INDEX_SUFFIX, Segment
 from highway.storage.settings import LogSettings
-
-_NEW_SUFFIX = ".log.tmp"  # of the new file; a start deletes it
 
 
 class Rewritten(NamedTuple):
@@ -87,12 +85,12 @@ def rewrite(
 def _replace(
     segment: Segment, filesystem: FileSystem, settings: LogSettings, keep: Callable[[Record], bool] | None
 ) -> Rewriting:
-    path = segment.path.with_suffix(_NEW_SUFFIX)
+    path = segment.path.with_suffix(COPY_SUFFIX)
     if filesystem.exists(path):
         filesystem.unlink(path)
     old = segment.header
     header = SegmentHeader(old.log_uuid, old.base_offset, old.created_ms, old.epoch)  # with another salt
-    successor = Segment.create(path.parent, filesystem, header, _NEW_SUFFIX)
+    successor = Segment.create(path.parent, filesystem, header, COPY_SUFFIX)
     try:
         copy = _Copy(successor, settings)
         size = 0

@@ -25,12 +25,10 @@ from highway.storage.journal.reader import JournalScan
 from highway.storage.segment.format import FrameHeader, SegmentHeader
 from highway.storage.segment.intact_frames import intact_frames, intact_ranges
 from highway.storage.segment.records import RecordBatch
-from highway.storage.segment.segment import Segment, segment_path
+from highway.storage.segment.segment import COPY_SUFFIX, Segment, segment_path
 
 from .log_recovery import RecoveredLog
 from .quarantine import Quarantine
-
-_NEW_SUFFIX = ".log.tmp"
 
 _logger = logging.getLogger(__name__)
 
@@ -114,9 +112,9 @@ def _write_again(
     if old is not None and frames:
         # With the same salt, the old file stays readable with the copy of the header in the new index.
         header = replace(header, salt=old.header.salt, epoch=old.header.epoch)
-    temporary = path.with_suffix(_NEW_SUFFIX)
+    temporary = path.with_suffix(COPY_SUFFIX)
     delete_file(filesystem, temporary)
-    new = Segment.create(path.parent, filesystem, header, _NEW_SUFFIX)
+    new = Segment.create(path.parent, filesystem, header, COPY_SUFFIX)
     parts: list[FrameHeader | RecordBatch] = [*frames, *copies]
     epoch = header.epoch
     try:

@@ -1,0 +1,79 @@
+"""Cuts: deleting the first parts of an oversized segment. Only a copy of the remaining parts frees their disk space.
+
+`plans.py` decides which copies fit on the disk, and the `Maintainer` writes them.
+"""
+
+import math
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from highway.storage.core import Core
+from highway.storage.disk.small_files import file_size
+from highway.storage.segment.segment import COPY_SUFFIX, Segment
+from highway.stored_keys import HISTORY_LOG_PREFIX
+
+from .log import Log
+from .segment_facts import SegmentFacts
+
+_MARGIN = 1.03  # for the header of the copy, and for the checkpoints that precede it
+
+
+class Cut(NamedTuple):
+    """A segment whose first parts are deleted, or will be, but are still in its file."""
+
+    log: Log
+    segment: Segment
+    offset: int  # the first offset to keep
+    parts: range  # the indexes of all parts of the segment in the log's facts
+    freed_bytes: int
+    needed_bytes: int  # free disk space for the copy
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the copy has yet to be written."""
+        segment = self.segment
+        return not (segment.stale or segment.deleted) and segment.copied_from < self.offset
+
+    @property
+    def is_history(self) -> bool:
+        return self.log.name.startswith(HISTORY_LOG_PREFIX)
+
+    def no_space_warning(self) -> str:
+        """Return the warning for a disk without space for the copy."""
+        entry = self.log.name.removeprefix(HISTORY_LOG_PREFIX).partition("/")[0]
+        if self.is_history:
+            return (
+                f"the history of log {entry} stays above its size limit, because the disk has no space to copy the "
+                "remaining readings of a segment: free some disk space, or raise the limit"
+            )
+        return (
+            f"a size limit deletes a whole segment of log {entry}, including messages that fit within the limit, "
+            "because the disk has no space to copy them"
+        )
+
+
+def find_cut(log: Log, facts: Sequence[SegmentFacts], deleted: int) -> Cut | None:
+    """Return the cut that is left after deleting `facts[:deleted]`. It may stem from an earlier round or run."""
+    if deleted == len(facts) or (segment := facts[deleted].part_of) is None:
+        return None
+    indexes = [index for index, fact in enumerate(facts) if fact.part_of is segment]
+    parts = range(indexes[0], indexes[-1] + 1)
+    freed_bytes = facts[parts.start].unfreed_bytes + sum(fact.length for fact in facts[parts.start : deleted])
+    offset = max(facts[deleted].base_offset, log.log_start_offset)
+    if not freed_bytes or offset <= segment.copied_from:
+        return None
+    kept_bytes = sum(fact.length for fact in facts[deleted : parts.stop])
+    return Cut(log, segment, offset, parts, freed_bytes, math.ceil(max(kept_bytes, segment.min_copy_bytes) * _MARGIN))
+
+
+def space_for_copies(core: Core, segments: Iterable[Segment]) -> float:
+    """Return the free disk space in bytes, plus the size of a running copy of one of `segments`. Call it in the pool."""
+    copied_bytes = 0
+    try:
+        for segment in segments:
+            with suppress(FileNotFoundError):
+                copied_bytes += file_size(core.filesystem, segment.path.with_suffix(COPY_SUFFIX))
+        return copied_bytes + core.filesystem.free_bytes(core.layout.logs)
+    except OSError:
+        return math.inf  # in doubt, delete no more than the limit asks for
