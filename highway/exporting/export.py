@@ -20,6 +20,7 @@ from highway.readings.decoding import Column, Decoder
 from highway.readings.selection import NO_END
 from highway.record_fields import COMMIT_MS, OFFSET, PAYLOAD, PROPERTIES
 from highway.storage import DISK, replace_file
+from highway.storage.disk.bulk_writes import open_bulk_file
 from highway.storage.segment.records import Record
 
 from .csv_text import encode_rows
@@ -213,7 +214,7 @@ class TextOutput:
             sys.stdout.buffer.write(self.encode(records))
             sys.stdout.buffer.flush()
             return 0
-        with self.partial.open("ab") as file:
+        with open_bulk_file(self.partial, "ab") as file:
             file.write(self.encode(records))
             file.flush()
             os.fsync(file.fileno())

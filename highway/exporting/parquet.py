@@ -9,9 +9,9 @@ text. If the types differ, integers become floats unless that rounds one, and al
 import os
 import shutil
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -19,6 +19,7 @@ import pyarrow.parquet as pq
 from highway.readings.decoding import Column, Decoder, as_columns
 from highway.readings.values import is_nan, to_text
 from highway.storage import DISK
+from highway.storage.disk.bulk_writes import open_bulk_file
 from highway.storage.segment.records import FLAG_QOS_MASK, FLAG_RETAIN, Record
 
 from .export import incomplete
@@ -38,6 +39,7 @@ class DurableFile:
         self.footer: dict[str, str] = {}  # keys and values for the metadata of the file
         self._path = path
         self._waiting: list[pa.Table] = []  # tables of the next row group
+        self._file: BinaryIO | None = None
         self._writer: pq.ParquetWriter | None = None
 
     def write(self, table: pa.Table) -> None:
@@ -49,18 +51,20 @@ class DurableFile:
         table = pa.concat_tables(self._waiting)
         self._waiting = []
         if self._writer is None:
-            self._writer = pq.ParquetWriter(self._path, table.schema, compression="zstd")
+            self._file = open_bulk_file(self._path, "wb")
+            self._writer = pq.ParquetWriter(self._file, table.schema, compression="zstd")
         self._writer.write_table(table)
 
     def complete(self, path: Path) -> bool:
         """Rename the file to `path`, durably. Return False if nothing was written, so that there is no file."""
         if self._waiting:
             self._write_group()
-        if self._writer is None:
+        if self._writer is None or self._file is None:
             return False
         self._writer.add_key_value_metadata(self.footer)
         self._writer.close()
-        with self._path.open("rb") as file:
+        with self._file as file:
+            file.flush()
             os.fsync(file.fileno())
         self._path.rename(path)
         DISK.sync_dir(path.parent)
@@ -68,9 +72,10 @@ class DurableFile:
 
     def close(self) -> None:
         """Release the file if it is incomplete."""
-        if self._writer is not None:
-            with suppress(OSError):
-                self._writer.close()
+        for opened in (self._writer, self._file):
+            if opened is not None:
+                with suppress(OSError):
+                    opened.close()
 
 
 class ParquetOutput:
@@ -93,9 +98,9 @@ class ParquetOutput:
 
     def write(self, records: Sequence[Record]) -> int:
         if records:
-            part = DurableFile(self._partial / "part")
-            part.write(self._table(records))
-            part.complete(self._part(self._parts))
+            with closing(DurableFile(self._partial / "part")) as part:
+                part.write(self._table(records))
+                part.complete(self._part(self._parts))
             self._parts += 1
         return self._parts
 
@@ -110,12 +115,12 @@ class ParquetOutput:
     def finish(self, target: Path) -> None:
         tables = [pq.ParquetFile(self._part(number)) for number in range(self._parts)]
         schema = self._schema(tables)
-        whole = DurableFile(self._partial / "whole")
-        whole.write(schema.empty_table())
-        for part in tables:
-            whole.write(part.read().cast(schema))
-            part.close()
-        whole.complete(target)
+        with closing(DurableFile(self._partial / "whole")) as whole:
+            whole.write(schema.empty_table())
+            for part in tables:
+                whole.write(part.read().cast(schema))
+                part.close()
+            whole.complete(target)
         shutil.rmtree(self._partial)
 
     def _schema(self, parts: Sequence[pq.ParquetFile]) -> pa.Schema:

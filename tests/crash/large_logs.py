@@ -35,6 +35,9 @@ _BLOCK = 4096
 class SparseFileSystem(FileSystem):
     """Writes blocks of zeros as holes, which take no disk space."""
 
+    def fdatasync(self, fd: int) -> None:
+        """Do nothing, because a sync for each MiB of holes would make the setup slow."""
+
     def pwritev(self, fd: int, parts: Sequence[bytes], position: int) -> None:
         data = b"".join(parts)
         end = position + len(data)

@@ -32,6 +32,7 @@ COPIED = ("highway", "tests", "config", "pyproject.toml")
 SECONDS = 300  # `.ci/run` tests the mutations beside all other tests
 AT_ONCE = 2
 
+BULK = "tests/storage/test_bulk_writes.py"
 CRASHES = "tests/storage/test_crash.py"
 ONE_TOPIC = "tests/broker/test_reading_one_topic.py::test_topics_in_many_small_appends_are_found"
 COMPACTION = (
@@ -43,6 +44,7 @@ CORRUPTION = "tests/storage/test_corruption.py"
 DELETIONS = "tests/storage/test_deletions.py"
 STOPPED = "tests/storage/test_stopped_logs.py"
 JOURNAL = "tests/storage/test_journal.py"
+JOURNAL_FILES = "tests/storage/test_journal_files.py"
 MANY_LOGS = "tests/storage/test_many_logs.py"
 REWRITING = "tests/storage/test_segment_rewriter.py::test_a_crash_at_any_operation_leaves_the_old_or_the_new_segment"
 MODEL = "tests/broker/model/test_model.py"
@@ -339,6 +341,69 @@ MUTANTS = (
         "if active.header.version == 1:",
         "if False:",
         ("tests/storage/test_format_versions.py",),
+    ),
+    Mutant(
+        "bulk writes have no steps",
+        "highway/storage/disk/bulk_writes.py",
+        "self._filesystem.fdatasync(fd)",
+        "pass",
+        (BULK,),
+    ),
+    Mutant(
+        "the journal waits until its next file is filled",
+        "highway/storage/journal/files.py",
+        "if self._is_awaited:",
+        "if False:",
+        (JOURNAL_FILES,),
+    ),
+    Mutant(
+        "a partly filled journal file stays short",
+        "highway/storage/journal/files.py",
+        "self._filesystem.truncate(fd, self.file_bytes)\n",
+        "pass\n",
+        (JOURNAL_FILES,),
+    ),
+    Mutant(
+        "a backup waits for the disk in every pass",
+        "highway/storage/backup/deferred_syncs.py",
+        "elif is_new and ",
+        "elif ",
+        (BULK,),
+    ),
+    Mutant(
+        "no syncfs before the manifest of a backup",
+        "highway/storage/backup/deferred_syncs.py",
+        " filesystem.syncfs(self._root)",
+        " pass",
+        (BULK,),
+    ),
+    Mutant(
+        "a backup opens the descriptor for syncfs after its writes",
+        "highway/storage/backup/deferred_syncs.py",
+        " filesystem.syncfs(self._root)",
+        " self.close(); self._root = filesystem.open_directory(directories[0]); filesystem.syncfs(self._root)",
+        (BULK,),
+    ),
+    Mutant(
+        "a backup trusts syncfs on every file system",
+        "highway/storage/backup/deferred_syncs.py",
+        "can_sync_whole(filesystem, directory)",
+        "True",
+        (BULK,),
+    ),
+    Mutant(
+        "no sync of the files of a backup without syncfs",
+        "highway/storage/backup/deferred_syncs.py",
+        "filesystem.fsync(fd)",
+        "pass",
+        (BULK,),
+    ),
+    Mutant(
+        "no sync of the directories of a backup without syncfs",
+        "highway/storage/backup/deferred_syncs.py",
+        "filesystem.sync_dir(path)",
+        "pass",
+        (BULK,),
     ),
     Mutant(
         "a restore skips no offsets",

@@ -1,12 +1,16 @@
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
 from highway.storage import Durability, LogSettings
+from highway.storage.disk.bulk_writes import STEP_BYTES
 from highway.storage.journal.files import JournalFiles, list_journal
 from highway.storage.journal.format import parse_file_header
+from tests.harness.broker_process import wait_until
 from tests.harness.clock import ManualClock
+from tests.harness.timing import PATIENCE_S
 from tests.storage.harness import SMALL, StorageHarness
 from tests.storage.simulated_filesystem import SimulatedFileSystem
 
@@ -63,3 +67,45 @@ def test_the_journal_works_without_prepared_files():
     harness.reopen()
     assert not harness.storage.report.damaged
     assert len(harness.contents("a")) == 200
+
+
+def test_the_journal_does_not_wait_until_the_next_file_is_filled():
+    filesystem = SimulatedFileSystem(ROOT)
+    files = JournalFiles(filesystem, ROOT, 4 * STEP_BYTES, ManualClock(), 1)
+    files.take()
+    allocate, taking = filesystem.allocate, []
+    with ThreadPoolExecutor(1) as journal:
+
+        def allocate_while_taken(fd, length):
+            allocate(fd, length)
+            if not taking:
+                taking.append(journal.submit(files.take))
+                wait_until(lambda: files._is_awaited)
+
+        filesystem.allocate = allocate_while_taken
+        filesystem.operations.clear()
+        files.prepare()
+    assert [each.length for each in filesystem.operations if each.kind == "allocate"] == [STEP_BYTES]
+    content = filesystem.durable_content(taking[0].result().path)
+    assert parse_file_header(content, "").size == len(content) == files.file_bytes
+
+
+def test_taking_and_preparing_a_file_overlap_with_recycling():
+    filesystem, files = made()
+    for _ in range(4):
+        files.take()
+    allocate, unlink, taken = filesystem.allocate, filesystem.unlink, []
+    with ThreadPoolExecutor(1) as other:
+        filesystem.allocate = lambda *args: (allocate(*args), other.submit(files.recycle, 1).result(PATIENCE_S))
+        files.prepare()
+        filesystem.unlink = lambda path: (unlink(path), taken.append(other.submit(files.take).result(PATIENCE_S)))
+        files.recycle(4)
+    assert [file.sequence for file in taken] == [5]
+    assert [sequence for sequence, _ in list_journal(filesystem, ROOT)] == [2, 3, 4, 5]
+
+
+def test_an_unfinished_file_of_an_earlier_run_is_deleted():
+    filesystem, files = made()
+    filesystem.overwrite(ROOT / f"{7:020}.tmp", b"old frames")
+    file = files.take()
+    assert filesystem.listdir(ROOT) == [file.path.name]

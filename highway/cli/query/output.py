@@ -18,6 +18,7 @@ from highway.cli.output import table
 from highway.cli.terminal import print_data, say
 from highway.exporting.csv_text import encode_rows
 from highway.readings.values import to_text
+from highway.storage.disk.bulk_writes import open_bulk_file
 
 if TYPE_CHECKING:
     from highway.exporting.sql import Result
@@ -43,7 +44,7 @@ def save_result(result: Result, path: Path) -> None:
         if form == "parquet":
             _save_parquet(result, partial, path)
         else:
-            with partial.open("wb") as file:
+            with open_bulk_file(partial, "wb") as file:
                 file.writelines(_ENCODERS[form](result))
             partial.replace(path)
     except OSError as error:

@@ -8,6 +8,7 @@ file that a slot needs, and rewrites no segment that a slot names as active. So 
    snapshot, then the journal up to its last complete frame.
 2. If the checkpoint is still in its slot and no log start has moved, the copy is complete. Otherwise start again with
    the newest checkpoint. Each pass copies only new data, so it takes much less time than the first one.
+3. Sync the copies. With a sync for each file in each pass, a pass over many logs would never keep up on a slow disk.
 
 Sealed segments may be rewritten at any time, with larger frames or by compaction. A file is still the one that was
 copied if its first bytes are the same, because they include a random salt. Two rules keep compacted logs consistent.
@@ -24,7 +25,7 @@ stored after the backup.
 import errno
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from itertools import pairwise, takewhile
 from pathlib import Path
@@ -56,6 +57,7 @@ from highway.storage.journal.reader import JournalScan, scan_journal
 from highway.storage.journal.sync_mark import read_sync_mark
 from highway.storage.segment.segment import INDEX_SUFFIX, SEGMENT_SUFFIX, segment_path
 
+from .deferred_syncs import DeferredSyncs
 from .manifest import MANIFEST, BackupFile, BackupLog, Manifest, write_manifest
 
 _PASSES = 100
@@ -167,8 +169,8 @@ def create_backup(
     readable checkpoint. After any error, also one of `on_bytes`, nothing of the backup is left.
     """
     started = time.monotonic()
-    copier = _Copier(filesystem, Layout(directory), Layout(backup), on_bytes, link=link)
-    with _all_or_nothing(filesystem, backup, directory):
+    with _all_or_nothing(filesystem, backup, directory), closing(DeferredSyncs(filesystem, backup)) as syncs:
+        copier = _Copier(filesystem, Layout(directory), Layout(backup), syncs, on_bytes, link=link)
         manifest = copier.run()
         view = look_at(backup, filesystem)
         checked = Verification()
@@ -257,6 +259,7 @@ class _Copier:
     filesystem: FileSystem
     source: Layout
     target: Layout
+    syncs: DeferredSyncs
     on_bytes: Callable[[int], None]
     link: bool
     _copies: dict[Path, _Copy] = field(default_factory=dict)  # by path of the copy
@@ -373,7 +376,7 @@ class _Copier:
             if not copy.linked and (is_new or end > copy.copied.bytes):
                 with opened(filesystem, target, write=True, create=is_new) as out:
                     copied = read_on(filesystem, fd, path, copy.copied, end, self.on_bytes, out)
-                    filesystem.fsync(out)
+                    self.syncs.note_written(out, copied.bytes - copy.copied.bytes, is_new=is_new)
                 copy = copy._replace(copied=copied)
         finally:
             filesystem.close(fd)
@@ -403,11 +406,10 @@ class _Copier:
             return  # recovery reports it
         with opened(self.filesystem, path, write=True) as fd:
             self.filesystem.pwrite(fd, encode_file_header(*header._replace(size=copy.copied.bytes)), 0)
-            self.filesystem.fsync(fd)
         self._copies[path] = copy._replace(copied=checksum_of(self.filesystem, path, lambda _: None))
 
     def _finish(self, checkpoint: Checkpoint) -> Manifest:
-        """Delete copies that this checkpoint doesn't need, sync the directories, and write the checkpoint."""
+        """Delete copies that this checkpoint doesn't need, sync the others, and write the checkpoint."""
         filesystem, target = self.filesystem, self.target
         self._copies = {path: copy for path, copy in self._copies.items() if path in self._used}
         directories = [target.journal, target.meta, target.logs]
@@ -416,10 +418,10 @@ class _Copier:
             for path in [directory / name for name in filesystem.listdir(directory)]:
                 if path not in self._copies and path not in directories:
                     filesystem.unlink(path)
-            filesystem.sync_dir(directory)
         for path in self._copies:
             if path.parent == target.journal:
                 self._correct_size(path)
+        self.syncs.sync([path for path, copy in self._copies.items() if not copy.linked], directories)
         files = {path: copy.copied for path, copy in self._copies.items()}
         data = encode_checkpoint(replace(checkpoint, clean=False), [encode_log_state(log) for log in checkpoint.logs])
         own = dict.fromkeys(target.checkpoints, data)

@@ -19,6 +19,7 @@ from functools import partial
 from highway.coroutines import answer_to, run, wait_for_all
 from highway.errors import DiskFailedError
 from highway.storage.core import Core
+from highway.storage.disk.bulk_writes import SMALL_BYTES
 from highway.storage.disk.filesystem import storage_error
 from highway.storage.disk.medium import can_sync_whole
 from highway.storage.journal.files import JournalFiles
@@ -214,17 +215,23 @@ class Checkpointer:
         return log.tail.undurable_entry <= self._cut_entries[-1 - checkpoints]
 
     def _sync(self, segments: Mapping[Log, Segment], errors: dict[Log, OSError], *, together: bool) -> None:
-        """Sync segments, in the pool. `fdatasync` flushes the disk once for each file, `syncfs` once for all."""
-        if together and segments:
-            self._core.filesystem.syncfs(self._root)
+        """Sync segments, in the pool. `fdatasync` flushes the disk once for each file, `syncfs` once for all.
+
+        A segment with many new bytes is always synced alone, so that the journal doesn't wait behind one large `syncfs`.
+        """
+        small = []
         for log, segment in segments.items():
+            if together and segment.length - segment.durable_length < SMALL_BYTES:
+                small.append(segment)
+                continue
             try:
-                if together:
-                    segment.mark_durable()
-                else:
-                    segment.sync()
+                segment.sync()
             except OSError as error:
                 errors[log] = error
+        if small:
+            self._core.filesystem.syncfs(self._root)
+        for segment in small:
+            segment.mark_durable()
 
     async def _carry_stopped_logs(self) -> None:
         """Keep stopped logs from holding more than about `checkpoint_bytes` of the journal; see `stopped_logs`."""

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from crc32c import crc32c
 
+from .bulk_writes import BulkWriter
 from .filesystem import FileSystem, opened, read_file_at
 
 _CHUNK_BYTES = 1024 * 1024
@@ -33,12 +34,13 @@ def read_on(
     called with the number of bytes read.
     """
     position, crc = start
+    writer = BulkWriter(filesystem)
     while position < end:
         data = read_file_at(filesystem, fd, path, min(_CHUNK_BYTES, end - position), position)
         if not data:
             break
         if copy >= 0:
-            filesystem.pwrite(copy, data, position)
+            writer.write(copy, data, position)
         crc = crc32c(data, crc)
         position += len(data)
         on_bytes(len(data))

@@ -4,6 +4,7 @@ import contextlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from .bulk_writes import BulkWriter
 from .filesystem import FileSystem, opened, read_file_at
 
 _DIGITS = 20  # so that names sort like numbers
@@ -63,6 +64,7 @@ class NewFile:
 
     def __init__(self, filesystem: FileSystem, path: Path) -> None:
         self._filesystem = filesystem
+        self._writer = BulkWriter(filesystem)
         self._path = path
         self._temporary = path.with_name(path.name + ".tmp")
         self._fd: int | None = None
@@ -80,7 +82,7 @@ class NewFile:
             self._filesystem.close(fd)
 
     def write(self, data: bytes, position: int) -> None:
-        self._filesystem.pwrite(self._open(), data, position)
+        self._writer.write(self._open(), data, position)
 
     def commit(self) -> None:
         """Give the content its name, durably."""

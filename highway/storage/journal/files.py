@@ -8,11 +8,12 @@ recycled. The name and the header of a file, both with its sequence number, are 
 3. rename it to `<sequence>.wal`;
 4. sync the directory.
 
-A crash before step 4 leaves a `.tmp` file, which the next `recycle` deletes, or a journal file without frames. The old
+A crash before step 4 leaves a `.tmp` file, which the next start deletes, or a journal file without frames. The old
 frames of a recycled file are never valid, because the salt has changed.
 
-Threads: `prepare` and `recycle` run in the pool, `take` in the journal thread. The lock makes `take` wait for a running
-`prepare`. The other methods are called before these threads start or after they have ended.
+Threads: `prepare` and `recycle` run in the pool, `take` in the journal thread. The other methods are called before these
+threads start or after they have ended. Filling a file takes seconds on a slow disk, so a running journal doesn't wait for
+it: `take` stops the filling after a step, and leaves the rest of the file sparse.
 """
 
 import contextlib
@@ -24,6 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from highway.clock import Clock
+from highway.storage.disk.bulk_writes import BulkWriter
 from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.small_files import numbered, numbers_of
 
@@ -65,16 +67,17 @@ class JournalFiles:
         self.directory = directory
         self.file_bytes = file_bytes
         self._clock = clock
-        self._lock = threading.Lock()
+        self._free_lock = threading.Lock()  # guards `_free` and the names of its files
         self._free: list[Path] = []
+        self._next_lock = threading.Lock()  # held while the next file is created or taken, and before `_free_lock`
+        self._is_awaited = False  # the journal is waiting in `take`
+        self._first_sequence = next_sequence
         self._ready: JournalFile | None = None
         self._next_sequence = next_sequence  # of the next file that the journal takes
 
     def recycle(self, first: int, last: int = sys.maxsize) -> None:
         """Free all files except for `first` to `last`: keep a few for recycling, and delete the others."""
-        with self._lock:
-            for number in numbers_of(self._filesystem.listdir(self.directory), _UNFINISHED):
-                self._filesystem.unlink(self.directory / numbered(number, _UNFINISHED))
+        with self._free_lock:
             files = list_journal(self._filesystem, self.directory)
             self._free += [path for number, path in files if not first <= number <= last and path not in self._free]
             surplus, self._free = self._free[:-_MAX_SPARE_FILES], self._free[-_MAX_SPARE_FILES:]
@@ -88,7 +91,7 @@ class JournalFiles:
 
     def prepare(self) -> None:
         """Prepare the next file ahead of time, unless it is ready."""
-        with self._lock:
+        with self._next_lock:
             if self._ready is None:
                 try:
                     self._ready = self._make()
@@ -97,14 +100,18 @@ class JournalFiles:
 
     def take(self) -> JournalFile:
         """Return the next file, and create it if it isn't prepared. After an OSError the incomplete file is deleted."""
-        with self._lock:
-            taken, self._ready = self._ready or self._make(), None
+        self._is_awaited = True
+        with self._next_lock:
+            try:
+                taken, self._ready = self._ready or self._make(), None
+            finally:
+                self._is_awaited = False
             self._next_sequence += 1
             return taken
 
     def close(self) -> None:
         """Close the prepared file. It stays in the directory, and the next open recycles it."""
-        with self._lock:
+        with self._next_lock:
             if self._ready is not None:
                 self._filesystem.close(self._ready.fd)
                 self._ready = None
@@ -113,13 +120,12 @@ class JournalFiles:
         sequence = self._next_sequence
         path = journal_path(self.directory, sequence)
         source = self.directory / numbered(sequence, _UNFINISHED)
-        if self._free:
-            self._filesystem.rename(self._free.pop(), source)
+        for number in numbers_of(self._filesystem.listdir(self.directory), _UNFINISHED):
+            self._filesystem.unlink(self.directory / numbered(number, _UNFINISHED))
+        if self._rename_free_file(source):
             self._filesystem.sync_dir(self.directory)  # so that recovery never finds a partly written header
             fd = self._filesystem.open(source, write=True)
         else:
-            if self._filesystem.exists(source):
-                self._filesystem.unlink(source)
             fd = self._filesystem.open(source, create=True)
         try:
             salt = self._write_header(fd, sequence)
@@ -134,6 +140,27 @@ class JournalFiles:
             raise
         return JournalFile(sequence, path, fd, salt)
 
+    def _rename_free_file(self, target: Path) -> bool:
+        """Rename a free file to `target`; return False if there is none."""
+        with self._free_lock:
+            if not self._free:
+                return False
+            self._filesystem.rename(self._free.pop(), target)
+            return True
+
+    def _fill(self, fd: int, sequence: int) -> None:
+        """Extend a file with zeros, until it has its full size or the running journal needs it."""
+        if sequence == self._first_sequence:
+            self._filesystem.allocate(
+                fd, self.file_bytes
+            )  # the journal isn't running yet, so steps would only add time
+            return
+        for _ in BulkWriter(self._filesystem).fill(fd, self.file_bytes):
+            if self._is_awaited:
+                # Recovery detects a shortened file by its size, so the file gets its full size even without zeros.
+                self._filesystem.truncate(fd, self.file_bytes)
+                break
+
     def _write_header(self, fd: int, sequence: int) -> int:
         salt = secrets.randbits(32)
         size = self._filesystem.size(fd)
@@ -142,7 +169,7 @@ class JournalFiles:
         missing = self.file_bytes - size
         if 0 < missing <= self._filesystem.free_bytes(self.directory):
             # Without enough space, the file takes only that of its frames.
-            self._filesystem.allocate(fd, self.file_bytes)
+            self._fill(fd, sequence)
         header = encode_file_header(sequence, salt, self._clock.now_ms(), self._filesystem.size(fd))
         self._filesystem.pwrite(fd, header.ljust(FIRST_FRAME, b"\0"), 0)
         self._filesystem.fdatasync(fd)
