@@ -257,7 +257,7 @@ def report(directory: Path) -> None:
                 energy += rng.random() * peak_kw * (0.3 if is_weekend else 1)
                 payloads.append(b'{"ts":%d,"energy":%.1f}' % (sent_s, energy))
             publish_all(broker.port, f"meter/{name}", payloads)
-        view = "period=last-month&step=1d&aggregate=increase&topic=meter/%2B"
+        view = "period=last-month&step=1d&aggregate=consumption&topic=meter/%2B"
         photograph(port, "report", path=f"#/log/meters/meter%2Fhall?{view}", height=1000)
 
 

@@ -23,7 +23,7 @@ from tests.harness.depth import FIRST_SEED
 
 SLOW_FOLDERS = {"benchmarks", "clients", "crash", "examples", "fuzz", "integration", "jetstream", "releases"}
 SLOW_FIXTURES = {"compiler", "database", "dist", "mail", "new_gateway", "new_pair", "supervised", "tab"}
-LARGE_IMPORT = re.compile(r"^(from|import) (pandas|playwright|schemathesis)\b", re.MULTILINE)
+LARGE_IMPORT = re.compile(r"^(from|import) (numpy|pandas|playwright|schemathesis)\b", re.MULTILINE)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

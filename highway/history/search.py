@@ -1,7 +1,7 @@
 """Find the readings of some topics in a running broker: in the blocks of histories, and in the messages beside them."""
 
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import aclosing
 from functools import partial
 from typing import NamedTuple
@@ -19,11 +19,12 @@ from highway.readings.imports import Imports
 from highway.readings.last_values import RECENT_READINGS
 from highway.readings.runs import Run, RunMaker
 from highway.readings.selection import MAX_LEAD_MS, Period, Selection, may_use_history, searched
-from highway.record_fields import OFFSET, PAYLOAD
-from highway.storage import Log, Record
+from highway.record_fields import OFFSET, PAYLOAD, TOPIC
+from highway.storage import Log, Record, RecordBatch
 from highway.turns import Turns
 
 from .backwards import Found, Source
+from .margins import Margins
 from .recent import Recent, RecentSearch
 from .running import feeds_with_history, read_coverage
 
@@ -65,8 +66,18 @@ class RunSearch:
     """One search for the readings of a topic filter between two positions."""
 
     def __init__(
-        self, broker: Broker, requester: Requester, topic_filter: bytes, start: From, end: From, time_field: str | None
+        self,
+        broker: Broker,
+        requester: Requester,
+        topic_filter: bytes,
+        start: From,
+        end: From,
+        time_field: str | None,
+        *,
+        margins: Margins | None = None,
     ) -> None:
+        """With `margins`, the search may skip readings between the positions that are no longer wanted."""
+        self._margins = margins
         self._broker = broker
         self._core = broker.core
         self._requester = requester
@@ -108,6 +119,20 @@ class RunSearch:
             if may_use_history(self._start, self._end, self._core.description_of(feed.log.name), self._time_field)
         }
 
+    def _wanted(self, topic: bytes) -> Period:
+        return self._period if self._margins is None else self._margins.wanted(topic)
+
+    async def _in_reading_order(self, log: Log, offsets: range) -> AsyncGenerator[range, None]:
+        """Yield offsets in parts. The far end of the earlier margin comes last, when few topics still need it."""
+        if self._margins is None or self._margins.near_ms <= self._period.from_ms:
+            yield offsets
+            return
+        near = await result_of(partial(log.offset_at, max(0, self._margins.near_ms - MAX_LEAD_MS)))
+        yield range(max(near, offsets.start), offsets.stop)
+        # A filter with wildcards is never narrowed, because further topics may have only older readings.
+        if self._wanted(self._topic_filter).from_ms < self._margins.near_ms:
+            yield range(offsets.start, min(near, offsets.stop))
+
     async def _in_both(
         self, feed: Feed, offsets: range, start: From, description: Description
     ) -> AsyncGenerator[tuple[bytes, Run], None]:
@@ -142,19 +167,20 @@ class RunSearch:
             if not coverage.counts(offset, topic, payload):
                 imports.note(offset, topic, payload)
                 return []
-            run = Run.in_block(payload, self._period)
+            run = Run.in_block(payload, self._wanted(topic))
             return [] if run is None else [run]
 
         def second_pass(offset: int, topic: bytes, payload: bytes) -> list[Run]:
-            runs = imports.runs_in(offset, topic, payload)
+            runs = imports.runs_in(offset, topic, payload, self._wanted(topic))
             newest = self._newest_imports.get(topic)
             if runs and (newest is None or newest.last_ms <= runs[-1].times[-1]):
                 self._newest_imports[topic] = _ImportedBlock(runs[-1].times[-1], offset, history, imports)
             return runs
 
-        async with aclosing(self._in_records(history, offsets, first_pass)) as runs:
-            async for found in runs:
-                yield found
+        async for part in self._in_reading_order(log, offsets):
+            async with aclosing(self._in_records(history, part, first_pass)) as runs:
+                async for found in runs:
+                    yield found
         if imports.offsets:
             async with aclosing(self._in_records(history, imports.offsets, second_pass)) as runs:
                 async for found in runs:
@@ -183,9 +209,17 @@ class RunSearch:
     async def _in_messages(
         self, log: Log, offsets: range, description: Description
     ) -> AsyncGenerator[tuple[bytes, Run], None]:
+        async for part in self._in_reading_order(log, offsets):
+            async with aclosing(self._in_consecutive_messages(log, part, description)) as runs:
+                async for found in runs:
+                    yield found
+
+    async def _in_consecutive_messages(
+        self, log: Log, offsets: range, description: Description
+    ) -> AsyncGenerator[tuple[bytes, Run], None]:
         selection = Selection(self._topic_filter, offsets, self._period, description, self._core.storage.time.wall_ms)
         maker = RunMaker(description, self._period)
-        async with aclosing(self._steps(log, selection)) as steps:
+        async with aclosing(self._steps(log, selection, self._margins)) as steps:
             async for records in steps:
                 for readings in selection.readings_of(as_columns(records)):
                     maker.add(readings)
@@ -195,7 +229,9 @@ class RunSearch:
         for found in maker.take():
             yield found
 
-    async def _steps(self, log: Log, selection: Selection) -> AsyncGenerator[list[Record], None]:
+    async def _steps(
+        self, log: Log, selection: Selection, margins: Margins | None = None
+    ) -> AsyncGenerator[list[Record], None]:
         """Yield the records on the wanted topics in steps, because a batch may have just one of them."""
         step: list[Record] = []
         size = 0
@@ -204,7 +240,7 @@ class RunSearch:
                 await self._turns.give_way()
                 if self._requester.is_cancelled():
                     raise ConnectionError
-                for record in selection.on_topics(batch).records():
+                for record in self._wanted_records(batch, selection, margins):
                     if record[OFFSET] >= unread.start:
                         step.append(record)
                         size += len(record[PAYLOAD])
@@ -213,6 +249,18 @@ class RunSearch:
                         step, size = [], 0
         if step:
             yield step
+
+    def _wanted_records(self, batch: RecordBatch, selection: Selection, margins: Margins | None) -> Iterable[Record]:
+        """Return a batch's records on the wanted topics, except messages whose commit time rules them out."""
+        messages = selection.on_topics(batch)
+        if margins is None or not messages.offsets:
+            return messages.records()
+        wall_ms = self._core.storage.time.wall_ms
+        first_ms, last_ms = wall_ms(batch.base_ms), wall_ms(batch.last_ms)
+        if selection.may_be_dated(batch):
+            first_ms, last_ms = 0, last_ms + MAX_LEAD_MS
+        topics = {topic for topic in set(messages.topics) if margins.wanted(topic).overlaps(first_ms, last_ms)}
+        return [record for record in messages.records() if record[TOPIC] in topics] if topics else []
 
     async def newest_in_blocks(self, topics: Collection[bytes]) -> dict[bytes, Recent]:
         """Return the newest readings of some topics in the histories that were searched, if they have numbers."""

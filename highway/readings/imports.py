@@ -91,20 +91,21 @@ class Imports:
         self.offsets = range(0)  # from the first to the last imported block with readings of the period
 
     def note(self, offset: int, topic: bytes, payload: bytes) -> None:
-        """Look at the next record of the history log. Raises UnreadableBlockError for a block of a later version."""
+        """Look at a record of the history, in any order. Raises UnreadableBlockError for a block of a later version."""
         if payload.startswith(_REPLACEMENT):
             self._replacements[topic].append((offset, Replacement.decode(payload)))
         elif payload.startswith(_BLOCK):
             head = head_of(block_in(payload))
             if self._period.overlaps(head.first_ms, head.last_ms):
-                self.offsets = range(self.offsets.start if self.offsets else offset, offset + 1)
+                known = self.offsets or range(offset, offset)
+                self.offsets = range(min(known.start, offset), max(known.stop, offset + 1))
 
-    def runs_in(self, offset: int, topic: bytes, payload: bytes) -> list[Run]:
+    def runs_in(self, offset: int, topic: bytes, payload: bytes, within: Period | None = None) -> list[Run]:
         """Return the imported readings of a record that count, after all records were noted.
 
-        Raises UnreadableBlockError.
+        `within` narrows the period. Raises UnreadableBlockError.
         """
-        whole = Run.in_block(block_in(payload), self._period) if payload.startswith(_BLOCK) else None
+        whole = Run.in_block(block_in(payload), within or self._period) if payload.startswith(_BLOCK) else None
         if whole is None:
             return []
         runs = [whole]

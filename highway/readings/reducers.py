@@ -6,14 +6,12 @@ reduce it without a step of Python for each reading. Runs may come in any order,
 
 import math
 import sys
-from array import array
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, MutableSequence, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, tzinfo
 from functools import partial
-from itertools import compress
-from operator import gt, itemgetter
+from operator import itemgetter
 from typing import NamedTuple, Protocol, TypeAlias
 
 from .times import calendar_start_ms, step_start_ms
@@ -21,12 +19,11 @@ from .times import calendar_start_ms, step_start_ms
 Point: TypeAlias = tuple[float, int]  # value, Unix time in ms
 
 INCREASE = "increase"
-AGGREGATES = ("mean", "min", "max", "last", "count", "sum", INCREASE)
+CONSUMPTION = "consumption"
+AGGREGATES = ("mean", "min", "max", "last", "count", "sum", INCREASE, CONSUMPTION)
 _TIME_BITS = 64
 _FEW_READINGS = 5  # of an interval; with fewer, it is quicker to sort a whole run than to cut it
-# A counter that falls below this share of its value has begun again at 0. A smaller fall is a correction by the meter.
-_RESET_SHARE = 0.9
-_PACKED_PER_INTERVAL = 12  # so many readings in arrays take the memory of one interval
+_CLOCK_CHANGE_MS = 7_200_000  # Daylight saving time makes a step at most this much longer.
 
 
 class Reducer(Protocol):
@@ -187,6 +184,22 @@ class Steps(NamedTuple):
             yield start_ms, slice(start, end)
             start = end
 
+    def between(self, from_ms: int, until_ms: int) -> Iterator[tuple[int, int]]:
+        """Yield the start and the end of each step that overlaps a period. The last one ends with the period."""
+        if self.length_ms is None:
+            yield from_ms, until_ms
+            return
+        start_ms = self.start_of(from_ms)
+        while from_ms < until_ms:
+            end_ms = next_ms = start_ms + self.length_ms
+            if end_ms <= from_ms or self.start_of(end_ms) != end_ms or self._is_outside(start_ms, end_ms - 1):
+                # The step is a short month, or the clocks have changed.
+                times = range(from_ms, min(until_ms, from_ms + self.length_ms + _CLOCK_CHANGE_MS))
+                end_ms = from_ms + bisect_left(times, True, key=partial(self._is_outside, start_ms))
+                next_ms = self.start_of(end_ms)
+            yield start_ms, min(end_ms, until_ms)
+            start_ms, from_ms = next_ms, end_ms
+
     def _is_outside(self, start_ms: int, time_ms: int) -> bool:
         return self.start_of(time_ms) != start_ms
 
@@ -196,7 +209,7 @@ class Steps(NamedTuple):
 
 
 class Stepped:
-    """One of AGGREGATES, other than INCREASE, for each step that has readings. A sum may raise OverflowError."""
+    """One of AGGREGATES, except those of `counters`, for each step with readings. A sum may raise OverflowError."""
 
     def __init__(self, steps: Steps, aggregate: str) -> None:
         self._steps = steps
@@ -227,93 +240,12 @@ class Stepped:
             case "count":
                 result = count
             case "sum":
-                result = _checked(sum(part, result))
+                result = finite(sum(part, result))
         self._found[start_ms] = result, count, max(newest_ms, last_ms)
 
     def points(self) -> list[Point]:
         steps = sorted(self._found.items())
         return [self._steps.point(result, start_ms, newest_ms) for start_ms, (result, _, newest_ms) in steps]
-
-
-class Increase:
-    """How much a counter has grown in each step. The growth between two readings belongs to the step of the later one.
-
-    A late reading can reveal a reset between any two others, so all readings are kept until the end, in arrays.
-    """
-
-    def __init__(self, steps: Steps) -> None:
-        self._steps = steps
-        self._found: dict[int, _Counted] = {}  # by the start of the step
-        self._readings = 0
-        self.before: Point | None = None
-
-    def __len__(self) -> int:
-        return 2 * len(self._found) + self._readings // _PACKED_PER_INTERVAL
-
-    def begin_at(self, value: float, time_ms: int) -> None:
-        """Note a reading before all those that are added. The first step grows from the newest of these."""
-        if self.before is None or time_ms >= self.before[1]:
-            self.before = value, time_ms
-
-    def add(self, times: Sequence[int], values: Sequence[float]) -> None:
-        self._readings += len(times)
-        for start_ms, rows in self._steps.cut(times):
-            if start_ms not in self._found:
-                self._found[start_ms] = _Counted()
-            self._found[start_ms].add(times[rows], values[rows])
-
-    def points(self) -> Iterator[Point]:
-        """Raises OverflowError."""
-        previous = [] if self.before is None else [self.before[0]]
-        # When the clocks change, a step such as 7m may begin before the one that it follows.
-        for start_ms, counted in sorted(self._found.items(), key=lambda step: step[1].newest_ms):
-            values = [*previous, *counted.in_order()]
-            yield self._steps.point(_checked(_growth(values)), start_ms, counted.newest_ms)
-            previous = values[-1:]
-
-
-class _Counted:
-    """The readings of a counter in one step, in the order of their runs."""
-
-    __slots__ = ("_is_sorted", "_times", "_values", "newest_ms")
-
-    def __init__(self) -> None:
-        self.newest_ms = 0
-        self._times = array("q")
-        self._values: MutableSequence[float] = array("q")  # type: ignore[assignment]
-        self._is_sorted = True
-
-    def add(self, times: Sequence[int], values: Sequence[float]) -> None:
-        self._is_sorted &= times[0] >= self.newest_ms
-        self.newest_ms = max(self.newest_ms, times[-1])
-        self._times.extend(times)
-        count = len(self._values)
-        try:
-            self._values.extend(values)
-        except (TypeError, OverflowError):  # integers keep all their digits, as long as there is no other number
-            self._values = array("d", [*self._values[:count], *values])
-
-    def in_order(self) -> Iterable[float]:
-        """Return the values in the order of their times."""
-        if self._is_sorted:
-            return self._values
-        order = sorted(range(len(self._times)), key=self._times.__getitem__)
-        return map(self._values.__getitem__, order)
-
-
-def _growth(values: list[float]) -> float:
-    """Return how much a counter has grown from its first value to its last one."""
-    later = values[1:]
-    falls = compress(zip(values, later, strict=False), map(gt, values, later))
-    before_resets = [before for before, after in falls if 0 <= after < before * _RESET_SHARE]
-    growth = values[-1] - values[0] + sum(before_resets)
-    if isinstance(growth, int):
-        return growth
-    # The difference has no more true digits than the readings: 24342.3 less 24330.1 is 12.2, not 12.200000000000728.
-    largest = max(abs(values[0]), abs(values[-1]), abs(growth))
-    if not 0 < largest < math.inf:
-        return growth
-    return round(growth, sys.float_info.dig - 1 - math.floor(math.log10(largest)))
 
 
 def _mean(values: Sequence[float]) -> float:
@@ -322,7 +254,7 @@ def _mean(values: Sequence[float]) -> float:
     return sum(value / len(values) for value in values)
 
 
-def _checked(number: float) -> float:
+def finite(number: float) -> float:
     """Raise OverflowError unless JSON can express a number."""
     if not abs(number) <= sys.float_info.max:
         raise OverflowError

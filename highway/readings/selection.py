@@ -111,14 +111,18 @@ class Selection:
         """Return the messages of a batch whose topics match; none if the batch has no reading of the period."""
         from_ms, until_ms = self._period
         is_outside = self._wall_ms(batch.last_ms) < from_ms or self._wall_ms(batch.base_ms) >= until_ms
-        may_be_dated = self._decoder.has_time_in_payload or batch.base_offset < self._decoder.description.edited_at
-        if is_outside and not may_be_dated and not batch.may_contain(ORIGINAL_TIME):
+        if is_outside and not self.may_be_dated(batch):
             return _NOTHING
         if self._name:
             narrowed = batch.narrowed(self._name)
             return narrowed.of_topic(self._name) if narrowed.count else _NOTHING  # in a fleet, most have none
         messages = batch.columns()
         return _where(messages, list(map(self._matches.__getitem__, messages.topics)))
+
+    def may_be_dated(self, batch: RecordBatch) -> bool:
+        """Return whether a batch may have readings whose time isn't their commit time."""
+        has_time_field = self._decoder.has_time_in_payload or batch.base_offset < self._decoder.description.edited_at
+        return has_time_field or batch.may_contain(ORIGINAL_TIME)
 
     def readings_of(self, messages: Columns) -> Iterator[Columns]:
         """Yield the readings of at least one message that are within the offsets, as `split` does."""

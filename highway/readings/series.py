@@ -13,6 +13,7 @@ from highway.descriptions import SENML, UNDESCRIBED, Description
 
 from .adjusting import adjusted
 from .blocks import Block
+from .counters import Consumption, CounterReadings, Increase
 from .decoding import (
     MAX_FIELDS,
     Column,
@@ -26,7 +27,7 @@ from .decoding import (
     units_of,
     value_at,
 )
-from .reducers import Increase, Point, Reducer
+from .reducers import Point, Reducer
 from .runs import Run
 from .state_timeline import StateTimeline, is_state
 from .times import to_time_ms
@@ -83,7 +84,9 @@ class Series:
 
     @property
     def has_numbers(self) -> bool:
-        return self.messages > self.missing + self.unconverted
+        """Whether the range has numbers: those of readings, or interpolated ones."""
+        is_interpolated = isinstance(self.reduced, Consumption) and bool(self.reduced.covered)
+        return is_interpolated or self.messages > self.missing + self.unconverted
 
     @property
     def size(self) -> int:
@@ -119,12 +122,18 @@ class Series:
         if newest >= 0 and (self.last is None or times[newest] >= self.last[1]):
             self.last = numbers[newest], times[newest]
 
-    def add_earlier(self, run: Run, description: Description) -> None:
-        """Add readings from before the range. They only tell where a counter stood."""
-        assert isinstance(self.reduced, Increase)
+    def add_outside(self, run: Run, description: Description, *, is_earlier: bool) -> None:
+        """Add readings from before or after the range. They only tell where a counter stood."""
+        assert isinstance(self.reduced, CounterReadings)
         times, numbers, _ = self._numbers_in(run, description)
-        if numbers:
+        if not numbers:
+            return
+        if is_earlier:
             self.reduced.begin_at(numbers[-1], times[-1])
+        else:
+            self.reduced.end_at(numbers[0], times[0])
+        if isinstance(self.reduced, Consumption) and not self.fields:  # The range may have no reading with the unit.
+            self._offer_fields(run.within(times[0], times[0] + 1).contents()[0])
 
     def _numbers_in(self, run: Run, description: Description) -> tuple[Sequence[int], Sequence[float], int]:
         """Return the times and the numbers of the readings that have one, and how many have another value."""

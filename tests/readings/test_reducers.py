@@ -9,7 +9,8 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from highway.readings.reducers import Increase, Stepped, Steps, Thinned, ThinnedChanges, Unthinned
+from highway.readings.counters import Increase
+from highway.readings.reducers import Stepped, Steps, Thinned, ThinnedChanges, Unthinned
 from highway.readings.times import step_start_ms
 from tests.harness.depth import seeds
 

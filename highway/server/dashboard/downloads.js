@@ -19,7 +19,7 @@ function withTexts(one) {
 // A filter may match sensors of other kinds, which get no column. A topic that is named gets one even without readings.
 function columnsOf({ view, series }) {
   const lacksColumn = ({ topic }) => !hasWildcard(topic) && !series.some((one) => one.topic === topic);
-  const belongs = (one) => one.missing < one.messages || view.series.some(({ topic }) => topic === one.topic);
+  const belongs = (one) => one.points.length > 0 || one.missing < one.messages || view.series.some(({ topic }) => topic === one.topic);
   return [...series.filter(belongs), ...view.series.filter(lacksColumn).map((one) => ({ ...one, points: [] }))];
 }
 

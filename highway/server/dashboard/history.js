@@ -14,11 +14,10 @@ import { CHART, Refresher } from "./refresher.js";
 import { MAX_SERIES, SeriesControls } from "./series.js";
 
 const STEPS = [["", "none"], ["1m", "1 minute"], ["15m", "15 minutes"], ["1h", "1 hour"], ["1d", "1 day"], ["week", "calendar week"], ["month", "calendar month"]];
-const AGGREGATES = ["", "mean", "min", "max", "sum", "count", "last", "increase"];
-const AGGREGATE_LABELS = { "": "every reading", increase: "increase (consumption)" };
+const AGGREGATES = ["", "mean", "min", "max", "sum", "count", "last", "consumption", "increase"];
 const DEFAULT_STEP = "1d"; // for an aggregate that is chosen first
-const TOTALS = ["sum", "count", "increase"]; // these are no values of the field, so they get bars and no limits
-// In a report, what a meter counted during an outage across the start of the range must not get lost between two months.
+const TOTALS = ["sum", "count", "consumption", "increase"]; // these are no values of the field, so they get bars and no limits
+// With `increase`, what was counted during an outage across the start of the range must not get lost between two months.
 const REPORT_STEPS = ["1d", "week", "month"];
 const REPORT_LOOK_BACK = "62d";
 const GATEWAY_TIMEOUT = 504; // a proxy has given up before the broker, whose advice is then lost
@@ -60,6 +59,7 @@ function withStates(one) {
 function whyEmpty(series, view) {
   const advice = adviceForText(series, view);
   if (advice) return `No numbers in this range. ${advice}`;
+  if (view.aggregate === "consumption") return "No part of this range lies between two readings. Choose a longer one, or another field.";
   const hasText = series.some(({ unconverted }) => unconverted);
   return `No numbers in this range${hasText ? ", and no states that a chart can show. Choose another range" : ". Choose a longer one"}, or another field.`;
 }
@@ -117,7 +117,7 @@ export class HistoryCard {
     this.loading = h("div", { class: "loading", id: "loading", role: "status" });
     this.step = h("select", { id: "step", onchange: () => this.changeSteps(this.step.value) }, STEPS.map(([value, label]) => h("option", { value }, label)));
     const changeAggregate = () => this.changeSteps(this.aggregate.value && (this.step.value || DEFAULT_STEP));
-    this.aggregate = h("select", { id: "aggregate", onchange: changeAggregate }, AGGREGATES.map((value) => h("option", { value }, AGGREGATE_LABELS[value] ?? value)));
+    this.aggregate = h("select", { id: "aggregate", onchange: changeAggregate }, AGGREGATES.map((value) => h("option", { value }, value || "every reading")));
     this.problem = h("p", { class: "problem", id: "plot-problem", role: "alert" });
     this.note = h("div", { class: "note", id: "plot-note" });
     this.title = h("h2", { id: "plot-title" });
@@ -273,7 +273,8 @@ export class HistoryCard {
     if (found.length > MAX_SERIES) notes.push(`These are ${MAX_SERIES} of ${number(found.length)} series. The downloads have all.`);
     if (view.step && range) {
       const isCut = good[0].from_ms === null ? view.from !== "earliest" : range[0] < good[0].from_ms;
-      notes.push(`The ${view.aggregate || "mean"} of each ${stepName(view.step)}, from midnight in ${view.time_zone || OWN_ZONE}.${isCut ? " The first step has only the readings within the range." : ""}`);
+      notes.push(`The ${view.aggregate || "mean"} of each ${stepName(view.step)}, from midnight in ${view.time_zone || OWN_ZONE}.${isCut ? " The first step has only the part within the range." : ""}`);
+      if (view.aggregate === "consumption") notes.push("Values between readings are interpolated.");
     }
     show(this.note, notes.map((text) => h("div", {}, text)));
     return range;

@@ -18,14 +18,16 @@ from highway.broker.extensions.replay_requests import From, FromKind, parse_from
 from highway.broker.logs.feed import Feed
 from highway.descriptions import Description, entry_of
 from highway.durations import parse_duration
+from highway.history.margins import Margins
 from highway.history.recent import ALL_OFFSETS, RecentSearch
 from highway.history.search import Requester, RunSearch
 from highway.mqtt.topics import has_wildcard
+from highway.readings.counters import Consumption, Increase
 from highway.readings.decoding import FIELD_PATTERN, charted_fields
 from highway.readings.reducers import (
     AGGREGATES,
+    CONSUMPTION,
     INCREASE,
-    Increase,
     Reducer,
     Stepped,
     Thinned,
@@ -53,6 +55,7 @@ MAX_INTERVALS = 250_000  # of all series together, about 200 bytes each
 MAX_TOPIC_BYTES = 32 * 1024 * 1024  # each point of an answer may repeat its topic
 MAX_QUERY_S = 60.0
 _LOOK_BACK_MS = 86_400_000  # for the reading of a counter before the range
+_CONSUMPTION_LOOK_BACK = "100d"  # This reaches the next reading of a meter that is read once a quarter.
 _ENCODED_POINTS = 250  # at once
 _ASK_FOR_LESS = "use a longer step, fewer points, a shorter range or a narrower filter; or `highway query`"
 _ASK_FOR_FEWER_READINGS = "use a shorter range or a narrower filter; or `highway query`"
@@ -76,10 +79,15 @@ _PARAMETERS = (
     TIME_ZONE,
     query(
         "aggregate",
-        "Value of a step, or of the whole range; `increase` is the growth of a counter; default `mean`",
+        "Value of a step, or of the whole range; default `mean`. The growth of a counter between two readings goes to "
+        "the later reading's step with `increase`, and is shared in proportion to time with `consumption`",
         {"enum": list(AGGREGATES)},
     ),
-    query("look_back", "For `increase`: how far before `from` to search for a reading; at least a day and a step"),
+    query(
+        "look_back",
+        "For `increase`: how far before `from` to search for a reading; at least a day and a step. "
+        f"For `consumption`: how far on each side of the range; default `{_CONSUMPTION_LOOK_BACK}`",
+    ),
     query("time_field", "Field with the time of a reading, or `$commit_ms`; default: that of the topic entry"),
 )
 _STATES = query(
@@ -105,10 +113,10 @@ class _Query:
         self._most = None if points == "all" else min(parse_number(points, "points"), MAX_POINTS)
         self._steps = steps_in(request)
         self.step_ms = self._steps.length_ms
-        self._longest_look_back_ms = _look_back_in(request)
         self._aggregate = options.get("aggregate") or ("mean" if self.step_ms else None)
         if self._aggregate not in (None, *AGGREGATES):
             raise Problem(400, "no aggregate", f"aggregate={self._aggregate!r} is none of {', '.join(AGGREGATES)}")
+        self._longest_look_back_ms = _look_back_in(request, self._aggregate)
         self._with_states = with_states and self._aggregate in (None, "last")
         self._counts_messages = self._aggregate == "count" and self._field is None
         self._horizon_ms = now_ms + CLOCK_TOLERANCE_MS
@@ -137,20 +145,36 @@ class _Query:
 
     async def _read(self, look_back_ms: int) -> RunSearch:
         """Make the series anew, and return the search that has found their readings."""
-        start = self._start
-        if self._aggregate == INCREASE and start.kind is FromKind.TIME:
-            start = From(FromKind.TIME, max(0, start.value - look_back_ms))
+        start, end = self._searched(look_back_ms)
         requester = Requester(partial(is_gone, self._request), partial(self._api.starts, self._request))
         while True:
             self._start_over()
-            search = RunSearch(self._api.broker, requester, self.topic_filter, start, self._end, self._time_field)
+            margins = Margins(self.period, Period.between(start, end)) if self._aggregate == CONSUMPTION else None
+            search = RunSearch(
+                self._api.broker, requester, self.topic_filter, start, end, self._time_field, margins=margins
+            )
             async with aclosing(search.runs()) as runs:
                 async for topic, run, description in runs:
-                    self._add(topic, run, description)
+                    self._add_outside(topic, run, description, margins)
+                    self._add(topic, run.within(*self.period), description)
             if not search.is_outdated:
                 self.damaged = search.damaged
-                self.series = {topic: found for topic, found in self.series.items() if found.messages}
+                self.series = {
+                    topic: found for topic, found in self.series.items() if found.messages or found.has_numbers
+                }
                 return search
+
+    def _searched(self, increase_look_back_ms: int) -> tuple[From, From]:
+        """Return the range, widened for the readings of a counter beside it. Only a time can be widened."""
+        start, end = self._start, self._end
+        margin_ms = self._longest_look_back_ms if self._aggregate == CONSUMPTION else increase_look_back_ms
+        if self._aggregate in (INCREASE, CONSUMPTION) and start.kind is FromKind.TIME:
+            start = From(FromKind.TIME, max(0, start.value - margin_ms))
+        if self._aggregate == CONSUMPTION and end.kind is FromKind.TIME:
+            # A reading that is dated in the future counts only if the range reaches it.
+            last_ms = max(end.value, min(end.value + margin_ms, self._horizon_ms))
+            end = From(FromKind.TIME, last_ms + 1)
+        return start, end
 
     async def _has_wrong_fields(self, search: RunSearch) -> bool:
         """Find the default field of each topic, and return whether a series has taken another one.
@@ -176,16 +200,27 @@ class _Query:
                 has_unread_states |= topic not in guessed
         return has_unread_states or any(self.series[topic].field != field for topic, field in guessed.items())
 
-    def _add(self, topic: bytes, run: Run, description: Description) -> None:
+    def _add_outside(self, topic: bytes, run: Run, description: Description, margins: Margins | None) -> None:
+        """Add those readings of a run that lie before or after the range."""
         from_ms, until_ms = self.period
+        if from_ms <= run.times[0] and run.times[-1] < until_ms:
+            return
+        found = self.series.get(topic) or self._begin_series(topic, description)
+        size = found.size
         if run.times[0] < from_ms:
-            found = self.series.get(topic) or self._begin_series(topic, description)
-            found.add_earlier(run.within(0, from_ms), description)
-            run = run.within(from_ms, NO_END)
+            found.add_outside(run.within(0, from_ms), description, is_earlier=True)
+        if run.times[-1] >= until_ms:
+            found.add_outside(run.within(until_ms, NO_END), description, is_earlier=False)
+        self._check_limits(topic, found, found.size - size)
+        if margins is not None:
+            assert isinstance(found.reduced, Consumption)
+            margins.narrow(topic, found.reduced.before, found.reduced.after)
+
+    def _add(self, topic: bytes, run: Run, description: Description) -> None:
         self.undated += run.undated
         present = run.within(0, self._horizon_ms + 1)
         self.future += len(run.times) - len(present.times)
-        if until_ms == NO_END:  # a request for a forecast names its end
+        if self.period.until_ms == NO_END:  # a request for a forecast names its end
             run = present
         if not run.times:
             return
@@ -193,10 +228,16 @@ class _Query:
         before = found.size
         with _finite_sums(topic):
             found.add(run, description)
-        added = found.size - before
+        self._check_limits(topic, found, found.size - before)
+
+    def _check_limits(self, topic: bytes, found: Series, added: int) -> None:
+        """Count the intervals by which a series has grown. Raises Problem."""
         self._intervals += added
         if self._aggregate == INCREASE and self._intervals > MAX_INTERVALS:
             raise Problem(422, "too much", f"there are too many readings for `increase`; {_ASK_FOR_FEWER_READINGS}")
+        if self._aggregate == CONSUMPTION and self._intervals > MAX_INTERVALS:
+            advice = "use a shorter range, a narrower filter or a longer step"
+            raise Problem(422, "too much", f"there are too many readings or steps for `consumption`; {advice}")
         self._topic_bytes += added * (len(topic) + len(found.field or ""))
         if self._intervals > MAX_INTERVALS or self._topic_bytes > MAX_TOPIC_BYTES:
             raise Problem(422, "too much", f"the answer would have too many points; {_ASK_FOR_LESS}")
@@ -215,6 +256,8 @@ class _Query:
         """`holds` tells whether a value applies until the next one."""
         if self._aggregate == INCREASE:
             return Increase(self._steps)
+        if self._aggregate == CONSUMPTION:
+            return Consumption(self._steps, self.period)
         if self._aggregate:
             return Stepped(self._steps, self._aggregate)
         if self._most is None:
@@ -239,9 +282,10 @@ def _field_in(request: web.Request, name: str) -> str | None:
     return field or None
 
 
-def _look_back_in(request: web.Request) -> int:
+def _look_back_in(request: web.Request, aggregate: str | None) -> int:
+    default = _CONSUMPTION_LOOK_BACK if aggregate == CONSUMPTION else "0s"
     try:
-        return parse_duration(request.query.get("look_back") or "0s")
+        return parse_duration(request.query.get("look_back") or default)
     except ValueError as error:
         raise Problem(400, "no duration", f"look_back: {error}") from None
 

@@ -85,7 +85,7 @@ def test_a_request_that_hangs_beside_a_working_stream_is_reported_and_repeated(b
     expect(page.locator(".sensors")).to_contain_text("4.25")
     held = []
     with page.expect_request("**/api/v1/sensors?*"):
-        page.route("**/api/v1/sensors?*", lambda route: held.append(route))
+        page.route("**/api/v1/sensors?*", lambda route: held.append(route))  # noqa: PLW0108  Playwright takes no built-in
     publish_all(broker.port, "cold/dairy", [b'{"temp": 15.75}'])
     page.clock.run_for(8000)  # A longer jump would also end the stream.
     expect(page.locator("#outdated")).to_contain_text("answer is overdue")

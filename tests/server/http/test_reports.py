@@ -129,14 +129,15 @@ def test_the_overview_leads_to_the_daily_consumption_of_last_month(page):
     page.get_by_role("button", name="Download table").click()
     expect(page.locator("#plot-problem")).to_contain_text("needs a step")
     page.select_option("#step", label="1 day")
-    page.select_option("#aggregate", "increase")
+    page.select_option("#aggregate", "consumption")
+    expect(page.locator("#plot-note")).to_contain_text("Values between readings are interpolated.")
     header, *rows = table_of(page, ";")
-    assert header == ["date (Europe/Berlin)", "meter/a energy increase (kWh)", "meter/b energy increase (kWh)"]
+    assert header == ["date (Europe/Berlin)", "meter/a energy consumption (kWh)", "meter/b energy consumption (kWh)"]
     expected = {f"2025-10-{day:02}": ["12,0", "48,0"] for day in range(1, 32)}
-    expected |= {OUTAGE: ["", ""], "2025-10-11": ["24,0", "96,0"], "2025-10-26": ["12,5", "50,0"]}
+    expected |= {"2025-10-26": ["12,5", "50,0"]}
     assert rows == [[day, *values] for day, values in expected.items()]
     expect(page.locator(".history")).to_have_attribute("aria-busy", "false")
-    assert page.locator(".plot").evaluate(BARS) == 30
+    assert page.locator(".plot").evaluate(BARS) == 31
     page.select_option("#step", label="calendar month")
     page.select_option("#decimal-mark", ".")
     assert table_of(page, ",")[1:] == [["2025-10-01", "372.5", "1490.0"]]
@@ -144,8 +145,8 @@ def test_the_overview_leads_to_the_daily_consumption_of_last_month(page):
 
 def test_consumption_can_be_chosen_before_a_step(page):
     page.goto("/#/log/meters/meter%2Fa?period=last-month")
-    page.select_option("#aggregate", label="increase (consumption)")
-    expect(page.locator("#plot-note")).to_contain_text("The increase of each day")
+    page.select_option("#aggregate", label="consumption")
+    expect(page.locator("#plot-note")).to_contain_text("The consumption of each day")
     page.select_option("#step", label="none")
     expect(page.locator("#aggregate")).to_have_value("")
     page.select_option("#step", label="1 day")
@@ -170,6 +171,16 @@ def test_a_report_includes_the_consumption_of_an_outage_before_its_first_day(get
     assert get(f"/api/v1/history?{query}&look_back=2d").json()[0]["value"] == 96
     page.goto(f"/#/log/meters?{query}")
     assert table_of(page, ";")[1:] == [["2025-10-11", "96,0"]]
+
+
+def test_a_day_without_readings_has_a_consumption_but_no_increase(page):
+    report = "/#/log/meters?topic=meter/%2B&step=1d&from=@2025-10-09T22:00:00Z"
+    page.goto(f"{report}&until=@2025-10-10T22:00:00Z&aggregate=consumption")
+    header, row = table_of(page, ";")
+    assert (header[1], row) == ("meter/a energy consumption (kWh)", [OUTAGE, "12,0", "48,0"])
+    page.goto(f"{report}&until=@2025-10-11T22:00:00Z&aggregate=increase")
+    expect(page.locator("#aggregate")).to_have_value("increase")
+    assert table_of(page, ";")[1:] == [[OUTAGE, "", ""], ["2025-10-11", "24,0", "96,0"]]
 
 
 def test_periods_follow_the_calendar_and_turn_as_a_whole(page):

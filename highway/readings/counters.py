@@ -1,0 +1,198 @@
+"""Reduce the readings of a counter to its growth in each step: the aggregates `increase` and `consumption`.
+
+Both treat resets and corrections alike. They differ in which steps get the growth between two readings.
+"""
+
+import math
+import sys
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, MutableSequence, Sequence
+from itertools import accumulate, compress
+from operator import add, gt
+
+from .reducers import Point, Steps, finite
+from .selection import NO_END, Period
+
+# A counter that falls below this share of its value has begun again at 0. A smaller fall is a correction by the meter.
+_RESET_SHARE = 0.9
+_PACKED_PER_INTERVAL = 12  # so many readings in arrays take the memory of one interval
+_WEEKS = Steps(7 * 86_400_000)
+
+
+class CounterReadings:
+    """The readings of a counter within a range, and the nearest one on each side.
+
+    A late reading can reveal a reset between any two others, so all readings are kept until the end, in arrays. They are
+    grouped by time, because sorting all of them at once would delay MQTT clients.
+    """
+
+    def __init__(self, groups: Steps) -> None:
+        self._groups = groups
+        self._found: dict[int, _Counted] = {}  # by the start of the group
+        self._readings = 0
+        self.before: Point | None = None
+        self.after: Point | None = None
+
+    def __len__(self) -> int:
+        return 2 * len(self._found) + self._readings // _PACKED_PER_INTERVAL
+
+    def begin_at(self, value: float, time_ms: int) -> None:
+        """Note a reading before the range. Only the newest one is kept."""
+        if self.before is None or time_ms >= self.before[1]:
+            self.before = value, time_ms
+
+    def end_at(self, value: float, time_ms: int) -> None:
+        """Note a reading after the range. Only the oldest one is kept."""
+        if self.after is None or time_ms < self.after[1]:
+            self.after = value, time_ms
+
+    def add(self, times: Sequence[int], values: Sequence[float]) -> None:
+        self._readings += len(times)
+        for start_ms, rows in self._groups.cut(times):
+            if start_ms not in self._found:
+                self._found[start_ms] = _Counted()
+            self._found[start_ms].add(times[rows], values[rows])
+
+
+class Increase(CounterReadings):
+    """The growth between two readings belongs to the step of the later one. The groups are the steps."""
+
+    def points(self) -> Iterator[Point]:
+        """Raises OverflowError."""
+        previous = [] if self.before is None else [self.before[0]]
+        # When the clocks change, a step such as 7m may begin before the one that it follows.
+        for start_ms, counted in sorted(self._found.items(), key=lambda step: step[1].newest_ms):
+            values = [*previous, *counted.values_in_order()]
+            growth = _growth(values[0], values[-1], sum(_resets(values).values()))
+            yield self._groups.point(growth, start_ms, counted.newest_ms)
+            previous = values[-1:]
+
+
+class Consumption(CounterReadings):
+    """The growth between two readings is shared among the steps in proportion to time. Nothing is extrapolated."""
+
+    def __init__(self, steps: Steps, period: Period) -> None:
+        super().__init__(_WEEKS)
+        self._steps = steps
+        self._period = period
+        self._oldest_ms, self._newest_ms = NO_END, period.from_ms  # of the readings within the range
+
+    def __len__(self) -> int:
+        """Include the steps of the answer, because two readings can span any number of them."""
+        length_ms = self._steps.length_ms
+        return super().__len__() + (len(self.covered) // length_ms if length_ms else 0)
+
+    @property
+    def covered(self) -> range:
+        """The times of the range that lie between two readings."""
+        return range(
+            self._oldest_ms if self.before is None else self._period.from_ms,
+            self._newest_ms if self.after is None else self._period.until_ms,
+        )
+
+    def add(self, times: Sequence[int], values: Sequence[float]) -> None:
+        super().add(times, values)
+        self._oldest_ms, self._newest_ms = min(self._oldest_ms, times[0]), max(self._newest_ms, times[-1])
+
+    def points(self) -> Iterator[Point]:
+        """Raises OverflowError."""
+        if not (covered := self.covered):
+            return
+        counter = _CorrectedCounter(self._runs())
+        at_start = counter.at(covered.start)
+        for start_ms, end_ms in self._steps.between(covered.start, covered.stop):
+            at_end = counter.at(end_ms)
+            yield self._steps.point(_growth(at_start, at_end), start_ms, self._newest_ms)
+            at_start = at_end
+
+    def _runs(self) -> Iterator[tuple[Iterable[int], Iterable[float]]]:
+        """Yield the times and the values of all readings, in the order of their times."""
+        if self.before is not None:
+            yield [self.before[1]], [self.before[0]]
+        for _, counted in sorted(self._found.items()):
+            yield counted.times_in_order(), counted.values_in_order()
+        if self.after is not None:
+            yield [self.after[1]], [self.after[0]]
+
+
+class _CorrectedCounter:
+    """The value that a counter would have without its resets, interpolated between its readings."""
+
+    def __init__(self, runs: Iterator[tuple[Iterable[int], Iterable[float]]]) -> None:
+        self._runs = runs
+        # These lists hold the current run, after the last reading of the previous run.
+        self._times = array("q")
+        self._values: list[float] = []
+        self._corrected: list[float] = []
+        self._lost: float = 0  # The sum of the values before all resets so far.
+
+    def at(self, time_ms: int) -> float:
+        """Return the value at a time from the first reading to the last. The times of the calls must ascend."""
+        while not self._times or self._times[-1] < time_ms:
+            self._read_run()
+        times, values = self._times, self._corrected
+        later = bisect_left(times, time_ms)
+        if times[later] == time_ms:
+            return values[later]
+        share = (time_ms - times[later - 1]) / (times[later] - times[later - 1])
+        return values[later - 1] + share * (values[later] - values[later - 1])
+
+    def _read_run(self) -> None:
+        times, values = next(self._runs)
+        self._times = self._times[-1:] + array("q", times)
+        self._corrected = self._values = [*self._values[-1:], *values]
+        if (resets := _resets(self._values)) or self._lost:
+            losses = [self._lost] + [0] * (len(self._values) - 1)
+            for index, lost in resets.items():
+                losses[index] = lost
+                self._lost += lost
+            self._corrected = list(map(add, self._values, accumulate(losses)))
+
+
+class _Counted:
+    """The readings of a counter in one group, in the order of their runs."""
+
+    __slots__ = ("_is_sorted", "_times", "_values", "newest_ms")
+
+    def __init__(self) -> None:
+        self.newest_ms = 0
+        self._times = array("q")
+        self._values: MutableSequence[float] = array("q")  # type: ignore[assignment]
+        self._is_sorted = True
+
+    def add(self, times: Sequence[int], values: Sequence[float]) -> None:
+        self._is_sorted &= times[0] >= self.newest_ms
+        self.newest_ms = max(self.newest_ms, times[-1])
+        self._times.extend(times)
+        count = len(self._values)
+        try:
+            self._values.extend(values)
+        except (TypeError, OverflowError):  # integers keep all their digits, as long as there is no other number
+            self._values = array("d", [*self._values[:count], *values])
+
+    def times_in_order(self) -> Iterable[int]:
+        return self._times if self._is_sorted else sorted(self._times)
+
+    def values_in_order(self) -> Iterable[float]:
+        """Return the values in the order of their times."""
+        if self._is_sorted:
+            return self._values
+        order = sorted(range(len(self._times)), key=self._times.__getitem__)
+        return map(self._values.__getitem__, order)
+
+
+def _resets(values: list[float]) -> dict[int, float]:
+    """Return the value before each reset of a counter, by the index of the value after the reset."""
+    falls = compress(range(1, len(values)), map(gt, values, values[1:]))
+    return {index: values[index - 1] for index in falls if 0 <= values[index] < values[index - 1] * _RESET_SHARE}
+
+
+def _growth(first: float, last: float, lost_in_resets: float = 0) -> float:
+    """Return how much a counter has grown between two values. Raises OverflowError."""
+    growth = finite(last - first + lost_in_resets)
+    if isinstance(growth, int) or not growth:
+        return growth
+    # The difference has no more true digits than the readings: 24342.3 less 24330.1 is 12.2, not 12.200000000000728.
+    largest = max(abs(first), abs(last), abs(growth))
+    return round(growth, sys.float_info.dig - 1 - math.floor(math.log10(largest)))
