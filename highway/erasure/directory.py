@@ -1,6 +1,6 @@
 """Erase topics from a whole data directory, or count what that would erase.
 
-    logs/, journal/, meta/   see `offline_erasure`; `state` decides on the keys
+    logs/, journal/, meta/   see `offline_erasure`; `state` and `dead_letters` decide on the keys
     DEVICES                  rewritten without the topics
     quarantine/              only named: its bytes can't be decoded, and may be the last copy of other messages
 
@@ -19,6 +19,7 @@ from highway.storage.checking.offline_erasure import Show, count_records, erase_
 from highway.storage.disk.filesystem import DISK, FileSystem
 from highway.storage.disk.layout import Layout
 
+from .dead_letters import ErasedDeadLetters
 from .state import erasing_puts
 from .topics import Counts, ErasedTopics
 
@@ -59,7 +60,8 @@ def erase(
         if lost.keys or lost.unknown:  # the next start won't know that the journal was damaged
             storage.put(cautious_puts(storage.meta, lost))
         storage.put(list(erasing_puts(storage.meta, topics, fetching)))
-        damaged = erase_records(storage, filesystem, topics, show)
+        selection = ErasedDeadLetters(storage.meta, topics)
+        damaged = erase_records(storage, filesystem, selection, selection.puts, show)
         # This also replaces a damaged list, and the temporary file that a crash has left.
         if any(name.startswith(DEVICES) for name in filesystem.listdir(directory)):
             write_devices(directory / DEVICES, _remaining_devices(directory, topics))

@@ -57,8 +57,8 @@ DELETED: dict[bytes, _TopicOf] = {
     keys.OLD_BRIDGE_QUEUE: lambda _, value: decode_queued(value)[2],
 }
 
-# Each of these has its own step in `erasing_puts`.
-SPECIAL = (keys.IN_FLIGHT, keys.BRIDGE_FETCHED, keys.DEVICE_LIST)
+# Each of these has its own step, in `erasing_puts` or in `dead_letters.py`.
+SPECIAL = (keys.IN_FLIGHT, keys.BRIDGE_FETCHED, keys.DEVICE_LIST, keys.FORWARDING_REFUSALS)
 
 KEPT = (
     # Sessions and groups continue where they were.
@@ -83,7 +83,6 @@ KEPT = (
     keys.HISTORY_MARK,
     keys.HISTORY_END,
     keys.FORWARDING_POSITION,
-    keys.FORWARDING_REFUSALS,
     keys.REFUSED_DAMAGE,
     # The operator's configuration and commands.
     keys.ENTRIES,

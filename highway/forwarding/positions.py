@@ -17,7 +17,7 @@ Owner: the event loop.
 import asyncio
 import json
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -30,7 +30,7 @@ from highway.broker.logs.feed import Feed
 from highway.broker.recent_losses import Part, loss_puts
 from highway.callbacks import result_of
 from highway.errors import StorageError
-from highway.storage import Durability, Record
+from highway.storage import Durability, KeyValues, Record
 from highway.stored_keys import FORWARDING_POSITION, FORWARDING_REFUSALS
 
 from .filter_periods import FilterPeriods, Period, Selector
@@ -432,6 +432,16 @@ class Positions:
         self.store()
         for feed, track in self.logs.items():
             feed.unwatch(track.wake_ranges)
+
+
+def refused_pages(state: KeyValues) -> Iterator[tuple[bytes, str, int, OffsetSet]]:
+    """Yield (key, log, page, offsets) for the stored refused messages of all bridges and sinks."""
+    for key, value in state.items(FORWARDING_REFUSALS):
+        if b"\0" in key:  # the other keys have the marks of `notify` sinks
+            _, log, rest = key.split(b"\0", 2)
+            page, offsets = int.from_bytes(rest[1:], "big"), OffsetSet()
+            offsets.load(page, value)
+            yield key, log.decode(), page, offsets
 
 
 def _refused(track: SourceTrack) -> dict[bytes, OffsetSet]:

@@ -53,6 +53,7 @@ def keys_of(topic):
         b"k/log\0" + bytes(8): Copy((0, 1, 0, topic, b"", b"21.5"), frozenset([b"#"])).value,
         b"o/client\0\0\1": encode_entry((None, message(topic), SENT_1)),
         b"o/client\0\0\2": encode_entry((None, message(b"$fetch/3/" + topic), SENT_1)),
+        b"o/client\0\0\3": encode_entry((None, message(b"$replay/earliest/" + topic), SENT_1)),
         b"C/up\0" + bytes(8): refused.encode(),
         b"D/up\0" + bytes(8): struct.pack(">BQHI", 0, 0, len(topic), 0) + topic + b"21.5",
     }

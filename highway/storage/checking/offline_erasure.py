@@ -10,7 +10,7 @@ A broker takes each of these steps too, so it starts after a crash at any of the
 finds the records that are left, and takes steps 3 and 4 even if there are none.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Protocol, TypeAlias
@@ -98,14 +98,25 @@ def _total_bytes(segments: Sequence[tuple[str, Segment]]) -> int:
     return total
 
 
-def erase_records(storage: Storage, filesystem: FileSystem, selection: Selection, show: Show) -> list[Path]:
-    """Erase and count the selected records, within `erasing`. Return the damaged segments, which stay as they are."""
+def erase_records(
+    storage: Storage,
+    filesystem: FileSystem,
+    selection: Selection,
+    puts: Callable[[], Iterable[tuple[bytes, bytes | None]]],
+    show: Show,
+) -> list[Path]:
+    """Erase and count the selected records, within `erasing`. Return the damaged segments, which stay as they are.
+
+    `puts` is called after the search. Its changes are durable before a record is erased, because a repeated erasure
+    would not find that record again.
+    """
     logs = storage.logs
     write_tails(storage, logs.values())
     _raise_faults(storage)
     segments = [(name, segment) for name, log in logs.items() for segment in log.writer.segments]
     found, damaged = _search(segments, selection, show)
 
+    storage.put(list(puts()))
     seal(storage, [logs[name] for name, segment in found if segment is logs[name].writer.segments[-1]])
     _raise_faults(storage)
     with show("erased", _total_bytes(found)) as advance:
