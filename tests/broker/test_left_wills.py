@@ -3,6 +3,7 @@
 import pytest
 
 from highway.broker.access.authentication import Identity
+from highway.broker.publishing.left_wills import LeftWills
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
@@ -114,3 +115,13 @@ def test_a_delayed_will_is_dropped_only_if_a_stop_has_left_it(harness, stop, is_
     stop() if is_left else client.drop()
     harness.connect5("x", **options)
     assert wills_after_grace(harness) == dead
+
+
+def test_a_successor_that_reconnects_replaces_no_second_will():
+    left = LeftWills()
+    left.add(["a", "b"], known=[])
+    left.connected("x", b"signature")
+    assert left.take_successor(b"signature") == "x"
+    left.remove("a")
+    left.connected("x", b"signature")
+    assert left.take_successor(b"signature") is None

@@ -172,6 +172,32 @@ def test_records_that_are_not_visible_yet_replace_no_older_ones():
     assert len(contents) < 40
 
 
+def test_a_delayed_record_survives_the_compaction_of_its_segment():
+    harness = opened(delay_ms=60_000, segment_bytes=10_000)
+    visible = fill(harness, 2, topics=1)
+    harness.advance(61, step=10)
+    delayed = fill(harness, 1, topics=1)
+    compact(harness)
+    assert found(harness) == newest(visible) | delayed
+
+
+def test_a_tombstone_is_kept_if_an_older_segment_is_damaged_during_the_compaction(monkeypatch):
+    harness = opened(tombstone_ms=1000)
+    fill(harness, 20)
+    tombstone = append(harness, b"t/1", b"")
+    harness.advance(2)
+    first, rewrite = harness.log("a").writer.segments[0], compaction.rewrite
+
+    def damage_and_rewrite(segment, disk, *arguments):
+        if segment is first:
+            disk.overwrite(first.path, disk.content(first.path)[:-4] + b"oops")
+        return rewrite(segment, disk, *arguments)
+
+    monkeypatch.setattr(compaction, "rewrite", damage_and_rewrite)
+    compact(harness)
+    assert found(harness)[tombstone] == (b"t/1", b"")
+
+
 def test_topics_above_the_limit_of_a_round_are_not_compacted(monkeypatch):
     monkeypatch.setattr(compaction, "MAX_TOPICS", 2)
     harness = opened()

@@ -171,3 +171,11 @@ def test_the_next_retention_round_deletes_the_files_of_expired_messages(harness,
     harness.settle()
     assert not harness.filesystem.exists(path)
     assert harness.storage._reaper.deleted_bytes["age"] > 0
+
+
+def test_expired_messages_stay_until_the_history_writer_releases_them(harness):
+    harness.storage.change_logs([replace(TEN, is_held=True)])
+    harness.store("a", b"0", b"1", b"2")
+    harness.storage.keep_from("a", 1)
+    harness.advance(20, step=1)
+    assert harness.contents("a") == {1: b"1", 2: b"2"}

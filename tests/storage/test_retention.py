@@ -43,6 +43,11 @@ def test_old_segments_are_selected_first_then_those_above_the_size_and_never_the
     assert plan([], 99, 1) == []
 
 
+def test_an_expired_segment_stays_while_one_of_its_messages_is_held():
+    assert plan(facts(10, 20, 30), 25, None, expirable_end=19) == [AGE]
+    assert plan(facts(10, 20, 30), 25, None, expirable_end=20) == [AGE, AGE]
+
+
 def test_a_segment_counts_as_at_least_as_old_as_the_next_one():
     far = 10**12
     assert plan(facts(far, 20, 30), 25, None) == [AGE, AGE], "one wrong time must not keep old segments"
@@ -580,3 +585,15 @@ def test_a_lowered_size_limit_takes_what_it_needs_of_a_large_segment_as_planned(
     harness.reopen()
     assert harness.contents("a") == {offset: before[offset] for offset in range(planned.to_offset, 100)}
     assert abs(planned.records - planned.to_offset) <= 1
+
+
+def test_max_bytes_deletes_nothing_more_if_the_limit_of_a_log_frees_enough():
+    def kept(max_bytes):
+        limited = LogSettings("a", SAFE, retention_bytes=3000, **SMALL_LOG)
+        harness = opened(limited, settings=replace(SMALL, max_bytes=max_bytes))
+        fill(harness, count=80)
+        assert harness.log("a").stored_bytes > 5000
+        reap(harness)
+        return harness.contents("a")
+
+    assert kept(4000) == kept(None)

@@ -190,6 +190,25 @@ def test_replace_with_another_file_or_a_part_takes_only_its_period(room):
     assert room.readings() == [(1, 1), (2, 20)]
 
 
+def test_replace_keeps_the_reading_at_the_end_of_its_period(room):
+    room.write((1, 1), (2, 2))
+    room.apply()
+    room.write((1, 10))
+    room.apply("--replace", "--until", "2025-01-01T02:00:00Z")
+    assert room.readings() == [(1, 10), (2, 2)]
+
+
+def test_replace_keeps_the_imports_of_other_sensors(room, broker, tmp_path):
+    other = Room(broker, tmp_path)
+    for one in other, room:
+        one.write((1, 1))
+        one.apply()
+    room.write((1, 10))
+    room.apply("--replace")
+    ran = broker.run("query", "select topic, temp from readings", "--topic", "room/+", "--json")
+    assert {"topic": other.topic, "temp": 1} in map(json.loads, ran.out.splitlines())
+
+
 def test_imports_are_found_in_the_former_entry_of_a_topic(room, broker):
     room.write((1, 1))
     room.apply()
