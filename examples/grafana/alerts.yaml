@@ -107,7 +107,8 @@ groups:
           description: Replace the file and run `highway reload`. Clients with valid certificates stay connected.
 
       - alert: HighwayDropped
-        expr: sum by (instance, reason) (increase(highway_publish_dropped_total[15m])) > 0
+        # An expiry is intended: by `expires_after`, or by the publisher.
+        expr: sum by (instance, reason) (increase(highway_publish_dropped_total{reason!="expired"}[15m])) > 0
         for: 5m
         labels: {severity: warn}
         annotations:

@@ -140,7 +140,7 @@ class _Comparison:
         for log, percent in self._stored.cut_percents.items():
             yield (
                 f"storage.max_bytes: the histories take more than three quarters of {format_size(new.max_bytes or 0)}, "
-                f"so this limit deletes their oldest readings, about {percent}% of all in log {log}"
+                f"so this limit deletes the readings that were stored first, about {percent}% of all in log {log}"
             )
         for warning in self._stored.space_warnings:
             yield f"storage.max_bytes: {warning}"

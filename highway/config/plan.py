@@ -248,7 +248,10 @@ def _losses(
         text = f"retention deletes {what}, offsets {deletion.from_offset}..{deletion.to_offset - 1}"
         if is_history_log(name):
             key = f"topics.{message_log_of(name)}.history"
-            text = f"deletes the oldest readings, about {percents[message_log_of(name)]}% of all"
+            text = (
+                f"deletes the readings that were stored first, about {percents[message_log_of(name)]}% of all "
+                "(after an import, these can be recent readings)"
+            )
         elif name in with_history:
             text += "; the history keeps the readings that it has"
         if deletion.warning:

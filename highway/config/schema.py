@@ -502,7 +502,7 @@ class TopicSection(DescriptionKeys, LogKeys):
     """How long to keep readings as a time series for charts and queries, even after `retention` has deleted their
     messages. Default: no history."""
     history_bytes: Annotated[int, size("1MiB", "1024TiB")] | None = None
-    """Maximum disk space for the history, enforced by deleting the oldest readings. Default: 10GiB."""
+    """Maximum disk space for the history, enforced by deleting the readings that were stored first. Default: 10GiB."""
     expires_after: Annotated[int | None, duration("1s", "3650d", unlimited=True)] | None = None
     """Time to live (TTL) of new messages, in whole seconds. It is stored as their Message Expiry Interval, unless the
     publisher sets a shorter one. An expired message isn't delivered, but stays in the log. Default: no expiry."""
@@ -546,7 +546,7 @@ class StorageSection(Section):
     max_bytes: Annotated[int | None, size("1MiB", "1024TiB", unlimited=True)] = _STORAGE.max_bytes
     """Maximum disk space (disk quota) for all logs. Above this limit, the broker deletes the oldest segments of the
     topic entry that uses the most space. Compacted logs are exempt. The quota includes `history` data. If the quota is
-    exceeded, and that data takes over 75% of it, the broker also deletes old readings."""
+    exceeded, and that data takes over 75% of it, the broker also deletes the first stored readings."""
     reaper_interval: Annotated[int, duration("100ms", "1d")] = _STORAGE.reaper_interval_ms
     """How often old segments are deleted."""
     scrub_rate: Speed = _STORAGE.scrub_rate

@@ -246,4 +246,7 @@ class Histories:
 
 def cut_text(log: str) -> str:
     """Return what the log and the health list say when a size limit deletes blocks."""
-    return f"a size limit deletes the oldest history of log {log} early: raise its history_bytes, or storage.max_bytes"
+    return (
+        f"a size limit deletes the readings that were stored first in the history of log {log}: "
+        "raise its history_bytes, or storage.max_bytes"
+    )

@@ -230,7 +230,9 @@ class HistoryHolds:
             elif time.age_ms(hold.since_ms) >= HOLD_MS:
                 decisions[log] = Decision(hold.limits)
                 step = hold.limits.lowered_from(accepted)
-                logger.warning("the hold has ended, so the history of log %s loses its oldest readings: %s", log, step)
+                logger.warning(
+                    "the hold has ended, so the history of log %s loses what was stored first: %s", log, step
+                )
         if decisions != self._applied:
             self.store(decisions)
             self.change_logs(self._configured)
@@ -263,6 +265,6 @@ class HistoryHolds:
         day, _, _ = rfc3339(time.wall_ms(time.now_ms()) + HOLD_MS - passed_ms).partition("T")
         return (
             f"the history of log {log} has a lower limit on hold ({hold.limits.lowered_from(accepted)}): on {day} (UTC), "
-            f"its oldest readings will be deleted, about {hold.percent}% of all; restore the old value to keep them, or "
-            "run `highway reload --allow-trim` to apply the new one now"
+            f"the readings that were stored first will be deleted, about {hold.percent}% of all; restore the old value to "
+            "keep them, or run `highway reload --allow-trim` to apply the new one now"
         )

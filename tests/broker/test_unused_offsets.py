@@ -51,15 +51,21 @@ def test_a_reader_continues_after_unused_offsets(harness: BrokerHarness) -> None
     assert [json.loads(message.payload) for message in got if message.topic == "$gap/b"] == [notice]
 
 
-def test_unused_offsets_are_not_counted_as_lost(harness: BrokerHarness, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(
+    ("stop", "text"), [("kill", "were never used"), ("reboot", "were skipped, and may include messages lost")]
+)
+def test_unused_offsets_are_not_counted_as_lost(
+    harness: BrokerHarness, caplog: pytest.LogCaptureFixture, stop: str, text: str
+) -> None:
     caplog.set_level("INFO", "highway.broker")
     publish(harness.connect("p"), b"one")
-    harness.reboot()
+    getattr(harness, stop)()
     publish(harness.connect("p"), b"two")
-    reader = harness.connect("r").send(packets.subscribe(1, ("$replay/earliest/t", 0)))
+    reader = harness.connect("r").send(packets.subscribe(1, ("$log/earliest/+/t", 0)))
     assert [message.payload for message in reader.messages()] == [b"one", b"two"]
     (told,) = [record for record in caplog.records if "offsets" in record.message]
-    assert (told.levelname, told.message) == ("INFO", "log b: offsets 1 to 65536 were never used (unclean stop)")
+    assert told.levelname == "INFO"
+    assert told.message.startswith(f"log b: offsets 1 to 65536 {text}")
     assert harness.broker.core.counters.gap_messages == 0
 
 

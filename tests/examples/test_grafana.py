@@ -104,6 +104,11 @@ def test_alert_rules_say_what_to_do() -> None:
         assert str(rule["annotations"]["description"]).rstrip().endswith(".")
 
 
+def test_expired_messages_fire_no_alert() -> None:
+    (expression,) = [rule["expr"] for rule in rules() if "highway_publish_dropped_total" in rule["expr"]]
+    assert 'highway_publish_dropped_total{reason!="expired"}' in expression
+
+
 def test_the_history_dashboard_gets_old_values_from_the_broker(tmp_path: Path) -> None:
     """Send the request that the Infinity data source makes from the provisioned files."""
     provisioning = FOLDER / "provisioning"

@@ -98,7 +98,7 @@ def test_a_smaller_size_is_held(old):
         old.pass_days(31)
     old.restart(ENTRY)
     assert old.get("logs/rooms")["history_bytes"] > 1_200_000
-    with pytest.raises(ReloadRefusedError, match="deletes the oldest readings, about 17% of all"):
+    with pytest.raises(ReloadRefusedError, match="deletes the readings that were stored first, about 17% of all"):
         old.reload(ENTRY | {"history_bytes": "1MiB"})
     old.restart(ENTRY | {"history_bytes": "1MiB"})
     assert "(history_bytes: 10GiB -> 1MiB)" in holds(old)[0]

@@ -346,7 +346,7 @@ async def test_the_size_limit_of_a_history_is_kept_and_reported(site):
         site.pass_time(60)
 
     assert site.state["bytes"] <= 1 << 20
-    assert problems(site)[0].startswith("A size limit deletes the oldest history of log site early")
+    assert problems(site)[0].startswith("A size limit deletes the readings that were stored first")
     assert sum(await counts(site)) == 200
 
 

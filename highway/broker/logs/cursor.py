@@ -24,7 +24,7 @@ from highway.storage import RETENTION, Gap
 
 from .feed import BacklogEntry, Feed, gaps_between
 from .loader import Consumer, EmptyRange, Loader
-from .losses import counts_as_lost, is_reported
+from .losses import counts_as_lost, describe_gap, is_reported
 from .subscription import Subscription
 from .topic_logs import Logs
 
@@ -320,16 +320,16 @@ class Cursor:
         for gap in self.gaps_to_report(from_offset, to_offset):
             if lost_nothing and gap.reason == RETENTION:
                 continue
-            unused = not counts_as_lost(gap.reason)
-            if not unused:
+            is_lost = counts_as_lost(gap.reason)
+            if is_lost:
                 core.note_missed(name, log.name, gap.to_offset - gap.from_offset)
             logger.log(
-                logging.INFO if unused else logging.WARNING,
+                logging.WARNING if is_lost else logging.INFO,
                 "log %s: offsets %d to %d %s",
                 log.name,
                 gap.from_offset,
                 gap.to_offset - 1,
-                "were never used (unclean stop)" if unused else f"are gone ({gap.reason})",
+                describe_gap(gap),
                 extra=about(client=name),
             )
             self.reader.note_gap(log.name, gap)

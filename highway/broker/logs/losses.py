@@ -22,3 +22,12 @@ def is_reported(gap: Gap, *, sees_offsets: bool) -> bool:
 def counts_as_lost(reason: str) -> bool:
     """Return whether the offsets in a gap count as lost messages. `reason` may come from another broker."""
     return reason not in (SKIPPED, UNCLEAN_STOP)
+
+
+def describe_gap(gap: Gap) -> str:
+    """Return the end of a log line that begins with the offsets of a reported gap."""
+    if counts_as_lost(gap.reason):
+        return f"are gone ({gap.reason})"
+    if gap.may_be_loss:
+        return "were skipped, and may include messages lost in a crash or a restore (unclean stop)"
+    return "were never used (unclean stop)"

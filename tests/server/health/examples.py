@@ -359,7 +359,7 @@ def history_cut(site):
     site.pass_time(3000)
     site.call(site.reloader.histories.wake)
     site.expire()
-    yield "A size limit deletes the oldest history of log meter"
+    yield "A size limit deletes the readings that were stored first in the history of log meter"
     history = site.core.storage.logs["_history-meter"]
     wait_until(lambda: not history.journal_bytes and history.stored_bytes <= 1 << 20)
     site.pass_time(DAY_S)
