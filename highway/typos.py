@@ -10,8 +10,6 @@ from collections.abc import Iterable
 
 _MAX_WORD_CHARS = 100
 _MIN_ABBREVIATION_CHARS = 3
-_NUMBERING = re.compile(r"\d+|(?<=[-_. ])[A-Za-z]$|(?<=[a-z])[A-Z]$")
-_ONE_SLIP = 0.82  # a letter is missing from four, or wrong among six
 ONE_LETTER_OFF = 0.87  # as `likeness`: `topics` for `topic`, but not `port` for `proxy`
 
 # Our word -> what other programs call it. Similar spelling would find none of these, or a wrong one.
@@ -89,7 +87,6 @@ _SYNONYMS = {
 _TYPOGRAPHIC_QUOTES = "\u2018\u2019\u201a\u201c\u201d\u201e\xab\xbb\xb4`"
 _LOOKALIKE = re.compile(r"[\xa0\xad\u200b\u2060\u202f\ufeff\uff0c\uff1a]|^[\u2010-\u2015\u2212](?=.)")
 SEPARATOR = re.compile(r"[,;|]")
-_LIKE_ALARMS = re.compile(r"(\$highway/al\w*|/?\$?highway/alarms)(/|$)", re.IGNORECASE)
 
 
 def nearest(word: str, known: Iterable[str], *, likeness: float = 0.6) -> str | None:
@@ -107,17 +104,6 @@ def nearest(word: str, known: Iterable[str], *, likeness: float = 0.6) -> str | 
         found += [choice for choice in choices if _abbreviates(typed, choice) or _abbreviates(choice, typed)]
         found += [choice for choice in choices if typed.isalpha() and sorted(choice) == sorted(typed)]
     return choices[found[0]] if found else None
-
-
-def is_slip_of(word: str, known: str) -> bool:
-    """Return whether a name is probably a mistyped form of another: `Cold`, `clod` or `cld` for `cold`.
-
-    Names that differ in a number, or in the letter after a separator, belong to one series: `gw7`, `hall-b`.
-    """
-    if _NUMBERING.sub("", word) == _NUMBERING.sub("", known) or abs(len(word) - len(known)) > 1:
-        return False
-    typed, meant = word[:_MAX_WORD_CHARS].casefold(), known[:_MAX_WORD_CHARS].casefold()
-    return sorted(typed) == sorted(meant) or difflib.SequenceMatcher(None, typed, meant).ratio() >= _ONE_SLIP
 
 
 def _folded(word: str) -> str:
@@ -178,8 +164,7 @@ def _is_list(text: str) -> bool:
 
 def _level_mistake(text: str) -> str:
     """An empty first level is no mistake, because many devices publish on topics such as `/esp/temp`."""
-    is_like_alarms = _LIKE_ALARMS.match(text) or (text[:1] == "$" and is_slip_of(text[:15], "$highway/alarms"))
-    if is_like_alarms and not text.startswith("$highway/alarms/"):
+    if text.startswith("$highway/") and not text.startswith(("$highway/alarms/", "$highway/+/", "$highway/#")):
         return f"{text!r} matches none of the broker's alarms; for all of them, write '$highway/alarms/#'"
     if text.endswith("/"):
         return f"{text!r} matches only topics that end with '/'; for all below, write {text + '#'!r}"

@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from highway.broker.access.authorisation import Right, deciding_rule
-from highway.cli.admin_socket import check_topic_filter
+from highway.cli.admin_socket import check_topic_filter, warn_of_filter
 from highway.cli.config_search import config_option, find_configuration
 from highway.cli.exits import Exit
 from highway.cli.nouns import Noun
@@ -44,6 +44,7 @@ def test(user: str, action: str, topic: str, config_file: Path | None, client: s
     topics. Plugins are not consulted. Exit code 6 when access is denied.
     """
     check_topic_filter(topic)
+    warn_of_filter(topic)
     source = find_configuration(config_file)
     settings = source.load()
     rules, listener = settings.broker.acl, _listener_of(settings, listener)

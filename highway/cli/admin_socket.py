@@ -40,36 +40,50 @@ def check_topic_name(text: str) -> None:
     if "+" in text or "#" in text:
         raise click.UsageError(f"invalid topic {text!r}: a wildcard in a topic name; name one topic, without + and #")
     _check_topic(text, validate_topic_name)
+    if mistake := _character_advice(text):
+        say(f"highway: {mistake}", err=True)
 
 
 def check_topic_filter(text: str) -> None:
-    """Raise UsageError unless `text` is a valid topic filter. Warn of a likely mistake in a valid one."""
+    """Raise UsageError unless `text` is a valid topic filter."""
     _check_topic(text, validate_topic_filter)
-    if mistake := filter_mistake(text):
-        say(f"highway: {mistake}", err=True)
-    elif _AFTER_A_PREFIX.match(text):
-        _say_prefix_may_be_lost(text)
+
+
+def filter_advice(text: str) -> str:
+    """Return the likely mistake in a valid topic filter, such as `*` for a wildcard, or ""."""
+    return (
+        _character_advice(text) or filter_mistake(text) or (_lost_prefix(text) if _AFTER_A_PREFIX.match(text) else "")
+    )
+
+
+def warn_of_filter(text: str) -> None:
+    """Print the `filter_advice`, if any. Don't call this for a filter that is known to match a topic."""
+    if advice := filter_advice(text):
+        say(f"highway: {advice}", err=True)
 
 
 def explain_silent_filter(text: str) -> None:
     """Warn of a filter that got no message. Until then, the rest of "$share/group/a" looks like any `/esp/temp`."""
     if text.startswith("/") and not _AFTER_A_PREFIX.match(text):
-        _say_prefix_may_be_lost(text)
+        say(f"highway: {_lost_prefix(text)}", err=True)
 
 
-def _say_prefix_may_be_lost(text: str) -> None:
+def _lost_prefix(text: str) -> str:
     prefix = "a prefix such as `$replay`, `$share`, `$SYS` or `$highway`"
-    say(f"highway: the filter is {text!r}; a shell keeps {prefix} only inside single quotes", err=True)
+    return f"the filter is {text!r}; a shell keeps {prefix} only inside single quotes"
+
+
+def _character_advice(text: str) -> str:
+    mistake = character_mistake(text)
+    return mistake and f"in the topic {text!r}, {mistake}"
 
 
 def _check_topic(text: str, validate: Callable[[bytes], None]) -> None:
-    mistake = character_mistake(text)
     try:
         validate(text.encode())
     except (MqttError, UnicodeEncodeError) as error:
-        raise click.UsageError(f"invalid topic {text!r}: {mistake or error}{wildcard_remedy(text)}") from error
-    if mistake:
-        say(f"highway: in the topic {text!r}, {mistake}", err=True)
+        reason = character_mistake(text) or error
+        raise click.UsageError(f"invalid topic {text!r}: {reason}{wildcard_remedy(text)}") from error
 
 
 def in_path(name: str) -> str:

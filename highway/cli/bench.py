@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from highway.cli.admin_socket import check_topic_filter, check_topic_name
+from highway.cli.admin_socket import check_topic_filter, check_topic_name, warn_of_filter
 from highway.cli.config_search import config_option, find_data_directory
 from highway.cli.disk_benchmark import Disk, measure_disk
 from highway.cli.load_generator import (
@@ -159,6 +159,7 @@ def fanout(connection: Connection, load: Ingest, subscribers: int, qos: int) -> 
 def replay(connection: Connection, topic: str, start: str, messages: int, seconds: float) -> None:
     """Replay stored messages from a running broker, as fast as it sends them."""
     check_topic_filter(topic)
+    warn_of_filter(topic)
     with explained(connection):
         done = measure_replay(connection, topic, start=start, limit=messages, max_seconds=seconds)
     fields = {

@@ -10,7 +10,7 @@ from typing import Any
 
 from highway.broker.extensions.replay_requests import From, FromKind
 from highway.broker.history_logs import is_history_log, message_log_of
-from highway.cli.admin_socket import WHERE, listed, missing_log_hint
+from highway.cli.admin_socket import WHERE, listed, missing_log_hint, warn_of_filter
 from highway.cli.cluster_copy import cluster_of
 from highway.cli.exits import CommandError, Exit
 from highway.cli.log_or_topic import is_topic, nothing_found, several_logs
@@ -70,6 +70,7 @@ def choose_log(view: DirectoryView, name: str, topic_filter: str | None) -> tupl
     holding = [log for log, stored in logs.items() if _has_topic(stored, name, lost[log].append)]
     holding = holding or [log for log in logs if lost[log]]  # reading it reports the damage
     if not holding:
+        warn_of_filter(name)
         raise nothing_found(name, logs, has_history=any(map(is_history_log, view.logs)))
     if len(holding) > 1:
         raise several_logs(name, holding, "this command reads one, and `highway query` reads all")

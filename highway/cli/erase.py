@@ -9,14 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from highway.cli.admin_socket import check_topic_filter
+from highway.cli.admin_socket import check_topic_filter, warn_of_filter
 from highway.cli.cluster_copy import cluster_of, settings_of
 from highway.cli.config_search import broker_options
 from highway.cli.data_directory import check_directory, check_readable
 from highway.cli.exits import CommandError, Exit
+from highway.cli.log_or_topic import TOPIC_ADVICE
 from highway.cli.output import json_option, number, print_object, progress, remark, table
 from highway.cli.ownership import keeping_owner
-from highway.cli.unknown_topics import TOPIC_ADVICE, below_advice
+from highway.cli.unknown_topics import below_advice
 from highway.config import Settings
 from highway.log_lines import counted
 
@@ -60,6 +61,7 @@ def erase(topic_filter: str, data_dir: Path, *, apply_it: bool) -> int:
         found = directory.plan(data_dir, topic_filter.encode(), fetching, progress)
     _print(found, list(_out_of_reach(settings)), is_applied=apply_it)
     if not found.topics:  # no similar topic is suggested, because it may be the neighbour's
+        warn_of_filter(topic_filter)
         below = "" if topic_filter.endswith("#") else f"{below_advice(topic_filter)}; "
         remark(f"highway: the filter is {topic_filter!r}; {below}{TOPIC_ADVICE}")
     return Exit.DAMAGED if found.damaged or found.quarantined else Exit.SUCCESS

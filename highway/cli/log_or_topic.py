@@ -7,7 +7,8 @@ import click
 
 from highway.cli.admin_socket import check_topic_filter, entry_hint, listed
 from highway.cli.exits import CommandError, Exit
-from highway.cli.unknown_topics import TOPIC_ADVICE
+
+TOPIC_ADVICE = "topics are case-sensitive, and `highway devices` lists them"
 
 
 def _not_empty(_context: click.Context, _argument: click.Parameter, name: str) -> str:

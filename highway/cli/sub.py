@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 from paho.mqtt.client import MQTTMessage
 
-from highway.cli.admin_socket import check_topic_filter, explain_silent_filter
+from highway.cli.admin_socket import check_topic_filter, explain_silent_filter, warn_of_filter
 from highway.cli.exits import CommandError, Exit
 from highway.cli.mqtt_client import Client, Connection, connection_options
 from highway.cli.output import json_option, wants_json
@@ -66,6 +66,7 @@ def sub(
         raise click.UsageError("-c needs -i, because a session belongs to a client id")
     for topic_filter in filters:
         check_topic_filter(topic_filter)
+        warn_of_filter(topic_filter)
     if start is not None:
         filters = tuple(replay_filter(start, topic_filter) for topic_filter in filters)
     prefix = "" if start is None else f"$replay/{start}/"

@@ -11,12 +11,13 @@ from pathlib import Path
 
 import click
 
-from highway.cli.admin_socket import ask, in_path, looks_like_topic
+from highway.cli.admin_socket import ask, filter_advice, in_path, looks_like_topic
 from highway.cli.config_search import broker_options
 from highway.cli.exits import CommandError, Exit
 from highway.cli.log_or_topic import is_topic, log_or_topic_argument, nothing_found, several_logs
 from highway.cli.output import Row, json_option, print_object, remark
 from highway.cli.positions import POSITION
+from highway.cli.unknown_topics import remark_if_unknown
 from highway.log_lines import rfc3339
 
 # Delay before the next request when the log had no new records.
@@ -45,7 +46,11 @@ def tail(data_dir: Path, log: str, lines: int, start: str | None, topic: str | N
     start = start or (f"-{lines}" if lines else "latest")
     logs = _known_logs(data_dir, log)
     page = min(count or MAX_RECORDS, MAX_RECORDS)
-    if is_topic(log, logs, topic):
+    follows_topic = is_topic(log, logs, topic)
+    topic_filter = log if follows_topic else topic
+    if topic_filter and filter_advice(topic_filter):
+        remark_if_unknown(data_dir, topic_filter)
+    if follows_topic:
         follower = _Follower(data_dir, None, log, page)
         _check_topic(follower, log, start, logs)
     else:

@@ -4,37 +4,56 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from highway.cli.admin_socket import ask, listed
+from highway.cli.admin_socket import ask, filter_advice, listed, warn_of_filter
 from highway.cli.exits import CommandError
+from highway.cli.log_or_topic import TOPIC_ADVICE
 from highway.cli.output import remark
+from highway.errors import HighwayError
 from highway.mqtt.topics import matches
-from highway.typos import filter_mistake, nearest
+from highway.typos import nearest
 
-TOPIC_ADVICE = "topics are case-sensitive, and `highway devices` lists them"
 _MAX_ROWS = 200  # a filter that resembles more topics than this gets no remark
 _LIKENESS = 0.8
 
 
 def explain_empty_result(data_dir: Path, topic_filter: str, start: str, until: str | None) -> None:
-    """Print a remark if --topic is the likely reason why a command has found nothing. Reads no log."""
-    if start == "earliest" and until in (None, "latest"):
-        remark(f"highway: no readable message matches --topic {topic_filter!r}; {TOPIC_ADVICE}")
-    else:  # an empty period is normal, so ask whether there is such a device
+    """Print a remark if --topic is the likely reason why a command has found nothing."""
+    if start != "earliest" or until not in (None, "latest"):  # an empty period is normal
         remark_if_unknown(data_dir, topic_filter)
+    elif _is_in_history(data_dir, topic_filter):
+        remark(f"highway: the readings of {topic_filter!r} are in a history, which `highway query` reads")
+    else:
+        warn_of_filter(topic_filter)
+        remark(f"highway: no readable message matches --topic {topic_filter!r}; {TOPIC_ADVICE}")
 
 
 def remark_if_unknown(data_dir: Path, topic_filter: str) -> None:
     """Print a remark if no known topic matches. This is no error, because the sensor may publish later."""
-    if topic_filter.startswith("$"):
-        return  # these are no devices
     fixed_part = max(re.split(r"[+#]", topic_filter), key=len).strip("/")
-    if not fixed_part or filter_mistake(topic_filter):  # `check_topic_filter` has named such a mistake
-        return
-    with suppress(CommandError):  # the command itself has succeeded
-        topics, is_complete = _known_topics(data_dir, fixed_part)
-        if is_complete and not any(matches(topic_filter.encode(), topic.encode()) for topic in topics):
-            advice = _near_miss(topic_filter, topics) if topics else _other_topics(data_dir, topic_filter)
-            remark(f"highway: the filter {topic_filter!r} matches no known topic; {advice}")
+    if fixed_part and not topic_filter.startswith("$"):  # the device list has no `$` topics
+        with suppress(CommandError):  # the broker needn't be running
+            topics, is_complete = _known_topics(data_dir, fixed_part)
+            is_listed = any(matches(topic_filter.encode(), topic.encode()) for topic in topics)
+            # Imports store retained messages and readings, but add nothing to the device list.
+            if is_listed or _is_retained(data_dir, topic_filter) or _is_in_history(data_dir, topic_filter):
+                return
+            if is_complete and not filter_advice(topic_filter):
+                advice = _near_miss(topic_filter, topics) if topics else _other_topics(data_dir, topic_filter)
+                remark(f"highway: the filter {topic_filter!r} matches no known topic; {advice}")
+    warn_of_filter(topic_filter)
+
+
+def _is_retained(data_dir: Path, topic_filter: str) -> bool:
+    return bool(ask(data_dir, "GET", "retained", topic=topic_filter, limit="0")["total"])
+
+
+def _is_in_history(data_dir: Path, topic_filter: str) -> bool:
+    from highway.cli.query.source import is_in_history  # noqa: PLC0415  slow to import
+
+    try:
+        return is_in_history(data_dir, topic_filter)
+    except (CommandError, HighwayError, OSError):  # a remark must not make the command fail
+        return False
 
 
 def below_advice(topic_filter: str) -> str:

@@ -1,22 +1,15 @@
 """Add to click's errors about commands, options and arguments what was probably meant."""
 
-import re
 from collections.abc import Sequence
 
 import click
 
 from highway.cli.help_texts import commands_with_verb, examples_of
-from highway.cli.positions import POSITION, TIME
 from highway.typos import character_mistake, nearest
 
 _LIKENESS = 0.72  # of short words; with less, `--topic` would suggest `--open`
-_EXTRA_ARGUMENT = "Got unexpected extra argument"  # click has no class for this error
 _MAX_EXAMPLES = 4
-_MAX_BARE_WORDS = 3
-_SWITCH_VALUES = ("true", "false", "yes", "no", "on", "off", "1", "0")
-_NO_NUMBER = re.compile(r"is not a valid (integer|float)( range)?")
 _LOST_WORD = "If you typed a bare #, the shell took it for a comment; write '#' in quotes."
-_PASSWORD_COMMANDS = ("highway users add", "highway users passwd", "highway users set")
 _NOT_AN_ARGUMENT = "A password is never an argument: the command reads it from the terminal or standard input."
 _EDITING_VERBS = ("add", "create", "new", "set", "edit", "rm", "remove", "delete")
 _CONFIGURED_NOUNS = ("acl", "alarms", "bridge", "config", "retention", "sink")
@@ -42,6 +35,18 @@ class SuggestingGroup(click.Group):
         raise click.UsageError(f"No such command {word!r}. {_command_advice(args, known, ctx)}", ctx)
 
 
+class PasswordCommand(click.Command):
+    """A command that refuses extra arguments without repeating them, because one of them may be a password."""
+
+    allow_extra_args = True
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        extra = super().parse_args(ctx, args)
+        if extra and not ctx.resilient_parsing:
+            raise click.UsageError(f"Too many arguments. {_NOT_AN_ARGUMENT}{_examples(ctx)}", ctx)
+        return extra
+
+
 def _command_advice(words: list[str], known: list[str], context: click.Context) -> str:
     word = words[0]
     if f"--{word}" in _long_options(context):
@@ -63,33 +68,21 @@ def _command_advice(words: list[str], known: list[str], context: click.Context) 
 
 def with_advice(error: click.ClickException, words: Sequence[str]) -> click.ClickException:
     """Return the error to show for the command line `words`. Errors that a command has worded itself stay."""
-    if isinstance(error, click.BadOptionUsage) and "requires an argument" in error.message:
-        is_topic = error.option_name in ("-t", "--topic", "--forget")
-        return click.UsageError(f"{error.message} {_LOST_WORD if is_topic else '--help describes it.'}", error.ctx)
+    if isinstance(error, click.BadOptionUsage) and error.option_name in ("-t", "--topic", "--forget"):
+        return click.UsageError(f"{error.message} {_LOST_WORD}", error.ctx)
     context = error.ctx if isinstance(error, click.UsageError) else None
     if context is None:
         return error
     if isinstance(error, click.NoSuchOption):
         advice = _wrong_dashes(words, context) or _option_advice(error.option_name, context)
         return click.UsageError(f"No such option {error.option_name!r}. {advice}", context)
+    if not isinstance(error, click.BadParameter) or error.param is None:
+        return error
     text = error.format_message()
-    if text.startswith(_EXTRA_ARGUMENT) and context.command_path in _PASSWORD_COMMANDS:
-        # Without click's text, which repeats the password.
-        return click.UsageError(f"Too many arguments. {_NOT_AN_ARGUMENT}{_examples(context)}", context)
-    if text.startswith(_EXTRA_ARGUMENT):
-        extra = text.partition("(")[2].removesuffix(")")
-        advice = _wrong_dashes(words, context) or _meant_for_option(extra, words, context)
-        advice = advice or _argument_advice(words, context)
-        return click.UsageError(f"{text}. {advice}", context)
-    if found := _NO_NUMBER.search(text):
-        kind = "whole number" if found[1] == "integer" else "number"
-        return click.UsageError(
-            text.replace(found[0], f"is not a {kind}; write only digits") + _examples(context), context
-        )
-    is_missing = isinstance(error, click.MissingParameter)
-    if is_missing and text.endswith(("FILTER'.", "|TOPIC'.")):
+    is_missing, is_argument = isinstance(error, click.MissingParameter), isinstance(error.param, click.Argument)
+    if is_missing and is_argument and error.param.human_readable_name.endswith(("FILTER", "|TOPIC")):
         text += f" {_LOST_WORD}"
-    if is_missing or (isinstance(error, click.BadParameter) and isinstance(error.param, click.Argument)):
+    if is_missing or is_argument:
         advice = _wrong_dashes(words, context)
         return click.UsageError(f"{text} {advice}" if advice else text + _examples(context), context)
     return error
@@ -123,42 +116,6 @@ def _option_advice(typed: str, context: click.Context) -> str:
         return f"Name a command first: {', '.join(context.command.list_commands(context))}.{_examples(context)}"
     summary = context.command.short_help
     return f"The options are: {', '.join(known)}.\n\n{context.command_path}: {summary}{_examples(context)}"
-
-
-def _meant_for_option(extra: str, words: Sequence[str], context: click.Context) -> str:
-    """Explain extra arguments that were probably meant as an option, or as its value; or return ""."""
-    options = {name: one for one in context.command.params if isinstance(one, click.Option) for name in one.opts}
-    if f"--{extra}" in _long_options(context):
-        return f"Did you mean '--{extra}'?"
-    if (
-        "--output" in options
-        and {"-o", "--output"}.isdisjoint(words)
-        and extra.endswith((".csv", ".jsonl", ".parquet"))
-    ):
-        return "Name the output file with -o FILE."
-    first = extra.partition(" ")[0]
-    for index, word in enumerate(words):
-        option = options.get(word)
-        if option and option.is_flag and first in words[index + 1 : index + 2] and first.lower() in _SWITCH_VALUES:
-            return f"{word!r} takes no value: write it alone, or leave it out."
-        if option and option.type in (POSITION, TIME) and first in words[index + 2 : index + 3]:
-            return f"Write the value of {word!r} as one word, such as 2h or 2026-12-25T18:00:00Z."
-        if option and option.multiple and first in words[index + 2 : index + 3]:
-            return f"Repeat {word!r} for each value; a value with spaces or * needs quotes."
-    return ""
-
-
-def _argument_advice(words: Sequence[str], context: click.Context) -> str:
-    verbs, known = context.command_path.split(), _long_options(context)
-    bare = [word for word in words if not word.startswith("-") and word not in verbs]
-    # Among many words, as in SQL without quotes, `from` is no option.
-    if len(bare) <= _MAX_BARE_WORDS and (meant := [word for word in bare if f"--{word}" in known]):
-        return f"Did you mean '--{meant[0]}'?"
-    if any(word.endswith((".yaml", ".yml")) for word in bare) and {"-c", "--config"}.isdisjoint(words):
-        return f"Name a configuration with -c FILE.{_examples(context)}"
-    names = [one.make_metavar(context) for one in context.command.params if isinstance(one, click.Argument)]
-    takes = f"only {' '.join(names)} and options" if names else "only options"
-    return f"This command takes {takes}; a value with spaces or * needs quotes.{_examples(context)}"
 
 
 def _examples(context: click.Context) -> str:

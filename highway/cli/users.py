@@ -38,6 +38,7 @@ from highway.cli.stored_users import (
     warn_of_ended_secrets,
 )
 from highway.cli.terminal import say
+from highway.cli.usage_errors import PasswordCommand
 from highway.config.passwords import (
     GENERATED_PREFIX,
     change_password_file,
@@ -146,7 +147,7 @@ def _say_changed(done: str, path: Path, *, is_new: bool = False) -> None:
 _name = click.argument("name")
 
 
-@users.command()
+@users.command(cls=PasswordCommand)
 @_name
 @_place_options
 def add(name: str, path: Path, *, stored: bool) -> None:
@@ -303,7 +304,7 @@ def _check_new_names(given: list[tuple[str, str]], fault_of: Callable[[str], str
         seen.add(name)
 
 
-@users.command("set")
+@users.command("set", cls=PasswordCommand)
 @click.option(
     "--old-until",
     "until",
@@ -338,7 +339,7 @@ def set_(path: Path, until: str | None, *, stored: bool) -> None:
     _warn_of_new_users(set_secrets(path, secrets, until))
 
 
-@users.command()
+@users.command(cls=PasswordCommand)
 @_name
 @_place_options
 def passwd(name: str, path: Path, *, stored: bool) -> None:

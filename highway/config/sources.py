@@ -118,7 +118,7 @@ def load_document(source: Source) -> tuple[Settings, Document]:
     check_unpacking(document, model)
     check_cluster(document, model)
     document.fail_if_wrong()
-    warn_of_likely_mistakes(document, model, auth)
+    warn_of_likely_mistakes(document, model)
     warn_of_expiry(document, model)
     return load_settings(model, document, auth), document
 

@@ -39,27 +39,18 @@ def site(tmp_path_factory):
         ("devices -silent", "Write '--silent' with two hyphens"),
         ("alarms mute a \u2013for 1h", "Write '--for' with two hyphens"),
         ("alarms mute a 1h", "highway alarms mute cold/box --for 2h"),
-        ("devices forget a", "Did you mean '--forget'?"),
-        ("query select temp from readings", "needs quotes"),
         ("history erase a/b", "Did you mean 'highway log erase'?"),
         ("log delete a/b", "Did you mean 'erase'?"),
         ("backup --json", "Name a command first: create"),
-        ("log erase a/b --json true", "'--json' takes no value"),
-        ("export csv cold week.csv", "with -o FILE"),
-        ("export csv cold --field temp hum", "Repeat '--field'"),
-        ("export csv cold --from 1d overwrite", "Did you mean '--overwrite'?"),
-        ("status site.yaml", "-c FILE"),
         ("sub -t", "write '#' in quotes"),
         ("alarms ack", "write '#' in quotes"),
         ("sub -t cold#", "write wildcards as in"),
-        ("sub -t a -W 5s", "'5s' is not a number"),
         ("logs -f", "highway tail"),
         ("logs -f", "journalctl"),
         ("restart", "systemctl restart"),
         ("unban probe", "highway ban rm"),
         ("bridge add centre", "configuration file"),
         ("log show cold", "dump"),
-        ("log dump cold --from 2026-12-01 10:00", "2026-12-25T18:00:00Z"),
     ],
 )
 def test_a_usage_error_says_what_was_probably_meant(typed, words, highway):
@@ -179,6 +170,19 @@ def test_an_empty_period_gets_no_warning_and_no_search_of_the_log(command, site,
     monkeypatch.delattr("highway.cli.data_directory._has_topic")
     result = highway(*command.split(), "cold", "--topic", "cold/+", "--from", "latest", "--data-dir", site[0])
     assert (result.code, result.err) == (0, "")
+
+
+def test_an_odd_topic_gets_a_warning_only_until_it_exists(highway, tmp_path):
+    topic, topics = "hall 1, north//temp", [{"topic": "#", "log": "all", "durability": "SAFE"}]
+    typed = ["alarms list", "retained list", "log dump", "log dump all --topic"]
+
+    def warnings():
+        return [highway(*one.split(), topic, "--data-dir", tmp_path).err.count("not several") for one in typed]
+
+    with Broker({"data_dir": tmp_path, "listeners": {"local": {"port": 0}}, "topics": topics}) as broker:
+        assert warnings() == [1] * len(typed)
+        highway("pub", "-p", broker.port, "-t", topic, "-m", "5", "-q", 1)
+        wait_until(lambda: not any(warnings()))
 
 
 def test_names_joined_by_a_comma_get_a_warning(highway, tmp_path):

@@ -4,7 +4,6 @@ import pytest
 
 from highway.config import Source
 from highway.errors import ConfigError
-from highway.typos import is_slip_of
 
 SITE = """\
 topics:
@@ -55,15 +54,15 @@ def load(folder, right="", typed="", ending="\n"):
         ("unit: C", "path: t, temp", "'t, temp' is one path"),
         ("cold/+", "cold/ #", "write 'cold/#'"),
         ("http: {", "http: {bind: '127.0.0,1', ", "looks like no IP address"),
-        ("$highway/alarms", "cld", "begins with 'cld', but a topic entry with 'cold'"),
         ("notify: {urls: {file: urls}}", "http: {url: 'https:/app/alarms'}", "the URL has no valid host"),
         ("cold/+", "cold/u%", "'u%' in 'cold/u%' is not replaced"),
         ("$highway/alarms", "$higway/alarms", "write '$highway/alarms/#'"),
-        ("cold/+", "cold//+", "only an empty level"),
+        ("$highway/alarms", "$alarms", "no topics below '$alarms'"),
         ("$highway/alarms", "highway/alarms", "write '$highway/alarms/#'"),
+        ("cold/+", "cold//+", "only an empty level"),
+        ("$highway/alarms", "$highway/alarm", "write '$highway/alarms/#'"),
         ("$highway/alarms", "$highway/alarms/clod", "no topic entry with `alarm` or `silent_after` matches 'clod/#'"),
         ("$highway/alarms", "cold", "for alarms, write '$highway/alarms/cold/#'"),
-        ("$highway/alarms", "/Cold", "begins with '/Cold', but a topic entry with 'cold'"),
     ],
 )
 def test_a_valid_but_unlikely_value_gets_one_warning(right, typed, words, tmp_path):
@@ -82,6 +81,12 @@ def test_a_valid_but_unlikely_value_gets_one_warning(right, typed, words, tmp_pa
         ("cold/+", "/esp/living room/+"),
         ("ts", 'ts\n    time_format: "%Y-%m-%dT%H:%M:%SZ"'),
         ("$highway/alarms", "doorbell"),
+        ("$highway/alarms", "colt"),
+        ("$highway/alarms", "/Cold"),
+        ("cold/+", "highway/alarms/+"),
+        ("$highway/alarms", "$highway"),
+        ("$highway/alarms", "$sparkplug"),
+        ("sinks:", "  - topic: $aws/#\nsinks:\n  cloud: {topics: [$aws/a], notify: {urls: {file: urls}}}"),
         ("$highway/alarms", "+/$highway/alarms"),
     ],
 )
@@ -198,17 +203,14 @@ def test_white_space_after_a_token_is_not_part_of_it(ending, tmp_path):
     assert load(tmp_path, ending=ending).http_tokens.full.value == SIXTEEN
 
 
-@pytest.mark.parametrize(
-    ("user", "is_warned"),
-    [("ofice", True), ("[gw7, Office]", True), ("office", False), ("gw8", False), ("anna", False)],
-)
-def test_a_rule_for_a_misspelt_user_gets_a_warning(user, is_warned, tmp_path):
+@pytest.mark.parametrize("user", ["officer", "[gw7, Office]"])
+def test_a_user_that_resembles_another_gets_no_warning(user, tmp_path):
     hashed = f"$7$101${'A' * 16}${'A' * 86}=="
     (tmp_path / "passwd").write_text(f"office:{hashed}\ngw7:{hashed}\n")
     (tmp_path / "passwd").chmod(0o600)
     auth = f"auth: {{password_file: passwd, acl: [{{allow: publish, user: {user}, topic: cold/+}}]}}\n"
     warnings = load(tmp_path, "sinks:", auth + "sinks:").warnings
-    assert ["but one has 'office'" in one for one in warnings if "acl" in one] == [True] * is_warned
+    assert not [one for one in warnings if "auth.acl" in one]
 
 
 @pytest.mark.parametrize(
@@ -225,26 +227,5 @@ def test_a_mistake_after_the_first_entry_is_named(line, words, tmp_path):
         load(tmp_path, "sinks:", f"{line}\nsinks:")
 
 
-@pytest.mark.parametrize(
-    ("word", "known"), [("site12", "site21"), ("hall-a", "hall-b"), ("plantA", "plantB"), ("gold", "cold")]
-)
-def test_a_similar_name_need_not_be_a_slip(word, known):
-    assert not is_slip_of(word, known)
-
-
-def test_a_slip_in_a_later_level_of_a_filter_gets_a_warning(tmp_path):
-    typed = "  - topic: hall/+/climate\nsinks:\n  app: {topics: [hall/+/cimate], http: {url: 'https://app/in'}}"
-    (warning,) = load(tmp_path, "sinks:", typed).warnings
-    assert "has 'cimate' where a topic entry has 'climate'" in warning
-
-
 def test_a_unit_in_a_topic_is_no_placeholder(tmp_path):
     assert not load(tmp_path, "cold/+", "cold/+/%RH").warnings
-
-
-def test_the_rules_of_a_fleet_hide_no_slip_in_a_later_filter(tmp_path):
-    topics = [*(f"cold/box{number}" for number in range(200)), "clod/#"]
-    rules = ", ".join(f"{{allow: publish, topic: '{topic}'}}" for topic in topics)
-    assert "begins with 'clod'" in str(
-        load(tmp_path, "sinks:", f"auth: {{anonymous: true, acl: [{rules}]}}\nsinks:").warnings
-    )

@@ -390,6 +390,16 @@ class SelectedReadings:
                 yield f"the history of log {name} has damaged blocks: {count:,}; their readings are left out"
 
 
+def is_in_history(data_dir: Path, topic_filter: str) -> bool:
+    """Return whether any history has published or imported readings on a matching topic."""
+    for name, log in _open_logs(data_dir, ()).logs.items():
+        if is_history_log(name) and (offsets := range(log.extent.start, log.end)):
+            selection = Selection(topic_filter.encode(), offsets, Period(), UNDESCRIBED, log.wall_ms)
+            if any(records.topics for records in log.select(selection, {})):
+                return True
+    return False
+
+
 def _open_logs(data_dir: Path, names: tuple[str, ...]) -> QueriedLogs:
     """Open the logs until the command ends. Raises CommandError unless there are logs with all these names."""
     settings = cluster_of(data_dir)

@@ -2,17 +2,16 @@
 
 import re
 from collections.abc import Iterator
-from itertools import islice, product
 from urllib.parse import urlsplit
 
-from highway.broker.access.authorisation import ALARMS
-from highway.config.access import AuthSettings
+from highway.broker.access.authorisation import ALARMS, RESERVED
+from highway.broker.publishing import sparkplug_births
 from highway.config.advice.yaml_errors import comment_mistake
 from highway.config.problems import KeyPath, Mark, Problem
 from highway.config.schema import ConfigFile, TopicSection
 from highway.config.yaml_loader import Document, Node
 from highway.mqtt.topics import intersection
-from highway.typos import SEPARATOR, character_mistake, filter_mistake, is_slip_of, looks_like_names
+from highway.typos import SEPARATOR, character_mistake, filter_mistake, looks_like_names
 
 _CONDITION = re.compile(r"^([=<>^!]|not )|\*", re.IGNORECASE)
 _ALTERNATIVES = re.compile(r"[,;|]| (or|and) |\w\w ?/ ?\w\w", re.IGNORECASE)  # but not n/a
@@ -21,21 +20,21 @@ _MONTH_OR_MINUTE = re.compile(r"%[HI]:%m|%d([./-])%M\1%[Yy]|%[Yy]([./-])%M\2%d|%
 # A level as manuals and other brokers write "any device": %u, {username}, <client_id>.
 _PLACEHOLDER = re.compile(r"[%$&](u|c|user|username|client_?id)%?|[uc]%|\$?\{[a-z_-]+\}|<[a-z_-]+>", re.IGNORECASE)
 _MISTYPED_HOST = re.compile(r"^$|[,; ]|\.\.|^(\d+\.){4,}\d*$|^(\d+\.){1,2}\d+$")
-_COMPARED_NAMES = 100  # on each side, because each pair is compared
+_BROKER_PREFIXES = {prefix.decode().partition("/")[0] for prefix in (*RESERVED, ALARMS, sparkplug_births.PREFIX)}
 _MISTAKEN_ENDINGS = (".yaml", ".yml", ".yaml.txt", ".conf")  # in any case; Notepad appends .txt
 
 
-def warn_of_likely_mistakes(document: Document, model: ConfigFile, auth: AuthSettings) -> None:
+def warn_of_likely_mistakes(document: Document, model: ConfigFile) -> None:
     """Add a warning for each such value of a valid configuration."""
     warned: set[KeyPath] = set()
-    for path, mistake in _mistakes(document, model, auth):
+    for path, mistake in _mistakes(document, model):
         if mistake and path not in warned:
             warned.add(path)
             document.warn(path, mistake)
     _warn_of_unread_files(document)
 
 
-def _mistakes(document: Document, model: ConfigFile, auth: AuthSettings) -> Iterator[tuple[KeyPath, str]]:
+def _mistakes(document: Document, model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
     """Yield the result of each check, which is "" for a good value. For one value, the likeliest cause comes first."""
     yield from _wrong_characters(document.root)
     for path, topic_filter in _topic_filters(model):
@@ -47,8 +46,7 @@ def _mistakes(document: Document, model: ConfigFile, auth: AuthSettings) -> Iter
     for number, entry in enumerate(model.topics):
         yield from _entry_mistakes(document, ("topics", number), entry)
     yield from _missed_alarms(model)
-    yield from _other_spellings(model)
-    yield from _misspelt_users(model, auth)
+    yield from _unknown_prefixes(model)
     yield from _mistyped_hosts(model)
 
 
@@ -117,42 +115,15 @@ def _equals_mistake(text: str, *, is_quoted: bool) -> str:
     return f"the alarm fires only for the whole text {text!r}; {remedy}"
 
 
-def _other_spellings(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
-    """Yield the filters that have a level almost like a topic entry, but like none exactly."""
-    known = {level for entry in model.topics for level in _named_levels(entry.topic)}
-    compared = sorted(known)[:_COMPARED_NAMES]
-    places = {place for place, _ in compared}
-    # The filters of these bridges may name the other broker's topics.
-    inbound = {("bridges", name) for name, one in model.bridges.items() if any(rule.inbound for rule in one.rules())}
-    local = ((path, text) for path, text in _topic_filters(model) if path[:2] not in inbound)
-    found = ((path, level) for path, text in local for level in _named_levels(text))
-    unknown = ((path, level) for path, level in found if level not in known and level[0] in places)
-    for (path, (place, name)), (other_place, other) in product(islice(unknown, _COMPARED_NAMES), compared):
-        if place == other_place and (is_slip_of(name, other) or name.lstrip("/").lower() == other.lstrip("/").lower()):
-            what = f"has {name!r} where a topic entry has" if place else f"begins with {name!r}, but a topic entry with"
-            yield path, f"{what} {other!r}; these are different topics"
-
-
-def _named_levels(topic_filter: str) -> Iterator[tuple[str, str]]:
-    """Yield (place, name) for each level with letters. The place is "" for the first one, which keeps a leading slash."""
-    root, *others = topic_filter[1:].split("/")
-    root = topic_filter[:1] + root
-    levels = [("", root), *((f"{root} {depth}", name) for depth, name in enumerate(others))]
-    return ((place, name) for place, name in levels if any(map(str.isalpha, name)))
-
-
-def _misspelt_users(model: ConfigFile, auth: AuthSettings) -> Iterator[tuple[KeyPath, str]]:
-    """Yield the users of access rules that are almost in a password file. Others may be stored, or have a certificate."""
-    named = [
-        (number, name)
-        for number, rule in enumerate(model.auth.acl or ())
-        for name in (rule.user if isinstance(rule.user, list) else [rule.user])
-        if name and "*" not in name and not auth.has_in_files(name)
-    ]
-    users = (user for file in auth.password_files.values() for user in file.hashes)
-    for (number, name), user in product(named[:_COMPARED_NAMES], islice(users, _COMPARED_NAMES)):
-        if is_slip_of(name, user):
-            yield ("auth", "acl", number, "user"), f"no password file has {name!r}, but one has {user!r}"
+def _unknown_prefixes(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
+    """Yield the filters of `notify` sinks that begin with a `$` level that neither the broker nor a topic entry uses."""
+    known = _BROKER_PREFIXES | {entry.topic.partition("/")[0] for entry in model.topics}
+    for name, sink in model.sinks.items():
+        for number, topic_filter in enumerate(sink.topics if sink.notify is not None else ()):
+            prefix = topic_filter.partition("/")[0]
+            if prefix.startswith("$") and prefix not in known:
+                text = f"the broker has no topics below {prefix!r}; for all alarms, write '$highway/alarms/#'"
+                yield ("sinks", name, "topics", number), text
 
 
 def _mistyped_hosts(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
@@ -183,6 +154,8 @@ def _missed_alarms(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
         is_watched = any(intersection(sensors, one) is not None for one in watched)
         if topic_filter.startswith(ALARMS) and not is_watched and sensors != b"#":
             yield path, f"no topic entry with `alarm` or `silent_after` matches {sensors.decode()!r}"
+        elif (b"$" + topic_filter).startswith(ALARMS) and not has_alarm_filter:
+            yield path, f"notifies of no alarm, because the '$' is missing; write '${topic_filter.decode()}'"
         elif is_watched and not has_alarm_filter:
             yield path, f"notifies of every reading, and of no alarm; for alarms, write {(ALARMS + sensors).decode()!r}"
 

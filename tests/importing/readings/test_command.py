@@ -83,6 +83,15 @@ def room(broker, tmp_path):
     return Room(broker, tmp_path)
 
 
+def test_a_topic_with_only_imported_readings_is_known(broker, room):
+    room.write((1, 20))
+    room.apply()
+    for command in ("alarms", "list"), ("query", "from readings", "--from", "1h", "--topic"):
+        assert "highway:" not in broker.run(*command, room.topic).err
+        assert "matches no known topic" in broker.run(*command, f"{room.topic}x").err
+    assert "are in a history" in broker.run("export", "csv", "rooms", "--topic", room.topic).err
+
+
 def test_the_guides_preview_is_real_and_stores_nothing(broker, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "hall.csv").write_text(re.search(r"(?s)```text\n(.*?)```", GUIDE)[1])
