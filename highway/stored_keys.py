@@ -118,7 +118,7 @@ SPARKPLUG_BIRTHS = _add(b"S/", "birth certificates that sink {} has read")  # `s
 # `bridge`
 BRIDGE_FETCHED = _add(b"C/", "bookmarks or refused message of bridge {}")  # `bookmarks`, `set_aside`
 BRIDGE_SENT_VALUES = _add(b"R/", "retained values that bridge {} has sent")  # `remote_values`
-BRIDGE_FETCHED_VALUE = _add(b"v/", "retained value that bridge {} has fetched on {}")  # `fetched_values`
+BRIDGE_FETCHED_VALUE = _add(b"v/", "retained value that bridge {} has fetched on {}")  # `value_records`
 BRIDGE_OUTDATED = _add(b"U/", "outdated retained values of bridge {}")  # `retained_refresh`
 
 # The engines, and `migration`. The prefixes with NUL are exceptions to the form.

@@ -64,6 +64,7 @@ from .set_aside import SetAside
 from .subscriptions import Subscriptions
 from .suspect_messages import RefusalDetector
 from .upgrades import LeftOver, UnrecordedValues
+from .value_records import ValueRecords
 
 logger = logging.getLogger("highway.bridge")
 
@@ -110,7 +111,8 @@ class Bridge(Forwarder):
         self._left_over = LeftOver(broker, name, self.positions)
         self._own_values = OwnValues(broker, self._outbound_rules, self.positions)
         queues = [self._left_over.source, self._own_values.source]
-        self._values = RemoteValues(self.positions, name, self._outbound_rules)
+        self._value_records = ValueRecords(broker.core, name, section)
+        self._values = RemoteValues(self.positions, name, self._outbound_rules, self._value_records)
         self._retained = RetainedQueue(broker, self._outbound_rules, self.positions, queues, self._values)
         self._unrecorded = UnrecordedValues(self._outbound_rules, self.positions, self._retained, self._values)
         self.positions.before_storing = self._values.store
@@ -244,8 +246,8 @@ class Bridge(Forwarder):
         return Outbound(core.storage, section, self.positions, self.counters, connection, peer, encoder, *lasting)
 
     def _new_inbound(self, connection: Connection, peer: Peer) -> Inbound:
-        questions = self._is_sent_out, self._is_overtaken, self._values.has
-        return Inbound(self._broker, self.name, self.section, connection, self.counters, peer, self._aside, *questions)
+        lasting = self._aside, self._is_sent_out, self._is_overtaken, self._values.has, self._value_records
+        return Inbound(self._broker, self.name, self.section, connection, self.counters, peer, *lasting)
 
     def _needs_session(self) -> bool:
         """Return whether the other broker must keep a session: for subscriptions, or to show that it has its state."""

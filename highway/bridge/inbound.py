@@ -47,12 +47,11 @@ from .local_client import CANNOT_STORE, FORGOTTEN, Command, LocalClient
 from .retained_copies import RemoteQueue, RetainedCopies
 from .set_aside import SetAside
 from .upgrades import was_stored_before_upgrade
+from .value_records import SLOWEST_CLOCK, ValueRecords
 
 logger = logging.getLogger("highway.bridge")
 
 MAX_GENERATION_CHARS = 32  # so that the producer id is valid, whatever the other broker sends
-# Two clocks may differ by 200 in a million. Counting time slowly, the bridge never takes a message for older than it is.
-SLOWEST_CLOCK = 0.9998
 
 
 def _digest(name: bytes) -> str:
@@ -145,6 +144,7 @@ class Inbound:
         is_sent_out: Callable[[bytes], bool],
         is_overtaken: Callable[[bytes], bool] = lambda _: False,
         is_known: Callable[[bytes, bytes], bool] = lambda _topic_name, _payload: False,
+        records: ValueRecords | None = None,
     ) -> None:
         """`is_sent_out` tells whether a bridge of this broker sends a topic to another broker.
 
@@ -164,7 +164,7 @@ class Inbound:
         self._is_overtaken = is_overtaken
         self._is_known = is_known
         self._due: deque[_Due] = deque()  # in the order of arrival, which is that of the answers: [MQTT-4.6.0-2]
-        self._values = FetchedValues(broker.core, name, section)
+        self._values = FetchedValues(broker, name, section, records or ValueRecords(broker.core, name, section))
         self._queue = RemoteQueue(connection, self.when_stored)
         self.copies = RetainedCopies(self._queue, has_session=remote.has_session)
         self._awaits_resending = False  # a message couldn't be stored, so no later one may be acknowledged
@@ -233,14 +233,18 @@ class Inbound:
         block, trail = split_trail(block)
         longer = self._extend(trail, origin, packet.topic_name, topic_name)
         age_ms = self._age_ms(origin, age)
-        if longer is None or (self._is_copy(packet, origin) and self._is_old(topic_name, packet.payload)):
+        if longer is None:
+            return None
+        is_copy = self._is_copy(packet, origin)
+        is_republished = is_copy and self._values.is_republished(topic_name, packet.payload, block)
+        if is_copy and not is_republished and self._is_old(topic_name, packet.payload):
             return None
         # The other broker has taken only the time until it sent the message from its expiry interval.
         unexpired = remaining(block, 0, lambda _: 0 if age is None else age_ms - age.age_ms)
         if unexpired is None or rule.is_too_old(age_ms):
             self._counters.expired += 1
             return None
-        own_identity = self._identify(packet, topic_name, origin)
+        own_identity = b"" if is_republished else self._identify(packet, topic_name, origin)
         if own_identity is None:
             return None
         retain = packet.retain and self._section.retain == "keep" and not self._is_overtaken(topic_name)

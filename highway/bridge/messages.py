@@ -21,7 +21,7 @@ from highway.broker.extensions.bridge_properties import (
 from highway.broker.extensions.bundle import BUNDLE_TOPIC, Bundle, encode_bundle
 from highway.broker.extensions.generations import Generations
 from highway.broker.extensions.stamps import Stamp, StampWriter
-from highway.broker.message import Message, remaining, split_publisher
+from highway.broker.message import Message, expires, remaining, split_publisher
 from highway.broker.publishing.requests import MAX_PRODUCER_BYTES, WINDOW, block_producer
 from highway.config.bridges import BridgeSection, TopicRule, rule_for
 from highway.forwarding.positions import Positions
@@ -111,6 +111,7 @@ class Head:
     is_echo: bool  # it has come from the other broker
     is_looped: bool  # it has crossed too many bridges
     is_expired: bool
+    expires_here: bool  # the message is retained, and expires on this broker even if `properties` has no expiry
     fits_bundle: bool
 
 
@@ -162,6 +163,7 @@ class Encoder:
             is_echo=publisher.startswith(self._inbound_prefix),
             is_looped=trail.hops >= self._section.max_hops,
             is_expired=unexpired is None,
+            expires_here=bool(flags & FLAG_RETAIN) and expires(properties),
             # Version 1 syncs only what asks for it, and looks for that in single messages only.
             fits_bundle=self._peer.is_current or b"durability" not in properties,
         )

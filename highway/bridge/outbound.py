@@ -19,7 +19,6 @@ from highway.broker.access.token_bucket import TokenBucket
 from highway.broker.extensions import stamps
 from highway.broker.extensions.bridge_properties import RESTORING
 from highway.broker.extensions.bundle import MAX_BUNDLE_BYTES
-from highway.broker.message import expires
 from highway.broker.publishing.requests import WINDOW
 from highway.config.bridges import BridgeSection
 from highway.forwarding.forwarder import Counters
@@ -267,9 +266,9 @@ class Outbound:
         """Keep track of what the other broker retains."""
         offset, route, head, payload = message
         if is_sent and head.retain:
-            self._values.sent(route.local_name, reader.track, offset, payload, expires=expires(head.properties))
+            self._values.sent(route.local_name, reader.track, offset, payload, head)
         elif (head.is_echo or head.is_looped) and head.retain:
-            self._values.note(route.local_name, payload, expires=expires(head.properties))
+            self._values.note(route.local_name, payload, expires=head.expires_here)
         elif not (is_sent or head.is_echo or head.is_looped) and reader.track.source.name != RESTORING:
             self._positions.owe_retained()
 

@@ -14,12 +14,17 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from highway.broker.core import Puts
+from highway.broker.extensions.bridge_properties import RESTORING
+from highway.broker.message import expires
 from highway.config.bridges import TopicRule, rule_for
 from highway.errors import StorageError
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import SourceTrack
 from highway.storage import Durability
 from highway.stored_keys import BRIDGE_SENT_VALUES
+
+from .messages import Head
+from .value_records import ValueRecords
 
 _UNKNOWN = b"?"
 _EXPIRES = b"e"
@@ -31,18 +36,21 @@ class _Sent(NamedTuple):
     track: SourceTrack
     offset: int
     payload: bytes
-    expires: bool
+    head: Head
 
 
 class RemoteValues:
     """The last retained value that a bridge has delivered on each topic. All methods are about the broker at `address`."""
 
-    def __init__(self, positions: Positions, name: str, rules: Sequence[TopicRule]) -> None:
+    def __init__(
+        self, positions: Positions, name: str, rules: Sequence[TopicRule], incoming: ValueRecords | None = None
+    ) -> None:
         self.address = ""
         self.on_their_way: dict[bytes, _Sent] = {}  # the newest one of each topic, on this connection
         self._positions = positions
         self._core = positions.broker.core
         self._rules = rules
+        self._incoming = incoming
         self._key = BRIDGE_SENT_VALUES + name.encode()
         self.is_kept = self._core.storage.meta.get(self._key) is not None
         self._records: dict[str, dict[bytes, bytes]] = defaultdict(dict)  # by address and topic
@@ -88,17 +96,21 @@ class RemoteValues:
         """Record that the other broker may retain any value on a topic."""
         self._set(topic_name, _UNKNOWN)
 
-    def sent(self, topic_name: bytes, track: SourceTrack, offset: int, payload: bytes, *, expires: bool) -> None:
+    def sent(self, topic_name: bytes, track: SourceTrack, offset: int, payload: bytes, head: Head) -> None:
         """Record a message with RETAIN that is about to be sent."""
         self.doubt(topic_name)
-        self.on_their_way[topic_name] = _Sent(track, offset, payload, expires)
+        self.on_their_way[topic_name] = _Sent(track, offset, payload, head)
 
     def accepted(self, topic_name: bytes, track: SourceTrack, offset: int) -> None:
         """Record that the other broker has taken a message, which may have had RETAIN."""
         sent = self.on_their_way.get(topic_name)
         if sent is not None and (sent.track, sent.offset) == (track, offset):
             del self.on_their_way[topic_name]
-            self.note(topic_name, sent.payload, expires=sent.expires)
+            _, _, payload, head = sent
+            self.note(topic_name, payload, expires=expires(head.properties))
+            # When the bridge deletes an expired value, a copy of that value may be in transit, and must be recognised.
+            if self._incoming is not None and (payload or track.source.name != RESTORING):
+                self._incoming.note_delivered(topic_name, payload, head.properties, expires_here=head.expires_here)
 
     def note(self, topic_name: bytes, payload: bytes, *, expires: bool = False) -> None:
         """Record a value that the other broker needs no more. With an empty payload, the topic is forgotten."""

@@ -16,10 +16,11 @@ from highway.bridge.set_aside import SetAside
 from highway.config.bridges import BridgeSection
 from highway.forwarding.forwarder import Counters
 from highway.forwarding.positions import Positions
-from highway.mqtt import V5, PubackPacket
+from highway.mqtt import V5, V311, PubackPacket
 from highway.mqtt.client import ClientProtocol
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets, packets5
+from tests.harness.raw_client import PUBACK
 
 CENTRE = Peer(highway="centre", is_current=True)
 
@@ -76,8 +77,10 @@ async def settled(harness: BrokerHarness, coroutine: Any) -> Any:
 
 async def forward(gateway: BrokerHarness, bridge: Bridge, centre: Centre, peer: Peer = CENTRE) -> None:
     """Connect, send all that can be sent, and disconnect."""
-    link = centre.connect5(bridge.client_id, user_property=[("bridge", "2")])
-    connection: Any = SimpleNamespace(version=V5, write=link.send, drain=lambda: asyncio.sleep(0))
+    is_mqtt5 = bridge.section.protocol == 5
+    version, client_id = V5 if is_mqtt5 else V311, bridge.client_id
+    link = centre.connect5(client_id, user_property=[("bridge", "2")]) if is_mqtt5 else centre.connect(client_id)
+    connection: Any = SimpleNamespace(version=version, write=link.send, drain=lambda: asyncio.sleep(0))
     outbound, positions = bridge._new_outbound(connection, peer), bridge.positions
     await settled(gateway, bridge._begin(connection, peer))
     sending = asyncio.ensure_future(outbound.run())
@@ -85,8 +88,8 @@ async def forward(gateway: BrokerHarness, bridge: Bridge, centre: Centre, peer: 
         await settled(gateway, bridge.tick())
         await settled(gateway, bridge._retained.make_up(bridge.address))
         while positions.wake.is_set() or positions.ready or outbound.inflight or sending._fut_waiter is None:
-            for ack in link.acks():
-                outbound.acknowledged(PubackPacket([ack.packet_id], ack.reason_code))
+            for puback in (body for first_byte, body in link.take() if first_byte == PUBACK):
+                outbound.acknowledged(PubackPacket([int.from_bytes(puback[:2], "big")], *puback[2:3]))
             await settled(gateway, asyncio.sleep(0))
             assert not sending.done(), sending.result()
     sending.cancel()
