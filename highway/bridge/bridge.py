@@ -70,6 +70,7 @@ logger = logging.getLogger("highway.bridge")
 
 PROBE_INTERVAL_S = 60.0  # while connected to another address than the first
 NO_AGES = "max_age has no effect on the messages of the other broker, which is no Highway and tells no age"
+TURN_PACKETS = 32  # incoming packets that the bridge handles before other clients get their turn
 NEVER_EXPIRES = 0xFFFF_FFFF
 MANY_TAKEOVERS = 3  # in a row, before the bridge blames another client
 
@@ -327,6 +328,7 @@ class Bridge(Forwarder):
 
     async def _receive(self, connection: Connection, outbound: Outbound, inbound: Inbound | None) -> None:
         """Handle the packets of the other broker. Raises ConnectionFailedError when the connection ends."""
+        handled = 0
         async for packet in connection.packets:
             if isinstance(packet, PubackPacket):
                 outbound.acknowledged(packet)
@@ -344,6 +346,9 @@ class Bridge(Forwarder):
                 inbound.publish(packet)
             elif isinstance(packet, PublishPacket) and packet.qos:  # of a subscription that has ended
                 connection.write(PubackPacket([packet.packet_id]).encode(connection.version))
+            handled += 1
+            if handled % TURN_PACKETS == 0:
+                await asyncio.sleep(0)  # reading yields to the event loop only when the receive buffer is empty
 
     async def _watch(
         self, tasks: list[asyncio.Task[None]], connection: Connection, outbound: Outbound, inbound: Inbound | None
@@ -360,6 +365,7 @@ class Bridge(Forwarder):
             if stopped := outbound.stopped or (inbound and inbound.stopped):
                 raise StoppedError(stopped)
             self._watchdog.check(connection, outbound, loop.time())
+            outbound.tick()
             if time.monotonic() > steady_at:
                 self._takeovers = 0
             self._subscriptions.tick(connection)

@@ -111,6 +111,8 @@ class Outbound:
         self._answered = 0  # messages since `progress_at`
         self._whole_windows = 0 if peer.highway else WHOLE_WINDOWS  # that are still to come
         self._awaits_all = False
+        self._tests_suspect = False
+        self._received_bytes = 0  # what the connection had received at the last `tick`
         # Messages that may be on their way. It doubles with each answer. So a message that closes the connection is
         # soon sent alone, and a slow link can deliver a bundle before `ack_timeout`.
         self._opening = 1 if peer.max_qos else self._max_inflight
@@ -126,14 +128,15 @@ class Outbound:
         """Return how many messages may be sent now. A bundle waits until it can be large, because small ones are slow."""
         window = min(self._opening, self._pace.window.size)
         room = window - self._on_their_way
-        if self._awaits_all or room < (min(MIN_ROOM, window) if self._has_bundles else 1):
+        if self._awaits_all or room < (min(MIN_ROOM, window // 4 + 1) if self._has_bundles else 1):
             return 0
         return int(min(room, CHUNK_RECORDS, self._pace.room(self._now(), is_answered=not self.inflight)))
 
     # Sending.
 
     async def run(self, first: Reader | None = None) -> None:
-        """Send until the bridge must stop, beginning with the reader `first`."""
+        """Send until the bridge must stop, starting with `first`, the reader of a suspect message if there is one."""
+        self._tests_suspect = first is not None
         ready = self._positions.ready
         while self.stopped is None:
             if not ready:
@@ -151,6 +154,14 @@ class Outbound:
                 if reader.next_offset < reader.position + MAX_SPAN:
                     self._positions.notify(reader)
                 await self._pause()
+
+    def tick(self) -> None:
+        """Widen the opening window while acknowledgements wait behind incoming data. Call this about once a second."""
+        before, self._received_bytes = self._received_bytes, self._connection.traffic.received
+        is_suspect_in_flight = self._tests_suspect and self._opening == 1  # it must stay the only message in flight
+        if self._peer.highway and self.inflight and self._received_bytes > before and not is_suspect_in_flight:
+            self._widen()
+            self._positions.wake.set()
 
     async def _wait(self) -> None:
         """Wait for messages, for answers, or for the next round."""
