@@ -3,6 +3,7 @@
 The subscription `$log/<start>/+/<filter>` starts at an offset, and messages arrive on `$log/<start>/<offset>/<topic>`.
 Each line of the file begins with the offset of its message. So the last complete line tells where to continue.
 Backslashes, line breaks and unprintable bytes are escaped, so that each message takes one line.
+To log in, set the environment variables MQTT_USERNAME and MQTT_PASSWORD.
 """
 
 import json
@@ -35,12 +36,16 @@ def escaped(data):
 
 
 def on_connect(client, userdata, flags, reason_code, properties):
+    if reason_code.is_failure:
+        sys.exit(f"the broker refused the connection: {reason_code}")
     client.subscribe([("$gap/#", 0), (f"$log/{start}/+/{FILTER}", 1)])
 
 
 def on_subscribe(client, userdata, mid, reason_codes, properties):
     if reason_codes[1].is_failure:
-        sys.exit(f"offset {start} is refused: is this file from another broker?")
+        sys.exit(
+            f"offset {start} is refused: does the user lack permission to replay, or is this file from another broker?"
+        )
 
 
 def on_message(client, userdata, message):
@@ -61,5 +66,6 @@ def on_message(client, userdata, message):
 
 reader = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2)
 reader.on_connect, reader.on_subscribe, reader.on_message = on_connect, on_subscribe, on_message
+reader.username_pw_set(os.getenv("MQTT_USERNAME"), os.getenv("MQTT_PASSWORD"))
 reader.connect(host, int(port))
 reader.loop_forever()

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from argon2 import PasswordHasher
 
 from tests.harness.broker_process import ROOT, BrokerProcess, free_port, wait_until
 from tests.harness.http import request
@@ -93,7 +94,33 @@ def test_the_sensor_publishes_readings(start: Callable[..., Example], broker: Br
     first, second = read_log(broker.port, FILTER)
     assert re.fullmatch(rb'\{"number": 0, "speed_kmh": [0-9.]+, "time": [0-9.]+\}', first.payload)
     assert b'"number": 1' in second.payload
-    assert len((EXAMPLES / "sensor.py").read_text().splitlines()) <= 22
+    assert len((EXAMPLES / "sensor.py").read_text().splitlines()) <= 45
+
+
+def test_the_sensor_and_the_reader_log_in_or_exit_with_the_reason(
+    start: Callable[..., Example], broker: BrokerProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    passwords = tmp_path / "passwords"
+    passwords.touch(0o600)
+    passwords.write_text("".join(f"{user}:{PasswordHasher(1, 8, 1).hash('right')}\n" for user in ("north", "guest")))
+    acl = [{"user": "north", "allow": ["publish", "subscribe", "replay"], "topic": "highway/#"}]
+    broker.write_config({"topics": TOPICS, "auth": {"password_file": str(passwords), "acl": acl}})
+    broker.restart()
+
+    def errors(user: str, password: str) -> Iterator[str]:
+        monkeypatch.setenv("MQTT_USERNAME", user)
+        monkeypatch.setenv("MQTT_PASSWORD", password)
+        for words in (["sensor.py"], ["reader_with_offset.py", str(tmp_path / "copy")]):
+            example = start(*words, after=(1,))
+            assert example.process.wait(PATIENCE_S) == bool(example.errors())
+            yield example.errors()
+
+    assert list(errors("north", "wrong")) == ["the broker refused the connection: Bad user name or password\n"] * 2
+    of_sensor, of_reader = errors("guest", "right")
+    assert of_sensor == "the broker refused the reading: Not authorized\n"
+    assert "permission" in of_reader
+    assert list(errors("north", "right")) == ["", ""]
+    assert b"speed_kmh" in (tmp_path / "copy").read_bytes()
 
 
 @pytest.fixture(params=["reader_with_offset.py", "reader_with_offset.mjs"])
