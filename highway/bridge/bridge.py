@@ -25,7 +25,6 @@ from highway.broker.extensions.bridge_properties import (
 )
 from highway.broker.message import Message
 from highway.config.bridges import BridgeSection, rule_for
-from highway.config.units import parse_address
 from highway.errors import HighwayError, ProtocolError, StorageError
 from highway.forwarding.filter_periods import Selector
 from highway.forwarding.forwarder import MAX_SHOWN_TOPICS, STEADY_S, TICK_S, Forwarder, StoppedError
@@ -48,7 +47,7 @@ from highway.record_fields import COMMIT_MS, TOPIC
 from highway.storage import Record
 
 from .bookmarks import Bookmarks
-from .connection import Connection, ConnectionFailedError
+from .connection import Connection, ConnectionFailedError, open_tcp
 from .dead_links import Watchdog
 from .handshake import Handshake, Peer
 from .inbound import Inbound
@@ -380,11 +379,10 @@ class Bridge(Forwarder):
 
     async def _first_address_answers(self) -> bool:
         """Return whether the first address accepts connections again."""
-        with contextlib.suppress(OSError, TimeoutError):
-            async with asyncio.timeout(self._handshake.timeout_s):
-                _, writer = await asyncio.open_connection(*parse_address(self.section.addresses[0]))
-                writer.close()
-                return True
+        with contextlib.suppress(OSError, HighwayError):
+            _, writer = await open_tcp(self.section.addresses[0], self.section, self._handshake.timeout_s)
+            writer.close()
+            return True
         return False
 
     # Failures.

@@ -18,6 +18,7 @@ from highway.mqtt.client import ClientProtocol
 from highway.mqtt.packets import Packet, PingrespPacket
 from highway.tls import explain
 
+from .http_proxy import open_tunnel
 from .traffic import Traffic
 
 if TYPE_CHECKING:
@@ -202,15 +203,30 @@ def _tls_failure(error: OSError) -> str:
     return f"{what}: {explain(error, '`tls: cafile:`')}"
 
 
+async def open_tcp(
+    address: str, section: BridgeSection, timeout_s: float
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to `address` directly, or through the bridge's proxy. Raises OSError or HighwayError."""
+    local_address = None if section.bind is None else (section.bind, 0)
+    if section.proxy is None:
+        async with asyncio.timeout(timeout_s):
+            return await asyncio.open_connection(*parse_address(address), local_addr=local_address)
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await open_tunnel(section.proxy, address, local_address)
+    except TimeoutError as error:
+        raise NoAnswerError(f"proxy {section.proxy.address}: no answer within {timeout_s:.4g} s") from error
+    except OSError as error:
+        raise ConnectionFailedError(f"proxy {section.proxy.address}: {error.strerror or error}") from error
+
+
 async def _open(
     address: str, section: BridgeSection, timeout_s: float
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connect with TCP, and then with TLS. Raises OSError, ConnectionFailedError or CertificateError."""
-    local_address = None if section.bind is None else (section.bind, 0)
-    host, port = parse_address(address)
+    host, _ = parse_address(address)
     context = None if section.tls is None else await asyncio.to_thread(section.tls.context, host)
-    async with asyncio.timeout(timeout_s):
-        reader, writer = await asyncio.open_connection(host, port, local_addr=local_address)
+    reader, writer = await open_tcp(address, section, timeout_s)
     if context is not None:
         try:
             async with asyncio.timeout(timeout_s):

@@ -1,4 +1,4 @@
-"""Run brokers of other makes, as the other end of a bridge."""
+"""Run brokers of other makes, as the other end of a bridge, and an HTTP proxy."""
 
 import contextlib
 import json
@@ -32,16 +32,22 @@ def _amqtt(directory, port, more):
     return Path(sys.executable).with_name("amqtt"), json.dumps(settings)
 
 
-_MAKES = {"mosquitto": _mosquitto, "nats-server": _nats_server, "amqtt": _amqtt}
+def _tinyproxy(directory, port, more):
+    if shutil.which("tinyproxy") is None:
+        pytest.skip("tinyproxy is not installed (Debian: tinyproxy-bin)")
+    return "tinyproxy", "-d", f"Port {port}\nListen 127.0.0.1\nTimeout 600\n{more}\n"
+
+
+_MAKES = {"tinyproxy": _tinyproxy, "mosquitto": _mosquitto, "nats-server": _nats_server, "amqtt": _amqtt}
 
 
 @contextlib.contextmanager
 def running(make, directory, port, more=""):
-    """Run a broker on a port of 127.0.0.1, with `more` lines in its configuration."""
-    program, text = _MAKES[make](directory, port, more)
+    """Run a broker or proxy on a port of 127.0.0.1, with `more` lines in its configuration."""
+    *command, text = _MAKES[make](directory, port, more)
     config, output = directory / f"{make}-{port}.conf", directory / f"{make}-{port}.log"
     config.write_text(text)
-    with output.open("wb") as file, subprocess.Popen([program, "-c", config], stdout=file, stderr=file) as process:
+    with output.open("wb") as file, subprocess.Popen([*command, "-c", config], stdout=file, stderr=file) as process:
 
         def listens():
             assert process.poll() is None, output.read_text()

@@ -156,7 +156,7 @@ def choose_what_to_forward(guide, gateway):
 
 def forward_alarms(guide, gateway, mail):
     centre = guide.machine
-    (route,), (rule,) = map(yaml.safe_load, guide.files[1:])
+    (route,), (rule,) = map(yaml.safe_load, guide.files[1:3])
     with edited(centre.folder / "conf.d/site7.yaml") as settings:
         settings["auth"]["acl"].append(rule)
     with edited(centre.folder / "conf.d/mail.yaml") as settings:
