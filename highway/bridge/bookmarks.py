@@ -15,17 +15,18 @@ from highway.mqtt import Properties
 from highway.storage import Durability
 from highway.stored_keys import BRIDGE_FETCHED
 
-MAX_BROKERS = 8  # whose bookmarks are kept
-RECENT_VISITS = 3  # a broker may have accepted these, although its answer was lost
+MAX_BROKERS = 8  # the bridge keeps the bookmarks of this many brokers
+RECENT_VISITS = 3  # several visit ids are kept, because a broker may have accepted a visit whose response was lost
 
 
 @dataclass(slots=True)
 class _Stored:
-    bookmarks: dict[str, dict[str, str]] = field(default_factory=dict)  # by broker, the last used one last, and filter
-    accepted: dict[str, str] = field(default_factory=dict)  # by broker: the last visit that it has answered
-    recent: list[str] = field(default_factory=list)  # visits
-    sessions_lost: int = 0  # without a bookmark to continue at
-    sessions_noticed: int = 0  # by the operator
+    # Maps broker and filter to a bookmark; the most recently used broker is last.
+    bookmarks: dict[str, dict[str, str]] = field(default_factory=dict)
+    accepted: dict[str, str] = field(default_factory=dict)  # maps each broker to the last visit id that it confirmed
+    recent: list[str] = field(default_factory=list)  # the latest visit ids, confirmed or not
+    sessions_lost: int = 0  # counts the sessions that were lost without a bookmark to resume at
+    sessions_noticed: int = 0  # the value of `sessions_lost` at the last `highway bridge retry`
 
 
 class Bookmarks:
@@ -35,7 +36,8 @@ class Bookmarks:
         self._core = core
         self._key = BRIDGE_FETCHED + bridge.encode()
         self._stored = _Stored(**json.loads(core.storage.meta.get(self._key) or b"{}"))
-        self._visit = ""  # no broker has answered it yet. It is never loaded, because a copy must have its own
+        # The unconfirmed visit id. It is never loaded from storage, because a cloned gateway must generate its own.
+        self._visit = ""
 
     def _store(self) -> None:
         # After a crash, an older state only makes the other broker repeat messages, which aren't stored again.
@@ -46,7 +48,7 @@ class Bookmarks:
         return dict(self._stored.bookmarks.get(broker, {}))
 
     def set(self, broker: str, topic_filter: str, bookmark: str) -> None:
-        """Store a bookmark. All messages that came before it must be stored."""
+        """Store a bookmark. Call this only after all messages that preceded the bookmark are stored."""
         stored = self._stored
         stored.bookmarks[broker] = {**stored.bookmarks.pop(broker, {}), topic_filter: bookmark}
         for forgotten in list(stored.bookmarks)[:-MAX_BROKERS]:
@@ -57,10 +59,10 @@ class Bookmarks:
         if self._stored.bookmarks.get(broker, {}).pop(topic_filter, None) is not None:
             self._store()
 
-    # Visits.
+    # Visits: each use of the remote session has a random id, which reveals whether another client has used the session.
 
     def next_visit(self) -> str:
-        """Return the name for the next use of a session; the same one until a broker has answered it."""
+        """Return the id for the next use of the remote session. The id stays the same until a broker confirms it."""
         if not self._visit:
             self._visit = secrets.token_hex(6)
             self._stored.recent = [*self._stored.recent, self._visit][-RECENT_VISITS:]
@@ -68,7 +70,7 @@ class Bookmarks:
         return self._visit
 
     def introduce(self, connect: Properties) -> None:
-        """Add the properties by which a Highway knows whether its session is as this bridge has left it."""
+        """Add the visit ids to a CONNECT, so that a Highway can detect whether another client has used the session."""
         connect.add_user_property(VISIT, self.next_visit())
         for broker, bookmarks in self._stored.bookmarks.items():
             if bookmarks:
@@ -76,14 +78,14 @@ class Bookmarks:
                 connect.add_user_property(VISITED, " ".join([broker, *names]))
 
     def visited(self, broker: str) -> None:
-        """Record that a broker has answered `next_visit`."""
+        """Record that a broker has confirmed the id from `next_visit`."""
         if self._visit:
             stored = self._stored
             stored.accepted = {name: visit for name, visit in stored.accepted.items() if name in stored.bookmarks}
             stored.accepted[broker], self._visit = self._visit, ""
             self._store()
 
-    # Messages that may be missing, and that nobody can count.
+    # Lost sessions. The number of messages that were queued in them is unknown.
 
     @property
     def sessions_lost(self) -> int:

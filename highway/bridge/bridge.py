@@ -67,15 +67,15 @@ from .value_records import ValueRecords
 
 logger = logging.getLogger("highway.bridge")
 
-PROBE_INTERVAL_S = 60.0  # while connected to another address than the first
+PROBE_INTERVAL_S = 60.0  # after a failover, the bridge tests the first address at this interval
 NO_AGES = "max_age has no effect on the messages of the other broker, which is no Highway and tells no age"
 TURN_PACKETS = 32  # incoming packets that the bridge handles before other clients get their turn
 NEVER_EXPIRES = 0xFFFF_FFFF
-MANY_TAKEOVERS = 3  # in a row, before the bridge blames another client
+MANY_TAKEOVERS = 3  # after this many consecutive session takeovers, the bridge reports a duplicate client id
 
 
 class Bridge(Forwarder):
-    """A connection to another broker, which is kept up."""
+    """Forwards messages to and from another broker, and reconnects after a failure."""
 
     section: BridgeSection
 
@@ -88,16 +88,16 @@ class Bridge(Forwarder):
         is_sent_out: Callable[[bytes], bool] | None = None,
         monitor: Monitor | None = None,
     ) -> None:
-        """`is_sent_out` tells whether any bridge of this broker sends a topic; by default, whether this one does."""
+        """`is_sent_out` tells whether any bridge of this broker sends a topic. The default checks only this bridge."""
         self._outbound_rules = [rule for rule in section.rules() if not rule.inbound]
         selectors = [Selector(rule.topic_filter, rule.exclude) for rule in self._outbound_rules]
         super().__init__(broker, name, section, section.client_id or client_id, section.addresses, selectors)
         self.period_s = section.longest_off_schedule_s()
         self._is_sent_out = is_sent_out or self.sends
         self._monitor = monitor
-        self._alarms: AlarmComparison | None = None  # of the connection
+        self._alarms: AlarmComparison | None = None  # replaced at each connect
         self._takeovers = 0
-        self._has_packet_limit = False  # whether the last CONNACK has named one
+        self._has_packet_limit = False  # whether the last CONNACK set a Maximum Packet Size
         self._handshake = Handshake(section)
         self._refusal_detector = RefusalDetector(section.connect_timeout / 2000)
         self._watchdog = Watchdog(section.ack_timeout / 1000)
@@ -118,7 +118,7 @@ class Bridge(Forwarder):
         self.positions.before_storing = self._values.store
         self._identities = Identities(broker.core.generations, self.client_id, self.positions)
         state = broker.core.retained.get(self._local_state_topic)
-        if state is None or state.payload != b"0":  # a crash leaves the 1
+        if state is None or state.payload != b"0":  # after a crash, the retained state still says "connected"
             self._publish_local_state(b"0")
 
     def _is_too_old(self, record: Record) -> bool:
@@ -129,7 +129,10 @@ class Bridge(Forwarder):
         return max_age_ms is not None and self._broker.core.time.age_ms(record[COMMIT_MS]) > max_age_ms
 
     def _is_overtaken(self, topic_name: bytes) -> bool:
-        """Return whether a retained message of this side is on its way. Taking the other's would swap the two values."""
+        """Return whether a local retained value is waiting to replace the other broker's value on a topic.
+
+        Retaining the other broker's value in that case would leave the two brokers with each other's values.
+        """
         own = self._broker.core.retained.get(topic_name)
         if own is None or own.publisher.startswith(client_prefix(self.name)) or not self.sends(topic_name):
             return False
@@ -146,7 +149,8 @@ class Bridge(Forwarder):
             commands = 0 if self._is_closed else len(self._aside)
             if commands:
                 await self._aside.retry(self._inbound_rules)
-            # Only a new CONNACK shows that the limit was raised. With `start: latest`, connecting would skip messages.
+            # Reconnect, because only a new CONNACK shows whether the packet limit was raised. The exception is `start:
+            # latest`, with which a reconnect would skip messages.
             is_limited = self.state == "connected" and self._has_packet_limit and super().set_aside > 0
             if not is_limited or self._is_closed or self.section.start == "latest":
                 return commands + await super().retry()
@@ -159,7 +163,7 @@ class Bridge(Forwarder):
     async def tick(self) -> None:
         self._trim_queues()
         await super().tick()
-        with contextlib.suppress(StorageError):  # the next connect reports it
+        with contextlib.suppress(StorageError):  # the next connection attempt reports the error
             await self.positions.look_for_logs()
             await self._unrecorded.adopt(self.section.addresses)
 
@@ -250,10 +254,11 @@ class Bridge(Forwarder):
         return Inbound(self._broker, self.name, self.section, connection, self.counters, peer, *lasting)
 
     def _needs_session(self) -> bool:
-        """Return whether the other broker must keep a session: for subscriptions, or to show that it has its state."""
+        """Return whether the bridge needs a persistent session: for subscriptions, or to detect lost remote data."""
         if self.section.clean_session:
             return False
-        is_highway = bool(self.positions.memory.peers.get(self.address))  # its name shows that
+        # A Highway that has lost its data is recognised by its new name, so it needs no session for that.
+        is_highway = bool(self.positions.memory.peers.get(self.address))
         return bool(self._subscriptions.wanted) or (self.section.retain == "keep" and not is_highway)
 
     def _connect_packet(self) -> ConnectPacket:
@@ -302,7 +307,7 @@ class Bridge(Forwarder):
         logger.info("bridge %s connected: %s", self.name, self.address, extra=about(client=self.client_id))
         self.state = "connected"
         self._publish_state(connection, peer, b"1")
-        self._own_values.queue_missed()  # those that have changed while the retained messages were examined
+        self._own_values.queue_missed()  # values may have changed while the retained messages were examined
 
     def _check_ages(self, peer: Peer) -> None:
         """Warn if `max_age` can't apply to incoming messages."""
@@ -317,7 +322,8 @@ class Bridge(Forwarder):
         if peer.highway and peer.highway in memory.peers.values():
             return False
         if self.address not in memory.peers:
-            # An earlier release has left no note of the broker that it has sent its retained messages to.
+            # Early releases didn't record their peer, so the first broker after such an upgrade is assumed to have the
+            # retained messages.
             return bool(memory.peers) or not memory.upgraded_ms
         return bool(peer.highway) or not peer.has_session
 
@@ -343,7 +349,8 @@ class Bridge(Forwarder):
             elif isinstance(packet, PublishPacket) and inbound is not None:
                 self._subscriptions.received(packet)
                 inbound.publish(packet)
-            elif isinstance(packet, PublishPacket) and packet.qos:  # of a subscription that has ended
+            elif isinstance(packet, PublishPacket) and packet.qos:
+                # The message belongs to a subscription that is no longer configured.
                 connection.write(PubackPacket([packet.packet_id]).encode(connection.version))
             handled += 1
             if handled % TURN_PACKETS == 0:
@@ -360,7 +367,7 @@ class Bridge(Forwarder):
             await asyncio.wait(tasks, timeout=TICK_S, return_when=asyncio.FIRST_COMPLETED)
             for task in tasks:
                 if task.done():
-                    task.result()  # raises the error that ended it, unless the bridge must stop
+                    task.result()  # raises the task's error; a task returns normally only if the bridge must stop
             if stopped := outbound.stopped or (inbound and inbound.stopped):
                 raise StoppedError(stopped)
             self._watchdog.check(connection, outbound, loop.time())
@@ -388,7 +395,7 @@ class Bridge(Forwarder):
     # Failures.
 
     def _judge(self, error: ConnectionFailedError, peer: Peer, outbound: Outbound) -> None:
-        """Find out whether a failure will repeat: another client with this client id, or a refusal."""
+        """Analyse a failed connection for a duplicate client id, throttling or a refused message. Raises StoppedError."""
         if error.reason_code == ReasonCode.SESSION_TAKEN_OVER and not self._handshake.explains_takeover():
             self._takeovers += 1
         if error.by_peer:
@@ -399,7 +406,8 @@ class Bridge(Forwarder):
             raise StoppedError(outbound.stopped)
         if outbound.has_refusals:
             self._is_reachable = True
-            # Some brokers close the connection after each refusal. The other topics need the next one.
+            # Some brokers disconnect after each refusal. Postponing the retries leaves the next connection to the other
+            # topics.
             for track in self.positions.tracks:
                 track.retry.postpone_probes()
 
@@ -410,10 +418,11 @@ class Bridge(Forwarder):
         return _state_topic(self.client_id) if self.section.state_topic is None else self.section.state_topic.encode()
 
     def _publish_state(self, connection: Connection, peer: Peer, payload: bytes, inflight: int = 0) -> None:
-        """Publish the state on both brokers. It is never queued."""
+        """Publish the connection state (1 or 0) on the brokers that `notifications` selects, bypassing the backlog."""
         if self.section.notifications == "both":
-            # Some brokers keep only QoS 1 for offline subscribers, which would get the will and never the 1.
-            # The first message may follow before the answer, and needs room as well: 5.0 [MQTT-3.3.4-7].
+            # Some brokers queue only QoS 1 for offline subscribers, who would then get the will (0) but never the 1.
+            # QoS 1 needs two free slots of the Receive Maximum, because the first forwarded message may be sent before
+            # this PUBACK arrives: 5.0 [MQTT-3.3.4-7].
             has_room = inflight + 1 < peer.receive_maximum
             qos = int(has_room and peer.max_qos > 0 and self.section.local_state_topic is not None)
             name, retain = self._remote_state_topic, peer.has_retain

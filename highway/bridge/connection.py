@@ -31,8 +31,8 @@ READ_BYTES = 64 * 1024
 class ConnectionFailedError(HighwayError):
     """The other broker can't be reached, refused the bridge, or closed the connection.
 
-    `reason_code` is what the other broker gave as the reason, 0 if it gave none. `by_peer` tells whether the other
-    broker has closed the connection, or the network.
+    `reason_code` is the other broker's reason, or 0 if it gave none. `by_peer` is true if the other broker or the
+    network ended an open connection.
     """
 
     def __init__(self, detail: str, reason_code: int = 0, *, by_peer: bool = False) -> None:
@@ -58,14 +58,15 @@ class Connection:
         self, version: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, websocket: "WebSocket | None"
     ) -> None:
         self.version = version
-        self.received_at = 0.0  # time of the event loop at which the other broker has last sent something
-        self.packet_at = 0.0  # monotonic time at which its last whole packet was read
+        self.received_at = 0.0  # event loop time of the last read
+        self.packet_at = 0.0  # monotonic time at which the last complete packet was read
         self.sent_at = 0.0
         self.unanswered_pings = self.answered_pings = 0
         self.round_trip_s = 0.0  # from the CONNECT to the CONNACK
         self.traffic = Traffic(writer.transport)
         self._pings_answered = asyncio.Event()
-        self._after_pings: dict[int, Callable[[], None]] = {}  # by the value of `answered_pings` that they wait for
+        # Each callback runs when `answered_pings` reaches its key.
+        self._after_pings: dict[int, Callable[[], None]] = {}
         self.packets = self._receive()
         self._reader = reader
         self._writer = writer
@@ -83,7 +84,7 @@ class Connection:
             while data := await self._read():
                 if websocket is not None:
                     data = websocket.decode(data)
-                    self.write(b"")  # answers to pings, and what has waited for the end of the handshake
+                    self.write(b"")  # flushes WebSocket pongs, and data that was held during the handshake
                 self.traffic.received += len(data)
                 for packet in protocol.receive_data(data):
                     self.packet_at = time.monotonic()
@@ -138,7 +139,7 @@ class Connection:
             then()
 
     def after_round_trip(self, then: Callable[[], None]) -> None:
-        """Ping, and call `then` between the packets that come before the answer and those that follow it."""
+        """Ping, and call `then` when the PINGRESP is read, before any later packet is handled."""
         self.ping()
         self._after_pings[self.answered_pings + self.unanswered_pings] = then
 
@@ -154,8 +155,8 @@ class Connection:
             self.ping_if_due(keep_alive_s - step_s, asyncio.get_running_loop().time())
 
     def ping_if_due(self, interval_s: float, now: float) -> None:
-        """Ping if either direction has been idle for so long."""
-        # Only what the client sends counts for the other broker, however much that sends: 5.0 [MQTT-3.1.2-20].
+        """Ping if either direction has been idle for `interval_s`."""
+        # Incoming traffic doesn't satisfy the keep alive; only packets from the client do: 5.0 [MQTT-3.1.2-20].
         is_idle = now - self.sent_at >= interval_s
         if is_idle or (now - self.received_at >= interval_s and not self.unanswered_pings):
             self.ping()
@@ -166,8 +167,8 @@ class Connection:
         return not self._readable.is_set()
 
     async def drain(self) -> None:
-        """Wait until the write buffer has room."""
-        with contextlib.suppress(OSError):  # `packets` reports it
+        """Wait until the write buffer has free space."""
+        with contextlib.suppress(OSError):  # `packets` reports the lost connection
             await self._writer.drain()
 
     def pause_reading(self) -> None:
@@ -178,7 +179,7 @@ class Connection:
         self._readable.set()
 
     def close(self, *, ends_session: bool = False) -> None:
-        """Say goodbye, and close the connection after sending the write buffer."""
+        """Send DISCONNECT, and close the connection once the write buffer is flushed."""
         packet = DisconnectPacket()
         if ends_session:
             packet.properties.session_expiry_interval = 0
@@ -194,7 +195,7 @@ class Connection:
 
 
 def words(reason_code: int) -> str:
-    """Return the name of a reason code for people."""
+    """Return the readable name of a reason code, such as "not authorized"."""
     return ReasonCode(reason_code).name.lower().replace("_", " ")
 
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from .connection import Connection
 from .outbound import Flight, Outbound
 
-# Pings, a time limit apart, whose answers prove that an acknowledgement isn't behind other bytes. The first shows that
-# the message has arrived, and the second that the other broker has had its time.
+# An acknowledgement counts as lost after this many answered pings, which are one time limit apart. The first PINGRESP
+# proves that the message has arrived, and the second that the other broker has had time to acknowledge it.
 PROBES = 2
 
 
@@ -20,9 +20,9 @@ PROBES = 2
 class _Wait:
     """The wait for one answer. Times are those of the event loop."""
 
-    token: float  # changes when the answer has come
-    needed: int  # the answer can't come before so many bytes are delivered; later ones bring it no closer
-    sent_at: float  # when the last of these bytes moved
+    token: float  # identifies the wait: `Outbound.progress_at`, or the number of answered pings
+    needed: int  # bytes written when the wait started; only the delivery of these bytes counts as progress
+    sent_at: float  # when the delivery of the `needed` bytes last made progress
     probed_at: float = 0.0
     probes: int = 0
 
@@ -49,7 +49,7 @@ class Watchdog:
 
     def check(self, connection: Connection, outbound: Outbound, now: float) -> None:
         """Abort the connection if an answer is overdue. Call this about once a second."""
-        if connection.is_paused:  # the answers aren't read
+        if connection.is_paused:  # no answer can arrive while the bridge isn't reading
             self._began_at = now
             self._acknowledgement = self._ping = None
             return
@@ -63,7 +63,7 @@ class Watchdog:
             self.limit_s, self.overdue = self._least_s, None
 
     def _follow(self, connection: Connection, outbound: Outbound, now: float) -> None:
-        """Begin and end the waits, and note which bytes have moved."""
+        """Start or end the waits for a PUBACK and a PINGRESP, and record the progress in each direction."""
         traffic = connection.traffic
         if not outbound.inflight:
             self._acknowledgement = None
@@ -85,7 +85,10 @@ class Watchdog:
         return now - max(wait.sent_at, self._received_at) > self.limit_s
 
     def _is_lost(self, wait: _Wait, connection: Connection, now: float) -> bool:
-        """Return whether an acknowledgement won't come. While other bytes arrive, pings show if it is behind them."""
+        """Return whether an acknowledgement is lost.
+
+        While other data arrives, ping to test whether it is only delayed.
+        """
         if self._is_silent(wait, now):
             return True
         if connection.unanswered_pings:

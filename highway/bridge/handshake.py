@@ -1,4 +1,4 @@
-"""Log in to the other broker, with less if it refuses what is optional, and learn its limits."""
+"""Log in to the other broker, retry without optional features if they are refused, and learn the broker's limits."""
 
 import asyncio
 import logging
@@ -13,17 +13,20 @@ from .connection import Connection, ConnectionFailedError, NoAnswerError, connec
 
 logger = logging.getLogger("highway.bridge")
 
-# An outage looks like a slow link. The time for connecting grows up to the longest `backoff`, but at least by this factor.
+# A timeout may mean a slow link, so the connect timeout grows: up to the longest `backoff`, or to this multiple of
+# `connect_timeout` if that is longer.
 MIN_GROWTH = 8
-MAX_ABANDONED = 3  # older attempts are taken for lost
-# Answers of an MQTT 5 broker that may mean that it takes no user properties. Azure Event Grid documents that, but no code.
+MAX_ABANDONED = 3  # at most this many timed-out CONNECTs are assumed to be still in transit
+# These reason codes may mean that a broker accepts no user properties in CONNECT. Azure Event Grid documents that
+# restriction, but not its reason code.
 _UNEXPLAINED = (
     ReasonCode.UNSPECIFIED_ERROR,
     ReasonCode.MALFORMED_PACKET,
     ReasonCode.PROTOCOL_ERROR,
     ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR,
 )
-# Refusals that a will can't have caused. Brokers don't agree on the code for a forbidden will, so any other may mean that.
+# A will can't cause these refusals. Any other code may mean a forbidden will, because brokers differ in the code they
+# use.
 _UNRELATED_TO_WILL = (
     ReasonCode.UNSUPPORTED_PROTOCOL_VERSION,
     ReasonCode.CLIENT_IDENTIFIER_NOT_VALID,
@@ -37,8 +40,8 @@ class Peer:
     """What the other broker has said about itself in its CONNACK."""
 
     has_session: bool = False
-    highway: str = ""  # the name of another Highway
-    is_current: bool = False  # it is a Highway with at least version 2 of `extensions.bridge_properties`
+    highway: str = ""  # the broker's name if it is a Highway, otherwise ""
+    is_current: bool = False  # the broker supports at least version 2 of `extensions.bridge_properties`
     has_version_3: bool = False
     keep_alive_s: int | None = None  # 5.0 [MQTT-3.2.2-21]
     receive_maximum: int = 65_535  # 5.0 [MQTT-3.3.4-7]
@@ -46,9 +49,10 @@ class Peer:
     max_qos: int = 1  # 5.0 [MQTT-3.2.2-11]
     has_retain: bool = True  # 5.0 [MQTT-3.2.2-14]
     has_wildcards: bool = True
-    time_ms: int = 0  # the Unix time of another Highway; 0 if it has told none
-    clock_ms: int | None = None  # of a Highway that tells the ages of messages
-    clears_retain_flag: bool = False  # of new messages: 3.1.1 [MQTT-3.3.1-9]. The bridge bit asks it not to
+    time_ms: int = 0  # the Unix time of another Highway; 0 if it reported none
+    clock_ms: int | None = None  # the clock that a Highway's message ages refer to; None if the broker reports no ages
+    # Without the bridge bit, a broker clears the RETAIN flag of live messages: 3.1.1 [MQTT-3.3.1-9].
+    clears_retain_flag: bool = False
 
     @property
     def has_bookmarks(self) -> bool:
@@ -83,7 +87,7 @@ def _plain(packet: ConnectPacket) -> ConnectPacket:
 
 
 def _is_unexplained(error: ConnectionFailedError, *, was_highway: bool) -> bool:
-    """Return whether a CONNECT may have failed because it wasn't plain. Some brokers close without an answer."""
+    """Return whether the bridge bit or user properties may have caused a failure. Some brokers just disconnect."""
     return error.reason_code in _UNEXPLAINED or (error.by_peer and not error.reason_code and not was_highway)
 
 
@@ -98,17 +102,17 @@ class Handshake:
     """Opens the connections of one bridge."""
 
     def __init__(self, section: BridgeSection) -> None:
-        self.timeout_s = section.connect_timeout / 1000  # for each step of the next attempt
-        self._abandoned = 0  # attempts whose CONNECT may still arrive
+        self.timeout_s = section.connect_timeout / 1000  # applies to each step (TCP, TLS, login) of the next attempt
+        self._abandoned = 0  # counts the timed-out attempts whose CONNECT may still arrive
         self._section = section
         self._plain: set[str] = set()  # addresses that refuse the bridge bit, or user properties
 
     async def connect(
         self, address: str, packet: ConnectPacket, *, was_highway: bool = False
     ) -> tuple[Connection, Peer]:
-        """Connect, with the password as its file has it now. Raises HighwayError.
+        """Reread the password file, connect and log in. Raises HighwayError.
 
-        `was_highway` tells whether a Highway has answered at this address the last time.
+        `was_highway` tells whether the last connection to this address reached a Highway.
         """
         if self._section.password is not None:
             password = await asyncio.to_thread(self._section.password.read)
@@ -136,7 +140,7 @@ class Handshake:
                 raise
         connection, peer = await self._log_in(address, plain)
         if not is_refused:
-            # The cause may have been a bad link, or a passing fault. Now that the other broker answers, try once more.
+            # The first failure may have been temporary. Now that the broker responds, try the bridge's CONNECT again.
             connection.close()
             try:
                 connection, again = await self._log_in(address, packet)
@@ -145,8 +149,10 @@ class Handshake:
                     raise
                 connection, _ = await self._log_in(address, plain)
                 if not packet.is_bridge and not error.reason_code:
-                    # It may be a Highway behind a bad link, which can't recognise the repetitions of a plain client.
-                    return connection, peer  # so the next connection tries again
+                    # This may be a Highway behind a bad link, and a Highway can't deduplicate a plain client's
+                    # messages.
+                    # The address isn't added to `_plain`, so the next connection tries the bridge's CONNECT again.
+                    return connection, peer
             else:
                 # Only the first answer tells whether the session was lost.
                 return connection, replace(again, has_session=peer.has_session and again.has_session)
@@ -160,7 +166,7 @@ class Handshake:
         return connection, peer
 
     def explains_takeover(self) -> bool:
-        """Return whether the CONNECT of an abandoned attempt may have arrived after all. Each explains one takeover."""
+        """Return whether the late CONNECT of a timed-out attempt may have caused a takeover. Each attempt counts once."""
         was_abandoned = self._abandoned > 0
         self._abandoned -= was_abandoned
         return was_abandoned

@@ -68,19 +68,19 @@ class Origin(NamedTuple):
 
 
 class Age(NamedTuple):
-    """How old a message was when another Highway sent it, and what the clock of that one showed."""
+    """The age of a message when another Highway sent it, and that broker's clock at the same moment."""
 
     age_ms: int
     clock_ms: int
 
 
 def split_qos(packet: PublishPacket, peer: Peer) -> int:
-    """Return the QoS with which a message was published, as far as it is known, and remove the property that tells it."""
+    """Return the QoS with which a message was published, if known, and remove the user property that carries the QoS."""
     if not peer.has_version_3 or HAS_QOS_0 not in packet.properties:
         return packet.qos
     properties = publish_properties(packet.properties)
     pairs = list(properties.user_properties)
-    # It follows the last age. What the publisher has written comes before that.
+    # Highway appends the QoS property directly after the last age property. Earlier properties are the publisher's.
     last_age = max((index for index, (name, _) in enumerate(pairs) if name == AGE), default=len(pairs))
     if pairs[last_age + 1 : last_age + 2] != [(QOS, "0")]:
         return packet.qos
@@ -112,7 +112,7 @@ def split_origin(packet: PublishPacket, peer: Peer) -> tuple[bytes, Origin | Non
         origin = Origin(peer.highway, number_in(pairs[-2][1]), number_in(pairs[-1][1]))
         del pairs[-2:]
     elif age is None:
-        return packet.properties, None, None  # a retained message
+        return packet.properties, None, None  # a retained message that a SUBSCRIBE has returned has no origin
     for offsets, reason in () if peer.is_current else gaps:  # the current version also sends notices on $gap
         if counts_as_lost(reason):
             what = "offsets %s of the other broker are gone (%s) before the bridge got them"
@@ -123,7 +123,7 @@ def split_origin(packet: PublishPacket, peer: Peer) -> tuple[bytes, Origin | Non
 
 @dataclass(slots=True)
 class _Due:
-    """What follows once a message and all before it are done."""
+    """An action, such as sending a PUBACK, that runs once a message and all earlier messages are done."""
 
     then: Callable[[], None]
     is_done: bool = False
@@ -163,7 +163,8 @@ class Inbound:
         self._is_sent_out = is_sent_out
         self._is_overtaken = is_overtaken
         self._is_known = is_known
-        self._due: deque[_Due] = deque()  # in the order of arrival, which is that of the answers: [MQTT-4.6.0-2]
+        # PUBACKs must be sent in the order in which the messages arrived: [MQTT-4.6.0-2].
+        self._due: deque[_Due] = deque()
         self._values = FetchedValues(broker, name, section, records or ValueRecords(broker.core, name, section))
         self._queue = RemoteQueue(connection, self.when_stored)
         self.copies = RetainedCopies(self._queue, has_session=remote.has_session)
@@ -172,16 +173,16 @@ class Inbound:
         self._clock_ms, self._clock_at = remote.clock_ms or 0, broker.core.clock.monotonic()
 
     def correct_clock(self, clock_ms: int, asked_at: float) -> None:
-        """Note what the clock of the other broker has shown in its answer to a packet that was sent at `asked_at`.
+        """Correct the estimate of the other broker's clock, which showed `clock_ms` after a request at `asked_at`.
 
-        The answer may have waited on the link. So the estimate stays if it fits some moment of that round trip.
+        The response may have waited on the link, so the estimate is kept if it fits any moment of the round trip.
         """
         now = self._broker.core.clock.monotonic()
         latest_ms = clock_ms + int((now - asked_at) * 1000)
         self._clock_ms, self._clock_at = max(clock_ms, min(self._remote_clock_ms(), latest_ms)), now
 
     def _remote_clock_ms(self) -> int:
-        """Return what the clock of the other broker shows now, at least."""
+        """Return a lower bound for the current time on the other broker's clock."""
         return self._clock_ms + int((self._broker.core.clock.monotonic() - self._clock_at) * 1000 * SLOWEST_CLOCK)
 
     def when_stored(self, then: Callable[[], None]) -> None:
@@ -194,7 +195,7 @@ class Inbound:
         """Publish a message of the other broker here."""
         self._queue.note_message(packet)
         if packet.qos and (self.stopped is not None or self._awaits_resending):
-            return  # it is resent
+            return  # the other broker resends the message on the next connection
         due = _Due(partial(self._acknowledge, packet.packet_id))
         if packet.qos:
             self._due.append(due)
@@ -215,8 +216,8 @@ class Inbound:
         return self._remote.clears_retain_flag and self._values.would_change(command.topic_name, command.payload)
 
     def _note_value(self, command: Command, *, has_flag: bool) -> None:
-        """Remember a value, so that its copy is no news, and that of an earlier value is."""
-        if self.client.is_open and self._broker.core.storage.fault is None:  # otherwise it isn't stored
+        """Remember a topic's latest value, so that it isn't stored again when a SUBSCRIBE returns it."""
+        if self.client.is_open and self._broker.core.storage.fault is None:  # otherwise the message wasn't stored
             self._values.arrived(command.topic_name, command.payload, has_flag=has_flag)
             self.when_stored(partial(self._values.stored, command, has_flag=has_flag))
 
@@ -239,7 +240,7 @@ class Inbound:
         is_republished = is_copy and self._values.is_republished(topic_name, packet.payload, block)
         if is_copy and not is_republished and self._is_old(topic_name, packet.payload):
             return None
-        # The other broker has taken only the time until it sent the message from its expiry interval.
+        # The other broker has deducted its own waiting time from the expiry interval. Deduct the time in transit too.
         unexpired = remaining(block, 0, lambda _: 0 if age is None else age_ms - age.age_ms)
         if unexpired is None or rule.is_too_old(age_ms):
             self._counters.expired += 1
@@ -255,21 +256,21 @@ class Inbound:
         )
 
     def _is_copy(self, packet: PublishPacket, origin: Origin | None) -> bool:
-        """Return whether a SUBSCRIBE has brought a retained message."""
+        """Return whether a message is a copy: a retained message that was sent in response to a SUBSCRIBE."""
         if self._remote.has_bookmarks:
             return packet.retain and origin is None
         return self.copies.take(packet)
 
     def _is_old(self, topic_name: bytes, payload: bytes) -> bool:
-        """Return whether a copy has a value that has crossed the bridge already. That is no news, whatever its age."""
+        """Return whether a retained value that a SUBSCRIBE has returned has already crossed the bridge."""
         if not payload:
             return False  # a deletion that `retained_refresh` has found
         if self._is_overtaken(topic_name) and self._is_known(topic_name, payload):
-            return True  # it crossed before the value here changed
+            return True  # the value crossed the bridge before the local value changed
         return self._values.is_last(topic_name, payload)
 
     def _count_if_foreign(self, topic_name: bytes) -> None:
-        """Count a message that the session had for an earlier filter, or for the gateway that this one is a copy of."""
+        """Count a message that matches no filter. It was queued for a removed filter, or for the original of a clone."""
         if topic_name.startswith(b"$gap/") or any(matches(rule.topic_filter, topic_name) for rule in self._rules):
             return
         self._counters.skipped += 1
@@ -279,12 +280,12 @@ class Inbound:
             logger.warning(what, extra=about(topic=topic_name))
 
     def _extend(self, trail: Trail, origin: Origin | None, remote_name: bytes, topic_name: bytes) -> Trail | None:
-        """Return the trail of a message with this bridge; None if it has crossed too many."""
+        """Add this bridge to a message's hop count. Return None if the message has already crossed `max_hops` bridges."""
         if origin is not None and origin.has_copied_trail:
             trail = NO_TRAIL
         max_hops = max(self._section.max_hops, trail.max_hops)
-        # Another make of broker can't tell whether a trail is a copy. If this broker never sends the topic, the message
-        # is at least not one of its own.
+        # A client of a third-party broker may have copied the hop count into a new message, which that broker can't
+        # detect. If this broker never sends the topic, the message can't be its own that returns in a loop.
         may_be_new = trail.is_reversed and not self._remote.highway and not self._is_sent_out(topic_name)
         if trail.hops >= max_hops and not may_be_new:
             if not self._counters.looped:
@@ -304,7 +305,7 @@ class Inbound:
         return 0
 
     def _identify(self, packet: PublishPacket, topic_name: bytes, origin: Origin | None) -> bytes | None:
-        """Return the properties by which this broker stores a message once; None if it is known to have it."""
+        """Return the properties by which this broker deduplicates a message; None if the message is a known duplicate."""
         if origin is not None:
             if was_stored_before_upgrade(
                 self._broker,
@@ -318,16 +319,18 @@ class Inbound:
             # Another bridge may store the same message under another name.
             topic = _digest(packet.topic_name + b"\0" + topic_name)
             return identity(f"{origin.generation[:MAX_GENERATION_CHARS]}/{topic}", origin.sequence)
-        if not self._remote.is_current or packet.topic_name.startswith(b"$"):  # there, a new one may lack an origin
+        # In these cases, even a new message may lack an origin.
+        if not self._remote.is_current or packet.topic_name.startswith(b"$"):
             return b""
         if packet.retain and self._is_needless_copy(topic_name, packet.payload):
             return None
         return identity(RESTORING, 0)  # a retained message, which this broker may have already
 
     def _is_needless_copy(self, topic_name: bytes, payload: bytes) -> bool:
-        """Return whether the retained message that a SUBSCRIBE has brought is out of date, or has just arrived.
+        """Return whether a retained message that a SUBSCRIBE has returned is out of date, or has just arrived.
 
-        After a lost SUBACK, the session brings the same message too. This broker compares only with visible ones.
+        After a lost SUBACK, the session delivers the same message too. The broker's own check misses that duplicate
+        until the first message is visible to subscribers.
         """
         if payload and self._is_known(topic_name, payload):
             return True  # the other broker has changed nothing, so a different value here is the newer one
@@ -336,13 +339,13 @@ class Inbound:
     # Answers.
 
     def _answered(self, command: Command, due: _Due, code: int) -> None:
-        """Pass the answer of this broker on."""
+        """Acknowledge an incoming message, await its resend or refuse it, depending on this broker's reason code."""
         if self._awaits_resending and command.qos:
             return
         if code == CANNOT_STORE:
             self._not_stored(command)
         elif code in MQTT_ACCEPTED:
-            self._aside.discard(command.identity)  # it was resent after the cause was corrected
+            self._aside.discard(command.identity)  # a dead letter is obsolete once its message was resent and accepted
             self._finish(due)
         elif code == FORGOTTEN and self._remote.highway:
             self._finish(due)
@@ -350,12 +353,12 @@ class Inbound:
             self._refused(command, due, words(code))
 
     def _refused(self, command: Command, due: _Due, reason: str) -> None:
-        """Set a message aside, or have the bridge stopped."""
+        """Keep a refused message as a dead letter, or stop the bridge if `on_refused` is `stop`."""
         if self._section.on_refused == "stop":
             self.stopped = (
                 self.stopped or f"a message of the other broker on {command.remote_name.decode()!r}: {reason}"
             )
-            if command.qos:  # otherwise it can't wait at the other broker
+            if command.qos:  # only an unacknowledged QoS 1 message stays at the other broker
                 return  # `due` holds back all later acknowledgements
         try:
             self._aside.add(command, reason)
@@ -377,7 +380,7 @@ class Inbound:
             self._aside.lose(command.remote_name)
 
     def _await_resending(self) -> None:
-        """Only a new connection brings a message again. Until then, this one serves the other direction."""
+        """Schedule a reconnect, so that the other broker resends a message. Outgoing messages continue until then."""
         if not self._awaits_resending:
             self._awaits_resending = True
             self._broker.core.scheduler.call_later(self._section.ack_timeout / 1000, self._reconnect)

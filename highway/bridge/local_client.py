@@ -18,13 +18,13 @@ from highway.mqtt import V5, ConnectPacket, PubackPacket, ReasonCode, check_stor
 from highway.mqtt.client import ClientProtocol
 from highway.storage import FLAG_RETAIN
 
-MAX_HEADER_BYTES = 13  # of a PUBLISH: fixed header, packet id, and the lengths of topic name and properties
-CANNOT_STORE = ReasonCode.QUOTA_EXCEEDED  # the answer that has nothing to do with the message
+MAX_HEADER_BYTES = 13  # a PUBLISH's fixed header, packet id, and the lengths of topic name and properties
+CANNOT_STORE = ReasonCode.QUOTA_EXCEEDED  # this broker can't store messages now; the message itself is not at fault
 FORGOTTEN = ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR  # the sequence is older than those that this broker remembers
 
 
 def client_prefix(bridge: str) -> str:
-    """Return how the client id begins under which a bridge publishes here."""
+    """Return the prefix of the client ids under which a bridge publishes on this broker."""
     return f"bridge {bridge} "
 
 
@@ -34,12 +34,12 @@ class Command(NamedTuple):
     remote_name: bytes  # its topic on the other broker
     topic_name: bytes
     properties: bytes
-    identity: bytes  # further properties; b"" if it has none
+    identity: bytes  # the encoded producer id and sequence for deduplication; b"" if the message has none
     payload: bytes
-    qos: int  # with which it has arrived; with 1, the other broker resends it until it is acknowledged
+    qos: int  # the QoS on the link; with 1, the other broker resends the message until it is acknowledged
     retain: bool
-    age_ms: int  # at its arrival or retry; 0 if that is unknown
-    has_qos_0: bool = False  # it is stored with QoS 0, however it has arrived
+    age_ms: int  # the message's age at its arrival or retry; 0 if unknown
+    has_qos_0: bool = False  # store the message with QoS 0, even if it crossed the link with QoS 1
 
 
 class Source(Protocol):
@@ -53,7 +53,7 @@ class Source(Protocol):
 
 
 class LocalClient:
-    """To this broker it is the `Link` of a client. It needs no password and has all rights."""
+    """An in-process client, which implements the broker's `Link`. It needs no password, and has all permissions."""
 
     unsent_bytes = 0
     opened_at = 0.0
@@ -63,11 +63,12 @@ class LocalClient:
         self.is_open = True
         self._broker = broker
         self._source = source
-        self._unanswered: deque[Callable[[int], None]] = deque()  # in the order of the answers: [MQTT-4.6.0-2]
+        # One callback for each pending PUBACK; PUBACKs arrive in order: [MQTT-4.6.0-2].
+        self._unanswered: deque[Callable[[int], None]] = deque()
         self._packet_ids = cycle(range(1, 65_536))
         self._protocol = ClientProtocol(V5)
         self._max_packet_bytes = broker.core.settings.max_packet_bytes  # the client keeps this limit after a reload
-        # No other client can know this client id, and take the session over.
+        # The random suffix keeps other clients from guessing the client id and taking over the session.
         self.peer = client_prefix(bridge) + secrets.token_hex(8)
         self._client = broker.connect(self, Identity(is_internal=True))
         packet = ConnectPacket(V5, self.peer)
@@ -75,9 +76,10 @@ class LocalClient:
         self._send(packet.encode())
 
     def publish(self, command: Command, answered: Callable[[int], None]) -> None:
-        """Publish a message. `answered` gets the reason code once it is synced or refused; with QoS 0, only CANNOT_STORE.
+        """Publish a message, and call `answered` with the reason code once the message is synced or refused.
 
-        Raises ProtocolError if this broker would close the connection because of it, or drop it without an answer.
+        With QoS 0, `answered` is called only for CANNOT_STORE. Raises ProtocolError for a message that would make this
+        broker close the connection, or that it would drop silently.
         """
         topic_name, payload = command.topic_name, command.payload
         properties = command.properties + (HAS_QOS_0 if command.has_qos_0 else b"") + command.identity
@@ -90,7 +92,8 @@ class LocalClient:
             # The time at the other broker counts. With 0 seconds left, the message is stored, but never delivered.
             left_s = max(0, entry.expires_after_s - command.age_ms // 1000)
             properties = limit_expiry(FLAG_RETAIN * command.retain, properties, payload, left_s)
-        mark_publisher(self.peer, properties)  # checks the length as it is stored
+        # Raises ProtocolError if the properties are too long to store with the client id.
+        mark_publisher(self.peer, properties)
         if len(topic_name) + len(properties) + len(payload) + MAX_HEADER_BYTES > self._max_packet_bytes:
             raise ProtocolError("the message exceeds limits.max_packet")
         if command.qos:
@@ -125,7 +128,7 @@ class LocalClient:
         if self.is_open:
             self.is_open = False
             self._client.connection_lost()
-            del self._client  # it refers to this object
+            del self._client  # breaks a reference cycle
 
     # Called by the broker.
 

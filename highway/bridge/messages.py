@@ -35,10 +35,9 @@ from highway.storage import FLAG_RETAIN, Record
 
 from .handshake import Peer
 
-MAX_ROUTES = 65_536  # topics whose rule is remembered
-_MAX_ADDED_BYTES = (
-    MAX_PRODUCER_BYTES + 100
-)  # to topic, properties and payload: the header, and an identity in either form
+MAX_ROUTES = 65_536  # size of the cache that maps topics to routes
+# The most that the header and an identity (user properties or a stamp) add to a message's topic, properties and payload.
+_MAX_ADDED_BYTES = MAX_PRODUCER_BYTES + 100
 
 
 class Producer(NamedTuple):
@@ -46,15 +45,16 @@ class Producer(NamedTuple):
 
     name: str = ""
     base: int = 0
-    is_exact: bool = True  # another Highway knows of each sequence whether it has stored it
+    is_exact: bool = True  # another Highway remembers exactly which of this producer's sequences it has stored
 
 
 class Identities:
-    """Names messages for another Highway, which stores each sequence of a producer once.
+    """Assigns the producer ids and sequences by which another Highway deduplicates messages.
 
-    It remembers the last 2048 sequences of a producer exactly. So each block of 2048 offsets is a producer of its own,
-    and a message has the same identity whenever it is sent: after a restore, behind newer ones, or days after a refusal.
-    That includes a copy of the gateway with another client id: a message keeps the id under which it was stored.
+    A Highway remembers the last 2048 sequences of each producer, so each block of 2048 offsets gets its own producer
+    id. A message then has the same identity whenever it is sent: after a restore, after newer messages, or days after a
+    refusal. This holds even in a clone with a new client id, because a producer id contains the client id that was
+    configured when the message was stored.
     """
 
     def __init__(self, generations: Generations, client_id: str, positions: Positions) -> None:
@@ -64,7 +64,7 @@ class Identities:
         self._upgraded_ms = positions.memory.upgraded_ms
 
     def first_of(self, reader: Reader, records: Sequence[Record]) -> tuple[Producer, int]:
-        """Return the producer of the first record, and how many records have the same one."""
+        """Return the producer of the first record, and the number of leading records that share this producer."""
         source = reader.track.source
         if not isinstance(source, LogSource):
             return Producer(RESTORING if source.name == RESTORING else ""), len(records)
@@ -78,7 +78,7 @@ class Identities:
         if following < len(self._client_ids):
             end_ms = min(end_ms, self._client_ids[following][0])
         if commit_ms < self._upgraded_ms and isinstance(reader, RangeReader):
-            # Version 1 may have sent the message. It had one producer for each range.
+            # Version 1 of the bridge protocol may have sent the message, with one producer id for each range.
             earlier = f"{family}/{reader.start}"
             if len(earlier.encode()) <= MAX_PRODUCER_BYTES:
                 producer, end_ms = Producer(earlier, is_exact=False), min(end_ms, self._upgraded_ms)
@@ -94,28 +94,29 @@ class Route:
         self.qos = 0 if rule is None else min(rule.qos, max_qos)
         self.local_name = local_name
         self.topic_name = b"" if rule is None else rule.rename(local_name)
-        # As on the wire; empty if the new name is empty or too long.
+        # The topic name as encoded in a PUBLISH; empty if the new name is empty or too long.
         self.field = encode_binary(self.topic_name) if 0 < len(self.topic_name) <= MAX_TOPIC_BYTES else b""
-        self.first_byte = publish_first_byte(self.qos)  # of a PUBLISH without RETAIN and DUP
-        self.fits_bundle = self.qos > 0 and not self.topic_name.startswith(b"$")  # 0.2.0 would refuse it
+        self.first_byte = publish_first_byte(self.qos)  # RETAIN and DUP are added for each message
+        # Release 0.2.0 refuses `$` topics in a bundle.
+        self.fits_bundle = self.qos > 0 and not self.topic_name.startswith(b"$")
 
 
 @dataclass(slots=True, eq=False)
 class Head:
-    """What the flags, the commit time and the properties of a stored message become for the other broker."""
+    """The outgoing form of a stored message's flags, commit time and properties. Many messages can share one head."""
 
     commit_ms: int
-    properties: bytes  # without the identity
-    trail: Trail  # at the end of `properties`
+    properties: bytes  # the producer id and sequence are added later
+    trail: Trail  # the hop count and original time, which are also encoded at the end of `properties`
     retain: int  # 1 for a message with RETAIN
-    is_echo: bool  # it has come from the other broker
-    is_looped: bool  # it has crossed too many bridges
+    is_echo: bool  # the message came from the other broker
+    is_looped: bool  # the message has already crossed `max_hops` bridges
     is_expired: bool
     expires_here: bool  # the message is retained, and expires on this broker even if `properties` has no expiry
     fits_bundle: bool
 
 
-# A message for the other broker: (offset, route, head, payload). A plain tuple like `Record`, for the same reason.
+# A message for the other broker: (offset, route, head, payload). A plain tuple is faster to create than a named one.
 Outgoing: TypeAlias = tuple[int, Route, Head, bytes]
 
 
@@ -164,7 +165,7 @@ class Encoder:
             is_looped=trail.hops >= self._section.max_hops,
             is_expired=unexpired is None,
             expires_here=bool(flags & FLAG_RETAIN) and expires(properties),
-            # Version 1 syncs only what asks for it, and looks for that in single messages only.
+            # With version 1 of the bridge protocol, the other broker ignores a `durability` request inside a bundle.
             fits_bundle=self._peer.is_current or b"durability" not in properties,
         )
 
@@ -189,14 +190,18 @@ class Encoder:
             elif self._peer.is_current and producer.name:
                 properties += identity(producer.name, offset - producer.base)
             elif self._peer.highway and producer.name not in ("", RESTORING):
-                # Version 1 takes the first properties with these names, which must not be the publisher's.
+                # Version 1 of the bridge protocol reads the first producer and sequence, so these must precede the
+                # publisher's.
                 properties = identity(producer.name, offset - producer.base) + properties
             middle += property_block(properties)
         size = len(route.field) + len(middle) + len(payload)
         return b"".join((FIXED_HEADERS[first_byte][size], route.field, middle, payload))
 
     def _surely_fits(self, message: Outgoing) -> bool:
-        """Return whether the other broker accepts the size of a message. A stamp that isn't sent would spoil its slot."""
+        """Return whether a message is certainly within the other broker's packet limit.
+
+        Only such a message may get a stamp, because later stamps depend on the other broker having received this one.
+        """
         _, route, head, payload = message
         return len(route.field) + len(head.properties) + len(payload) + _MAX_ADDED_BYTES <= self._peer.max_packet_bytes
 

@@ -39,7 +39,7 @@ from .local_client import client_prefix
 logger = logging.getLogger("highway.bridge")
 
 _ALL_ALARMS = ALARMS + b"#"
-_TICK_SUBJECTS = 1000  # that are compared in one tick; the queue for the corrections is limited
+_TICK_SUBJECTS = 1000  # limits the alarms that one tick compares, because the queue for corrections is bounded
 
 
 def alarm_prefixes(rules: Sequence[TopicRule]) -> list[bytes]:
@@ -50,7 +50,7 @@ def alarm_prefixes(rules: Sequence[TopicRule]) -> list[bytes]:
 
 
 class AlarmComparison:
-    """The comparison of one connection. Create it before the connection sends a message."""
+    """Compares the open alarms of both brokers during one connection. Create it before any message is sent."""
 
     def __init__(
         self, name: str, monitor: Monitor, rules: list[TopicRule], positions: Positions, send: Callable[[Message], None]
@@ -61,14 +61,15 @@ class AlarmComparison:
         self._prefixes = alarm_prefixes(rules)
         self._broker = positions.broker
         self._send = send
-        # By log: the centre's list may lack the messages from this offset on.
+        # For each log, the first offset whose message the centre's list may not reflect.
         self._starts = {feed: track.ranges[0].position for feed, track in positions.logs.items()}
-        self._unsettled: dict[Subject, list[Listed]] = {}  # by their local names, with what the centre has open
+        # Maps each local topic and field that may differ to its open alarms at the centre.
+        self._unsettled: dict[Subject, list[Listed]] = {}
         self._has_list = False
         self._has_own = False
 
     def take(self, payload: bytes) -> None:
-        """Take a packet of the centre's list."""
+        """Process one packet of the centre's list of open alarms. An empty packet ends the list."""
         try:
             alarms = parse_list(payload)
         except ValueError:
@@ -81,7 +82,7 @@ class AlarmComparison:
                 self._unsettled.setdefault((topic_name, listed.field), []).append(listed)
 
     def _remote_name(self, topic_name: bytes) -> bytes | None:
-        """Return the topic of an alarm at the centre; None unless the list covers it."""
+        """Return an alarm topic's name at the centre; None if the centre's list doesn't cover the topic."""
         rule = rule_for(self._rules, topic_name)
         if rule is None:
             return None
@@ -97,7 +98,7 @@ class AlarmComparison:
         due = [subject async for subject in in_steps(self._next_subjects()) if self._corrections(subject)]
         if not due:
             return
-        with suppress(StorageError):  # the storage reports it, and the corrections stay due
+        with suppress(StorageError):  # the storage engine reports the error, and a later tick retries
             await self._drop_forwarded()
             async for subject in in_steps(due):
                 self._correct(subject)
@@ -111,7 +112,7 @@ class AlarmComparison:
                     self._unsettled.setdefault(alarm.subject, [])
 
     def _next_subjects(self) -> list[Subject]:
-        """Return some subjects, and move them to the end of the line."""
+        """Return the subjects to compare in this tick, and move them to the end of the queue."""
         subjects = list(islice(self._unsettled, _TICK_SUBJECTS))
         for subject in subjects:
             self._unsettled[subject] = self._unsettled.pop(subject)
@@ -140,13 +141,13 @@ class AlarmComparison:
         return [] if all_clear is None else [all_clear._replace(urgent=any(one.urgent for one in remote))]
 
     def _correct(self, subject: Subject) -> None:
-        """Queue the corrections in the turn in which they are decided, so that each later alarm has a later time."""
+        """Decide and queue a subject's corrections in one turn of the event loop, so that later alarms have later times."""
         for alarm in self._corrections(subject):
             self._send(Message(alarm.topic_name, encode_alarm(alarm), 1, False, b""))
             self._unsettled.pop(subject, None)
 
     async def _drop_forwarded(self) -> None:
-        """Settle the subjects that have a message in the log which the list doesn't cover. Raises StorageError."""
+        """Stop comparing the subjects that have a newer alarm message, which the bridge forwards. Raises StorageError."""
         core = self._broker.core
         await result_of(partial(core.storage.after, Durability.SAFE))  # alarms can be read only after their sync
         topic_filters = frozenset([_ALL_ALARMS])

@@ -1,10 +1,10 @@
-"""Send the messages of a topic in order, also if it has moved to another log. Subscribers do the same: see `moved_topics`.
+"""Send the messages of a topic in order, even if the topic has moved to another log. See `moved_topics` for subscribers.
 
-A message follows the older ones of its topic in a former log. While the bridge advances there, the reader stops before
-the message. If the former log has a delay or a fault, or the other broker refuses the topic, only that topic waits, as
-after a refusal.
+A message must follow its topic's older messages in a former log. While the bridge makes progress in the former log, the
+reader of the new log stops before the message. If the former log is delayed or unreadable, or the other broker refuses
+the topic, only that topic waits, as after a refusal.
 
-No two readers wait for each other: a range waits only for lower offsets and for retries, and a retry never stops.
+Readers can't deadlock: a range reader waits only for lower offsets and for retries, and a retry reader never stops.
 
 Owner: the event loop.
 """
@@ -26,7 +26,8 @@ class Order:
 
     def __init__(self, positions: Positions) -> None:
         self._positions = positions
-        # By the former log, the offset there that they wait for, and whether they read new messages.
+        # The stopped readers, keyed by the former log, then by the offset that they wait for and whether they read live
+        # messages.
         self._stopped: dict[Feed, dict[tuple[int, bool], set[Reader]]] = {}
 
     async def read(self, reader: Reader, most: int) -> Sequence[Record]:
@@ -48,12 +49,12 @@ class Order:
         return records
 
     def answered(self, track: SourceTrack) -> None:
-        """Let the readers go on that have waited for the answers to the messages of a log."""
+        """Resume the readers that were waiting for the acknowledgements of a log's messages."""
         if self._stopped and isinstance(track.source, LogSource):
             self._resume(track.source.feed)
 
     def resume_all(self) -> None:
-        """Let all readers go on that have no reason to wait, for example because their former log is gone."""
+        """Resume all readers that no longer need to wait, for example because their former log was deleted."""
         for feed in list(self._stopped):
             self._resume(feed)
 
@@ -82,7 +83,7 @@ class Order:
             else:
                 reason = f"older messages of the topic wait in log {former.feed.log.name}"
                 reader.track.refusals.refuse(offset, topic_name, Failure.CORRECTABLE, reason)
-        if not chosen:  # otherwise the sender does it
+        if not chosen:  # if there are messages, `Outbound` marks the reader as ready after sending them
             self._positions.notify(reader)
         return chosen
 
@@ -113,7 +114,7 @@ def _is_live(reader: Reader) -> bool:
 
 
 def _unsent(track: SourceTrack, end: int, *, is_live: bool) -> list[RangeReader]:
-    """Return the ranges with messages below `end`. New messages don't wait for those that `live_first` has put off."""
+    """Return the ranges with unsent messages below `end`. A live reader ignores the backlog that `live_first` defers."""
     ranges = track.ranges[-1:] if is_live else track.ranges
     return [reader for reader in ranges if track.source.count(reader.position, min(end, reader.end))]
 
@@ -124,5 +125,5 @@ def _has_waiting(track: SourceTrack, end: int) -> bool:
 
 
 def _is_retrying(track: SourceTrack, end: int) -> bool:
-    """Return whether refused messages below `end` are being sent again. Until the answers, their topics are unknown."""
+    """Return whether refused messages below `end` are being resent. Any topic may be among them."""
     return track.retry.is_busy and _has_waiting(track, end)

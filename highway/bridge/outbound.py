@@ -38,19 +38,20 @@ from .remote_values import RemoteValues
 from .send_rate import Pace
 
 MAX_BUNDLED_BYTES = 8 * 1024  # larger messages are sent alone
-MAX_UNBUNDLED = 16  # more messages are always bundled, which saves time on the other broker
+MAX_UNBUNDLED = 16  # a larger batch is always bundled, which saves CPU time on the other broker
 CHUNK_RECORDS = 512  # records to encode in one step, which takes about a millisecond
-MIN_ROOM = CHUNK_RECORDS // 2  # for a bundle; waiting for a whole one could leave a quarter of the window unused
+# A bundle waits for this many free slots; waiting for a full chunk could leave a quarter of the window unused.
+MIN_ROOM = CHUNK_RECORDS // 2
 CHUNK_BYTES = MAX_BUNDLE_BYTES - MAX_BUNDLED_BYTES
 MAX_PACKET_ID = 60_000
-STATE_PACKET_ID = MAX_PACKET_ID + 1  # the ids above are for subscriptions
-# Offsets of one log behind the oldest unacknowledged message. So a lost acknowledgement is noticed, and the messages on
-# their way are within the recent blocks of another Highway.
+STATE_PACKET_ID = MAX_PACKET_ID + 1  # higher packet ids are reserved for subscriptions
+# The bridge sends at most this many offsets beyond a log's oldest unacknowledged message. A lost acknowledgement
+# therefore stalls the log and is noticed, and all messages in flight are in blocks that another Highway remembers.
 MAX_SPAN = 3 * WINDOW
-# Another make of broker may discard what exceeds its rate. So the first windows of a connection are answered whole before
-# the next one is sent, and no message overtakes a discarded one.
+# A third-party broker may discard messages above its rate limit. This many windows at the start of a connection must
+# each be fully acknowledged before the next is sent, so that no message overtakes a discarded one.
 WHOLE_WINDOWS = 10
-_HEADER_BYTES = 9  # of a small PUBLISH and its PUBACK
+_HEADER_BYTES = 9  # the combined overhead of a small PUBLISH and its PUBACK
 
 
 class Flight(NamedTuple):
@@ -90,7 +91,8 @@ class Outbound:
         self.packets_sent = 0
         self.has_refusals = False
         self.stopped: str | None = None  # why the bridge must stop, because of `on_refused: stop`
-        self.progress_at = self._now()  # when the oldest message was last answered, or sent while none was on its way
+        # When the oldest message in flight was last acknowledged, or a message was sent with none in flight.
+        self.progress_at = self._now()
         self._time = storage.time
         self._section = section
         self._positions = positions
@@ -103,18 +105,21 @@ class Outbound:
         self._values = values
         values.on_their_way.clear()
         self._pace = pace
-        self._probe = (-1.0, 0)  # `progress_at` when a ping has followed unanswered messages, and its number
+        # `progress_at` at the last `_ping`, and the value of `answered_pings` once that ping is answered.
+        self._probe = (-1.0, 0)
         self._max_inflight = min(section.max_inflight, peer.receive_maximum, MAX_PACKET_ID)
         self._has_bundles = bool(peer.highway) and peer.max_packet_bytes > 2 * MAX_BUNDLE_BYTES
         self._last_id = 0
-        self._on_their_way = 0  # messages
-        self._answered = 0  # messages since `progress_at`
-        self._whole_windows = 0 if peer.highway else WHOLE_WINDOWS  # that are still to come
+        self._on_their_way = 0  # counts the unacknowledged messages; one packet may hold many
+        self._answered = 0  # counts the messages that were answered since `progress_at`
+        # The remaining number of windows that must be fully acknowledged before more is sent.
+        self._whole_windows = 0 if peer.highway else WHOLE_WINDOWS
         self._awaits_all = False
         self._tests_suspect = False
         self._received_bytes = 0  # what the connection had received at the last `tick`
-        # Messages that may be on their way. It doubles with each answer. So a message that closes the connection is
-        # soon sent alone, and a slow link can deliver a bundle before `ack_timeout`.
+        # The opening window limits the messages in flight, and doubles with each acknowledgement. Starting at 1
+        # isolates a message that makes the other broker disconnect, and lets a slow link deliver a bundle within
+        # `ack_timeout`.
         self._opening = 1 if peer.max_qos else self._max_inflight
         rate = section.rate_limit
         self._bucket = None if rate is None else TokenBucket(rate, self._now())
@@ -150,7 +155,7 @@ class Outbound:
             records = await self._order.read(reader, room)
             if records:
                 self._send(reader, records)
-                # Otherwise the next acknowledgement continues.
+                # A reader that has reached MAX_SPAN becomes ready again at its next acknowledgement.
                 if reader.next_offset < reader.position + MAX_SPAN:
                     self._positions.notify(reader)
                 await self._pause()
@@ -164,7 +169,7 @@ class Outbound:
             self._positions.wake.set()
 
     async def _wait(self) -> None:
-        """Wait for messages, for answers, or for the next round."""
+        """Wait for new messages, for acknowledgements, or until the rate allows the next round of messages."""
         loop, wake = asyncio.get_running_loop(), self._positions.wake
         timer = None
         if self.inflight and not self._peer.highway and self._probe[0] != self.progress_at:
@@ -179,7 +184,7 @@ class Outbound:
                 timer.cancel()
 
     def _ping(self) -> None:
-        """Ask whether the link works. If so, the messages that stay unanswered were discarded."""
+        """Test the link. If the ping is answered, the other broker has discarded the unacknowledged messages."""
         connection = self._connection
         self._probe = self.progress_at, connection.answered_pings + connection.unanswered_pings + 1
         connection.ping()
@@ -195,12 +200,12 @@ class Outbound:
         return next(iter(ready))
 
     async def _pause(self) -> None:
-        """Let other tasks run, and wait until the write buffer has room and the rate limit allows more."""
+        """Let other tasks run, and wait until the write buffer has free space and the rate limit allows more."""
         await asyncio.sleep(0 if self._bucket is None else self._bucket.take(0, self._now()))
         await self._connection.drain()
 
     def _send(self, reader: Reader, records: Sequence[Record]) -> None:
-        """Send the first of some records, as many as may be sent now. The reader continues behind them."""
+        """Send as many leading records as the limits allow, and return the rest to the reader."""
         reader.hold(self, records[0][OFFSET])  # so that an unexpected error skips no message
         if not self.inflight:
             self.progress_at = self._now()
@@ -219,11 +224,11 @@ class Outbound:
                 self._bucket.take(len(data), self._now())
 
     def _encode(self, reader: Reader, records: Sequence[Record], producer: Producer) -> tuple[list[bytes], int]:
-        """Return the packets for the first records, and the number of these records."""
+        """Encode records up to the chunk size. Return the packets, and the number of records consumed."""
         route_of = self._encoder.route
-        head_of = cache(self._encoder.head)  # most messages have the same as others
+        head_of = cache(self._encoder.head)  # most messages share their flags, commit time and properties
         has_bundles = self._has_bundles and isinstance(reader.track.source, LogSource)
-        # The answer to a bundle doesn't name forgotten sequences.
+        # A bundle's PUBACK can't say which sequences the other broker has forgotten, so send singly where that matters.
         most_bundled = MAX_BUNDLED_BYTES if has_bundles and not self._may_be_skipped(producer) else -1
         packets: list[bytes] = []
         bundled: list[Outgoing] = []
@@ -260,9 +265,9 @@ class Outbound:
         return packets, done
 
     def _may_be_skipped(self, producer: Producer) -> bool:
-        """Return whether a sequence that the other broker has forgotten may be missing there.
+        """Return whether the other broker may lack a message whose sequence is too old for it to remember.
 
-        Version 1 skipped refused messages, and a seek may go back to them.
+        Version 1 of the bridge protocol skipped refused messages, and a seek may go back to them.
         """
         return not producer.is_exact and bool(self._positions.memory.sought_ms)
 
@@ -284,7 +289,10 @@ class Outbound:
             self._positions.owe_retained()
 
     def _is_wanted(self, message: Outgoing, *, is_state: bool) -> bool:
-        """Return whether a message must be sent; otherwise count why not. A current state is never too old."""
+        """Return whether to send a message, and count it if expired or looped.
+
+        `is_state` marks a current retained value, to which `max_age` doesn't apply.
+        """
         _, route, head, _ = message
         rule = route.rule
         if rule is None or head.is_echo:
@@ -359,7 +367,7 @@ class Outbound:
     def acknowledged(self, run: PubackPacket) -> None:
         """Handle acknowledgements and refusals of messages."""
         code = run.reason_code
-        # Another Highway answers so for a sequence that it has stored too long ago to remember it.
+        # Another Highway uses this code for a sequence that is older than its deduplication window.
         is_old = bool(self._peer.highway) and code == ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR
         failure = None if code in MQTT_ACCEPTED or is_old else MQTT_FAILURES.get(code, Failure.UNAVAILABLE)
         if failure is not None and action_after(failure) is Action.RECONNECT:
@@ -393,7 +401,8 @@ class Outbound:
             self._pace.throttled(self._now())
         elif has_timed_out:
             window = min(self._pace.window.size, self._max_inflight)
-            self._pace.window.shrink(max(self._on_their_way, window // 2))  # a window with room was hardly the cause
+            # Halving a mostly unused window's few messages would shrink the window too far.
+            self._pace.window.shrink(max(self._on_their_way, window // 2))
 
     def _accept(self, packet_id: int) -> None:
         flight = self._finish(packet_id)
@@ -422,7 +431,7 @@ class Outbound:
             self._finish(packet_id)
 
     def refuse(self, reader: Reader, offset: int, route: Route, failure: Failure, reason: str) -> None:
-        """Let a message wait or set it aside, or have the bridge stopped."""
+        """Keep a refused message for a retry or as a dead letter, or stop the bridge if `on_refused` says so."""
         refusals = reader.track.refusals
         action = refusals.action_for(offset, route.local_name, failure)
         if action is Action.SET_ASIDE and self._section.on_refused == "stop":
@@ -440,5 +449,5 @@ class Outbound:
         flight.reader.release(packet_id)
         self._positions.notify(flight.reader)
         self._order.answered(flight.reader.track)
-        self._positions.wake.set()  # there is room for others, also if the log of this reader is gone
+        self._positions.wake.set()  # other readers can use the freed capacity, even if this reader's log is gone
         return flight

@@ -21,7 +21,7 @@ from .messages import retained_now
 from .remote_values import RemoteValues
 from .unsent_values import UnsentValues, is_unsent
 
-MAX_QUEUED = 10_000  # own values that the other broker hasn't taken; beyond this, the oldest ones are lost
+MAX_QUEUED = 10_000  # if more of the broker's own values wait to be sent, the oldest are dropped
 TURN_MESSAGES = 200  # retained messages to examine in one turn of the event loop
 
 
@@ -35,11 +35,13 @@ class OwnValues:
         self.source = QueueSource("$topics")
         self._time = broker.core.storage.time
         self._track = positions.add_queue(self.source)
-        # Certificates outlast a restart, and may not have been sent before it. The broker publishes the others again.
+        # Sparkplug birth certificates survive a restart and may still be unsent, so queue them. The broker republishes
+        # its other values by itself.
         retained = broker.core.retained
         names = retained.find(sparkplug_births.PREFIX + b"#")
         self._missed = {name: retained[name] for name in names if rule_for(rules, name) is not None}
-        self._certificates = len(self._missed)  # a large plant has more than the limit allows
+        # Extends MAX_QUEUED, which a large plant's certificates alone may exceed.
+        self._certificates = len(self._missed)
 
     def add(self, message: Message, *, is_connected: bool) -> None:
         """Take a new value on a topic that the bridge forwards."""
@@ -64,9 +66,10 @@ class OwnValues:
 class RetainedQueue:
     """The retained messages and deletions that the other broker lacks.
 
-    It lacks one that it has not got (`RemoteValues`) and won't get from a log (`UnsentValues`). A broker that is new or
-    has lost its state gets them at once. Otherwise they are looked for after a start, a change of the broker, and when
-    messages were left out; always behind the backlog, which may have older values and further losses.
+    A value is lacking if it wasn't delivered (`RemoteValues`) and won't be sent from a log (`UnsentValues`). A broker
+    that is new or has lost its data gets these values at once. Otherwise the bridge looks for them after a start, a
+    failover, or skipped messages. That search waits until the backlog is sent, because the backlog may contain older
+    values and further gaps.
     """
 
     def __init__(
@@ -86,15 +89,16 @@ class RetainedQueue:
         self._source = QueueSource(RESTORING)
         self._track = positions.add_queue(self._source)
         self.unsent = UnsentValues(positions)
-        self._address = ""  # of the connection, if that carries retained messages
-        self._offsets: dict[bytes, int] = {}  # in the queue, by topic
-        self._queued_debts = -1  # the value of `Positions.debts` that the queue makes up for
-        self._backlog: tuple[int, dict[SourceTrack, int]] | None = None  # a later value, and the ends of the logs then
+        self._address = ""  # the address of the last connection that supported retained messages
+        self._offsets: dict[bytes, int] = {}  # maps each topic to the offset of its value in the queue
+        self._queued_debts = -1  # the value of `Positions.debts` at the last search for lacking values
+        # For the next search: `Positions.debts`, and the offset that each log must reach first.
+        self._backlog: tuple[int, dict[SourceTrack, int]] | None = None
 
     async def fill(self, address: str, highway: str, *, has_lost_state: bool) -> None:
-        """Begin a connection, and queue the retained messages if that broker has none. Nothing may be on its way.
+        """Prepare a new connection, and queue the retained messages if the other broker has lost its state.
 
-        `highway` is the name of the other broker, if it has one. It may have been reached at another address before.
+        No message may be in flight. `highway` is the name of another Highway, which identifies it across addresses.
         """
         peers, self._address = self._positions.memory.peers, address
         first = next((other for other, name in peers.items() if name and name == highway), address)
@@ -143,14 +147,14 @@ class RetainedQueue:
             if number % TURN_MESSAGES == 0:
                 await asyncio.sleep(0)
             topic_name = message.topic_name
-            # It may have been replaced or delivered in the meantime.
+            # The value may have been replaced or delivered during an await.
             if topic_name not in unsent and message == self.current(topic_name) and self._lacks(message):
                 record = _append(self._source, message, self._broker.core.time.now_ms())
                 self._offsets[topic_name] = record[OFFSET]
         self._queued_debts = debts
 
     def current(self, topic_name: bytes) -> Message:
-        """Return the retained message of a topic, or one that deletes it."""
+        """Return the retained message of a topic, or a deletion (an empty payload) if the topic has none."""
         return retained_now(self._broker.core, topic_name) or Message(topic_name, b"", 1, True, b"")
 
     def _lacks(self, message: Message) -> bool:
@@ -168,7 +172,7 @@ class RetainedQueue:
         return feed in self._positions.logs and self._positions.logs[feed].is_pending(message.offset)
 
     def matching(self) -> list[bytes]:
-        """Return the topics with a retained message that a filter matches, also those that a rule excludes."""
+        """Return the retained topics that match an outbound filter, including topics that `exclude` removes."""
         retained = self._broker.core.retained
         return [name for rule in self._rules for name in retained.find(rule.topic_filter)]
 

@@ -1,10 +1,10 @@
-"""Know which retained values of this broker the other ones have got. Owner: the event loop.
+"""Record which retained values a bridge has delivered to each remote broker. Owner: the event loop.
 
     R/<bridge>                              the bridge keeps these records; earlier releases had none
     R/<bridge> NUL <address> NUL <topic>    what that broker has got last: a digest of its name for the topic and of the
                                             payload, and `e` if the value expires; or `?` for any value
 
-They are stored together with the positions, so they also agree after a crash or a restore.
+The records are stored together with the positions, so the two agree even after a crash or a restore.
 """
 
 from collections import defaultdict
@@ -29,7 +29,7 @@ from .value_records import ValueRecords
 _UNKNOWN = b"?"
 _EXPIRES = b"e"
 _DIGEST_BYTES = 8
-MIN_SWEEP = 1000  # records; with fewer, those of expired values stay
+MIN_SWEEP = 1000  # records of expired values are deleted only if there are more records than this
 
 
 class _Sent(NamedTuple):
@@ -46,7 +46,7 @@ class RemoteValues:
         self, positions: Positions, name: str, rules: Sequence[TopicRule], incoming: ValueRecords | None = None
     ) -> None:
         self.address = ""
-        self.on_their_way: dict[bytes, _Sent] = {}  # the newest one of each topic, on this connection
+        self.on_their_way: dict[bytes, _Sent] = {}  # each topic's newest unacknowledged value on this connection
         self._positions = positions
         self._core = positions.broker.core
         self._rules = rules
@@ -68,7 +68,7 @@ class RemoteValues:
         self.address = address
 
     def start_keeping(self) -> None:
-        """Record that the values are known from now on."""
+        """Mark the records as complete, so that `UnrecordedValues` doesn't reconstruct them again."""
         self.is_kept = True
 
     def _digest(self, topic_name: bytes, payload: bytes) -> bytes:
@@ -84,16 +84,19 @@ class RemoteValues:
             self._records[self.address][topic_name] = record
 
     def has(self, topic_name: bytes, payload: bytes) -> bool:
-        """Return whether the other broker has got a payload last. If that is empty: whether it needs no deletion."""
+        """Return whether `payload` is the last value delivered on a topic.
+
+        For an empty payload, return whether the other broker needs no deletion.
+        """
         record = self._records[self.address].get(topic_name)
         if record is None:
             return not payload
         if not payload:
-            return record[_DIGEST_BYTES:] == _EXPIRES  # the other broker deletes it by itself
+            return record[_DIGEST_BYTES:] == _EXPIRES  # the value expires without a deletion
         return record[:_DIGEST_BYTES] == self._digest(topic_name, payload)
 
     def doubt(self, topic_name: bytes) -> None:
-        """Record that the other broker may retain any value on a topic."""
+        """Record that the other broker's retained value on a topic is unknown."""
         self._set(topic_name, _UNKNOWN)
 
     def sent(self, topic_name: bytes, track: SourceTrack, offset: int, payload: bytes, head: Head) -> None:
@@ -113,7 +116,7 @@ class RemoteValues:
                 self._incoming.note_delivered(topic_name, payload, head.properties, expires_here=head.expires_here)
 
     def note(self, topic_name: bytes, payload: bytes, *, expires: bool = False) -> None:
-        """Record a value that the other broker needs no more. With an empty payload, the topic is forgotten."""
+        """Record a value that needn't be sent to the other broker again. An empty payload removes the topic's record."""
         self._set(topic_name, self._digest(topic_name, payload) + _EXPIRES * expires if payload else None)
 
     def _sweep(self) -> None:
@@ -123,7 +126,7 @@ class RemoteValues:
         self._sweep_at = max(MIN_SWEEP, 2 * len(self._records[self.address]))
 
     def store(self) -> None:
-        """Store the changes. `Positions` calls it before it stores the positions behind their messages."""
+        """Store the changed records. `Positions` calls this first, so that no stored position is ahead of the records."""
         if len(self._records[self.address]) > self._sweep_at:
             self._sweep()
         storage = self._core.storage
@@ -131,7 +134,7 @@ class RemoteValues:
         for address, topic_name in self._changed:
             record = self._records[address].get(topic_name)
             if record is not None and topic_name.startswith(b"$SYS/"):
-                record = _UNKNOWN  # they keep changing, and an idle gateway must not write
+                record = _UNKNOWN  # `$SYS` values keep changing, and an idle gateway must not write to disk
             wanted.append((b"%b\0%b\0%b" % (self._key, address.encode(), topic_name), record))
         self._changed = set()
         if puts := [(key, record) for key, record in wanted if storage.meta.get(key) != record]:

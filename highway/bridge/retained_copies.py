@@ -1,9 +1,9 @@
-"""Tell the retained messages that a SUBSCRIBE brings ("copies") from new messages, if the other broker doesn't.
+"""Distinguish the retained messages that a SUBSCRIBE returns ("copies") from new messages of a third-party broker.
 
-A bridge asks for the RETAIN flag as it was published, so a copy looks like a new reading with the same value. Only its
-place tells it: after the SUBACK, each retained topic of the filter comes once, before its new messages. This holds if
-no older message waits in the session, and only until the other broker has sent all that it had. In doubt a message
-counts as new, because a repetition does less harm than a loss.
+A bridge asks for the RETAIN flag as it was published, so a copy looks like a new reading with the same value. Only the
+order identifies a copy: after the SUBACK, each retained topic of the filter arrives once, before that topic's new
+messages. This holds if no older message waits in the session, and only until the other broker has sent all copies. In
+doubt a message counts as new, because a duplicate does less harm than a loss.
 
 Owner: the event loop.
 """
@@ -19,19 +19,23 @@ from highway.mqtt.topics import matches
 
 from .connection import Connection
 
-FEW_MESSAGES = 20  # the window of mosquitto. With a larger one, a backlog leaves more unacknowledged most of the time
-ROOMY_ROUNDS = 10  # in a row, on a link that is never quiet
+# mosquitto's default window. A broker with a larger window and a backlog usually has more than this many messages
+# unacknowledged.
+FEW_MESSAGES = 20
+# On a busy link, the queue counts as empty after this many consecutive round trips with a partly unused window.
+ROOMY_ROUNDS = 10
 MAX_ROUNDS = 1000
 
 
 class Patience(NamedTuple):
     """How sure the bridge wants to be that a queue is empty."""
 
-    pause_s: float  # between round trips, because a broker may answer a ping while it reads messages from its disk
-    quiet_rounds: int  # in a row
+    # The pause between pings, needed because a broker may answer a ping while it reads messages from disk.
+    pause_s: float
+    quiet_rounds: int  # the number of consecutive round trips that must bring no message
 
 
-# An early end of the backlog could cost a reading. An early end of the copies only repeats one.
+# Assuming too early that the backlog has ended could lose a reading. For retained copies, it only causes a duplicate.
 FOR_BACKLOG = Patience(pause_s=0.1, quiet_rounds=4)
 FOR_COPIES = Patience(pause_s=0, quiet_rounds=1)
 
@@ -40,7 +44,7 @@ FOR_COPIES = Patience(pause_s=0, quiet_rounds=1)
 class _Wait:
     then: Callable[[bool], None]
     patience: Patience
-    received: int  # at the end of the last round
+    received: int  # `RemoteQueue.received` at the end of the last round trip
     rounds: int = 0
     quiet_rounds: int = 0
     roomy_rounds: int = 0
@@ -49,17 +53,17 @@ class _Wait:
 class RemoteQueue:
     """The messages that wait for one connection at the other broker.
 
-    MQTT can't ask for their number. But a broker sends what its window allows, and answers a ping behind that. So the
-    queue is empty if round trips bring no message, or if they leave room in the window.
+    MQTT has no request for their number. But a broker sends as many messages as its window allows before it answers a
+    ping. The queue is therefore empty if round trips bring no message, or leave part of the window unused.
     """
 
     def __init__(self, connection: Connection, when_acknowledged: Callable[[Callable[[], None]], None]) -> None:
         """`when_acknowledged` calls back once all messages so far are acknowledged."""
-        self.received = 0  # messages
+        self.received = 0  # counts the messages of any QoS
         self._connection = connection
         self._when_acknowledged: Callable[[Callable[[], None]], None] | None = when_acknowledged
-        self._to_acknowledge = self._acknowledged = 0  # messages with QoS 1
-        self._window = 1  # the most that the other broker has had unacknowledged at a ping
+        self._to_acknowledge = self._acknowledged = 0  # both count QoS 1 messages
+        self._window = 1  # estimates the other broker's window: the most unacknowledged messages at any ping
 
     def note_message(self, packet: PublishPacket) -> None:
         self.received += 1
@@ -101,18 +105,17 @@ class RemoteQueue:
 
 
 class RetainedCopies:
-    """The copies that one connection still expects."""
+    """Tracks which retained messages a connection still expects in response to its SUBSCRIBE packets."""
 
     def __init__(self, queue: RemoteQueue, *, has_session: bool) -> None:
         self._queue = queue
         self._may_have_backlog = has_session
         self._postponed: list[Callable[[], None]] = []
-        self._expected: list[
-            tuple[bytes, set[bytes]]
-        ] = []  # the filter of each SUBSCRIBE, and the topics that have come
+        # For each SUBSCRIBE: its filter, and the topics whose retained message has arrived.
+        self._expected: list[tuple[bytes, set[bytes]]] = []
 
     def after_backlog(self, subscribe: Callable[[], None]) -> None:
-        """Call `subscribe` once the messages have arrived that have waited in the session, or if that can't be told."""
+        """Call `subscribe` once the session's queued messages have arrived, or after MAX_ROUNDS round trips."""
         if not self._postponed:
             self._queue.when_empty(FOR_BACKLOG, self._end_backlog)
         self._postponed.append(subscribe)
@@ -125,14 +128,14 @@ class RetainedCopies:
             subscribe()
 
     def close(self) -> None:
-        """Subscribe to nothing more."""
+        """Cancel the postponed subscriptions, and stop pinging."""
         self._postponed.clear()
         self._queue.close()
 
     def expect(self, topic_filter: bytes) -> None:
-        """Note the SUBACK of a subscription that brings copies."""
+        """Start expecting a filter's retained messages. Call this at the SUBACK."""
         if self._may_have_backlog and self._queue.received:
-            return  # the first message of a topic may be one that has waited
+            return  # a topic's first message may come from the session's backlog, and must not be taken for a copy
         self._may_have_backlog = False
         self._expected.append((topic_filter, set()))
         self._queue.when_empty(FOR_COPIES, self._end_oldest)
@@ -141,7 +144,7 @@ class RetainedCopies:
         del self._expected[0]
 
     def take(self, packet: PublishPacket) -> bool:
-        """Return whether a message is a copy, which is then no longer expected."""
+        """Return whether a message is a retained copy. Each SUBSCRIBE accounts for one copy on each topic."""
         if not packet.retain:
             return False
         for topic_filter, arrived in self._expected:

@@ -1,4 +1,4 @@
-"""After a gap in the logs of another Highway, let this broker end with the retained values of that one.
+"""Synchronise the retained values with another Highway after a gap in that broker's logs.
 
 The gap may have had a new value, or a deletion. So the bridge subscribes to the retained messages again, and this broker
 ignores those that it has. When a bookmark shows that all were sent, the bridge deletes the values that haven't come.
@@ -23,7 +23,7 @@ from .local_client import client_prefix
 
 
 class RetainedRefresh:
-    """The retained values that one bridge has to fetch again. A round that a connection doesn't finish begins anew."""
+    """The retained values that one bridge has to fetch again. A refresh that a disconnect interrupts starts over."""
 
     def __init__(self, core: Core, bridge: str, section: BridgeSection) -> None:
         self._core = core
@@ -33,8 +33,8 @@ class RetainedRefresh:
         self._filters = {rule.topic_filter.decode() for rule in self._rules}
         self.outdated = self._filters.intersection(json.loads(core.storage.meta.get(self._key) or b"[]"))
         self.round: set[str] = set()  # the filters whose values were asked for
-        self._unfinished: set[str] = set()  # those of them whose values may still be on their way
-        self._received: set[bytes] = set()  # in this round, by the topic name here
+        self._unfinished: set[str] = set()  # the filters in `round` whose values may still be in transit
+        self._received: set[bytes] = set()  # the local names of the retained topics received in this round
 
     def _store(self) -> None:
         value = json.dumps(sorted(self.outdated)).encode() if self.outdated else None
@@ -47,13 +47,13 @@ class RetainedRefresh:
         self._store()
 
     def begin_round(self, topic_filters: Iterable[str]) -> None:
-        """Note that the retained messages of some filters are asked for now. Without any, only end the last round."""
+        """Start a refresh of some filters' retained messages. An empty `topic_filters` only ends the current refresh."""
         self.round = set(topic_filters)
         self._unfinished = set(self.round)
         self._received = set()
 
     def received(self, packet: PublishPacket) -> None:
-        """Note a message of the other broker."""
+        """Record a retained message that arrives during a refresh, so that its topic isn't deleted."""
         if self.round and packet.retain and (rule := rule_for(self._rules, packet.topic_name)):
             self._received.add(rule.rename(packet.topic_name))
 
@@ -75,7 +75,7 @@ class RetainedRefresh:
             self._store()
 
     def _deleted(self) -> list[bytes]:
-        """Return the other broker's names of the values that have come from it, and that it doesn't have any more."""
+        """Return the remote topic names of the fetched values that the other broker no longer retains."""
         retained, deleted = self._core.retained, []
         for rule in self._rules:
             if rule.topic_filter.decode() not in self.round:

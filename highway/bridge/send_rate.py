@@ -11,9 +11,9 @@ from collections import deque
 from highway.forwarding.window import Window
 
 ROUND_S = 1.0
-FIRST_SHARE = 0.75  # of the rate at which the other broker has throttled
-MAX_CAUTION = 16  # times the first period of caution
-MAX_DOUBLINGS = 20  # of the rate, after which there is no limit any more
+FIRST_SHARE = 0.75  # after throttling, sending resumes at this share of the rate that was throttled
+MAX_CAUTION = 16  # the ramp back to the throttled rate takes at most this many times `ack_timeout`
+MAX_DOUBLINGS = 20  # the rate limit is lifted after the rate has doubled this many times
 
 
 class Pace:
@@ -22,15 +22,16 @@ class Pace:
     def __init__(self, max_inflight: int, timeout_s: float) -> None:
         self.window = Window(max_inflight)
         self._timeout_s = timeout_s
-        self._answers: deque[tuple[float, int]] = deque()  # time and number, in the last round with any
+        # (time, message count) of the acknowledgements within one round of the latest.
+        self._answers: deque[tuple[float, int]] = deque()
         self._ceiling = 0  # messages in a round at which the other broker has throttled; 0 if there is no limit
         self._throttled_at = 0.0
         self._caution_s = 0.0  # the rate takes this long to get back to the ceiling, and then doubles in each round
         self.round_ends_at = 0.0
-        self._left = 0  # in this round
+        self._left = 0  # the number of messages that may still be sent in this round
 
     def room(self, now: float, *, is_answered: bool) -> float:
-        """Return how many messages the rate allows now. `is_answered` says that none is on its way."""
+        """Return how many messages the rate allows now. `is_answered` means that no message is in flight."""
         if self._ceiling and is_answered and now >= self.round_ends_at:
             self._begin_round(now)
         return self._left if self._ceiling else math.inf
@@ -56,7 +57,7 @@ class Pace:
             self._answers.popleft()
 
     def throttled(self, now: float) -> None:
-        """Lower the rate. Finding the limit costs a time-out, so each repetition postpones the next search."""
+        """Lower the rate. Hitting the limit can cost a timeout, so each repetition doubles the time to ramp back up."""
         taken = sum(count for _, count in self._answers)
         self._answers.clear()
         self._ceiling = max(1, taken, self._ceiling // 8)  # a round may fail early for another reason

@@ -32,7 +32,7 @@ from .local_client import CANNOT_STORE, FORGOTTEN, Command, LocalClient
 
 logger = logging.getLogger("highway.bridge")
 
-# The stored state is in memory. Beyond these limits, the oldest messages count as lost.
+# The key-value store is held in memory. Beyond these limits, the oldest dead letters are dropped and count as lost.
 MAX_MESSAGES = 10_000
 MAX_BYTES = 16 * 1024 * 1024
 AT_ONCE = 100  # messages that are retried with one sync
@@ -41,7 +41,7 @@ _NO_IDENTITIES = (b"", identity(RESTORING, 0))
 
 
 class _Copy(NamedTuple):
-    command: Command  # without its topic here, which the rules decide at the retry
+    command: Command  # the local topic name isn't stored, because the rules may change before the retry
     commit_ms: int
     reason: str
 
@@ -63,17 +63,17 @@ def refused_topics(state: KeyValues) -> Iterator[tuple[bytes, str, bytes]]:
     """Yield the key, the bridge and the topic on the other broker for each kept message."""
     for key, value in state.items(BRIDGE_FETCHED):
         bridge, _, number = key.removeprefix(BRIDGE_FETCHED).partition(b"\0")
-        if number:  # the key without one has the bookmarks
+        if number:  # the key without a number holds the bookmarks
             yield key, bridge.decode(), _decode(value).command.remote_name
 
 
 def _new_identity() -> bytes:
-    """Return an identity by which a crash during a retry doesn't store a message twice."""
+    """Return a unique identity, so that a retry that is repeated after a crash doesn't store the message twice."""
     return identity(f"set aside/{secrets.token_hex(8)}", 0)
 
 
 class SetAside:
-    """The refused messages of one bridge."""
+    """The incoming dead letters of one bridge."""
 
     def __init__(self, broker: Broker, bridge: str, positions: Positions, counters: Counters) -> None:
         self._broker = broker
@@ -83,7 +83,8 @@ class SetAside:
         self._counters = counters
         self._prefix = BRIDGE_FETCHED + bridge.encode() + b"\0"
         stored = sorted(self._core.storage.meta.items(self._prefix))
-        self._keys = {_decode(value).command.identity: key for key, value in stored}  # by identity, the oldest first
+        # Maps each dead letter's identity to its key, oldest first.
+        self._keys = {_decode(value).command.identity: key for key, value in stored}
         self._bytes = sum(len(value) for _, value in stored)
         self._last_number = int.from_bytes(stored[-1][0][-8:], "big") if stored else 0
 
@@ -93,7 +94,7 @@ class SetAside:
     def add(self, command: Command, reason: str) -> None:
         """Keep and count a message. The caller must wait for a sync before it acknowledges the message."""
         if command.identity in self._keys:
-            return  # it was resent
+            return  # the other broker has resent a message that is already a dead letter
         if command.identity in _NO_IDENTITIES:
             command = command._replace(identity=_new_identity())
         self._counters.skipped += 1
@@ -127,14 +128,14 @@ class SetAside:
         return _decode(value)
 
     def discard(self, name: bytes) -> None:
-        """Delete the copy of the message with an identity, if there is one."""
+        """Delete the dead letter whose identity is `name`, if there is one."""
         key = self._keys.pop(name, None)
         if key is not None:
             self._bytes -= len(self._core.storage.meta.get(key) or b"")
             self._core.store([(key, None)])
 
     def _replace(self, name: bytes, copy: _Copy) -> None:
-        """Store a changed copy under the same key, so that a crash leaves one of the two."""
+        """Overwrite a dead letter under the same key, so that a crash leaves either the old or the new version."""
         key = self._keys[name]
         self._bytes -= len(self._core.storage.meta.get(key) or b"")
         self._put(copy.command.identity, key, copy.encode())
@@ -176,7 +177,8 @@ class SetAside:
         code = await answer
         if code in MQTT_ACCEPTED:
             self.discard(name)
-        elif code == FORGOTTEN and name in self._keys:  # but it is known not to be stored
+        elif code == FORGOTTEN and name in self._keys:
+            # The sequence is too old to deduplicate, but a dead letter was never stored, so a new identity is safe.
             renamed = copy.command._replace(identity=_new_identity())
             self._replace(name, copy._replace(command=renamed))
             await self._retry(client, rules, renamed.identity)

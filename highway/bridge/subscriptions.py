@@ -1,4 +1,4 @@
-"""Keep the subscriptions of a bridge on the other broker. A refused one is tried again, and stops nothing else.
+"""Maintain a bridge's subscriptions on the other broker. A refused subscription is retried, and blocks nothing else.
 
 A filter that the configuration doesn't have any more ends only when the wanted ones that overlap it have taken over, so
 that their common topics lose nothing.
@@ -41,12 +41,14 @@ from .retained_refresh import RetainedRefresh
 
 logger = logging.getLogger("highway.bridge")
 
-MAX_CLOSED = 3  # connections in a row that end without the answer to a SUBSCRIBE, before that counts as a refusal
-GAP_TOPICS = b"$gap/"  # another Highway reports there what it has deleted before the bridge got it
+MAX_CLOSED = 3  # a SUBSCRIBE counts as refused if this many consecutive connections close without its SUBACK
+GAP_TOPICS = b"$gap/"  # on these topics, another Highway reports messages that it deleted before delivering them
 MAX_REMEMBERED_GAPS = 100
-# Without messages, one filter gets a new bookmark so often. An old one costs a longer search, and a larger count of `lost`.
+# An idle bridge renews one filter's bookmark at this interval. Resuming at an old bookmark takes a longer search, and
+# overstates `lost`.
 IDLE_RENEWAL_S = 3600.0
-# Bookmarks follow commands at once. Beyond this number, they do so once for each `keepalive`, which saves bytes.
+# Bookmarks are renewed right after commands arrive. After a burst of this many renewals, the bridge renews only once
+# per `keepalive`, which saves bandwidth.
 QUICK_RENEWALS = 10
 _ALWAYS, _IF_NEW = 0, 1  # Retain Handling
 
@@ -73,15 +75,16 @@ class Subscriptions:
         self._retries = Backoff(*section.backoff)
         self._packet_ids = cycle(range(STATE_PACKET_ID + 1, 65_536))
         self._unanswered: dict[int, str] = {}  # filters by packet id
-        self.asked_at = 0.0  # none of these was sent before this time
-        self._closings: dict[str, int] = {}  # by filter
+        self.asked_at = 0.0  # no unanswered request was sent before this monotonic time
+        self._closings: dict[str, int] = {}  # counts for each filter the disconnects while its SUBSCRIBE was unanswered
         self._confirmed: set[str] = set()  # filters that the session has with their present options
-        self._gaps: deque[tuple[bytes, int, int]] = deque(maxlen=MAX_REMEMBERED_GAPS)  # a notice may be resent
+        # Remembers the counted gaps, because a gap notice may be resent.
+        self._gaps: deque[tuple[bytes, int, int]] = deque(maxlen=MAX_REMEMBERED_GAPS)
         self._has_one_address = len(section.addresses) == 1
         self._in_turn = cycle(self.wanted)
-        # Of the present connection. Times are monotonic.
+        # The remaining attributes describe the current connection. Times are monotonic.
         self._peer = Peer()
-        self._obsolete: set[str] = set()  # filters
+        self._obsolete: set[str] = set()  # subscribed filters that are no longer configured
         self._fetching: set[str] = set()  # filters whose SUBACK will be followed by retained messages
         self._moved: set[str] = set()  # filters whose bookmark is missing, or behind their messages
         self._received_at = self._renewed_at = 0.0
@@ -115,7 +118,7 @@ class Subscriptions:
             self._confirmed.clear()
         self._obsolete = {*granted, *self._bookmarks.of(peer.highway)} - self.wanted.keys()
         self._end_obsolete(connection)
-        if self.wanted and peer.is_current:  # first, because a bookmark may be in a gap
+        if self.wanted and peer.is_current:  # subscribe to gap notices first, because a bookmark may point into a gap
             notices = SubscribePacket(next(self._packet_ids), [Subscription(GAP_TOPICS + b"#", 1)])
             connection.write(notices.encode(connection.version))
         for topic_filter in self.wanted:
@@ -127,14 +130,15 @@ class Subscriptions:
         subscribe = partial(self._subscribe, connection, topic_filter)
         is_in_session = self._peer.has_session and topic_filter in self._positions.memory.subscriptions
         if inbound is not None and is_in_session and self._brings_unmarked_copies(connection, topic_filter):
-            # They would mix with the messages that have waited. Meanwhile, the old subscription brings the new ones.
+            # The retained messages would be indistinguishable from the session's backlog, so wait. The existing
+            # subscription delivers new messages meanwhile.
             inbound.copies.after_backlog(subscribe)
         else:
             subscribe()
 
     def _has_fetched(self, topic_filter: str) -> bool:
-        """Return whether the retained messages of a filter have come. They come once, and not after every outage."""
-        # The session doesn't tell, because a new gateway may find that of an old one.
+        """Return whether a filter's retained messages were fetched: ever, or with `resubscribe` on this connection."""
+        # An existing session proves nothing, because a replacement gateway may inherit its predecessor's session.
         fetched = self._confirmed if self._section.resubscribe else self._positions.memory.subscriptions
         return topic_filter in fetched
 
@@ -145,7 +149,7 @@ class Subscriptions:
         return connection.version != V5 or not self._peer.has_session or not self._has_fetched(topic_filter)
 
     def _forget(self) -> None:
-        """Begin like a new bridge, which has missed nothing."""
+        """Forget the subscriptions and bookmarks, so that the bridge asks for no missed messages."""
         self._positions.memory.subscriptions.clear()
         for topic_filter in self._bookmarks.of(self._peer.highway):
             self._bookmarks.remove(self._peer.highway, topic_filter)
@@ -166,7 +170,7 @@ class Subscriptions:
             )
 
     def received(self, packet: PublishPacket) -> None:
-        """Note a message of the other broker."""
+        """Count a gap notice, or mark the bookmarks of the filters that match a message as due for renewal."""
         if packet.topic_name.startswith(GAP_TOPICS):
             self._note_gap(packet)
         elif matching := [one for one in self.wanted if matches(one.encode(), packet.topic_name)]:
@@ -180,7 +184,7 @@ class Subscriptions:
             notice = json.loads(packet.payload)
             first, last, reason = int(notice["from"]), int(notice["to"]), notice["reason"]
         except (ValueError, KeyError, TypeError):
-            return  # on a broker of another make, the topic has no special meaning
+            return  # on a third-party broker, the topic has no special meaning
         if counts_as_lost(reason) and (count := self._count_new(packet.topic_name, first, last)):
             self._gaps.append((packet.topic_name, first, last))
             self._moved.update(self.wanted)
@@ -220,7 +224,8 @@ class Subscriptions:
         self._moved |= outdated  # only a new bookmark shows that retained messages were sent
         if not outdated or self._refresh.round:
             return
-        # Those that a new subscription is still getting may leave out topics, and so would the new request.
+        # Skip filters whose first retained messages are still arriving. That delivery may omit topics, and a new
+        # request would omit them too.
         bookmarks = self._own_bookmarks()
         self._refresh.begin_round(one for one in outdated if follows_retained(bookmarks.get(one, "")))
         for topic_filter in self._refresh.round:
@@ -253,8 +258,9 @@ class Subscriptions:
             return False
         if self._peer.has_bookmarks:
             return topic_filter in self._own_bookmarks()
-        # An earlier Highway drops what waits for a filter when that ends. Other brokers have a queue for the session.
-        # Only a later packet shows that no large message is on its way.
+        # An earlier Highway drops a filter's queued messages at the UNSUBSCRIBE, so wait until no message has come for
+        # `ack_timeout`. Silence could be a large message in transit, so a later packet must confirm the pause.
+        # Third-party brokers keep the session's queue.
         return not self._peer.highway or connection.packet_at - self._received_at > self._section.ack_timeout / 1000
 
     def _subscribe(self, connection: Connection, topic_filter: str, *, wants_retained: bool = False) -> None:
@@ -274,7 +280,8 @@ class Subscriptions:
         packet = SubscribePacket(self._ask(topic_filter), [subscription], self._properties_for(topic_filter))
         if peer.has_bookmarks and len(packet.encode(V5)) > peer.max_packet_bytes:
             packet = SubscribePacket(packet.packet_id, [subscription], Properties())
-            packet.properties.add_user_property(BOOKMARK, "")  # it is refused if the other broker has needed one
+            # The real bookmark doesn't fit; the other broker reports the empty one as refused if it needed a bookmark.
+            packet.properties.add_user_property(BOOKMARK, "")
         connection.write(packet.encode(connection.version))
 
     def _properties_for(self, topic_filter: str) -> Properties:
@@ -323,7 +330,7 @@ class Subscriptions:
         self._positions.store_memory()
 
     def _take_bookmark(self, packet: SubackPacket, topic_filter: str, inbound: Inbound) -> None:
-        if not self._unanswered:  # so the other broker has the newest name
+        if not self._unanswered:  # all requests are answered, so the other broker has the newest visit id
             self._bookmarks.visited(self._peer.highway)
         if packet.properties.first_user_property(REFUSED):
             self._count_lost_session()
@@ -336,7 +343,7 @@ class Subscriptions:
             self._moved.add(topic_filter)
 
     def closed(self) -> None:
-        """Note that the other broker has closed the connection. Some refuse a subscription in this way."""
+        """Count a disconnect against the oldest unanswered SUBSCRIBE, because some brokers refuse by disconnecting."""
         topic_filter = next((each for each in self._unanswered.values() if each in self.wanted), None)
         if topic_filter is not None:
             self._closings[topic_filter] = self._closings.get(topic_filter, 0) + 1
@@ -349,4 +356,4 @@ class Subscriptions:
             self._refresh.begin_round(())  # the other filters must not wait for this one
         if self.refused.pop(topic_filter, None) != reason:
             logger.warning("the other broker refused a subscription to %r: %s", topic_filter, reason)
-        self.refused[topic_filter] = reason  # at the end, so that the others are tried first
+        self.refused[topic_filter] = reason  # reinserted last, so that the other refused filters are retried first

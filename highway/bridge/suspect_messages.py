@@ -18,7 +18,7 @@ from highway.mqtt import PINGREQ
 from .connection import Connection, ConnectionFailedError
 from .outbound import Flight, Outbound
 
-MAX_STRIKES = 6  # connections in a row
+MAX_STRIKES = 6  # a suspect message counts as refused after it has ended this many consecutive connections
 MAX_PING_BYTES = 1024 * 1024  # a link that carries this much counts as healthy
 PINGS_AT_ONCE = 4096
 
@@ -27,18 +27,19 @@ class RefusalDetector:
     """Watches the suspect message of one bridge over several connections."""
 
     def __init__(self, prompt_s: float) -> None:
-        """A broker that refuses a message closes within `prompt_s`; one that is busy may be cut off later."""
+        """A disconnect counts as a refusal only within `prompt_s` of a message's arrival. Later ones may be overload."""
         self._prompt_s = prompt_s
         self._suspect: Flight | None = None
         self._strikes = 0
         self._is_checked = False  # whether this connection has proved healthy
-        self._prompt_until: float | None = None  # monotonic time; unknown if the speed of the link is
+        # The monotonic deadline for a disconnect to count as a refusal; None if the link's speed wasn't measured.
+        self._prompt_until: float | None = None
 
     async def check(self, connection: Connection) -> Reader | None:
-        """Test a new connection if there is a suspect, and return its reader."""
+        """Test a new connection with pings if a message is suspect, and return that message's reader."""
         if self._suspect is None:
             return None
-        strikes, self._strikes = self._strikes, 0  # they only count if the check ends well
+        strikes, self._strikes = self._strikes, 0  # the strikes are restored only if all pings are answered
         is_loaded = strikes % 2 == 1
         left = min(2 * self._suspect.size, MAX_PING_BYTES) // len(PINGREQ) if is_loaded else 1
         began = time.monotonic()
@@ -53,7 +54,10 @@ class RefusalDetector:
         return self._suspect.reader
 
     def judge(self, error: ConnectionFailedError, outbound: Outbound, *, gives_reasons: bool) -> bool:
-        """Learn from a failed connection, and refuse the suspect if it is the cause. Return whether it seems to be."""
+        """Analyse a failed connection, and refuse the suspect message once it is proven to be the cause.
+
+        Return whether the suspect message, and not the link, seems to have caused the failure.
+        """
         was_checked, self._is_checked = self._is_checked, False
         before, self._suspect = self._suspect, None
         strikes, self._strikes = self._strikes, 0

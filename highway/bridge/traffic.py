@@ -10,11 +10,11 @@ _BYTES_ACKED = struct.Struct("120xQ")  # tcpi_bytes_acked in `struct tcp_info`, 
 
 
 class Traffic:
-    """The bytes of one connection."""
+    """The byte counters of one connection."""
 
     def __init__(self, transport: asyncio.WriteTransport) -> None:
         self.written = 0
-        self.received = 0  # without the answers to pings
+        self.received = 0  # excludes PINGRESP packets
         self._transport = transport
         self._delivered = 0
         self._acknowledged = self._acknowledged_by_tcp()
@@ -24,7 +24,7 @@ class Traffic:
         before, self._acknowledged = self._acknowledged, self._acknowledged_by_tcp()
         if before is None or self._acknowledged is None:
             return self.written - self._transport.get_write_buffer_size()
-        # TLS and WebSocket add bytes of their own.
+        # TCP also counts the overhead of TLS and WebSocket, so its count may exceed the bytes written.
         self._delivered = min(self.written, self._delivered + self._acknowledged - before)
         return self._delivered
 

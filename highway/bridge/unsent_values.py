@@ -13,21 +13,25 @@ from highway.forwarding.sources import SCAN_RECORDS
 from highway.record_fields import COMMIT_MS
 from highway.storage import FLAG_RETAIN, Record
 
-MAX_APPEND_MS = 1000  # from the time of a retained value to the commit time of its message
+MAX_APPEND_MS = 1000  # a message's commit time is at most this much later than the `stored_ms` of its retained value
 
 
 def is_unsent(track: SourceTrack, offset: int) -> bool:
-    """Return whether a message exists, and is unread, on its way, waiting or set aside."""
+    """Return whether a message exists, and is unread, in flight, waiting for a retry, or a dead letter."""
     return offset >= track.source.start and (track.is_pending(offset) or offset in track.refusals.aside)
 
 
 class UnsentValues:
-    """A deletion has no offset, nor has a value after a restart. Their messages are searched among the unsent ones."""
+    """Finds the retained values whose messages are still waiting in a log.
+
+    A deletion has no known offset, and neither has a value after a restart. Both need a search of the unsent messages.
+    """
 
     def __init__(self, positions: Positions) -> None:
         self._positions = positions
         self._logs = positions.broker.logs
-        self._found: dict[Message, tuple[SourceTrack, int]] = {}  # by the last call, so that a search isn't repeated
+        # Caches the search results of the last call of `among`.
+        self._found: dict[Message, tuple[SourceTrack, int]] = {}
 
     async def among(self, messages: Sequence[Message]) -> set[bytes]:
         """Return the topics of those messages that are still to be sent from a log."""
@@ -89,6 +93,6 @@ async def _unsent_batches(track: SourceTrack) -> AsyncIterator[Sequence[Record]]
         try:
             records, offset = await track.source.read(offset, end, SCAN_RECORDS)
         except StorageError:
-            return  # a repetition is better than a missing value
+            return  # the values are then sent separately; a duplicate is better than a missing value
         yield records
         await asyncio.sleep(0)

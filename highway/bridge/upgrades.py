@@ -1,4 +1,4 @@
-"""What only earlier releases need: their queued messages, and what they sent or stored without today's records.
+"""Compatibility with earlier releases: their queued messages, and what they sent or stored without today's records.
 
 Owner: the event loop.
 """
@@ -42,7 +42,7 @@ class LeftOver:
         self.source = QueueSource("$topics")
         self._core = broker.core
         self._track = positions.add_queue(self.source, goes_first=True)
-        self._keys: list[bytes] = []  # by offset in the queue
+        self._keys: list[bytes] = []  # the stored key of each message, indexed by its offset in the queue
         for key, value in sorted(broker.core.storage.meta.items(OLD_BRIDGE_QUEUE + name.encode() + b"\0")):
             self.source.append(*decode_queued(value))
             self._keys.append(key)
@@ -56,7 +56,7 @@ class LeftOver:
 
 
 class UnrecordedValues:
-    """The retained values that an earlier release has sent. It kept no `RemoteValues`."""
+    """Reconstructs `RemoteValues` after an upgrade from a release that didn't record the retained values it sent."""
 
     def __init__(
         self, rules: list[TopicRule], positions: Positions, retained: RetainedQueue, values: RemoteValues
@@ -69,14 +69,14 @@ class UnrecordedValues:
             values.start_keeping()  # nothing was sent so far
 
     async def adopt(self, addresses: Sequence[str]) -> None:
-        """Record the values, once. The logs must be open."""
+        """Reconstruct the records, unless that is already done. Call `Positions.look_for_logs` first."""
         values, memory = self._values, self._positions.memory
         if values.is_kept:
             return
         topic_names = [name for name in self._retained.matching() if rule_for(self._rules, name) is not None]
         messages = [self._retained.current(name) for name in topic_names]
         unsent = await self._retained.unsent.among(messages)
-        if self._values.is_kept:  # by another call, in the meantime
+        if self._values.is_kept:  # a concurrent call has finished during the await
             return
         for address in memory.peers or addresses:
             values.select(address)
@@ -94,15 +94,17 @@ class UnrecordedValues:
 def was_stored_before_upgrade(
     broker: Broker, remote_name: str, topic_name: bytes, digest: str, *, generation: str, sequence: int
 ) -> bool:
-    """Return whether version 1 has stored a message of the Highway `remote_name`. `digest` stands for its topic there.
+    """Return whether a message of the Highway `remote_name` was stored under version 1 of the bridge protocol.
 
-    That version named each message by the first generation of the other broker, which is `remote_name`.
+    That version's producer id was the other broker's first generation (`remote_name`) and the remote topic's `digest`.
     """
     feed = broker.logs.find(topic_name)
     if not isinstance(feed, Feed):
         return False
     earlier = NO_REQUESTS._replace(producer=f"{remote_name}/{digest}")
     is_stored = broker.dispatcher.producers.stored(feed.log.name, earlier).has(sequence)
-    if is_stored is None:  # it is older than the remembered ones, and one generation arrives in order
+    if is_stored is None:
+        # The sequence is too old to be remembered. A generation's messages arrive in order, so one of the first
+        # generation was stored.
         return generation == remote_name
     return is_stored

@@ -21,12 +21,12 @@ class WebSocket:
         uri = WebSocketURI(secure=False, host=host, port=port, path=WEBSOCKET_PATH, query="")
         self._protocol = WebSocketProtocol(uri, subprotocols=[Subprotocol("mqtt")], max_size=None)
         self._protocol.send_request(self._protocol.connect())
-        self._unsent = b""  # until the handshake is done
+        self._unsent = b""  # holds outgoing data until the handshake is done
 
     def encode(self, data: bytes = b"") -> bytes:
         """Return the next bytes to send: what the protocol has to send, then `data` in a frame.
 
-        Until the handshake is done, the result doesn't contain `data`, which comes with a later one.
+        Until the handshake is done, `data` is held back, and a later call returns it.
         """
         self._unsent += data
         if self._unsent and self._protocol.state is State.OPEN:
@@ -45,7 +45,7 @@ class WebSocket:
         return b"".join(frame.data for frame in frames if frame.opcode in (Opcode.BINARY, Opcode.CONT))
 
     def refusal_at_end(self) -> InvalidStatus | None:
-        """Return how the other side refused WebSocket, if that answer ends with the connection."""
+        """Handle the end of the stream. Return the HTTP refusal of the handshake, if the server sent one."""
         self._protocol.receive_eof()
         error = self._protocol.handshake_exc
         return error if isinstance(error, InvalidStatus) else None
