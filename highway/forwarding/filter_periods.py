@@ -49,7 +49,7 @@ class Period(NamedTuple):
 
 
 class FilterPeriods:
-    """All periods of one bridge or sink. It never changes: an edit returns a new one."""
+    """The filter periods of one bridge or sink. Instances are immutable: `edited` returns a new instance."""
 
     def __init__(self, periods: Iterable[Period]) -> None:
         self.periods = tuple(periods)
@@ -63,20 +63,21 @@ class FilterPeriods:
         return cls(map(Period, selectors))
 
     def edited(self, selectors: Sequence[Selector], added_ms: int, now_ms: int) -> "FilterPeriods":
-        """Return the periods for a configuration: its new selectors start at `added_ms`, and those that it lacks end now."""
+        """Return the periods after a configuration edit: added selectors start at `added_ms`, and removed ones end now."""
         wanted = set(selectors)
         periods = []
         for selector, from_ms, until_ms in self.periods:
             is_removed = until_ms is None and selector not in wanted
-            # After `highway migrate`, commit times come from another clock. A start in its future would skip new messages.
+            # After `highway migrate`, commit times come from another clock, and a start in the future would skip new
+            # messages.
             periods.append(Period(selector, min(from_ms, now_ms), now_ms if is_removed else until_ms))
         periods += [Period(selector, added_ms) for selector in sorted(wanted.difference(self.current))]
         return FilterPeriods(periods)
 
     def select(self, records: Sequence[Record], sought_ms: int) -> Sequence[Record]:
-        """Leave out the records whose topics were added after them. The caller still applies the current filters.
+        """Drop the records that no filter matched at their commit time. The caller still applies the current filters.
 
-        A seek asks for old messages, so the filters at `sought_ms`, the time of the last seek, decide for all before it.
+        A seek asks for old messages, so records from before the last seek (`sought_ms`) use the filters at that seek.
         """
         if not records or max(records[0][COMMIT_MS], sought_ms) >= self.last_added_ms:
             return records

@@ -30,24 +30,24 @@ logger = logging.getLogger("highway.bridge")
 
 TICK_S = 1.0
 CLOSE_TIMEOUT_S = 1.0
-STEADY_S = 60.0  # a connection that lasted this long was no failed attempt
-TOLERATED_LAG_S = 60.0  # beyond the expected lag; messages are sent in batches, so a few seconds are normal
-MAX_FRUITLESS = 3  # connections in a row that deliver nothing, before the next address is tried
-MAX_SHOWN_RUNS = 1000  # of offsets that are set aside
-MAX_SHOWN_TOPICS = 100  # that wait
-LASTING = ("expired", "skipped")  # counters of messages that the target lacks
+STEADY_S = 60.0  # a connection that has lasted this long resets the backoff
+TOLERATED_LAG_S = 60.0  # lag may exceed the expected lag by this much, because batching always adds a few seconds
+MAX_FRUITLESS = 3  # the next address is tried after this many consecutive connections that deliver nothing
+MAX_SHOWN_RUNS = 1000  # the status lists at most this many offset ranges of dead letters
+MAX_SHOWN_TOPICS = 100  # the status lists at most this many refused topics
+LASTING = ("expired", "skipped")  # these counters survive a restart, because they count undelivered messages
 
 
 @dataclass(slots=True)
 class Counters:
-    """Messages of one bridge or sink since the start; for those in `LASTING`, also before it."""
+    """The message counters of one bridge or sink. Only those in `LASTING` survive a restart."""
 
     acknowledged: int = 0
     expired: int = 0  # not sent because they are older than max_age, or than their Message Expiry Interval
     looped: int = 0  # not sent because they have crossed max_hops bridges
-    received: int = 0  # from the other broker
+    received: int = 0  # incoming messages from the other broker
     resent: int = 0
-    skipped: int = 0  # set aside, or without a value that a sink requires
+    skipped: int = 0  # dead letters, and messages without a value that a sink requires
     unconverted: int = 0  # values that don't fit their column of a sink, and messages with none of its fields
 
 
@@ -56,10 +56,10 @@ class StoppedError(Exception):
 
 
 class Forwarder(ABC):
-    """A bridge or a sink. It continues at stored positions, and its connection is kept up."""
+    """The base of bridges and sinks: resumes at stored positions, and reconnects after a failure."""
 
-    kind = "bridge"  # in messages
-    period_s = 0.0  # how long its own settings may hold a message back, such as until the next Parquet file
+    kind = "bridge"  # the word that log lines and errors use for this forwarder
+    period_s = 0.0  # how long the configuration may hold a message back, for example until the next Parquet file
 
     def __init__(
         self,
@@ -86,24 +86,26 @@ class Forwarder(ABC):
         self._sampled = 0
         self._oldest_ms: int | None = None  # commit time of the oldest unsent message
         self._wake = asyncio.Event()
-        self._is_reachable = False  # `_serve` sets it when the target has only failed because of one message
-        self._least_pause_s = 0.0  # `_serve` sets it when the target asks for a pause
+        self._is_reachable = False  # set by `_serve` if one message caused the failure, and the target works
+        self._least_pause_s = 0.0  # set by `_serve` if the target asks for a pause before the next attempt
         self._probes = Backoff(*section.backoff)
-        self._unblocked = 0  # topics up to the last tick
+        self._unblocked = 0  # the count of unblocked topics at the last tick
         self._is_closed = False
         self._restarting = asyncio.Lock()
         self._start()
 
     @property
     def title(self) -> str:
-        """Return its kind and its name, for messages."""
+        """Return the name for log lines and errors, such as "bridge central"."""
         return f"{self.kind} {self.name}"
 
     def _start(self) -> None:
         self._task = self._broker.core.tasks.keep(self.title, self._run)
 
     async def _stop(self) -> None:
-        while not self._task.done():  # the other side may not answer, or an error may replace the cancellation
+        # Cancel repeatedly, because the task's cleanup may hang on the target, or an error may replace the
+        # cancellation.
+        while not self._task.done():
             self._task.cancel()
             await asyncio.wait([self._task], timeout=CLOSE_TIMEOUT_S)
 
@@ -116,7 +118,7 @@ class Forwarder(ABC):
     # Commands of the operator.
 
     async def retry(self) -> int:
-        """Send all refused messages again, also those that were set aside; return their number. Raises StorageError."""
+        """Resend all refused messages, including dead letters, and return their number. Raises StorageError."""
         await self.positions.look_for_logs()
         for track in self.positions.tracks:
             if track.refusals:
@@ -125,11 +127,12 @@ class Forwarder(ABC):
         waiting = self.waiting
         self._probes.reset()
         self._wake.set()
-        await self.positions.store_durably(self.positions.logs)  # otherwise, a crash would set them aside again
+        # Otherwise a crash would turn the messages back into dead letters.
+        await self.positions.store_durably(self.positions.logs)
         return waiting
 
     async def seek(self, offsets: Mapping[Feed, int]) -> dict[str, int]:
-        """Disconnect, and continue at other offsets; return them by log. Raises StorageError."""
+        """Disconnect, and resume at other offsets. Return the new positions by log name. Raises StorageError."""
         async with self._restarting:
             if self._is_closed:
                 raise HighwayError(f"a reload has changed the {self.kind} {self.name}", "run the command again")
@@ -147,11 +150,11 @@ class Forwarder(ABC):
         return moved
 
     def _sought(self, logs: list[str]) -> None:
-        """Note that the positions in some logs were moved, before they are stored."""
+        """React to a seek in some logs. Called before the new positions are stored."""
         logger.info("%s %s: the operator has moved the position in %d logs", self.kind, self.name, len(logs))
 
     def pause(self, *, is_paused: bool) -> None:
-        """Disconnect until it is resumed, also after a restart; or connect again, also after it has stopped."""
+        """Pause or resume forwarding. A pause survives a restart, and resuming also restarts a stopped forwarder."""
         self.positions.memory.is_paused = is_paused
         self.positions.store_memory()
         if self.state == "stopped":
@@ -163,7 +166,8 @@ class Forwarder(ABC):
 
     async def _run(self) -> None:
         backoff = Backoff(*self.section.backoff)
-        number = fruitless = 0  # of the address, and of its connections in a row that delivered nothing
+        # The index of the current address, and the number of its consecutive connections that delivered nothing.
+        number = fruitless = 0
         while True:
             if not self._is_wanted():
                 await self._sleep(TICK_S)
@@ -177,12 +181,13 @@ class Forwarder(ABC):
                 backoff.reset()
                 number = fruitless = 0
             else:
-                # A single reset is no reason to leave an address.
+                # One broken connection is no reason to fail over to the next address.
                 fruitless += self.lag_records > 0
                 if not was_connected or fruitless >= MAX_FRUITLESS:
                     number, fruitless = (number + 1) % len(self._addresses), 0
             if has_failed:
-                delay_s = backoff.pause_s(grows=was_connected or number == 0)  # after all addresses had their turn
+                # While addresses are unreachable, the pause grows only once per round of all addresses.
+                delay_s = backoff.pause_s(grows=was_connected or number == 0)
                 delay_s = max(delay_s, self._least_pause_s)
                 self.state = "waiting"
                 where = f"{self.kind} {self.name}: {self.address}"
@@ -201,10 +206,12 @@ class Forwarder(ABC):
             logger.error("%s %s stopped: %s", self.kind, self.name, error)
         except HighwayError as error:
             self.error = str(error)
-            traceback.clear_frames(error.__traceback__)  # they refer to the tasks, and a task to this error
+            # Breaks a reference cycle: the frames refer to the tasks, and a task refers to this error.
+            traceback.clear_frames(error.__traceback__)
             return True
         except Exception as error:  # noqa: BLE001  the answer of one address may cause it, so the next one gets its turn
-            self.error = f"internal error ({type(error).__name__})"  # notifications quote it, so without the text
+            # Omits the error's text, because notifications quote this string.
+            self.error = f"internal error ({type(error).__name__})"
             self._broker.core.tasks.report(self.title, error, again_in_s=self.section.backoff[-1] / 1000)
             return True
         finally:
@@ -213,10 +220,10 @@ class Forwarder(ABC):
 
     @abstractmethod
     async def _serve(self) -> None:
-        """Connect, and forward until it is no longer wanted. Raises HighwayError if the connection fails."""
+        """Connect, and forward while `_is_wanted` is true. Raises HighwayError if the connection fails."""
 
     async def _sleep(self, seconds: float) -> None:
-        """Wait for some seconds, or until the bridge is paused or resumed."""
+        """Wait for some seconds, or until the operator pauses, resumes or retries."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._wake.wait()
@@ -238,8 +245,11 @@ class Forwarder(ABC):
     # Watching.
 
     async def tick(self) -> None:
-        """Look for new logs and deleted messages, store the positions, and measure. Call it once a second."""
-        with contextlib.suppress(StorageError):  # the next connect reports it
+        """Look for new logs and deleted messages, store the positions, and update rate and lag.
+
+        Call this once a second.
+        """
+        with contextlib.suppress(StorageError):  # the next connection attempt reports the error
             await self.positions.look_for_logs()
         for track in self.positions.tracks:
             track.count_deleted()
@@ -258,8 +268,8 @@ class Forwarder(ABC):
         return any(selector.selects(topic_name) for selector in self.positions.selectors)
 
     async def before_deletion(self, feed: Feed, end: int) -> None:
-        """Look at the unsent messages below `end`, so that `lost` won't count those on other topics."""
-        with contextlib.suppress(StorageError):  # then it counts all of them
+        """Examine the unsent messages below `end` before they are deleted, so that `lost` counts only forwarded topics."""
+        with contextlib.suppress(StorageError):  # after a failed read, `lost` counts the messages of all topics
             await self.positions.look_for_logs()
             if track := self.positions.logs.get(feed):
                 track.count_deleted()
@@ -287,12 +297,12 @@ class Forwarder(ABC):
 
     @property
     def set_aside(self) -> int:
-        """Return how many messages are set aside."""
+        """Return the number of dead letters."""
         return sum(len(track.refusals.aside) for track in self.positions.tracks)
 
     @property
     def is_failing(self) -> bool:
-        """Return whether its last attempt has failed, and it keeps trying."""
+        """Return whether the last attempt has failed, and the forwarder keeps trying."""
         return bool(self.error) and self.state in ("connecting", "connected", "waiting")
 
     def refusal(self) -> str:
@@ -321,7 +331,7 @@ class Forwarder(ABC):
 
     @property
     def lag_seconds(self) -> float:
-        """Return the age of the oldest of these messages."""
+        """Return the age of the oldest message that isn't forwarded yet."""
         if self._oldest_ms is None or not self.lag_records:
             return 0.0
         return self._broker.core.storage.time.age_ms(self._oldest_ms) / 1000
@@ -346,7 +356,7 @@ class Forwarder(ABC):
         lag = self.lag_records
         lag_bytes = 0  # an estimate, with the average size of the messages in each log
         for feed, track in self.positions.logs.items():
-            track.count_deleted()  # what has left the lag must be in `lost`
+            track.count_deleted()  # deleted messages no longer count as lag, so they must already count as `lost`
             log = feed.log
             messages = messages_between(log, log.log_start_offset, log.log_end_offset)
             lag_bytes += track.lag * (log.stored_bytes + log.journal_bytes) // max(1, messages)

@@ -1,4 +1,4 @@
-"""A set of offsets that takes a bit for each, in memory and in the broker's key-value store."""
+"""A set of offsets, kept as bitmaps in memory and in the broker's key-value store."""
 
 import re
 from bisect import bisect_left, insort
@@ -9,13 +9,13 @@ _PAGE_BYTES = PAGE // 8
 
 
 class OffsetSet:
-    """Offsets of one log, and for each page of them the last reason that was given."""
+    """A set of one log's offsets, divided into pages. Each page also keeps the last refusal reason added to it."""
 
     __slots__ = ("_bits", "_changed", "_count", "_pages", "_reasons")
 
     def __init__(self) -> None:
-        self._bits: dict[int, int] = {}  # by page; never 0
-        self._pages: list[int] = []  # the same keys, sorted
+        self._bits: dict[int, int] = {}  # maps each non-empty page to its bitmap
+        self._pages: list[int] = []  # the keys of `_bits`, sorted
         self._reasons: dict[int, str] = {}
         self._changed: dict[int, None] = {}
         self._count = 0

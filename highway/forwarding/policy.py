@@ -1,6 +1,6 @@
 """What bridges and sinks do when a target doesn't take a message. docs/bridges.md has the same table.
 
-Each target only says which failure its answer stands for. `refusals.Refusals` carries out the action.
+Each target only maps its response to a `Failure`. `refusals.Refusals` carries out the action.
 """
 
 import enum
@@ -24,10 +24,10 @@ class Action(enum.Enum):
 
     RECONNECT = "retry"  # connect again, and continue at the first message that isn't done
     WAIT = "wait"  # the topic waits, and its first message is tried again from time to time; other topics go on
-    SET_ASIDE = "set aside"  # the offset is kept for `highway bridge retry`; the topic goes on
+    SET_ASIDE = "set aside"  # the message becomes a dead letter for `highway bridge retry`; its topic continues
 
 
-# The action after each attempt to send a message. The last one also holds for all further attempts.
+# The action after the first, second and later failures of a message. The last action applies to all further failures.
 POLICY = {
     Failure.UNAVAILABLE: (Action.RECONNECT,),
     Failure.CORRECTABLE: (Action.WAIT,),
@@ -37,7 +37,7 @@ POLICY = {
 
 # The reason codes of PUBACK that mean success.
 MQTT_ACCEPTED = (ReasonCode.SUCCESS, ReasonCode.NO_MATCHING_SUBSCRIBERS)
-# The other reason codes of PUBACK, and those of DISCONNECT. Any that is missing has nothing to do with a message.
+# The reason codes of PUBACK and DISCONNECT that refuse a message. Unlisted codes aren't caused by a message.
 MQTT_FAILURES: dict[int, Failure] = {
     ReasonCode.NOT_AUTHORIZED: Failure.CORRECTABLE,
     ReasonCode.QUOTA_EXCEEDED: Failure.CORRECTABLE,
@@ -54,7 +54,7 @@ MQTT_FAILURES: dict[int, Failure] = {
 
 
 def action_after(failure: Failure, earlier_attempts: int = 0) -> Action:
-    """Return what to do with a message that has failed in this way so often before."""
+    """Return the action for a failed message that has already failed `earlier_attempts` times in the same way."""
     actions = POLICY[failure]
     return actions[min(earlier_attempts, len(actions) - 1)]
 

@@ -5,7 +5,7 @@ Keys in the broker's key-value store:
     b/<bridge>                                  JSON: `Memory`
     b/<bridge> NUL <log> NUL <start u64>        position u64 in the range that begins at `start`, and its end u64. Without
                                                 an end, it ends at the next range
-    B/<bridge> NUL <log> NUL <kind><page u64>   refused messages that wait (kind `w`), are set aside (`a`) or were
+    B/<bridge> NUL <log> NUL <kind><page u64>   refused messages that wait (kind `w`), are dead letters (`a`) or were
                                                 written late (`l`): a bit for each of 2048 offsets, and the reason
     B/<sink>                                    JSON: the marks of `highway.sinks.notify.sink`
 
@@ -38,65 +38,77 @@ from .offsets import OffsetSet
 from .readers import NO_END, RangeReader, Reader, SourceTrack
 from .sources import LogSource, QueueSource, SelectedLogSource
 
-MAX_RANGES = 8  # of one log
-MIN_BACKLOG = 2048  # offsets; `live_first` begins no range for fewer, because they are sent in a moment
+MAX_RANGES = 8  # `live_first` splits a log into at most this many ranges
+# `live_first` starts a new range only for a backlog of more offsets, because a smaller one is sent quickly.
+MIN_BACKLOG = 2048
 
 
 @dataclass
 class Memory:
     """What a bridge or sink remembers besides its positions. All times are commit times."""
 
-    created_ms: int  # in logs without a position, it starts at this time, or when their filter was added
+    created_ms: int  # a log without a stored position is read from this time, or from when its filter was added
     is_paused: bool = False
-    subscriptions: list[str] = field(default_factory=list)  # on the other broker
+    subscriptions: list[str] = field(default_factory=list)  # the filters that the other broker has granted
     lost: int = 0
-    counts: dict[str, int] = field(default_factory=dict)  # of other messages that were not sent, by result
-    client_ids: list[tuple[int, str]] = field(default_factory=list)  # each with the time from which it names messages
-    upgraded_ms: int = 0  # an earlier release may have sent older messages, see `messages.Identities`
-    sought_ms: int = 0  # of the last `highway bridge seek`
-    sought_logs: list[str] = field(default_factory=list)  # the database doesn't have their new positions yet
-    marked_as: str = ""  # the name of the sink and the broker in the marks of the database
-    receipt: tuple[str, int] = ("", 0)  # of the last write to the database, see `highway.sinks.written_offsets`
-    peers: dict[str, str] = field(default_factory=dict)  # by address: the name of that Highway, "" for another broker
-    owes_retained: list[str] = field(default_factory=list)  # addresses to which release 0.2.0 had yet to send them
-    filter_periods: list[list[Any]] | None = None  # of `Period.as_stored`; releases up to 0.5.0 stored none
-    seek_times_ms: dict[str, int] = field(default_factory=dict)  # by log, for `FilterPeriods.select`
-    sought_offsets: dict[str, int] = field(default_factory=dict)  # by log: a seek has passed the refused messages below
+    counts: dict[str, int] = field(default_factory=dict)  # the counters in `forwarder.LASTING`
+    # (start time, client id); a message's producer id uses the client id at its commit time.
+    client_ids: list[tuple[int, str]] = field(default_factory=list)
+    upgraded_ms: int = 0  # an earlier release may have sent the messages before this time; see `messages.Identities`
+    sought_ms: int = 0  # the time of the last `highway bridge seek`
+    # Logs whose position after a seek isn't in the sink's database yet.
+    sought_logs: list[str] = field(default_factory=list)
+    marked_as: str = ""  # identifies this sink and broker in the positions that are stored in the sink's database
+    receipt: tuple[str, int] = ("", 0)  # identifies the last write to the database; see `highway.sinks.written_offsets`
+    # Maps each address to the name of its Highway, or to "" for a third-party broker.
+    peers: dict[str, str] = field(default_factory=dict)
+    # Addresses to which release 0.2.0 had yet to send retained messages.
+    owes_retained: list[str] = field(default_factory=list)
+    filter_periods: list[list[Any]] | None = None  # results of `Period.as_stored`; releases up to 0.5.0 stored none
+    # The time of each log's last seek, for `FilterPeriods.select`.
+    seek_times_ms: dict[str, int] = field(default_factory=dict)
+    # Each log's last seek target; the operator has skipped the dead letters below that offset.
+    sought_offsets: dict[str, int] = field(default_factory=dict)
     rejections: tuple[int, int, int, bool] = (0, 0, 0, False)  # see `highway.sinks.sink.Rejections`
 
 
 class Positions:
-    """The readers of one bridge. Those in `ready` may have something to read; `wake` is set when there is a new one."""
+    """The readers of one bridge or sink. A reader that may have messages is added to `ready`, which sets `wake`."""
 
     def __init__(self, broker: Broker, name: str, selectors: Sequence[Selector], *, from_earliest: bool) -> None:
-        """Load the positions. A new bridge, or an added filter, starts with the next messages, or with the oldest ones."""
+        """Load the positions.
+
+        A new forwarder or filter starts at the next message, or at the oldest if `from_earliest`.
+        """
         self.logs: dict[Feed, SourceTrack] = {}
         self.ready: dict[Reader, None] = {}
         self.wake = asyncio.Event()
         self.selectors = selectors
         self.topic_filters = [selector.topic_filter for selector in selectors]
-        self.unreadable: dict[Reader, str] = {}  # with the error
-        self.first: Reader | None = None  # others have their turn only when it has nothing to read
-        self.counts: Callable[[], dict[str, int]] = lambda: self.memory.counts  # returns the current ones
-        self.before_storing: Callable[[], None] = lambda: None  # stores what must not be older than the positions
-        self.debts = 0  # calls of `owe_retained`
-        self.title = name  # of the bridge or sink, for the record of its losses
-        self.expects_foreign = False  # whether it is normal that messages stay set aside until they are deleted
-        self._unrecorded = 0  # messages in `memory.lost` that the record of recent losses still lacks
-        self._is_upper_bound = False  # that count may include other topics
+        self.unreadable: dict[Reader, str] = {}  # maps each reader whose last read failed to the error
+        self.first: Reader | None = None  # this reader has priority over all others
+        self.counts: Callable[[], dict[str, int]] = lambda: self.memory.counts  # returns the counters to store
+        # A hook that stores state which must never lag behind the stored positions.
+        self.before_storing: Callable[[], None] = lambda: None
+        self.debts = 0  # counts the calls of `owe_retained`
+        self.title = name  # names the bridge or sink in the record of recent losses
+        # If true, dead letters are normal for this sink, so their deletion is no health problem.
+        self.expects_foreign = False
+        self._unrecorded = 0  # the part of `memory.lost` that isn't in the record of recent losses yet
+        self._is_upper_bound = False  # `_unrecorded` may include topics that aren't forwarded
         self._queues: list[SourceTrack] = []
         self.broker = broker
         self._storage = storage = broker.core.storage
         self._name = name.encode()
         self._is_closed = False
         self._lock = asyncio.Lock()
-        self._seen: object = None  # changes with the set of logs
+        self._seen: object = None  # lets `look_for_logs` detect that logs were added or removed
         stored = storage.meta.get(FORWARDING_POSITION + self._name)
         if stored is None:
             self.memory = Memory(0 if from_earliest else storage.time.now_ms())
         else:
             self.memory = Memory(**{"upgraded_ms": storage.time.now_ms(), **json.loads(stored)})
-        self._stored_ranges = self._load(FORWARDING_POSITION)  # by log, until it is opened
+        self._stored_ranges = self._load(FORWARDING_POSITION)  # a log's entry is removed when the log is opened
         self._stored_refusals = self._load(FORWARDING_REFUSALS)
         if from_earliest or self.memory.filter_periods is None:
             self._previous_filters = FilterPeriods.unlimited(selectors)
@@ -105,7 +117,7 @@ class Positions:
         self.start_added_filters(storage.time.now_ms())
 
     def _load(self, kind: bytes) -> dict[str, list[tuple[bytes, bytes]]]:
-        """Return the ends of the stored keys of one kind and their values, in order, by log."""
+        """Return the stored (key suffix, value) pairs under the prefix `kind`, sorted and grouped by log name."""
         found = defaultdict(list)
         for key, value in sorted(self._storage.meta.items(b"%b%b\0" % (kind, self._name))):
             _, log, rest = key.split(b"\0", 2)
@@ -135,7 +147,7 @@ class Positions:
     # Filters.
 
     def start_added_filters(self, commit_ms: int) -> None:
-        """Set the time from which the filters apply that the last run didn't have. No log may be open yet."""
+        """Set the time from which newly added filters apply. Call this before any log is opened."""
         self._use_filters(self._previous_filters.edited(self.selectors, commit_ms, self._storage.time.now_ms()))
         self.store_memory()
 
@@ -153,7 +165,8 @@ class Positions:
         if not added_ms:
             return
         times_ms[log] = self._storage.time.now_ms()
-        # The usual seek is in all logs, which may be thousands. It leaves no time for each of them.
+        # A seek usually covers all logs, which may be thousands. Then drop the periods instead of storing a time for
+        # each log.
         if len(times_ms) >= len(self.logs) and all(times_ms.get(feed.log.name, 0) >= added_ms for feed in self.logs):
             self._use_filters(FilterPeriods.unlimited(self.selectors))
             times_ms.clear()
@@ -196,7 +209,7 @@ class Positions:
             await self._open(feed, since_ms, was_followed=feed in followed)
 
     async def _open(self, feed: Feed, since_ms: int, *, was_followed: bool) -> None:
-        """Create the readers of a log at their stored positions, or else at a commit time."""
+        """Create the readers of a log at their stored positions. Without any, start at the commit time `since_ms`."""
         track = SourceTrack(SelectedLogSource(feed, frozenset(self.topic_filters), self._select), self.notify)
         end = NO_END
         for key, value in reversed(self._stored_ranges.pop(feed.log.name, [])):
@@ -254,7 +267,7 @@ class Positions:
         self._storage.put([*puts, *self._memory_puts()], Durability.FAST)
 
     def add_queue(self, queue: QueueSource, *, goes_first: bool = False) -> SourceTrack:
-        """Read a queue as well. Its positions aren't stored."""
+        """Add an in-memory queue as a source. Positions in a queue aren't stored."""
         track = SourceTrack(queue, self.notify)
         track.ranges.append(RangeReader(track, 0, 0))
         if goes_first:
@@ -267,12 +280,12 @@ class Positions:
 
     def notify(self, reader: Reader) -> None:
         """Record that a reader may have something to read."""
-        if reader.track.ranges:  # otherwise its log is gone
+        if reader.track.ranges:  # a track without ranges belongs to a deleted log
             self.ready[reader] = None
             self.wake.set()
 
     async def read(self, reader: Reader, most: int) -> Sequence[Record]:
-        """Return the next messages of a reader in `ready`. A log that can't be read has none now, and stops no other."""
+        """Return the next messages of a reader in `ready`. A failed read returns none, and is noted in `unreadable`."""
         del self.ready[reader]
         try:
             records = await reader.read(most)
@@ -313,7 +326,8 @@ class Positions:
         """Begin another range in each log that has many unsent messages, so that new ones need not wait for them."""
         for feed, track in self.logs.items():
             newest = track.ranges[-1]
-            # After a seek, the position may be below the start, and two ranges must not have the same start.
+            # Ranges are stored by their start, which must be unique. A seek can create a backlog while the log still
+            # ends at the newest range's start.
             has_room = len(track.ranges) < MAX_RANGES and feed.visible_end > newest.start
             if has_room and feed.visible_end - newest.position > MIN_BACKLOG:
                 newest.end = feed.visible_end
@@ -328,10 +342,13 @@ class Positions:
                 reader.skip_to(max(reader.position, reader.visible_end))
 
     def seek(self, track: SourceTrack, offset: int) -> None:
-        """Continue a log at an offset. Waiting messages below it are set aside. Nothing may be on its way."""
+        """Resume a log at an offset.
+
+        Waiting messages below the offset become dead letters. No message may be in flight.
+        """
         oldest, *others = track.ranges
         for reader in others:
-            reader.end = 0  # `store` removes it
+            reader.end = 0  # `store` removes a reader that has reached its end
         oldest.end = NO_END
         oldest.skip_to(offset)
         oldest.reclaim_waiting()
@@ -345,7 +362,10 @@ class Positions:
         self.owe_retained()
 
     def note_client_id(self, client_id: str) -> None:
-        """Let a client id name the messages that are stored from now on. The first one also names all older ones."""
+        """Use `client_id` in the producer ids of messages stored from now on.
+
+        The first id also covers all older messages.
+        """
         known = self.memory.client_ids
         if not known:
             known.append((0, client_id))
@@ -391,11 +411,11 @@ class Positions:
                 intervals_ms.append(feed.log.settings.sync_interval_ms)
         puts += self._memory_puts()
         if puts:
-            # A lost position only causes repetitions, so it is no reason to sync more often than the logs do.
+            # A lost position only causes duplicates, so positions needn't be synced more often than their logs.
             self._storage.put(puts, Durability.FAST, sync_ms=max(intervals_ms, default=None))
 
     def _puts(self, track: SourceTrack) -> Puts:
-        """Return the changes of a log since the last call. `memory` must be stored with them."""
+        """Return the writes for a log's positions and refusals that have changed. Store `memory` together with them."""
         puts: Puts = []
         for reader in list(track.ranges):
             position, end = current = reader.position, reader.end
@@ -417,7 +437,7 @@ class Positions:
             self.owe_retained()
         refusals = track.refusals
         if not (refusals.waiting.has_changes or refusals.aside.has_changes or refusals.late.has_changes):
-            return puts  # the usual case, once a second for each of thousands of logs
+            return puts  # a shortcut, because this runs once a second for each of thousands of logs
         for kind, offsets in _refused(track).items():
             for page, value in offsets.take_changes():
                 puts.append((self._key(FORWARDING_REFUSALS, track.source.name, kind + pack(">Q", page)), value))
@@ -445,5 +465,5 @@ def refused_pages(state: KeyValues) -> Iterator[tuple[bytes, str, int, OffsetSet
 
 
 def _refused(track: SourceTrack) -> dict[bytes, OffsetSet]:
-    """Return the refused messages by the kind in their keys."""
+    """Return a track's offset sets, each under the letter that its stored keys use."""
     return {b"w": track.refusals.waiting, b"a": track.refusals.aside, b"l": track.refusals.late}

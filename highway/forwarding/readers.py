@@ -1,4 +1,4 @@
-"""Read the messages of one source for a bridge or a sink: each once, and those that wait again and again.
+"""Read one source for a bridge or sink: each message once, and refused messages again for each retry.
 
 Owner: the event loop. Only one task reads.
 """
@@ -42,13 +42,14 @@ class SourceTrack:
         self.refusals = Refusals(source.name)
         self.retry = RetryReader(self)
         self.lost = 0  # messages that were deleted or damaged before they were sent
-        self.stored_lost = 0  # those of them that the stored count includes
-        # Those of them that nobody wanted sent, until they are stored. They count as lost, but are no health problem.
+        self.stored_lost = 0  # the part of `lost` that is already in the stored count
+        # The part of `lost` that was not going to be sent anyway, and so is no health problem. `take_unplanned`
+        # consumes it.
         self.unwanted = 0
-        self.unwanted_below = 0  # that holds for the messages that are set aside below this offset
-        self.is_upper_bound = False  # the count that is not stored yet includes offsets whose topics are unknown
+        self.unwanted_below = 0  # dead letters below this offset count as `unwanted` when they are deleted
+        self.is_upper_bound = False  # the unstored part of `lost` may include topics that aren't forwarded
         self.notify = notify
-        self._oldest = (-1, 0)  # a position, and the commit time of the first message there
+        self._oldest = (-1, 0)  # caches `oldest_ms`: a position, and the commit time of the first message there
 
     def wake_ranges(self) -> None:
         """Report that the ranges may have something to read."""
@@ -78,7 +79,7 @@ class SourceTrack:
         return self._oldest[1]
 
     def count_deleted(self) -> None:
-        """Count the messages that were deleted before they were sent, also while nothing is read."""
+        """Count the messages that were deleted before they were sent. This works even while no reader is reading."""
         start = self.source.start
         for reader in self.ranges:
             if reader.next_offset < start:
@@ -86,12 +87,12 @@ class SourceTrack:
         if self.refusals.late:
             self.refusals.late.remove_range(0, start)
         if self.refusals:
-            # A reader that comes back to its position counts those behind it.
+            # Deleted messages from a reader's position on are left to that reader, which counts them after a rewind.
             unfinished = [reader.position for reader in self.ranges if reader.position < reader.end]
             self.lose_refused(0, min([start, *unfinished]))
 
     def lose_refused(self, start: int, end: int) -> None:
-        """Count the messages between two offsets that wait or are set aside as lost."""
+        """Remove the waiting messages and dead letters between two offsets, and count them as lost."""
         self.unwanted += self.refusals.aside.count_range(start, min(end, self.unwanted_below))
         if count := self.refusals.remove_range(start, end):
             self.lost += count
@@ -107,8 +108,8 @@ class SourceTrack:
         return self.stored_lost - before
 
     def take_unplanned(self, lost: int) -> int:
-        """Return how many messages of a result of `take_lost` should have been sent."""
-        lost = max(0, lost)  # a reader that goes back takes its count back
+        """Return how many of the `lost` messages that `take_lost` reported should have been sent."""
+        lost = max(0, lost)  # negative if a rewound reader has withdrawn losses that it had counted
         unwanted = min(lost, self.unwanted)
         self.unwanted -= unwanted
         return lost - unwanted
@@ -122,7 +123,7 @@ class Reader(ABC):
         hold(key, offset)   the messages from `offset` on are not done before `release(key)`
     """
 
-    end = 0  # of the offsets to read
+    end = 0  # the reader stops before this offset
 
     def __init__(self, track: SourceTrack, position: int) -> None:
         self.track = track
@@ -151,11 +152,11 @@ class Reader(ABC):
         return min(self._held.values(), default=self.next_offset)
 
     def hold(self, key: object, offset: int) -> None:
-        """Keep the position at `offset`, or below, until `release(key)`. The first call with a key counts."""
+        """Keep the position at or below `offset` until `release(key)`. Further calls with the same key have no effect."""
         self._held.setdefault(key, offset)
 
     def release(self, key: object) -> None:
-        """Record that the messages that `key` held are done. It may be unknown after a `rewind`."""
+        """Record that the messages that `key` held are done. A key that a `rewind` has cleared is ignored."""
         self._held.pop(key, None)
 
     def rewind(self) -> None:
@@ -169,18 +170,21 @@ class Reader(ABC):
 
 
 class RangeReader(Reader):
-    """Reads a range of offsets, but for messages that wait. All messages below `position` are done, or refused."""
+    """Reads a range of offsets, except messages that wait for a retry.
+
+    All messages below `position` are done or refused.
+    """
 
     def __init__(self, track: SourceTrack, start: int, position: int, end: int = NO_END) -> None:
         super().__init__(track, position)
         self.start = start
         self.end = end
-        self.stored: tuple[int, int] | None = None  # position and end
+        self.stored: tuple[int, int] | None = None  # the position and end as they were last stored
         self.returns_waiting = False  # if set, the caller asks `Refusals.holds_back` itself
         self._counted: list[tuple[Gap, int, int]] = []  # losses that the reader would find again after a `rewind`
         self._examined = range(0)  # offsets that were read before retention deleted them
-        self._forwarded = OffsetSet()  # those of them whose topics are forwarded
-        self._too_old = OffsetSet()  # the forwarded ones that `max_age` would have dropped anyway
+        self._forwarded = OffsetSet()  # the examined offsets whose topics are forwarded
+        self._too_old = OffsetSet()  # the offsets in `_forwarded` that `max_age` would have dropped anyway
 
     @property
     def visible_end(self) -> int:
@@ -194,7 +198,7 @@ class RangeReader(Reader):
 
     @property
     def lost_ahead(self) -> int:
-        """The number of lost messages behind the position, which a new reader would count again."""
+        """The number of lost messages at or after the position, which a new reader would count again."""
         position = self.position
         return sum(count for gap, count, _ in self._counted if gap.from_offset >= position)
 
@@ -235,7 +239,7 @@ class RangeReader(Reader):
         end = min(end, self.visible_end)
         if start >= end:
             return
-        # A failed write moves the reader back to its position, so the results of earlier rounds stay from there on.
+        # A failed write rewinds the reader to its position, so keep the earlier results from that position on.
         earlier = self._examined
         if earlier.start <= start <= earlier.stop:
             self._examined = range(max(earlier.start, self.position), earlier.stop)
@@ -259,7 +263,8 @@ class RangeReader(Reader):
             return
         track = self.track
         for gap in track.source.losses(self.next_offset, offset):
-            track.refusals.remove_range(gap.from_offset, gap.to_offset)  # so that none is counted twice
+            # So that a refused message in the gap isn't counted twice.
+            track.refusals.remove_range(gap.from_offset, gap.to_offset)
             known = range(max(gap.from_offset, self._examined.start), min(gap.to_offset, self._examined.stop))
             unknown = gap.to_offset - gap.from_offset - len(known)
             if count := unknown + self._forwarded.count_range(known.start, known.stop):
@@ -298,20 +303,21 @@ class _Pass(enum.Enum):
     """Which of the waiting messages a `RetryReader` returns."""
 
     NONE = enum.auto()
-    PROBES = enum.auto()  # the first one of each blocked topic
-    UNBLOCKED = enum.auto()  # all of the other topics
+    PROBES = enum.auto()  # the first waiting message of each blocked topic
+    UNBLOCKED = enum.auto()  # all waiting messages of the topics that aren't blocked
 
 
 class RetryReader(Reader):
-    """Reads the messages that wait, in passes. A pass begins when all messages of the last one are answered."""
+    """Reads the messages that wait for a retry, in passes. A pass starts once the previous pass is fully answered."""
 
     def __init__(self, track: SourceTrack) -> None:
         super().__init__(track, 0)
         self._pass = _Pass.NONE
         self._wants_probes = False
         self._wants_everything = False
-        self._unprobed: OrderedDict[bytes, int] = OrderedDict()  # part of `Refusals.blocked`, sorted by offset
-        self._probed: list[tuple[bytes, int]] = []  # in this pass
+        # The entries of `Refusals.blocked` that are still to be retried, sorted by offset.
+        self._unprobed: OrderedDict[bytes, int] = OrderedDict()
+        self._probed: list[tuple[bytes, int]] = []  # the topics and offsets that this pass has retried
 
     def probe(self) -> None:
         """Try the first waiting message of each blocked topic again."""
@@ -331,12 +337,12 @@ class RetryReader(Reader):
 
     @property
     def goes_first(self) -> bool:
-        """Whether newer messages must wait, because older ones of their topics may not be sent yet."""
+        """Whether the range readers must pause, because their messages could overtake waiting ones of the same topics."""
         return self._wants_everything or (self._pass is _Pass.UNBLOCKED and self._next_wanted() is not None)
 
     @property
     def is_busy(self) -> bool:
-        """Whether messages that have waited are on their way, or are about to be."""
+        """Whether retried messages are in flight, or are about to be sent."""
         return self.goes_first or bool(self._held)
 
     async def read(self, most: int = sys.maxsize) -> Sequence[Record]:
@@ -366,7 +372,7 @@ class RetryReader(Reader):
         refusals = self.track.refusals
         has_probed = self._pass is _Pass.PROBES
         if has_probed:
-            refusals.released += self._unprobed  # none of their messages is left
+            refusals.released += self._unprobed  # the pass found no waiting message on these topics
             self._unprobed.clear()
         self._probed = []
         self.next_offset = 0
@@ -398,7 +404,7 @@ class RetryReader(Reader):
             offset = found + 1
 
     def _choose(self, records: Sequence[Record], following: int, most: int) -> list[Record]:
-        """Return the records that belong to the pass, and continue behind them."""
+        """Return the records that belong to the current pass, and advance past the records examined."""
         refusals = self.track.refusals
         chosen: list[Record] = []
         self.next_offset = following

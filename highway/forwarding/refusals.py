@@ -10,13 +10,13 @@ from .policy import Action, Failure, action_after
 logger = logging.getLogger("highway.bridge")
 
 MAX_REASON_CHARS = 300
-MAX_LOGGED_TOPICS = 10  # one wrong rule may block thousands
-MAX_BLOCKED = 100_000  # topics, of about 150 bytes each; publishers may invent any number
-MAX_CLOSINGS = 3  # messages of a topic in a row that are refused by closing the connection, before the topic waits
+MAX_LOGGED_TOPICS = 10  # limits the warnings, because one wrong access rule may block thousands of topics
+MAX_BLOCKED = 100_000  # bounds the memory: publishers can invent any number of topics, and each takes about 150 bytes
+MAX_CLOSINGS = 3  # a topic is blocked after this many consecutive messages were refused by a disconnect
 
 
 class Refusals:
-    """The messages that wait, those that are set aside, and the topics that are blocked.
+    """A log's messages that wait for a retry, its dead letters (`aside`), and its blocked topics.
 
     All later messages of a blocked topic wait too, so that the topic stays in order. When its first waiting message is
     done, the topic is released, and `readers.RetryReader` sends the others. Only the sets of offsets are stored:
@@ -28,26 +28,29 @@ class Refusals:
     def __init__(self, log: str) -> None:
         self.waiting = OffsetSet()
         self.aside = OffsetSet()
-        self.late = OffsetSet()  # written to a database after later messages, so a restore there may undo them
-        self.blocked: dict[bytes, int] = {}  # by topic: none of its messages below this offset waits
+        # Messages written to a database out of order, which a restore of that database may undo.
+        self.late = OffsetSet()
+        self.blocked: dict[bytes, int] = {}  # maps each blocked topic to the offset from which its messages wait
         self.released: list[bytes] = []  # blocked topics that the target takes again
-        self.has_overflowed = False  # messages of topics that are not blocked wait for another attempt
+        self.has_overflowed = False  # MAX_BLOCKED was reached, so some waiting messages belong to unblocked topics
         self.reason = ""  # why the last topic was blocked
-        self.unblocked = 0  # number of topics since the start
+        self.unblocked = 0  # counts the topics that were unblocked since the start
         self._log = log
-        self._unexplained: dict[bytes, int] = {}  # by blocked topic: such refusals of its first waiting message
-        self._closings: dict[bytes, int] = {}  # by topic, since the target has last taken one of its messages
+        # Counts for each blocked topic how often its first waiting message was refused without a reason.
+        self._unexplained: dict[bytes, int] = {}
+        # Counts each topic's refusals by disconnect since its last accepted message.
+        self._closings: dict[bytes, int] = {}
 
     def __bool__(self) -> bool:
         return bool(self.waiting or self.aside or self.blocked)
 
     def action_for(self, offset: int, topic_name: bytes, failure: Failure) -> Action:
-        """Return what the policy says about another failure of a message."""
+        """Return the policy's action for a message that has just failed, given its earlier failures."""
         is_first = self.blocked.get(topic_name) == offset
         return action_after(failure, self._unexplained.get(topic_name, 0) if is_first else 0)
 
     def refuse(self, offset: int, topic_name: bytes, failure: Failure, reason: str) -> bool:
-        """Let a refused message wait, or set it aside. Return whether one more message is set aside."""
+        """Keep a refused message for a retry, or as a dead letter. Return whether it is a new dead letter."""
         reason = reason[:MAX_REASON_CHARS]
         if self.action_for(offset, topic_name, failure) is Action.SET_ASIDE:
             logger.warning("message set aside: offset %d: %s", offset, reason, extra=about(log=self._log))
@@ -60,7 +63,7 @@ class Refusals:
         return False
 
     def set_aside(self, offset: int, topic_name: bytes, reason: str) -> bool:
-        """Set a message aside; return whether it wasn't before."""
+        """Turn a message into a dead letter. Return False if it already was one."""
         is_new = offset not in self.aside
         self.done(offset, topic_name)
         self.aside.add(offset, reason)
@@ -77,9 +80,10 @@ class Refusals:
         self.reason = reason
 
     def note_closed(self, offset: int, topic_name: bytes, reason: str) -> None:
-        """Record that a message that was just set aside has cost several connections.
+        """Count a dead letter that the target refused by disconnecting, and block its topic after MAX_CLOSINGS.
 
-        A topic full of such messages would leave no connection to the others, and may lack only a right. So it waits.
+        Each such message costs several connections, which starves other topics. The cause may be just a missing
+        permission.
         """
         if len(self._closings) >= MAX_BLOCKED:
             self._closings.clear()
@@ -89,7 +93,7 @@ class Refusals:
             self.block(offset, topic_name, reason)
 
     def holds_back(self, offset: int, topic_name: bytes) -> bool:
-        """Return whether a message waits. If its topic is blocked, it does from now on."""
+        """Return whether a message must wait. A message of a blocked topic is added to the waiting messages."""
         if topic_name not in self.blocked:
             return offset in self.waiting
         self.aside.discard(offset)

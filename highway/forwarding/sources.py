@@ -14,7 +14,7 @@ from highway.callbacks import batch_at, time_at
 from highway.record_fields import COMMIT_MS, OFFSET
 from highway.storage import Gap, Record
 
-SCAN_RECORDS = 512  # to examine in one turn of the event loop, where many of them may not be sent
+SCAN_RECORDS = 512  # the number of records to examine in one turn of the event loop when many may be skipped
 
 
 class Source(ABC):
@@ -36,7 +36,7 @@ class Source(ABC):
     async def read(self, offset: int, end: int, most: int) -> tuple[Sequence[Record], int]:
         """Return up to `most` messages from `offset` on and below `end`, and the offset at which to continue.
 
-        There may be none although more follow. Raises StorageError if the disk fails.
+        The result may be empty even if more messages follow. Raises StorageError if the disk fails.
         """
 
     @abstractmethod
@@ -72,7 +72,7 @@ class LogSource(Source):
         log = self.feed.log
         batch = await batch_at(log, offset, self._topic_filters)
         if batch is None:
-            # "Not found" only speaks of what was visible when the read began, and `end` is from before that.
+            # The read covered all messages that were visible at its start, which includes all offsets below `end`.
             return (), end
         columns = batch.columns()
         first, last = bisect_left(columns.offsets, offset), bisect_left(columns.offsets, end)
@@ -80,7 +80,8 @@ class LogSource(Source):
             return columns.select(range(first, first + most)).records(), columns.offsets[first + most]
         following = min(batch.end_offset, end)
         if following < end and log.read(following) is None:
-            log.load(following, lambda _: None, self._topic_filters)  # into the cache, while this batch is handled
+            # Prefetches the next batch while this one is handled.
+            log.load(following, lambda _: None, self._topic_filters)
         return columns.select(range(first, last)).records() if first < last else (), following
 
     def count(self, offset: int, end: int) -> int:
@@ -94,7 +95,7 @@ class LogSource(Source):
 
 
 class SelectedLogSource(LogSource):
-    """A log of which only the messages are read that a function selects from each batch."""
+    """A log whose batches are filtered by the function `select`."""
 
     def __init__(
         self, feed: Feed, topic_filters: frozenset[bytes], select: Callable[[str, Sequence[Record]], Sequence[Record]]
@@ -115,7 +116,7 @@ class SelectedLogSource(LogSource):
 
 
 class QueueSource(Source):
-    """Messages in memory. Its owner removes from `records` those that are done, and the oldest if there are too many."""
+    """A queue in memory. Its owner removes finished messages from `records`, and the oldest if there are too many."""
 
     def __init__(self, name: str) -> None:
         self.name = name

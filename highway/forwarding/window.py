@@ -1,10 +1,11 @@
 """How many messages a bridge or sink may hand over at once."""
 
-GROWTH = 1 / 8  # for each window of messages that arrive; so one attempt in seven fails at a target's limit
+# The window grows by this much per delivered message, so about one attempt in seven fails at a target's limit.
+GROWTH = 1 / 8
 
 
 class Window:
-    """A number of messages that is halved after a failure, and grows again with those that arrive."""
+    """A limit on messages in flight, which is halved after a failure and grows with each delivered message."""
 
     def __init__(self, most: int) -> None:
         self._most = most
@@ -15,7 +16,7 @@ class Window:
         return int(self._size)
 
     def shrink(self, failed: int) -> None:
-        """Allow half of the `failed` messages of an attempt, and at least one."""
+        """Shrink to half of the `failed` messages of an attempt, or half the window if that is less; at least 1."""
         self._size = max(1.0, min(failed, self._size) // 2)
 
     def grow(self, arrived: int) -> None:
