@@ -59,7 +59,7 @@ class Access(NamedTuple):
         """
         if self.credentials is None:
             return {}
-        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey  # noqa: PLC0415  it is large
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey  # noqa: PLC0415  slow import
 
         try:
             with Path(self.credentials).open("rb") as file:

@@ -31,7 +31,8 @@ class Calls:
 
     def __init__(self, link: Link, start: Callable[[Coroutine[Any, Any, None]], None]) -> None:
         """`start` must run a coroutine as a background task."""
-        self.handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}  # by the name of the request
+        # Request name -> function that answers the request.
+        self.handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}
         self._link = link
         self._start = start
         self._compressor, self._decompressor = ZstdCompressor(1), ZstdDecompressor()

@@ -39,7 +39,7 @@ class Checkpoints:
     async def make(self) -> None:
         """Checkpoint the shared state, and delete what the checkpoint makes unnecessary.
 
-        That is the older part of the stream `HW_retained`, and the tombstones of deleted keys.
+        The checkpoint replaces the older part of the stream `HW_retained`, and the tombstones of deleted keys.
         """
         copied = []
         for log in list(self._streams.logs.values()):

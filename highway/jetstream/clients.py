@@ -245,7 +245,7 @@ class Clients:
 
     async def _try_again(self, search: _Search) -> None:
         # Wait a random time, so that two nodes that want the same client don't keep colliding.
-        await asyncio.sleep(random.uniform(0, _RETRY_S))  # noqa: S311  no secret
+        await asyncio.sleep(random.uniform(0, _RETRY_S))  # noqa: S311  not used for security
         search.done(Arrival())
 
     def _end(self, search: _Search, arrival: Arrival) -> None:

@@ -86,7 +86,7 @@ def weight_of(batch: RecordBatch) -> int:
 
 
 class IndexedLog(Log, Protocol):
-    """What the index needs of its log."""
+    """The log methods that the topic index uses."""
 
     def chunks(self, start: Position, last: int | None = None) -> AsyncIterator[Sequence[tuple[RecordBatch, Position]]]:
         """Read from `start` up to sequence number `last`, and yield lists of (records, end position)."""

@@ -77,7 +77,7 @@ class StreamLog(EntryStream):
         super().__init__(node, f"log-{settings.name}", position)
         self.name = settings.name
         self.settings = settings
-        self.gaps = list(gaps)  # replaced at each change, which is how `_count` notices it
+        self.gaps = list(gaps)  # replace this list instead of mutating it, because `_count` detects changes by identity
         self._counter = RecordCounter(self.gaps)
         self.log_start_offset = self.high_watermark = position.offset
         self.on_visible: Callable[[], None] | None = None
@@ -86,7 +86,7 @@ class StreamLog(EntryStream):
         self.read_error_ms = 0
         self.last_ms = 0
         self.stored_bytes = 0
-        self.kept_from = 0  # see `Engine.keep_from`
+        self.kept_from = 0  # messages from this offset on must not be deleted by age; see `Engine.keep_from`
         self._tail = Tail()
         self._is_filled = False  # whether this node has started to load the newest records into `_tail`
         # Cache of recent reads, for readers that take one record at a time. Gaps split a read into several batches.

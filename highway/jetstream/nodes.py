@@ -188,7 +188,7 @@ class Nodes:
     async def _enter(self, dead: Collection[str] = ()) -> None:
         try:
             await self._change_members(dead, [self._own])
-        except RefusedError as error:  # `check` tries again
+        except RefusedError as error:  # the periodic `check` will try to join again
             self._refuse(error)
         else:
             self._has_joined = True

@@ -34,7 +34,7 @@ def _ask(monitor: str, tls: ssl.SSLContext | None) -> dict[str, Any] | None:
     """Fetch a server's storage settings and usage, or None if it doesn't answer. This call blocks."""
 
     def get(path: str) -> Any:
-        with urllib.request.urlopen(f"{monitor}/{path}", timeout=_ANSWER_S, context=tls) as answer:  # noqa: S310  the operator set it
+        with urllib.request.urlopen(f"{monitor}/{path}", timeout=_ANSWER_S, context=tls) as answer:  # noqa: S310  a configured URL
             return json.load(answer)
 
     try:
@@ -54,7 +54,7 @@ def holders_of(stream: Mapping[str, Any], asked_at: float) -> dict[str, float]:
     `stream` is the reply to a STREAM.INFO request that was sent at `asked_at`.
     """
     cluster = stream.get("cluster", {})
-    # `active` is the time since a replica's last answer, or 0 if it has given none.
+    # `active` is the time in nanoseconds since the replica last answered its leader, or 0 if it never has.
     silent_s = {
         one["name"]: one.get("active", 0) / 1e9 for one in cluster.get("replicas", ()) if not one.get("offline")
     }
