@@ -1,4 +1,4 @@
-"""Encode and decode MQTT 3.1, 3.1.1 and 5.0, without input or output. README.md lists the guarantees."""
+"""Encode and decode MQTT 3.1, 3.1.1 and 5.0 packets, without doing any I/O. README.md lists the guarantees."""
 
 from highway.mqtt.acks import (
     PUBACK,

@@ -1,7 +1,7 @@
 """Packets that end with a reason code: PUBACK, PUBREC, PUBREL, PUBCOMP and DISCONNECT (sections 3.4 to 3.7 and 3.14).
 
-If one of the first four reports success, it has four bytes in every version: the first byte, the remaining length 2, and the
-packet id. `read_ack_run` and the functions `..._bytes` read and write many of these packets at once.
+A successful acknowledgement normally has four bytes in every MQTT version: the type and flags, the remaining length
+(2), and the packet id. `read_ack_run` decodes many such packets in one call, and `ack_bytes` encodes them.
 """
 
 from collections.abc import Sequence
@@ -29,7 +29,7 @@ _REASON_RULES = {
 def _read_reason(reader: FieldReader, version: int, packet_type: PacketType) -> tuple[int, Properties]:
     """Read the reason code and the properties at the end of a packet.
 
-    Only 5.0 has them. There the properties are optional, and without them the reason code is too. Its default is 0.
+    Only MQTT 5 has these fields. A packet may omit the properties, or both fields. A missing reason code means 0.
     """
     if version != V5 or reader.at_end():
         reader.expect_end()
@@ -45,7 +45,7 @@ def _read_reason(reader: FieldReader, version: int, packet_type: PacketType) -> 
 
 
 def _reason_bytes(version: int, packet_type: PacketType, reason_code: int, properties: Properties) -> bytes:
-    """Return the shortest form of what `_read_reason` reads."""
+    """Encode the reason code and the properties that end an MQTT 5 packet, omitting the fields that aren't needed."""
     if version != V5 or not (reason_code or properties):
         return b""
     block = encode_block(properties, version, packet_type) if properties else b""
@@ -54,7 +54,10 @@ def _reason_bytes(version: int, packet_type: PacketType, reason_code: int, prope
 
 @dataclass(slots=True)
 class AckPacket:
-    """The base class of the four acknowledgements: one, or several in a row that differ only in the packet id."""
+    """The base class of PUBACK, PUBREC, PUBREL and PUBCOMP.
+
+    One instance can represent several consecutive packets that differ only in their packet ids.
+    """
 
     packet_type: ClassVar[PacketType]
 
@@ -125,9 +128,10 @@ class DisconnectPacket:
 
 @prefer_c
 def read_ack_run(data: bytes, position: int, first_byte: int, /) -> tuple[list[int], int]:
-    """Return the ids of the four-byte packets with this first byte from `position` on, and the position after them.
+    """Decode consecutive four-byte acknowledgements that start with `first_byte`, beginning at `position`.
 
-    Reading stops before a packet id of 0, which the caller has to refuse.
+    Return (packet ids, position after the last decoded packet). Decoding stops before a packet with the invalid id 0,
+    which the caller must reject.
     """
     packet_ids = []
     last_start = len(data) - 4
@@ -141,11 +145,11 @@ def read_ack_run(data: bytes, position: int, first_byte: int, /) -> tuple[list[i
 
 
 def ack_bytes(packet_ids: Sequence[bytes], head: bytes = PUBACK, reason_code: int = 0) -> bytes:
-    """Return an acknowledgement for each of the two-byte packet ids: PUBACK or PUBREC.
+    """Encode one acknowledgement for each two-byte packet id. `head` selects PUBACK or PUBREC.
 
     Only MQTT 5 allows a reason code other than 0.
     """
-    if len(packet_ids) == 1 and not reason_code:  # what a client with one message in flight sends
+    if len(packet_ids) == 1 and not reason_code:  # fast path for a client with only one message in flight
         return head + packet_ids[0]
     head, tail = (head[:1] + b"\x03", bytes((reason_code,))) if reason_code else (head, b"")
     return head + (tail + head).join(packet_ids) + tail if packet_ids else b""

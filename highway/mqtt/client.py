@@ -1,4 +1,4 @@
-"""The client's side of one MQTT connection, without input or output."""
+"""The client side of one MQTT connection. This module does no I/O."""
 
 from collections.abc import Iterator
 
@@ -11,7 +11,8 @@ from highway.mqtt.wire import FieldReader, NeedMoreData
 
 _PUBLISH = int(PacketType.PUBLISH)
 _MAX_HEADER_BYTES = 5
-# The standard has no such reason code for PUBACK, but mosquitto sends it for a message above `message_size_limit`.
+# MQTT doesn't allow "Packet too large" in a PUBACK, but mosquitto sends that code for a message above its
+# `message_size_limit`.
 _TOO_LARGE = bytes((ReasonCode.PACKET_TOO_LARGE,))
 
 
@@ -24,7 +25,7 @@ class ClientProtocol:
         self.version = version
         self._publishes = PublishDecoder(version, MAX_PACKET_BYTES, topic_alias_maximum=0)
         self._rest = bytearray()  # the beginning of an incomplete packet
-        self._needed_bytes = 0  # the size of that packet, if it is known
+        self._needed_bytes = 0  # the full size of the incomplete packet in `_rest`; 0 if unknown
 
     def receive_data(self, data: bytes) -> Iterator[Packet]:
         """Add received bytes, and yield all packets that are now complete. Raises MqttError for an invalid packet.

@@ -1,13 +1,13 @@
-"""Decode the packets with which most clients connect, subscribe and leave, in a fraction of the usual time.
+"""Fast decoders for the most common forms of CONNECT, SUBSCRIBE, PINGREQ and DISCONNECT.
 
-A sensor sends them each time it wakes. The C module splits a complete packet into its fields if it is valid and usual:
+A sleeping sensor connects and subscribes each time it wakes. The C module decodes these complete, valid packets:
 
-- CONNECT of 3.1.1 or 5.0, with a client id. Its properties are numbers, and its will has none.
+- CONNECT of 3.1.1 or 5.0, with a client id. All properties are integers, and the will has no properties.
 - SUBSCRIBE of at most 4 KiB, without properties and without a shared subscription.
 - In both, names and topics are printable ASCII, and a topic has at most 200 bytes.
 
-For any other packet, and without the C module, the result is None. The `decode` method of the packet's class then reads
-it field by field. Only that method names errors.
+A fast decoder returns None for any other packet, or if it needs the C module and that module is missing. The caller
+then falls back to the `decode` method of the packet's class. Only that method reports errors.
 """
 
 from collections.abc import Callable
@@ -21,7 +21,7 @@ from highway.mqtt.properties import Properties
 from highway.mqtt.subscribe import SubscribePacket, Subscription
 from highway.speedups import prefer_c
 
-# The first arguments of `ConnectPacket`, `Will` and `Subscription`.
+# The tuples that the C module returns: the leading constructor arguments of `ConnectPacket`, `Will` and `Subscription`.
 _Connect: TypeAlias = tuple[int, str, bool, int, str | None, bytes | None]
 _Will: TypeAlias = tuple[bytes, bytes, int, bool]
 _Subscription: TypeAlias = tuple[bytes, int, bool, bool, int]
@@ -29,13 +29,19 @@ _Subscription: TypeAlias = tuple[bytes, int, bool, bool, int]
 
 @prefer_c
 def split_connect(_body: bytes, /) -> tuple[_Connect, _Will | None, list[tuple[int, int]]] | None:
-    """Return the fields, the will and the properties of a usual CONNECT. Only the C version finds them."""
+    """Split a common form of CONNECT into (fields, will, properties), or return None if it needs the full decoder.
+
+    Only the C module implements this fast path. The Python fallback always returns None.
+    """
     return None
 
 
 @prefer_c
 def split_subscribe(_body: bytes, _version: int, /) -> tuple[int, list[_Subscription]] | None:
-    """Return the packet id and the subscriptions of a usual SUBSCRIBE. Only the C version finds them."""
+    """Split a common form of SUBSCRIBE into (packet id, subscriptions), or return None if it needs the full decoder.
+
+    Only the C module implements this fast path. The Python fallback always returns None.
+    """
     return None
 
 
@@ -63,7 +69,7 @@ def _disconnect(body: bytes, _version: int) -> DisconnectPacket | None:
     return None if body else DisconnectPacket()
 
 
-# By the first byte. Each function takes the whole body of a packet, and the version of the connection.
+# A packet's first byte -> its fast decoder. A decoder takes the complete packet body and the connection's MQTT version.
 USUAL_DECODERS: dict[int, Callable[[bytes, int], Packet | None]] = {
     0x10: _connect,
     0x82: _subscribe,

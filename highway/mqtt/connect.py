@@ -19,10 +19,11 @@ from highway.mqtt.topics import validate_topic_name
 from highway.mqtt.wire import FieldReader, encode_binary, encode_string, packet_bytes
 
 _VERSIONS = {b"MQTT": (V311, V5), b"MQIsdp": (V31,)}
-_BRIDGE = 0x80  # bridges of mosquitto set this bit of the protocol level
+_BRIDGE = 0x80  # mosquitto sets this bit in the protocol level when it connects as a bridge
 
 _RESERVED, _CLEAN, _WILL_FLAG, _WILL_RETAIN, _PASSWORD, _USERNAME = 0x01, 0x02, 0x04, 0x20, 0x40, 0x80
-# Return code of CONNACK before 5.0 -> the first reason code that it stands for.
+# CONNACK return code (before MQTT 5) -> MQTT 5 reason code. If several reason codes share a return code, the first
+# wins.
 _REASONS = {returned: reason for reason, returned in reversed(CONNECT_RETURN_CODES.items())}
 
 
@@ -81,8 +82,8 @@ class ConnectPacket:
         if bits & _WILL_FLAG:
             packet.will = _read_will(reader, version, bits)
         packet.username, packet.password = _read_credentials(reader, version, bits)
-        # A field whose flag is 0 must not be present: 3.1.1 [MQTT-3.1.2-11], [MQTT-3.1.2-18], [MQTT-3.1.2-20];
-        # 5.0 [MQTT-3.1.2-16], [MQTT-3.1.2-18]. If it is, its bytes are left over here.
+        # A field whose connect flag is 0 must be absent, so leftover bytes are an error: 3.1.1 [MQTT-3.1.2-11],
+        # [MQTT-3.1.2-18], [MQTT-3.1.2-20]; 5.0 [MQTT-3.1.2-16], [MQTT-3.1.2-18].
         reader.expect_end()
         return packet
 
@@ -109,7 +110,7 @@ class ConnectPacket:
 def read_protocol_name(reader: FieldReader, flags: int) -> bytes:
     """Read the protocol name of a CONNECT.
 
-    `flags` are the low four bits of the packet's first byte. They must be 0 unless the name is that of MQTT 3.1.
+    `flags` are the low four bits of the packet's first byte. They must be 0, except in MQTT 3.1 (`MQIsdp`).
     """
     length = reader.u16()
     if length not in map(len, _VERSIONS):
@@ -189,7 +190,7 @@ def _read_will(reader: FieldReader, version: int, bits: int) -> Will:
     try:
         validate_topic_name(topic_name)  # 3.1.1 [MQTT-3.1.3-10], 5.0 [MQTT-3.1.3-11]
     except MqttError as error:
-        error.is_answered = False  # mosquitto doesn't answer either
+        error.is_answered = False  # close the connection without a CONNACK, as mosquitto does
         raise
     return Will(topic_name, reader.binary(), bits >> 3 & 3, bool(bits & _WILL_RETAIN), raw, delay or 0)
 

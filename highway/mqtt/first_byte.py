@@ -1,4 +1,4 @@
-"""The first byte of a packet has its type and four flags. This module says which ones a client may send.
+"""Validate the first byte of a client's packet, which contains the packet type and four flags.
 
 - The first packet is CONNECT, and the client sends it only once ([MQTT-3.1.0-1], [MQTT-3.1.0-2]).
 - A client may send packets before it gets CONNACK.
@@ -38,7 +38,7 @@ def first_byte_error(version: int, first: int) -> MqttError | None:
     packet_type = PacketType(number)
     if not version:
         if packet_type is PacketType.CONNECT:
-            return None  # its flags depend on the version, so `read_protocol_name` checks them
+            return None  # the valid CONNECT flags depend on the MQTT version, so `read_protocol_name` checks them
         return ProtocolError(f"{packet_type.name} before CONNECT", rule="[MQTT-3.1.0-1]", position=0)
     if packet_type in _REFUSED:
         return ProtocolError(f"{packet_type.name} after CONNECT", rule=_REFUSED[packet_type], position=0)
@@ -49,7 +49,7 @@ def first_byte_error(version: int, first: int) -> MqttError | None:
             return MalformedPacketError("DUP on a PUBLISH of QoS 0", rule="[MQTT-3.3.1-2]", position=0)
         return None
     expected = FIXED_FLAGS.get(packet_type, 0)
-    if flags == expected or version == V31:  # clients of 3.1 set DUP and QoS in some other packets
+    if flags == expected or version == V31:  # MQTT 3.1 clients may set DUP and QoS in packets other than PUBLISH
         return None
     return MalformedPacketError(
         f"the flags of {packet_type.name} are {flags:#x}, not {expected:#x}",

@@ -1,15 +1,15 @@
-"""Divide encoded packets at their boundaries, for transports whose units must hold whole packets."""
+"""Split outgoing data at packet boundaries, so that each TLS record or WebSocket frame holds whole packets."""
 
 from highway.speedups import prefer_c
 
-_MAX_LENGTH_BYTES = 4  # of the Remaining Length
+_MAX_LENGTH_BYTES = 4  # the maximum size of the Remaining Length field
 
 
 @prefer_c
 def group_packets(data: bytes, max_bytes: int, /) -> list[bytes]:
     """Divide packets into groups of at most `max_bytes`. A larger packet is a group of its own.
 
-    Bytes that are no whole packet count as one.
+    Trailing bytes that don't form a complete packet are treated as one packet.
     """
     groups = []
     start = position = 0

@@ -34,13 +34,13 @@ class _Ping:
 
 
 class PingreqPacket(_Ping):
-    """PINGREQ."""
+    """A client's keep-alive request."""
 
     packet = PINGREQ
 
 
 class PingrespPacket(_Ping):
-    """PINGRESP."""
+    """The server's answer to PINGREQ."""
 
     packet = PINGRESP
 
@@ -59,8 +59,8 @@ Packet: TypeAlias = (
     | DisconnectPacket
 )
 
-# Functions that read the body of a packet of any type except CONNECT and PUBLISH. They change nothing but the reader, so
-# the caller can try an incomplete packet again when more of it arrives.
+# The body decoders, by packet type. CONNECT and PUBLISH are decoded separately. A decoder only advances its
+# `FieldReader`, so the caller can safely retry an incomplete packet when more bytes arrive.
 DECODERS: dict[int, Callable[[FieldReader, int], Packet]] = {
     PacketType.CONNACK: ConnackPacket.decode,
     PacketType.PUBACK: PubackPacket.decode,

@@ -1,4 +1,4 @@
-"""Decode plain messages into columns: parallel lists with one element for each message.
+"""Decode "plain" PUBLISH packets, which need no special handling, into columns (one list per field).
 
 This is the hot path of the broker. A PUBLISH of any QoS, with or without RETAIN, is plain if
 
@@ -19,22 +19,22 @@ from highway.mqtt.properties import PropertyId, check_message_properties
 from highway.mqtt.wire import encode_binary
 from highway.speedups import prefer_c
 
-# User properties that the broker must look at.
+# User properties that ask the broker for special handling. A message with any of them can't use the fast path.
 REQUESTS = (b"durability", b"producer", b"sequence", b"original-time")
-MAX_REMAINING = 0x3FFF  # the largest remaining length that has two bytes
-SHORTEST_BYTES = 5  # a packet with a topic name of one byte, and nothing else
+MAX_REMAINING = 0x3FFF  # the largest Remaining Length that can be encoded in two bytes
+SHORTEST_BYTES = 5  # the size of the smallest PUBLISH: a one-byte topic name and no payload
 
-_MAX_BLOCK_BYTES = 0x7F  # the largest length of properties that has one byte
-_QOS_1 = 0x32  # the first byte, without RETAIN
-# First byte of a PUBLISH -> flags for `PublishColumns`.
+_MAX_BLOCK_BYTES = 0x7F  # the largest property length that can be encoded in one byte
+_QOS_1 = 0x32  # the first byte of a QoS 1 PUBLISH without DUP or RETAIN
+# Lookup table: first byte of a PUBLISH -> its value in `PublishColumns.flags` (the QoS, plus 4 for RETAIN).
 _FLAGS = bytes(first >> 1 & 3 | (first & 1) << 2 for first in range(0x100))
 
 
 class Rules(NamedTuple):
-    """What makes the messages of one connection plain, apart from their topics."""
+    """The per-connection settings that decide whether a PUBLISH can use the fast path, `read_plain`."""
 
-    has_properties: bool  # MQTT 5
-    max_remaining: int  # at most MAX_REMAINING
+    has_properties: bool  # True for an MQTT 5 connection
+    max_remaining: int  # the largest Remaining Length that the fast path accepts; at most MAX_REMAINING
     aliases: dict[int, bytes]  # the topic names by alias
     requests: tuple[bytes, ...] = REQUESTS
 
@@ -52,9 +52,10 @@ def read_plain(
     packet_ids: list[bytes],
     /,
 ) -> int:
-    """Append the plain messages from `position` on to the lists, and return the position after the last one.
+    """Decode consecutive PUBLISH packets from `position` into the lists, and return the position after the last one.
 
-    `PublishColumns` describes the lists. `packet_ids` gets the two bytes of each message with QoS 1 or 2.
+    Decoding stops at a packet that is incomplete, or isn't plain as the module docstring defines it. `PublishColumns`
+    describes the lists. `packet_ids` receives the two-byte id of each QoS 1 or 2 message.
     """
     has_properties, max_remaining, aliases, requests = rules
     is_ascii_pairs = _ascii_pairs(requests).fullmatch
@@ -63,7 +64,7 @@ def read_plain(
         remaining = data[position + 1]
         body = position + 2
         if remaining > 0x7F:
-            if not data[body]:  # the length doesn't have its shortest form
+            if not data[body]:  # the length isn't minimally encoded, so leave the packet to the full decoder
                 break
             remaining = remaining & 0x7F | data[body] << 7
             body += 1
@@ -98,7 +99,10 @@ def read_plain(
 
 @prefer_c
 def read_single(data: bytes, known_topics: dict[bytes, Any], rules: Rules, /) -> tuple[Any, bytes, bytes] | None:
-    """Return the route, the packet id and the payload if `data` is one message: see `PublishDecoder.read_single`."""
+    """Return (route, packet id, payload) if `data` is exactly one QoS 1 PUBLISH on a known topic.
+
+    Return None for other data, and if the message has RETAIN or properties, or needs the full decoder.
+    """
     if len(data) < SHORTEST_BYTES or data[0] != _QOS_1:
         return None
     first_size = 2 + data[1] if data[1] < 0x80 else 3 + (data[1] & 0x7F | data[2] << 7)
@@ -113,9 +117,9 @@ def read_single(data: bytes, known_topics: dict[bytes, Any], rules: Rules, /) ->
 
 
 def peek_topic(data: bytes, position: int) -> tuple[bytes, int]:
-    """Return the unchecked topic name and the end of the packet at `position`.
+    """Return the topic name, not yet validated, and the end position of the PUBLISH at `position`.
 
-    The name is empty unless the packet is a complete PUBLISH whose fixed header lets it be plain.
+    Return `(b"", position)` if the packet is incomplete, isn't a PUBLISH, has DUP set, or exceeds `MAX_REMAINING`.
     """
     if position + SHORTEST_BYTES > len(data) or not 0x30 <= data[position] <= 0x35:
         return b"", position
@@ -133,11 +137,12 @@ def peek_topic(data: bytes, position: int) -> tuple[bytes, int]:
 
 @cache
 def _ascii_pairs(requests: tuple[bytes, ...]) -> re.Pattern[bytes]:
-    """Return a pattern for valid blocks that have nothing but user properties in printable ASCII, and no request.
+    """Return a regex for property blocks that contain only printable ASCII user properties, none named in `requests`.
 
-    Such a block often differs in each message, as with a timestamp, so the cache of the full check can't help.
+    A matching block is valid, and can skip `check_message_properties`. That function caches its results, but user
+    properties such as timestamps differ in every message, and would always miss the cache.
     """
-    # A pattern can't read a length, so each length is an alternative.
+    # A regex can't interpret a length prefix, so list one alternative for each possible string length.
     strings = [re.escape(bytes((length,))) + b"[ -~]{%d}" % length for length in range(_MAX_BLOCK_BYTES)]
     string = b"\0(?:%b)" % b"|".join(strings)
     request = b"|".join(re.escape(encode_binary(name)) for name in requests)
@@ -150,7 +155,8 @@ def _resolve(
 ) -> tuple[bytes, bytes]:
     """Return the full topic name of a message, and its properties without the alias.
 
-    If the message isn't plain, the name is empty. No such topic is ever known.
+    If the message needs the full decoder, return an empty name. The caller's topic lookup then fails, which ends the
+    fast path.
     """
     try:
         alias, block, user_names, response_topic = check_message_properties(block)

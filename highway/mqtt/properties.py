@@ -16,12 +16,13 @@ from highway.mqtt.reason_codes import V5, PacketType, ReasonCode
 from highway.mqtt.topics import validate_topic_name
 from highway.mqtt.wire import MAX_REMAINING_LENGTH, FieldReader, encode_binary, encode_string, encode_varint
 
-# Limit for a packet from the network. Decoding a user property takes 4 us, and a packet of 1 MiB can hold 200,000.
+# Limits the CPU time for one received packet. Decoding a user property takes 4 us, and 1 MiB could hold 200,000 of
+# them.
 MAX_USER_PROPERTIES = 1000
-# Most clients repeat a few property blocks, so the results for short ones are kept. They take at most 4 MB.
+# Limits for the cache of validated property blocks, which keep it below 4 MB. Most clients repeat a few short blocks.
 _MAX_KEPT_BLOCKS, _MAX_KEPT_BLOCK_BYTES = 1024, 256
 
-WILL = 0  # for the will properties of CONNECT, in place of a packet type; no packet type is 0
+WILL = 0  # a pseudo packet type for the will properties in CONNECT; no real packet type is 0
 
 
 def _read_topic(reader: FieldReader) -> bytes:
@@ -66,7 +67,10 @@ _EVERYWHERE = _REASONS | {_P.CONNECT, _P.PUBLISH, WILL, _P.SUBSCRIBE, _P.UNSUBSC
 
 
 class PropertyId(enum.IntEnum):
-    """Table 2-4 of MQTT 5.0: identifier, data type, packets that may have the property, and the range of an integer."""
+    """The MQTT 5 properties (table 2-4).
+
+    Each has an identifier, a data type, its allowed packets, and a value range.
+    """
 
     PAYLOAD_FORMAT_INDICATOR = 0x01, Kind.BYTE, _MESSAGE, 0, 1
     MESSAGE_EXPIRY_INTERVAL = 0x02, Kind.FOUR_BYTE, _MESSAGE
@@ -251,11 +255,11 @@ def _read_identifier(reader: FieldReader, packet: int, earlier: Properties) -> P
 
 
 class MessageProperties(NamedTuple):
-    """What the decoder has to know about the valid properties of a PUBLISH from a client."""
+    """The result of validating the properties of a client's PUBLISH."""
 
-    alias: int  # 0 if there is none
-    without_alias: bytes  # the raw block
-    user_names: tuple[bytes, ...]  # of the user properties
+    alias: int  # the topic alias, or 0 if there is none
+    without_alias: bytes  # the encoded properties, with the topic alias removed
+    user_names: tuple[bytes, ...]  # the names of the user properties
     response_topic: bytes  # empty if there is none
 
 
@@ -309,7 +313,7 @@ def encode_properties(properties: Properties, packet: int) -> bytes:
 
 
 def encode_block(properties: Properties, version: int, packet: int) -> bytes:
-    """Return what `read_properties` reads."""
+    """Encode `properties` with their length prefix. Return b"" before MQTT 5, which introduced properties."""
     return property_block(encode_properties(properties, packet)) if version == V5 else b""
 
 

@@ -1,4 +1,4 @@
-"""The server's side of one MQTT connection, without input or output.
+"""The server side of one MQTT connection. This module does no I/O.
 
 `receive_data` takes bytes from the client, and `next_event` returns the packets in them. To send a packet, call its
 `encode` method. After a protocol error, send `error_reply`. Invalid data from a client never raises an exception here.
@@ -15,8 +15,8 @@ from highway.mqtt.publish import PublishColumns, PublishDecoder
 from highway.mqtt.reason_codes import CONNECT_RETURN_CODES, REASON_CODES, V5, PacketType, ReasonCode
 from highway.mqtt.wire import MAX_REMAINING_LENGTH, FieldReader, NeedMoreData
 
-# The largest CONNECT. One with a long password (a JWT) and a will of some kilobytes fits, and a thousand unknown
-# clients use 64 MB at most.
+# The size limit for CONNECT. It allows a long password (a JWT) and a will of several kilobytes, while a thousand
+# unauthenticated clients can occupy at most 64 MB.
 MAX_CONNECT_BYTES = 65_536
 # The largest packet that the specification allows: five bytes of fixed header and the largest remaining length.
 MAX_PACKET_BYTES = 5 + MAX_REMAINING_LENGTH
@@ -25,9 +25,10 @@ MAX_PACKET_BYTES = 5 + MAX_REMAINING_LENGTH
 # each time its size has doubled, so that the total cost stays proportional to its size.
 _DECODE_ALWAYS_BYTES = 1_024
 
-_PUBLISH = int(PacketType.PUBLISH)  # used for each packet, and attributes of an enum are slow
+_PUBLISH = int(PacketType.PUBLISH)  # a plain int, because looking up an enum member for every packet is slow
 _PLAIN_FIRST_BYTES = tuple(bytes((first,)) for first in range(0x30, 0x36))
-# Acknowledgements by the usual first byte; 3.1 allows any flags. Those with only a packet id are decoded together.
+# First byte -> acknowledgement class, for decoding consecutive four-byte acknowledgements in one call. MQTT 3.1 also
+# allows other flags in the first byte; such packets use the full decoder.
 _ACKS = {0x40: PubackPacket, 0x50: PubrecPacket, 0x62: PubrelPacket, 0x70: PubcompPacket}
 
 
@@ -66,7 +67,7 @@ class ServerProtocol:
         max_connect_bytes: int = MAX_CONNECT_BYTES,
         topic_alias_maximum: int = 0,
     ) -> None:
-        """Await a CONNECT.
+        """Set up a new connection, whose first packet must be CONNECT.
 
         `max_packet_bytes` is the limit for a whole packet, like Maximum Packet Size in 5.0. `max_connect_bytes` is the
         limit for CONNECT.
@@ -81,11 +82,12 @@ class ServerProtocol:
         self._topic_alias_maximum = topic_alias_maximum
         self._allowed_types = allowed_types(0)
         self._session_expires_at_once = False
-        self._connect_version = -1  # the version in CONNECT, also if the rest of that packet is invalid
+        # The MQTT version that CONNECT requested, even if the rest of that packet is invalid.
+        self._connect_version = -1
         self._data = b""  # received bytes; those before `_position` have been read
         self._position = 0
         self._held = bytearray()  # the beginning of an incomplete packet
-        self._needed_bytes = 0  # the size at which it is decoded again
+        self._needed_bytes = 0  # decoding is retried once `_held` has reached this size
 
     def receive_data(self, data: bytes) -> None:
         """Add bytes received from the client. `next_event` returns the packets in them."""
@@ -101,11 +103,11 @@ class ServerProtocol:
             self._data, self._position = self._data[self._position :] + data, 0
 
     def is_at_plain(self) -> bool:
-        """Return whether the next packet is a PUBLISH without DUP, for `read_publishes`."""
+        """Return whether the next packet is a PUBLISH without DUP, so that `read_publishes` is worth trying."""
         return self._data.startswith(_PLAIN_FIRST_BYTES, self._position)
 
     def read_publishes(self, columns: PublishColumns, packet_ids: list[bytes]) -> int:
-        """Append the next plain messages to `columns`. See `PublishDecoder.read_plain`."""
+        """Decode the next PUBLISH packets into `columns`, using the fast path `PublishDecoder.read_plain`."""
         if self.publishes is not None:
             end = self.publishes.read_plain(self._data, self._position, columns, packet_ids)
             self.undecoded_bytes -= end - self._position
@@ -113,7 +115,10 @@ class ServerProtocol:
         return self._position
 
     def read_few_publishes(self, count: int, size: int, columns: PublishColumns, packet_ids: list[bytes]) -> int:
-        """Like `read_publishes`, but read at most `count` messages, and about `size` bytes with their aliases resolved."""
+        """Like `read_publishes`, but read at most `count` messages and about `size` bytes.
+
+        The size limit allows for the growth of messages whose topic aliases are replaced by topic names.
+        """
         publishes, data, start = self.publishes, self._data, self._position
         if publishes is None:
             return start
@@ -122,7 +127,8 @@ class ServerProtocol:
         if count * SHORTEST_BYTES >= stop - start:
             end = stop
         while count > 0 and end + SHORTEST_BYTES <= stop:
-            # The remaining length of a plain message has one or two bytes. The first other packet ends the reading.
+            # Assume that the Remaining Length has one or two bytes. A wrong result for a larger packet is harmless,
+            # because `read_plain` stops at that packet.
             length = data[end + 1]
             end += 2 + length if length < 0x80 else 3 + (length & 0x7F | data[end + 2] << 7)
             count -= 1
@@ -142,7 +148,7 @@ class ServerProtocol:
         except MqttError as error:
             if packet_type := self._data[self._position] >> 4:
                 error.packet = PacketType(packet_type).name
-            # The traceback refers to this object, which refers to the error. Without it there is no reference cycle.
+            # Drop the traceback to avoid a reference cycle: self -> error -> traceback -> self.
             self.error = error.with_traceback(None)
             error.__context__ = error.__cause__ = None
             self._close()
@@ -231,7 +237,10 @@ class ServerProtocol:
         return ProtocolError(why, ReasonCode.PACKET_TOO_LARGE, rule="5.0 [MQTT-3.2.2-15]", position=1)
 
     def _hold(self, needed_bytes: int, packet_bytes: int) -> None:
-        """Keep the incomplete packet at `_position`. Its next field ends after `needed_bytes`."""
+        """Buffer the incomplete packet at `_position`, and decide at which size to retry decoding it.
+
+        `needed_bytes` is the size that completes the packet's next field, and `packet_bytes` is the packet's full size.
+        """
         self._held += self._data[self._position :]
         self._data, self._position = b"", 0
         self._needed_bytes = needed_bytes
@@ -258,7 +267,8 @@ class ServerProtocol:
 
     def _decode_connect(self, reader: FieldReader, first: int) -> ConnectPacket:
         name, level = read_protocol_name(reader, first & 0x0F), reader.u8()
-        # Set before the rest is decoded, because `error_reply` needs it. Clients of later versions know 5.0.
+        # Record the version now, because `error_reply` needs it if the rest of the packet is invalid. A client that
+        # requests a version above 5 gets an MQTT 5 reply.
         self._connect_version = min(level & 0x7F, V5)
         return ConnectPacket.decode(reader, name, level)
 

@@ -1,7 +1,7 @@
 """Decode PUBLISH packets (section 3.3).
 
-`PublishDecoder.read_plain` decodes many plain messages in one call; plain_messages.py defines them. `PublishDecoder.read` checks
-any other PUBLISH in full, and returns it as a `PublishPacket`.
+`PublishDecoder.read_plain` is the fast path. It decodes many "plain" messages, which plain_messages.py defines, in one
+call. `PublishDecoder.read` fully validates any other PUBLISH, and returns a `PublishPacket`.
 """
 
 from typing import Any
@@ -13,15 +13,16 @@ from highway.mqtt.reason_codes import V5, PacketType, ReasonCode
 from highway.mqtt.topics import validate_topic_name
 from highway.mqtt.wire import FieldReader
 
-# `read` handles messages with an alias of a longer topic: many of them take far more space in a log than in a read.
+# The fast path resolves an alias only if its topic is at most this long. Otherwise, one socket read full of tiny
+# aliased packets could expand into a huge append.
 MAX_ALIASED_TOPIC_BYTES = 256
 
 
 class PublishColumns:
-    """Plain PUBLISH packets as parallel lists.
+    """PUBLISH packets decoded by the fast path, as parallel lists with one item per message.
 
-    `routes` has the value of `PublishDecoder.known_topics` for each topic, `flags` the QoS plus 4 for RETAIN, and
-    `properties` the raw property block without its length.
+    `routes` holds the value that `PublishDecoder.known_topics` has for the message's topic. `flags` holds the QoS, plus
+    4 for RETAIN. `properties` holds the encoded properties, without their length prefix.
     """
 
     __slots__ = ("flags", "payloads", "properties", "routes")
@@ -36,7 +37,7 @@ class PublishColumns:
 class PublishPacket:
     """One PUBLISH.
 
-    `topic_name` is the full name, also if the client sent a topic alias. `properties` is the raw property block without
+    `topic_name` is the full name, even if the client sent a topic alias. `properties` is the raw property block without
     its length and without the topic alias, because an alias is valid for one connection only (5.0 [MQTT-3.3.2-7]).
     `packet_id` is 0 at QoS 0.
     """
@@ -67,7 +68,7 @@ def publish_properties(raw: bytes) -> Properties:
 
 
 def check_stored_properties(raw: bytes) -> None:
-    """Raise MqttError unless subscribers can get a message with this raw property block, as it is."""
+    """Raise MqttError unless the encoded properties `raw` can be sent to subscribers unchanged."""
     if raw and check_message_properties(raw).alias:
         raise ProtocolError("a topic alias belongs to one connection", rule="5.0 [MQTT-3.3.2-7]")
 
@@ -81,7 +82,10 @@ def _check_topic(topic_name: bytes, position: int) -> None:
 
 
 def _split_alias(raw: bytes, position: int) -> tuple[int, bytes]:
-    """Check the raw property block at `position` of a packet. Return its topic alias or 0, and the block without it."""
+    """Validate a property block, and return (topic alias or 0, block without the alias).
+
+    `position` is where the block starts in the packet, and is used only for errors.
+    """
     try:
         checked = check_message_properties(raw)
     except MqttError as error:
@@ -93,8 +97,8 @@ def _split_alias(raw: bytes, position: int) -> tuple[int, bytes]:
 class PublishDecoder:
     """Decodes the PUBLISH packets of one connection. It stores the topic aliases that the client sets.
 
-    `known_topics` maps the names of topics whose messages need no further checks to any object but None. The broker
-    adds a topic after it has checked a message on it.
+    `known_topics` lists the topics that may use the fast path. The broker adds a topic after checking a message on that
+    topic. The value can be anything except None, and is returned with each message as its route.
     """
 
     __slots__ = ("_aliases", "_has_properties", "_rules", "_topic_alias_maximum", "known_topics")
@@ -104,13 +108,14 @@ class PublishDecoder:
         self._has_properties = version == V5
         self._topic_alias_maximum = topic_alias_maximum
         self._aliases: dict[int, bytes] = {}  # topic alias -> topic name
-        # The fixed header of a plain message has up to three bytes.
+        # Subtract 3 for the fixed header: the first byte, and on the fast path at most two length bytes.
         self._rules = Rules(self._has_properties, min(MAX_REMAINING, max_packet_bytes - 3), {})
 
     def read_plain(self, data: bytes, position: int, columns: PublishColumns, packet_ids: list[bytes]) -> int:
-        """Append plain messages to `columns` and their packet ids to `packet_ids`; return the end position.
+        """Decode consecutive PUBLISH packets into `columns` and `packet_ids`, and return the end position.
 
-        Reading stops at the first packet that is incomplete, invalid or not plain. `read` handles that packet.
+        This fast path stops at the first packet that is incomplete, invalid or needs special handling (see
+        plain_messages.py). `read` decodes such a PUBLISH.
         """
         return read_plain(
             data,
@@ -126,7 +131,7 @@ class PublishDecoder:
 
     @property
     def alias_bytes(self) -> int:
-        """The size of the topic names that have an alias, together."""
+        """The total length of all topic names that have an alias."""
         return sum(map(len, self._aliases.values()))
 
     def use_known_topics(self, known_topics: dict[bytes, Any]) -> None:
@@ -134,10 +139,10 @@ class PublishDecoder:
         self.known_topics = known_topics
 
     def read_single(self, data: bytes) -> tuple[Any, bytes, bytes] | None:
-        """Return the value of `known_topics`, the packet id and the payload if `data` is one plain QoS 1 message.
+        """Return (route, packet id, payload) if `data` is exactly one QoS 1 PUBLISH on a known topic.
 
-        For anything else, and for a message with RETAIN or properties, return None. A device that waits for each
-        PUBACK sends nothing but such data.
+        This is the fast path for devices that wait for each PUBACK. The route is the topic's value in `known_topics`.
+        Return None for other data, and if the message has RETAIN or properties, or needs the full decoder.
         """
         return read_single(data, self.known_topics, self._rules)
 

@@ -1,4 +1,4 @@
-"""Encode PUBLISH packets (section 3.3): one, or many from columns."""
+"""Encode PUBLISH packets (section 3.3), either singly or in batches."""
 
 from collections.abc import Sequence
 
@@ -6,17 +6,17 @@ from highway.mqtt.reason_codes import V5, PacketType
 from highway.mqtt.wire import MAX_BINARY_BYTES, encode_varint
 from highway.speedups import prefer_c
 
-QOS_BITS = 0x06  # of the first byte
+QOS_BITS = 0x06  # the QoS bits in the first byte of a PUBLISH
 
 _PUBLISH = PacketType.PUBLISH << 4
 
 
 class Varints(dict[int, bytes]):
-    """A cache of integers encoded as variable byte integers, each after the bytes of `prefix`."""
+    """A cache that maps an integer to `prefix` followed by the integer's variable byte encoding."""
 
     __slots__ = ("_prefix",)
 
-    # Larger integers are rare, and the cache would become too large with them.
+    # Only integers below this limit are cached. Larger integers are rare, and would make the cache too large.
     MAX_KEPT = 1 << 16
 
     def __init__(self, prefix: bytes = b"") -> None:
@@ -31,7 +31,7 @@ class Varints(dict[int, bytes]):
 
 
 VARINTS = Varints()
-# First byte of a PUBLISH -> remaining length -> fixed header.
+# `FIXED_HEADERS[first_byte][remaining_length]` is the encoded fixed header of a PUBLISH.
 FIXED_HEADERS = {first_byte: Varints(bytes((first_byte,))) for first_byte in range(0x30, 0x40)}
 
 
@@ -86,9 +86,10 @@ def join_publishes(
     packet_ids: Sequence[int],
     /,
 ) -> tuple[bytes, int]:
-    """Return the packets of the messages at `indexes` in the columns, and the bytes of payload in them.
+    """Encode the messages at `indexes` as PUBLISH packets. Return (concatenated packets, total payload size).
 
-    `packet_ids` has an id for each of these messages with QoS 1 or 2. Otherwise like `publish_bytes`.
+    `packet_ids` has one id for each selected QoS 1 or 2 message. `properties` is None before MQTT 5. Raises ValueError
+    if a field is too long.
     """
     packets = []
     payload_bytes = 0

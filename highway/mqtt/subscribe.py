@@ -12,7 +12,7 @@ from highway.mqtt.wire import FieldReader, encode_binary, packet_bytes
 
 T = TypeVar("T")
 
-MAX_FILTERS = 10_000  # in one packet; handling that many takes 0.1 s
+MAX_FILTERS = 10_000  # the limit on topic filters per packet; handling that many takes 0.1 s
 
 _NO_LOCAL, _RETAIN_AS_PUBLISHED = 0x04, 0x08
 _RETURN_CODES_311 = frozenset({0, 1, 2, 0x80})
@@ -65,13 +65,13 @@ class SubscribePacket:
 
 
 def _read_head(reader: FieldReader, version: int, packet_type: PacketType) -> tuple[int, Properties]:
-    """Read the packet id and, with 5.0, the properties, with which all four packets begin."""
+    """Read the variable header of a (UN)SUBSCRIBE or (UN)SUBACK: the packet id and, in MQTT 5, the properties."""
     packet_id = reader.packet_id()
     return packet_id, read_properties(reader, version, packet_type)
 
 
 def _encode(packet_type: PacketType, version: int, packet_id: int, properties: Properties, payload: bytes) -> bytes:
-    """Encode one of the four packets."""
+    """Encode a SUBSCRIBE, SUBACK, UNSUBSCRIBE or UNSUBACK packet."""
     head = packet_id.to_bytes(2, "big") + encode_block(properties, version, packet_type)
     return packet_bytes(packet_type, head + payload)
 
@@ -99,7 +99,7 @@ def _read_filter(reader: FieldReader) -> bytes:
 def _read_subscription(reader: FieldReader, version: int) -> Subscription:
     topic_filter = _read_filter(reader)
     options = reader.u8()
-    # Reserved bits and QoS 3 are malformed: 3.1.1 [MQTT-3-8.3-4] (spelled like this there), 5.0 [MQTT-3.8.3-5].
+    # Reserved bits and QoS 3 are malformed: 3.1.1 [MQTT-3-8.3-4] (sic), 5.0 [MQTT-3.8.3-5].
     if options & 3 == 3:
         raise MalformedPacketError("the QoS of a subscription is 3, but the maximum is 2", rule="3.1.1 [MQTT-3-8.3-4]")
     if options & (0xC0 if version == V5 else 0xFC):
@@ -168,7 +168,7 @@ class SubackPacket:
 
 @dataclass(slots=True)
 class UnsubackPacket:
-    """UNSUBACK. `reason_codes` has one for each topic filter of the UNSUBSCRIBE. They aren't sent before 5.0."""
+    """UNSUBACK. `reason_codes` has one code per topic filter of the UNSUBSCRIBE, and is sent only in MQTT 5."""
 
     packet_id: int
     reason_codes: list[int] = field(default_factory=list)

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from highway.errors import MalformedPacketError, ProtocolError
-from highway.matching import (  # they are part of this module's interface
+from highway.matching import (  # re-exported as part of this module's interface
     DOLLAR_TOPICS,
     has_wildcard as has_wildcard,  # noqa: PLC0414
     levels_cover as levels_cover,  # noqa: PLC0414
@@ -36,7 +36,7 @@ def _check_text(text: bytes, what: str, reason_code: ReasonCode) -> None:
     if len(text) > MAX_TOPIC_BYTES:
         raise ProtocolError(f"a {what} of {len(text)} bytes", reason_code, rule="[MQTT-4.7.3-3]")
     if (fault := text_fault(text)) is not None:
-        # Topics have their own rule for the null character: [MQTT-4.7.3-2].
+        # This check also rejects the null character, as [MQTT-4.7.3-2] requires for topics.
         raise MalformedPacketError(f"{fault[0]} in a {what}", rule=fault[1])
     if text.count(b"/") >= MAX_LEVELS:
         raise MalformedPacketError(f"a {what} of {text.count(b'/') + 1} levels; the limit is {MAX_LEVELS}")
@@ -106,7 +106,7 @@ def split_levels(topic: bytes) -> list[bytes]:
 def intersection(left: bytes, right: bytes) -> bytes | None:
     """Return a filter for the topic names that both filters match, or None if there are none.
 
-    Both must be valid and not shared.
+    Both filters must be valid, and have no `$share/<name>/` prefix.
     """
     one, other = left.split(b"/"), right.split(b"/")
     for first, opposite in ((one[0], other[0]), (other[0], one[0])):
@@ -121,6 +121,7 @@ def intersection(left: bytes, right: bytes) -> bytes | None:
         if level != opposite and b"+" not in (level, opposite):
             return None
         shared.append(opposite if level == b"+" else level)
-    # All common levels agree. A longer filter matches a name with only these levels if the rest of the filter is "#".
+    # The filters agree up to the end of the shorter one. The longer filter may only add "#": "a/#" matches "a", but
+    # "a/b" doesn't.
     rest = max(one, other, key=len)[len(shared) :]
     return b"/".join(shared) if rest in ([], [b"#"]) else None

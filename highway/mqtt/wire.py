@@ -1,6 +1,6 @@
 """MQTT data types: integers, variable byte integers, strings and binary data.
 
-`FieldReader` reads the fields of one control packet, also if only a part of the packet has arrived. A field that
+`FieldReader` reads the fields of one control packet, even if only a part of the packet has arrived. A field that
 extends past the end of the packet raises `MalformedPacketError`. A field that has not fully arrived raises
 `NeedMoreData`. So the caller finds errors early, without waiting for the rest of the packet.
 """
@@ -12,14 +12,14 @@ from highway.errors import MalformedPacketError, MqttError, ProtocolError
 from highway.mqtt.reason_codes import FIXED_FLAGS, PacketType
 
 MAX_REMAINING_LENGTH = 268_435_455  # the largest variable byte integer: four bytes of seven bits
-MAX_BINARY_BYTES = 0xFFFF  # also of a string
+MAX_BINARY_BYTES = 0xFFFF  # the maximum length of binary data, and of a UTF-8 string
 
 RULE_UTF8 = "3.1.1 [MQTT-1.5.3-1], 5.0 [MQTT-1.5.4-1]"
 RULE_NUL = "3.1.1 [MQTT-1.5.3-2], 5.0 [MQTT-1.5.4-2]"
 RULE_MINIMAL = "5.0 [MQTT-1.5.5-1]"
 
 # Control characters and non-characters. The specification lets a server refuse them in names (1.5.3, 1.5.4). They cause
-# trouble in log lines, file names and access rules, and mosquitto refuses them too. U+FEFF is allowed and never
+# problems in log lines, file names and access rules, and mosquitto refuses them too. U+FEFF is allowed and never
 # stripped: 3.1.1 [MQTT-1.5.3-3], 5.0 [MQTT-1.5.4-3].
 _UNWELCOME_ASCII = re.compile(rb"[\x00-\x1f\x7f]")
 _UNWELCOME = re.compile(
@@ -30,7 +30,7 @@ _UNWELCOME = re.compile(
 
 
 class NeedMoreData(Exception):  # noqa: N818 - not an error
-    """The packet is incomplete. The part that has arrived is valid. The next field ends after `size` bytes."""
+    """The packet is valid so far, but incomplete. Its first `size` bytes are needed to read the next field."""
 
     def __init__(self, size: int) -> None:
         super().__init__(size)
@@ -38,7 +38,10 @@ class NeedMoreData(Exception):  # noqa: N818 - not an error
 
 
 def text_fault(text: bytes) -> tuple[str, str] | None:
-    """Return what makes `text` invalid as a name, and the rule that it breaks. Return None if `text` is valid."""
+    """Check the characters of a topic, client id or user name.
+
+    Return (problem, violated rule), or None if all are valid.
+    """
     if text.isascii():
         if _UNWELCOME_ASCII.search(text) is None:
             return None
@@ -56,13 +59,16 @@ def text_fault(text: bytes) -> tuple[str, str] | None:
 class FieldReader:
     """Reads the fields of one packet in order. `position` is the index in the packet of the next byte to read.
 
-    In a `with` statement, an MqttError without a position gets that of the last field.
+    Used as a context manager, the reader adds the position of the current field to any MqttError that lacks a position.
     """
 
     __slots__ = ("_data", "_field", "end", "position")
 
     def __init__(self, data: bytes, position: int, end: int) -> None:
-        """Read the packet in `data` from `position` on. It ends at `end`, which may be after the end of `data`."""
+        """Start reading `data` at `position`.
+
+        The packet ends at `end`, which exceeds `len(data)` if it is incomplete.
+        """
         self._data = data
         self._field = self.position = position
         self.end = end
@@ -162,8 +168,8 @@ class FieldReader:
     def pairs(self, identifier: int, most: int = MAX_REMAINING_LENGTH) -> list[tuple[str, str]]:
         """Read up to `most` consecutive pairs of strings, each preceded by the byte `identifier`.
 
-        Stops before the first pair that is invalid or incomplete. Read that one with `string`, which raises the right
-        error. This method is one loop without calls, because a packet may hold thousands of pairs.
+        Stops before the first invalid or incomplete pair. The caller must read that pair with `string` to get the
+        error. The decoding is inlined for speed, because a packet may hold thousands of pairs.
         """
         data, end = self._data, min(self.end, len(self._data))
         position = self.position
