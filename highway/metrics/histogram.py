@@ -6,7 +6,7 @@ Only one thread may call `observe`. Any thread may read, and `total` may then di
 from bisect import bisect_left
 from collections.abc import Sequence
 
-# The bounds cover a write into the page cache (20 us) and a disk that stalls.
+# Bucket bounds for latencies, which range from a write into the page cache (20 us) to a stalled disk.
 SECONDS = (0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 COMMIT_RECORDS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10_000, 20_000, 50_000)
 
@@ -25,7 +25,7 @@ class Histogram:
         self.total = 0.0
 
     def observe(self, value: float) -> None:
-        """Count a value. A value equal to a bound belongs to the bucket below that bound, as in Prometheus."""
+        """Count a value. As in Prometheus, a bucket's upper bound is inclusive."""
         self.counts[bisect_left(self.bounds, value)] += 1
         self.total += value
 
@@ -39,9 +39,10 @@ class Histogram:
 
 
 def quantile(before: Sequence[int], after: Sequence[int], bounds: Sequence[float], q: float) -> float | None:
-    """Return the quantile `q` of the values observed between two copies of `counts`, rounded up to a bound.
+    """Return the quantile `q` of the values observed between two snapshots of `Histogram.counts`.
 
-    Returns None if there are no values, and twice the last bound if the quantile is above it.
+    The result is rounded up to a bucket bound, or is twice the last bound if the quantile exceeds all bounds. Return
+    None if no value was observed.
     """
     new = [later - earlier for earlier, later in zip(before, after, strict=True)]
     total = sum(new)

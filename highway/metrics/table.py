@@ -9,7 +9,7 @@ import re
 from typing import NamedTuple
 
 PREFIX = "highway_"
-COUNTER, HISTOGRAM = "counter", "histogram"  # all others are gauges
+COUNTER, HISTOGRAM = "counter", "histogram"  # values of `Metric.kind`; the only other value is "gauge"
 
 
 class Metric(NamedTuple):
@@ -161,7 +161,7 @@ bridge_messages_total{bridge, result}: counter, messages
     `sequence_gaps` is the number of gaps in Sparkplug sequence numbers.
 """
 
-# A line `name{labels}: kind, unit`, and the help text in the indented lines below it.
+# Matches one metric in `_TABLE`: a line `name{labels}: kind, unit`, followed by the indented help text.
 _ROW = re.compile(r"^(\w+)(?:{(.+)})?: (\w+), (.+)\n((?:    .+\n)+)", re.MULTILINE)
 
 METRICS = {
