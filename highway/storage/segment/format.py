@@ -6,11 +6,11 @@
      +-----+---+------+------------+----------+----------+-------+
      | epoch | min timestamp | max timestamp | header crc32c |      24 bytes, if flag bit 5 is set
      +-------+---------------+---------------+---------------+
-     27      31              39              47              51     then the records, through the codec
+     27      31              39              47              51     then the records, encoded by the codec
      +-----------+
      |end offset |                                                  8 bytes, if flag bit 6 is set: sparse offsets
      +-----------+
-     51          59     then a distance for each record and the records, through the codec
+     51          59     then the offset deltas and the records, encoded by the codec
 
 Both checksums start from the segment's random salt. A client can publish a payload that looks like a valid frame. If it
 is stored without compression, a scan after a damaged region could mistake it for one. The client doesn't know the salt,
@@ -36,15 +36,16 @@ from highway.errors import CorruptionError, DataDirectoryError
 from .records import RECORD_HEAD_BYTES, RecordBatch, SparseBatch
 
 FORMAT_VERSION = 2  # version 1 has a single copy of the segment header
-SEGMENT_MAGIC = b"\x89HWYLOG\n"  # as in PNG: not text, and a transfer that converts line ends breaks it
+# As in PNG, the first byte marks the file as binary, and the newline detects line-ending conversion.
+SEGMENT_MAGIC = b"\x89HWYLOG\n"
 HEADER_COPY_BYTES = 64
 SEGMENT_HEADER_BYTES = 2 * HEADER_COPY_BYTES
 
 FRAME_MAGIC = b"\xca\xfe"
 # As large as the largest MQTT packet (256 MiB). The limit keeps a forged length from allocating all memory.
 MAX_FRAME_BYTES = 256 * 1024 * 1024
-# The most records that writers put into one frame. A damaged byte costs the whole frame, so frames are only as large as
-# good compression needs. Smaller frames also let a reader of one topic skip more of the segment.
+# The maximum number of records that a writer puts into one frame. One damaged byte destroys a whole frame, so frames
+# are no larger than good compression requires. Small frames also let a reader of one topic skip more data.
 FRAME_RECORDS = 1000
 
 CODEC_NONE = 0
@@ -56,18 +57,18 @@ _FLAG_EXTENSION = 0b0010_0000
 _FLAG_SPARSE = 0b0100_0000
 _KNOWN_FLAGS = _CODEC_MASK | _FLAG_EXTENSION | _FLAG_SPARSE
 _MAX_OFFSET = (1 << 63) - 1
-_MIN_RECORD_BYTES = RECORD_HEAD_BYTES  # also the length of a version 2 record without key and payload
+_MIN_RECORD_BYTES = RECORD_HEAD_BYTES  # the smallest record has this size in both record versions (2 and 3)
 
 _SEGMENT = struct.Struct(
     ">"
     "8s"  # magic
     "H"  # format version
-    "H"  # header length, all copies
-    "I"  # flags: none is assigned, a set bit refuses the segment
+    "H"  # total length of the header's copies
+    "I"  # flags: none are defined yet, and a segment with any flag set is rejected
     "16s"  # log uuid
     "Q"  # base offset
-    "q"  # created, commit time in ms
-    "I"  # epoch in which it was created
+    "q"  # creation time (commit time in ms)
+    "I"  # the log's epoch when the segment was created
     "I"  # salt: random initial value of every frame's checksums
     "4x"  # reserved, zero
 )
@@ -87,14 +88,14 @@ _EXTENSION = struct.Struct(
     "q"  # max timestamp, ms
 )
 _CRC = struct.Struct(">I")
-_END_OFFSET = struct.Struct(">q")  # of a frame with sparse offsets
+_END_OFFSET = struct.Struct(">q")  # an extra header field, present only in frames with sparse offsets
 _EXTENSION_WITH_CRC = struct.Struct(_EXTENSION.format + "I")
 
 FRAME_FIXED_BYTES = _FIXED.size + _CRC.size
 FRAME_EXTENSION_BYTES = _EXTENSION.size + _CRC.size
 FRAME_HEADER_BYTES = FRAME_FIXED_BYTES + FRAME_EXTENSION_BYTES
 _HEADER_CRC_AT = FRAME_HEADER_BYTES - _CRC.size
-MAX_FRAME_HEADER_BYTES = FRAME_HEADER_BYTES + _END_OFFSET.size  # with sparse offsets
+MAX_FRAME_HEADER_BYTES = FRAME_HEADER_BYTES + _END_OFFSET.size  # the header size of a frame with sparse offsets
 SPARSE_DISTANCE_BYTES = 4
 
 
@@ -145,18 +146,18 @@ class SegmentHeader:
 
 
 class FrameHeader(NamedTuple):
-    """The header of a frame. Without the extension, epoch and timestamps are 0."""
+    """A decoded frame header. `epoch` and the timestamps are 0 if the header lacks its optional extension."""
 
     codec: int
-    record_count: int  # `count` is a method of every tuple
+    record_count: int  # not named `count`, which would hide `tuple.count`
     base_offset: int
     uncompressed_length: int
     compressed_length: int
     epoch: int
     min_ms: int
     max_ms: int
-    length: int  # of the header itself: 51, 27 without extension, 59 with sparse offsets
-    sparse_end: int = -1  # the offset after the range that a frame with sparse offsets covers
+    length: int  # header size in bytes: normally 51; 27 without the extension, 59 with sparse offsets
+    sparse_end: int = -1  # the exclusive end of a sparse frame's offset range; -1 for other frames
 
     @property
     def extended(self) -> bool:
@@ -174,12 +175,12 @@ class FrameHeader(NamedTuple):
 
     @property
     def end_offset(self) -> int:
-        """The offset after the last record, or after the range that the frame covers."""
+        """The exclusive end of the frame's offset range. A sparse frame's range may extend beyond its last record."""
         return self.base_offset + self.record_count if self.sparse_end < 0 else self.sparse_end
 
 
 def _checksum(salt: int, *parts: bytes) -> int:
-    """Return the CRC32C over `parts`, one after the other, which starts from `salt`."""
+    """Return the CRC32C of the concatenated `parts`, using `salt` as the initial value."""
     for part in parts:
         salt = crc32c(part, salt)
     return salt
@@ -188,7 +189,7 @@ def _checksum(salt: int, *parts: bytes) -> int:
 def encode_frame(
     batch: RecordBatch, epoch: int, salt: int, codec: int = CODEC_ZSTD, level: int = 1
 ) -> tuple[FrameHeader, bytes, bytes]:
-    """Return the header of the frame for a batch, decoded and encoded, and its payload.
+    """Encode a batch as a frame, and return (header, encoded header, payload).
 
     The payload is stored uncompressed if compression would not make it smaller. Raises ValueError if there are no
     records, or too many for a frame.
@@ -255,7 +256,7 @@ def parse_frame_header(data: bytes, salt: int, *, path: str = "frame", position:
 
 
 def _implausible(header: FrameHeader) -> str:
-    """Return why no writer can have written this header, or ""."""
+    """Describe what is inconsistent or out of range in a frame header. Return "" if the header is valid."""
     if header.uncompressed_length > MAX_FRAME_BYTES or header.compressed_length > header.uncompressed_length:
         return (
             f"{header.compressed_length} B stored for {header.uncompressed_length} B of records; a frame has at most "
@@ -292,8 +293,8 @@ def unpack_payload(
     if header.codec == CODEC_NONE:
         return payload
     try:
-        # The library allocates as many bytes as the zstd header announces, so compare them with the frame's header
-        # first.
+        # zstandard allocates as much memory as the zstd header declares, so first check that size against the frame
+        # header.
         announced = zstandard.get_frame_parameters(payload).content_size
         if announced != header.uncompressed_length:
             raise CorruptionError(

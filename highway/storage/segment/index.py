@@ -1,11 +1,12 @@
-"""The sparse index of one segment: it finds the frame with an offset or a time.
+"""The sparse index of one segment, which maps offsets and timestamps to file positions.
 
-In memory the index has three parallel arrays (base offset, position, max timestamp) and totals. A sealed segment has it
-in the file `<base offset, 20 digits>.idx`, which can always be rebuilt from the frame headers. Commit times never
-decrease within a log, so a binary search finds both offsets and times.
+Each index *entry* covers one frame, or several small frames. In memory, the entries are three parallel arrays: base
+offset, position and maximum timestamp. Commit times never decrease within a log, so binary search works for both
+offsets and times. A sealed segment stores its index in `<base offset, 20 digits>.idx`. The entries can always be
+rebuilt from the frame headers.
 
-The same file has the topic postings, after a checksum over everything before them. So the index can be read and checked
-without reading the postings. If the file is missing, the postings are rebuilt by reading all frames.
+The file ends with the topic postings, which list the entries that contain each topic. The earlier sections have their
+own checksum, so they can be verified without reading the postings. Rebuilding the postings requires reading all frames.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from .byte_order import from_big_endian, to_big_endian
 from .format import HEADER_COPY_BYTES, SEGMENT_HEADER_BYTES, FrameHeader
 from .postings import Postings, StoredPostings, TopicPostings
 
-# Consecutive frames share an entry up to these limits, so that the index stays small with tiny frames. Reading an entry
-# means reading one frame, or at most 4 KiB.
+# Consecutive small frames share one index entry, up to these limits, which keeps the index small. An entry therefore
+# covers either a single frame or at most 4 KiB.
 INDEX_INTERVAL_BYTES = 4096
 INDEX_INTERVAL_RECORDS = 1024
 
@@ -36,9 +37,10 @@ _SECTION_ENTRIES = 2
 _SECTION_POSTINGS = 3
 _SECTION_FRONT = 4  # the checksum over everything before this section
 _SECTION_VERSION = 1
-_POSTINGS_VERSION = 2  # version 1 has hashes instead of names, and may omit frames: it is never used
+# Version 1 postings are ignored, because they store hashes instead of topic names, and may omit frames.
+_POSTINGS_VERSION = 2
 
-_FRONT_BYTES = 64 * 1024  # read at once; enough for the sections before the postings with 2,600 entries
+_FRONT_BYTES = 64 * 1024  # the size of the first read of an index file, which is enough for 2,600 entries
 
 _FILE = struct.Struct(
     ">"
@@ -49,7 +51,7 @@ _FILE = struct.Struct(
 _SECTION = struct.Struct(
     ">"
     "H"  # kind
-    "H"  # version of that kind
+    "H"  # format version of the section
     "I"  # length of the body
 )
 _TOTALS = struct.Struct(
@@ -58,35 +60,39 @@ _TOTALS = struct.Struct(
     "Q"  # offset after the last record
     "Q"  # frames
     "Q"  # records
-    "Q"  # bytes of the records before the codec
+    "Q"  # uncompressed size of the records
     "q"  # min timestamp, ms
     "q"  # max timestamp, ms
 )
 _CRC = struct.Struct(">I")
-# The sections before the postings have a fixed order. These positions are those of their bodies.
+# The file positions of the bodies of the totals section and the entries section, which always come first.
 _TOTALS_AT = _FILE.size + HEADER_COPY_BYTES + _SECTION.size
 _ENTRIES_AT = _TOTALS_AT + _TOTALS.size + _SECTION.size
 
 
 class SparseIndex:
-    """The entries in file order, and totals. One thread may add to the index while others read it."""
+    """A segment's index entries, in file order, and its totals. One thread may add frames while others read."""
 
     def __init__(self, end_position: int = SEGMENT_HEADER_BYTES, end_offset: int = 0) -> None:
         self._offsets = array("q")
         self._positions = array("q")
         self._max_ms = array("q")
-        self._entry_records = 0  # records in the frames of the last entry
-        self.end_position = end_position  # after the last frame
-        self.end_offset = end_offset  # after the last record
+        self._entry_records = 0  # the number of records that the last index entry covers
+        self.end_position = end_position  # the file position after the last frame
+        self.end_offset = end_offset  # the offset after the last record
         self.frames = 0
         self.records = 0
-        self.raw_bytes = 0  # of all records before the codec
-        self.min_ms = 0  # 0 while there are no frames
+        self.raw_bytes = 0  # the uncompressed size of all records
+        self.min_ms = 0  # the commit time of the first record; 0 while there are no frames
         self.last_ms = 0  # the largest commit time so far
-        self.topics: Postings | None = None  # None: not known, they have to be built from the frames
+        # The index entries that contain each topic; None if this must be rebuilt from the frames.
+        self.topics: Postings | None = None
 
     def add(self, header: FrameHeader, position: int, topics: Collection[bytes] = ()) -> None:
-        """Add the frame at `position`, after all frames added before. Its topics matter only if there are postings."""
+        """Index the segment's next frame, which starts at `position`.
+
+        The frame's `topics` are recorded only if the topic postings (`self.topics`) are in memory.
+        """
         end_position = position + header.frame_length
         last_ms = max(self.last_ms, header.max_ms) if self.frames else header.max_ms
         shares_entry = (
@@ -101,7 +107,7 @@ class SparseIndex:
             self._max_ms[-1] = last_ms
             self._entry_records += header.record_count
         else:
-            # Readers take no lock and search `_offsets` first, so append to the other arrays before.
+            # Append to `_offsets` last. Readers take no lock, and may use an entry as soon as it appears in `_offsets`.
             self._positions.append(position)
             self._max_ms.append(last_ms)
             self._offsets.append(header.base_offset)
@@ -124,7 +130,7 @@ class SparseIndex:
         return self._positions[0] if self._offsets else self.end_position
 
     def locate(self, offset: int) -> int:
-        """Return the last entry that starts at or below `offset`: only its frames may hold it. -1 if there is none."""
+        """Return the index entry that may contain `offset`, or -1 if `offset` is below the first entry."""
         return bisect_right(self._offsets, offset) - 1
 
     def locate_time(self, timestamp_ms: int) -> int:
@@ -173,8 +179,8 @@ class SparseIndex:
     def load(cls, read: Callable[[int, int], bytes], size: int, path: str) -> tuple[bytes, SparseIndex]:
         """Read an index file; return the copy of the segment's header, and the index.
 
-        The postings are only read when a topic is looked up: `read(length, position)` reads the file, and the postings
-        keep it for later. Raises CorruptionError if one of the bytes that are read now is damaged.
+        `read(length, position)` must read from the index file. The index keeps that function, to read the topic
+        postings when a topic is looked up. Raises CorruptionError if a section before the postings is damaged.
         """
         data = read(min(size, _FRONT_BYTES), 0)
         if len(data) < _ENTRIES_AT or _FILE.unpack_from(data)[:2] != (INDEX_MAGIC, INDEX_VERSION):
@@ -196,7 +202,7 @@ class SparseIndex:
 
     @classmethod
     def decode(cls, data: bytes, path: str) -> tuple[bytes, SparseIndex]:
-        """Return the same as `load` for the content of an index file; raises CorruptionError if any byte is damaged."""
+        """Like `load`, but take the whole index file as `data`. Raises CorruptionError if any byte is damaged."""
         if data[-_CRC.size :] != _CRC.pack(crc32c(data[: -_CRC.size])):
             raise CorruptionError(path, len(data), "the checksum of the index is wrong")
         return cls.load(lambda length, position: data[position : position + length], len(data), path)

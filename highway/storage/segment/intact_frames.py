@@ -18,7 +18,7 @@ def frames_between(segment: Segment, start: int, end: int) -> Iterator[tuple[int
     try:
         header = segment.header
     except CorruptionError:
-        return  # without the salt, no frame can be checked
+        return  # no frame can be verified without the checksum salt in the segment header
     walk = FrameWalk(segment.pread, end, header.salt, max(start, header.length), segment.base_offset)
     for found in walk:
         if isinstance(found, FrameHeader):
@@ -50,12 +50,12 @@ def intact_ranges(segments: Sequence[Segment], from_offset: int, to_offset: int)
 
 
 def ranges_of(frames: Iterable[FrameHeader]) -> list[tuple[int, int]]:
-    """Return the ranges of offsets that ascending frames cover."""
+    """Return the offset ranges that `frames` cover, merging adjacent ranges. The frames must be in offset order."""
     return join_ranges((frame.base_offset, frame.end_offset) for frame in frames)
 
 
 def _position_of(segment: Segment, offset: int) -> int | None:
-    """Return a position at or before the frame with `offset`; None if there is no index file that tells it."""
+    """Return a file position at or before the frame that holds `offset`, or None without a usable index file."""
     if offset <= segment.base_offset:
         return 0
     try:
@@ -69,7 +69,10 @@ def _position_of(segment: Segment, offset: int) -> int | None:
 
 
 def _last_frames(segment: Segment, end: int, offset: int) -> list[tuple[int, FrameHeader]]:
-    """Read backwards from `end`, in growing steps, to the frame with `offset`. Building an index would read all."""
+    """Return (position, header) for the last intact frames before `end`, going back at least to `offset`.
+
+    The file is read backwards in doubling steps. That is cheaper than building an index, which scans the whole file.
+    """
     found: list[tuple[int, FrameHeader]] = []
     start, step = end, _FIRST_STEP_BYTES
     while start > 0 and not (found and found[0][1].base_offset <= offset):

@@ -1,10 +1,11 @@
-"""Topic postings: the entries of a segment's index in which each topic name occurs.
+"""Topic postings: an inverted index from each topic name to the segment's index entries that contain the topic.
 
-With them a reader of few topics skips the other entries. `TopicPostings` grows with an active segment. `StoredPostings`
-reads the index file of a sealed one, where the names are sorted and divided into blocks: see FORMAT.md.
+An index entry covers one frame or several small frames, and is identified by its number. A reader of a few topics uses
+the postings to skip all other entries. `TopicPostings` grows in memory with the active segment. `StoredPostings` reads
+a sealed segment's index file, where the names are sorted and divided into blocks: see FORMAT.md.
 
-Publishers choose the names, so the postings have limits. An entry with a name that didn't fit is *unlisted*, and every
-reader reads it.
+Publishers choose the topic names, so the postings have size limits. An entry with a topic that exceeds a limit is
+marked *unlisted*, and no reader may skip it.
 """
 
 from __future__ import annotations
@@ -26,37 +27,41 @@ from highway.speedups import prefer_c
 
 from .byte_order import from_big_endian, to_big_endian
 
-# The limits of one segment. In memory a name takes at most about 170 B and twice its length, and a pair of name and entry 4 B.
+# Limits on the postings of one segment. In memory, a topic name takes up to about 170 bytes plus twice its length, and
+# each (topic, index entry) pair takes 4 bytes.
 MAX_NAMES = 262_144
 MAX_NAME_BYTES = 1024
-MAX_TEXT_BYTES = 24 * 1024 * 1024  # of all names together
+MAX_TEXT_BYTES = 24 * 1024 * 1024  # the total length of all topic names
 MAX_PAIRS = 16 * 1024 * 1024
 
-# An active segment is sealed at this many pairs, which also bounds the time to rebuild them after a crash. Each index
-# file repeats the names, so a segment with many names gets more pairs.
+# The active segment is sealed at this many (topic, index entry) pairs, which also bounds the time to rebuild the
+# postings after a crash. Every index file stores the topic names again, so the threshold is higher for a segment with
+# many topics.
 _ENOUGH_PAIRS = 1024 * 1024
 _ENOUGH_PAIRS_PER_NAME = 16
 
 BLOCK_NAMES = 128
-_READ_BYTES = 64 * 1024  # of names at a time, if a search needs several blocks
+_READ_BYTES = 64 * 1024  # the read-ahead size for a search through consecutive blocks of topic names
 _WIDTHS = {1: "B", 2: "H", 4: "I"}
 
 _HEAD = struct.Struct(
     ">"
-    "I"  # entries of the index that are covered
-    "I"  # blocks
-    "I"  # length of the table of parts
-    "I"  # its checksum
+    "I"  # number of index entries that the postings cover
+    "I"  # number of blocks of topic names
+    "I"  # length of the table that gives each part's end position and checksum
+    "I"  # checksum of that table
 )
 _CRC = struct.Struct(">I")
 _HEAD_BYTES = _HEAD.size + _CRC.size
-# The parts of the section. The names of each block follow, and then the lists of each block.
+# Part numbers in the postings section. Part 0 has the first topic name of each block, and part 1 the index entries that
+# no reader may skip. From part 2 on, each block has a part with its names. After those, each block has a part with its
+# entry lists.
 _FIRST_NAMES, _UNLISTED, _NAMES = range(3)
 
 
 @prefer_c
 class NameLists:
-    """The ascending entries of each name. One thread may change them while others read them."""
+    """Maps each topic name to an ascending list of index entry numbers. One thread may write while others read."""
 
     __slots__ = ("_lists",)
 
@@ -64,14 +69,14 @@ class NameLists:
         self._lists: dict[bytes, array[int]] = {}
 
     def create(self, name: bytes, entry: int, /) -> None:
-        """Begin the list of a name with an entry, unless the name has a list."""
+        """Create the list `[entry]` for a topic name, unless the name already has a list."""
         self._lists.setdefault(name, array("I", (entry,)))
 
     def append(self, names: Collection[bytes], entry: int, /) -> tuple[int, set[bytes]]:
-        """Append an entry to the list of each name, if it is above the last one there. Names may be repeated.
+        """Append `entry` to the list of each topic in `names`, unless that list already ends at or above `entry`.
 
-        Return how many lists grew, and the names without a list. If there is such a name, no list changes.
-        The C version lets other threads run meanwhile.
+        Return (number of lists that grew, names that have no list). If any name has no list, nothing is appended.
+        `names` may contain duplicates. The C version releases the GIL while it appends.
         """
         distinct = set(names)
         if unknown := distinct.difference(self._lists):
@@ -82,7 +87,7 @@ class NameLists:
         return len(growing), unknown
 
     def entries_from(self, name: bytes, first: int, /) -> bytes:
-        """Return the entries of a name from `first` on, as the bytes of an `array("I")`; none if it has no list."""
+        """Return a topic's entry numbers from `first` on, as the bytes of an `array("I")`; b"" for an unknown topic."""
         entries = self._lists.get(name)
         return b"" if entries is None else entries[bisect_left(entries, first) :].tobytes()
 
@@ -92,39 +97,45 @@ class NameLists:
 
 
 class TopicPostings:
-    """The postings of an active segment. One thread may add to them while others read them."""
+    """Records which index entries of the active segment contain each topic. One thread may add while others read."""
 
     __slots__ = ("__weakref__", "_lists", "_names", "_pairs", "_text", "progress", "unlisted")
 
     def __init__(self) -> None:
         self._lists = NameLists()
         self._names = 0
-        self._text = bytearray(SEPARATOR)  # the names in the order of arrival, as `join_names` returns them
+        self._text = bytearray(SEPARATOR)  # all topic names in order of arrival, in the format of `join_names`
         self._pairs = 0
         self.unlisted = array("I")
-        # (calls of `add` that have ended, entry of the last one). Replaced as a whole, so that readers need no lock.
+        # (number of completed `add` calls, index entry of the last call). Readers compare this to detect new frames.
+        # The tuple is replaced atomically, so readers need no lock.
         self.progress = (0, -1)
 
     @property
     def is_large(self) -> bool:
-        """Whether the segment should be sealed."""
+        """Whether the postings have grown so large that the segment should be sealed."""
         return self._pairs >= max(_ENOUGH_PAIRS, _ENOUGH_PAIRS_PER_NAME * self._names)
 
     def add(self, entry: int, topic_names: Collection[bytes]) -> None:
-        """Add the topics of a frame in `entry`, which must be the last entry or a new one. Names may be repeated."""
+        """Record the topics of a new frame, which belongs to index entry `entry`.
+
+        `entry` must be the last entry or a new one. `topic_names` may contain duplicates.
+        """
         is_listed = self._pairs < MAX_PAIRS and self._list(entry, topic_names)
         if not is_listed and entry not in self.unlisted[-1:]:
             self.unlisted.append(entry)
         self.progress = (self.progress[0] + 1, entry)
 
     def _list(self, entry: int, topic_names: Collection[bytes]) -> bool:
-        """Add an entry to the list of each name; return False at the first name that doesn't fit."""
+        """Add `entry` to each topic's list. Return False as soon as a new topic would exceed a size limit."""
         grown, unknown = self._lists.append(topic_names, entry)
         for name in unknown:
             if not self._has_room_for(name):
                 return False
             self._lists.create(name, entry)
-            self._text += name + SEPARATOR  # after `create`, because a reader looks up the names that it finds here
+            # Add the name only after creating its list, because a concurrent reader looks up each name that it finds in
+            # `_text`.
+            self._text += name + SEPARATOR
             self._names += 1
             self._pairs += 1
         if unknown:
@@ -138,9 +149,9 @@ class TopicPostings:
         return len(name) <= MAX_NAME_BYTES and SEPARATOR not in name
 
     def names_for(self, filters: FilterSet, searched: int = 0) -> tuple[list[bytes], int]:
-        """Return the matching names, and `searched` for the next call.
+        """Return (topic names that may match `filters`, position at which the search ended).
 
-        That call may leave out the names that this one has returned.
+        Pass that position as `searched` in the next call to search only the names added since.
         """
         end = len(self._text)
         if not searched and not filters.has_wildcards and len(filters) <= self._names:
@@ -150,13 +161,13 @@ class TopicPostings:
         return names, end - len(SEPARATOR)
 
     def lists_of(self, names: Iterable[bytes], first: int = 0) -> Iterator[array[int]]:
-        """Yield a copy of the entries from `first` on, for each name that has such entries."""
+        """Yield a copy of each topic's entry numbers from `first` on, omitting empty lists."""
         for name in names:
             if entries := self._lists.entries_from(name, first):
                 yield array("I", entries)
 
     def encode(self, entries: int) -> bytes:
-        """Return the body of the index section; `entries` is the number of entries in the index."""
+        """Encode the postings section of the index file. `entries` is the number of entries in the index."""
         names = self._lists.sorted_names()
         blocks = [names[start : start + BLOCK_NAMES] for start in range(0, len(names), BLOCK_NAMES)]
         compress = zstandard.ZstdCompressor(level=1).compress
@@ -192,7 +203,10 @@ class StoredPostings:
         self._table = (position + _HEAD_BYTES, table_bytes, table_crc)
 
     def lists_of(self, filters: FilterSet) -> Iterator[Iterable[int]]:
-        """Yield the unlisted entries, and those of each matching name; raises CorruptionError at a damaged part."""
+        """Yield lists of the index entries that a reader of `filters` must read. Raises CorruptionError on damage.
+
+        The first list has the entries whose topics aren't fully indexed. One list per matching topic follows.
+        """
         parts = _Parts(self._read, self._path, *self._table)
         first_names = split_names(parts.read(_FIRST_NAMES))
         yield from_big_endian("I", parts.read(_UNLISTED))
@@ -211,10 +225,10 @@ Postings: TypeAlias = TopicPostings | StoredPostings
 
 
 class _Parts:
-    """The parts of stored postings, for one search.
+    """Reads and verifies the parts of an index file's postings section during one search.
 
-    The head has the checksum of the table, and the table those of the parts. So a search also notices if another file
-    has replaced the one whose head was read.
+    The section header holds the checksum of a table, which holds the checksum of each part. A search therefore also
+    detects that the index file was replaced after the header was read.
     """
 
     def __init__(self, read: Callable[[int, int], bytes], path: str, position: int, length: int, crc: int) -> None:
@@ -228,7 +242,10 @@ class _Parts:
         self._buffer_at = 0
 
     def read(self, part: int, *, ahead: bool = False) -> bytes:
-        """Return a part. With `ahead`, also read the next ones, because each read has to open the file."""
+        """Read and verify one part.
+
+        With `ahead`, also buffer the following parts, to avoid reopening the file for each.
+        """
         start = self._ends[part - 1] if part else 0
         length = self._ends[part] - start
         position = self._start + start
@@ -250,8 +267,11 @@ class _Parts:
 
 
 def _blocks_for(filters: FilterSet, first_names: Sequence[bytes]) -> dict[int, list[bytes] | None]:
-    """Return the blocks that may have a matching name, each with the filters that reach it; None stands for all."""
-    # Finding the blocks of a filter takes as long as testing a few names.
+    """Return {block number: filters to test} for the blocks of sorted topic names that may contain a match.
+
+    `first_names` has the first topic name of each block. A value of None means that all filters must be tested.
+    """
+    # With many filters, testing all names is faster: locating one filter's blocks costs as much as testing a few names.
     if 4 * len(filters) > len(first_names) * BLOCK_NAMES:
         return dict.fromkeys(range(len(first_names)))
     blocks: dict[int, list[bytes] | None] = {}
@@ -268,7 +288,7 @@ def _blocks_for(filters: FilterSet, first_names: Sequence[bytes]) -> dict[int, l
 
 @prefer_c
 def encode_entries(entries: array[int], /) -> bytes:
-    """Return the stored form of the ascending entries of one name: a width in bytes, and their distances."""
+    """Delta-encode a topic's ascending entry numbers. The first byte gives the size of each delta: 1, 2 or 4 bytes."""
     distances = [entries[0], *map(sub, entries[1:], entries)]
     largest = max(distances)
     width = 1 if largest < 1 << 8 else 2 if largest < 1 << 16 else 4
@@ -282,7 +302,7 @@ def _encode_lists(lists: Iterable[array[int]]) -> bytes:
 
 
 def _decode_lists(data: bytes, count: int, wanted: Iterable[int]) -> Iterator[Iterable[int]]:
-    """Yield the lists with the numbers `wanted`, of the `count` lists in `data`."""
+    """Decode and yield the entry lists at the indexes `wanted`. `data` holds `count` encoded lists, one per topic."""
     lists_at = 4 * count
     bounds = [0, *from_big_endian("I", data[:lists_at])]
     for number in wanted:

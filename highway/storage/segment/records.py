@@ -54,7 +54,7 @@ _V2_TIME = struct.Struct(">q")
 
 RECORD_HEAD_BYTES = _HEAD.size
 _LENGTH_BYTES = _LENGTH.size
-_FIXED_BYTES = RECORD_HEAD_BYTES - _LENGTH_BYTES  # of the head, after the length
+_FIXED_BYTES = RECORD_HEAD_BYTES - _LENGTH_BYTES  # the size of the record header without its length field
 
 # (offset, flags, commit time in ms, topic, properties, payload): see `highway.record_fields`.
 Record: TypeAlias = tuple[int, int, int, bytes, bytes, bytes]
@@ -76,9 +76,10 @@ def encode_columns(
     delta_ms: int,
     /,
 ) -> bytes:
-    """Return the joined records of messages that are given as columns; all of them get the same delta.
+    """Encode messages, given as parallel sequences, into concatenated records.
 
-    Raises ValueError if a length, the flags or the time is out of range.
+    All records get the commit time `delta_ms`, relative to their frame's first timestamp. Raises ValueError if a
+    length, the flags or the time is out of range.
     """
     parts: list[bytes] = []
     pack_head = _HEAD.pack
@@ -99,7 +100,7 @@ def join_columns(columns: Sequence[Sequence[bytes]]) -> bytes:
     width = len(columns)
     parts = [b""] * (width * len(columns[0]))
     for index, column in enumerate(columns):
-        parts[index::width] = column  # takes half the time of `zip` and `chain`
+        parts[index::width] = column  # slice assignment is twice as fast as `zip` and `chain`
     return b"".join(parts)
 
 
@@ -113,7 +114,7 @@ def pick(column: Sequence[T], indexes: Sequence[int]) -> Sequence[T]:
 class Columns(NamedTuple):
     """Consecutive records as columns: a sequence for each field, with one item for each record."""
 
-    offsets: Sequence[int]  # ascending
+    offsets: Sequence[int]  # in ascending order
     flags: Sequence[int]
     times: Sequence[int]  # commit times in ms
     topics: Sequence[bytes]
@@ -125,12 +126,12 @@ class Columns(NamedTuple):
         return Columns._make(pick(column, indexes) for column in self)
 
     def records(self) -> list[Record]:
-        """Return the records one by one."""
+        """Return the records as a list of tuples."""
         return list(zip(*self, strict=True))
 
 
 def decode_columns(data: bytes, count: int, base_offset: int, base_ms: int, where: str = "records") -> Columns:
-    """Return the `count` records in `data`; raises CorruptionError, with `where`, if `data` isn't exactly that many."""
+    """Decode the records in `data`. Raises CorruptionError, naming `where`, unless there are exactly `count`."""
     fields = split_records(data, base_ms)
     if fields is not None and len(fields[0]) == count:
         return Columns(range(base_offset, base_offset + count), *fields)
@@ -139,12 +140,15 @@ def decode_columns(data: bytes, count: int, base_offset: int, base_ms: int, wher
 
 @prefer_c
 def split_records(_data: bytes, _base_ms: int, /) -> _Fields | None:
-    """Return the fields of intact records of version 3, or None for any other data. Only the C version finds them."""
+    """Decode version 3 records into columns, or return None if any record is damaged or has another version.
+
+    Only the C module implements this fast path. The Python fallback always returns None.
+    """
     return None
 
 
 def _decode_checked(data: bytes, count: int, base_offset: int, base_ms: int, where: str) -> Columns:
-    """Decode records of both versions like `decode_columns`, and name any damage."""
+    """Decode version 2 and 3 records in Python. Raises a CorruptionError that describes any damage."""
     flags: list[int] = []
     times: list[int] = []
     topics: list[bytes] = []
@@ -155,17 +159,17 @@ def _decode_checked(data: bytes, count: int, base_offset: int, base_ms: int, whe
     add_properties, add_payload = properties.append, payloads.append
     unpack_head = _HEAD.unpack
     stream = BytesIO(data)
-    read = stream.read  # takes half the time of a slice
+    read = stream.read  # reading from a BytesIO is twice as fast as slicing `data`
     length, topic_length, properties_length = -1, 0, 0
     try:
         for _ in range(count):
             length, version, flag, delta_ms, topic_length, properties_length = unpack_head(read(RECORD_HEAD_BYTES))
             if version != _VERSION:
-                length = -1  # `_decode_v2` checks the record
+                length = -1  # skip the length check after the loop, because `_decode_v2` has its own
                 at = stream.tell() - RECORD_HEAD_BYTES
                 record, position = _decode_v2(data, at, base_offset + len(payloads), where)
                 for column, field in zip(columns[1:], record[1:], strict=True):
-                    column.append(field)  # type: ignore[attr-defined]  # they are the lists above
+                    column.append(field)  # type: ignore[attr-defined]  # these columns are lists
                 stream.seek(position)
                 continue
             add_flags(flag)
@@ -176,10 +180,11 @@ def _decode_checked(data: bytes, count: int, base_offset: int, base_ms: int, whe
     except struct.error:
         reason = f"expected {count} records, got {len(payloads)}"
         raise CorruptionError(where, len(data), reason) from None
-    except OverflowError:  # on 32 bits, `read` takes no length of 2 GiB
+    except OverflowError:  # on 32-bit systems, `read` rejects a length of 2 GiB or more
         reason = f"record {base_offset + len(payloads)}: its lengths don't fit the data"
         raise CorruptionError(where, len(data), reason) from None
-    # A record whose lengths are wrong leaves too few bytes for the records after it, unless it is the last one.
+    # Only the last record's lengths still need checking. An earlier record that overruns the data makes the next header
+    # read fail in the loop.
     payload_length = length - _FIXED_BYTES - topic_length - properties_length
     if length >= 0 and [topic_length, properties_length, payload_length] != [len(column[-1]) for column in columns[3:]]:
         raise CorruptionError(where, len(data), f"record {base_offset + count - 1}: its lengths don't fit the data")
@@ -189,7 +194,10 @@ def _decode_checked(data: bytes, count: int, base_offset: int, base_ms: int, whe
 
 
 def _decode_v2(data: bytes, position: int, offset: int, where: str) -> tuple[Record, int]:
-    """Return a version 2 record and the position after it: `[length][2][uvarint key length][key][ms, 8 B][payload]`."""
+    """Decode a version 2 record, and return (record, position after the record).
+
+    The layout is `[length][2][uvarint key length][key][ms, 8 B][payload]`.
+    """
     end = len(data)
     (length,) = _LENGTH.unpack_from(data, position)
     next_position = position + _LENGTH_BYTES + length
@@ -266,7 +274,7 @@ class RecordBatch:
     ) -> None:
         self.base_offset = base_offset
         self.count = count
-        self.base_ms = base_ms  # the deltas of the records count from here
+        self.base_ms = base_ms  # the records store their commit times relative to this time
         self.last_ms = last_ms  # commit time of the last record
         self.data = data
         self.encodings: dict[Any, Any] = {}
@@ -281,14 +289,14 @@ class RecordBatch:
 
     @property
     def topics(self) -> Collection[bytes]:
-        """The topics of all records, which are only decoded for this if the topics weren't given."""
+        """The distinct topics of the records. This decodes the batch, unless the constructor was given the topics."""
         if not isinstance(self._topics, set):
             self._topics = set(self.repeated_topics)
         return self._topics
 
     @property
     def repeated_topics(self) -> Collection[bytes]:
-        """Like `topics`, but a topic may occur several times. Most appends never need a set of their own."""
+        """The topics of the records, possibly with duplicates. Unlike `topics`, this doesn't have to build a set."""
         return self.columns().topics if self._topics is None else self._topics
 
     @property
@@ -306,11 +314,11 @@ class RecordBatch:
         return decode_columns(self.data, self.count, self.base_offset, self.base_ms, where)
 
     def records(self) -> list[Record]:
-        """Return the decoded records one by one; otherwise like `columns`."""
+        """Return the decoded records as a list of tuples. Raises CorruptionError if `data` is damaged."""
         return self.columns().records()
 
     def on_topics(self, topics: Collection[bytes]) -> Sequence[int]:
-        """Return the indexes, ascending, of the records on `topics`, without a look at the other records."""
+        """Return the ascending indexes of the records on `topics`. The first call builds a lookup table by topic."""
         by_topic = self._by_topic
         if by_topic is None:
             by_topic = self._by_topic = self._index_topics()
@@ -320,7 +328,7 @@ class RecordBatch:
         return found[0] if len(found) == 1 else sorted(chain.from_iterable(found))
 
     def may_contain(self, part: bytes) -> bool:
-        """Return False if no record has these bytes, without decoding any."""
+        """Return False only if no record contains the bytes `part`. This searches the raw data without decoding it."""
         return not self.data or part in self.data
 
     def of_topic(self, topic: bytes) -> Columns:
@@ -330,7 +338,10 @@ class RecordBatch:
         return columns if len(indexes) == len(columns.topics) else columns.select(indexes)
 
     def narrowed(self, topic: bytes) -> RecordBatch:
-        """Return a batch of the same range with only the records of one topic; this one if that needs decoding."""
+        """Return a batch that covers the same offsets, but contains only the records on `topic`.
+
+        Return `self`, unfiltered, if this batch is already decoded or its raw data can't be searched.
+        """
         is_searchable = self._columns is None and type(self) is RecordBatch
         found = find_records(self.data, topic) if is_searchable else None
         if found is None:
@@ -381,7 +392,10 @@ class RecordBatch:
 
 
 class JoinedBatch(RecordBatch):
-    """Consecutive batches, decoded and joined into one, for readers of few of its records. Its `data` is empty."""
+    """Consecutive batches merged into one, so that a reader can pick a few records from all of them in one step.
+
+    The batch holds only decoded columns; `data` is empty.
+    """
 
     __slots__ = ("_held_bytes",)
 
@@ -401,7 +415,7 @@ class JoinedBatch(RecordBatch):
 
 
 class SparseBatch(RecordBatch):
-    """A compacted frame, or a narrowed batch. Offsets in [base_offset, end_offset) may have no record."""
+    """A batch in which some offsets in [base_offset, end_offset) may lack a record, after compaction or filtering."""
 
     __slots__ = ("_end_offset",)
 
@@ -415,7 +429,10 @@ class SparseBatch(RecordBatch):
         data: bytes,
         topics: Collection[bytes] | None = None,
     ) -> None:
-        """`data` has a u32 per record, its distance to the record before (or to `base_offset`), then the records."""
+        """`data` starts with one u32 offset delta per record, followed by the encoded records.
+
+        Each delta is relative to the previous record's offset. The first delta is relative to `base_offset`.
+        """
         super().__init__(base_offset, count, base_ms, last_ms, data, topics)
         self._end_offset = end_offset
 
@@ -425,7 +442,7 @@ class SparseBatch(RecordBatch):
         return self._end_offset
 
     def _decode(self, where: str) -> Columns:
-        """Also raises CorruptionError if an offset is invalid."""
+        """Decode the records and their offsets. Raises CorruptionError if a record or an offset is invalid."""
         decoded = decode_columns(self.data[4 * self.count :], self.count, 0, self.base_ms, where)
         return decoded._replace(offsets=self._offsets(where))
 

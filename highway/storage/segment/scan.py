@@ -2,7 +2,7 @@
 
 A frame is valid if its header checksum and its payload checksum match (both start from the segment's salt) and if it
 continues the log: its base offset is not below the expected one, and its epoch not below that of the frame before.
-Holes between frames are normal, because a log continues at the reserved ceiling after an unclean stop.
+Holes between frames are normal, because a log skips its unused reserved offsets after an unclean stop.
 """
 
 from collections.abc import Callable, Iterator
@@ -22,7 +22,7 @@ from .records import decode_columns
 
 _BUFFER_BYTES = 256 * 1024
 _HUNT_BYTES = 1024 * 1024
-NO_END = 2**63 - 1  # above every offset
+NO_END = 2**63 - 1  # a sentinel for an open-ended range, larger than any offset
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,22 +32,26 @@ class DamagedRange:
     position: int
     end_position: int
     from_offset: int
-    to_offset: int  # exclusive; NO_END if no valid frame follows and the header of the lost one is damaged
+    # Exclusive; NO_END if neither the damaged frame's header nor a later frame shows where the lost offsets end.
+    to_offset: int
     reason: str
 
 
 @dataclass(slots=True, eq=False)
 class FrameWalk:
-    """A cursor over the frames of one file, at `position`; the next frame has at least `next_offset` and `epoch`."""
+    """Iterates over the frames and damaged ranges of a segment file, starting at `position`.
 
-    read: Callable[[int, int], bytes]  # `read(length, position)` is pread
-    length: int  # where the walk ends
+    The next frame is valid only if its base offset is at least `next_offset`, and its epoch is at least `epoch`.
+    """
+
+    read: Callable[[int, int], bytes]  # `read(length, position)` must read from the segment file
+    length: int  # the file position at which the walk ends
     salt: int
     position: int
     next_offset: int
     epoch: int = 0
     path: str = "frames"
-    verify: bool = True  # False: only read and check the payloads of frames whose headers have no checksum
+    verify: bool = True  # if False, skip the payload check for frames whose header has its own checksum
     _buffer: bytes = b""
     _buffer_at: int = 0  # the position of `_buffer` in the file
 
@@ -63,7 +67,7 @@ class FrameWalk:
                 return self.read(length, position)
             try:
                 self._buffer = self.read(min(_BUFFER_BYTES, self.length - position), position)
-            except OSError:  # the unreadable bytes may be outside of the requested range
+            except OSError:  # retry without read-ahead, because the unreadable bytes may lie beyond the requested range
                 return self.read(length, position)
             self._buffer_at = position
             at = 0
@@ -92,8 +96,8 @@ class FrameWalk:
     def _damage_at(self, start: int, reason: str) -> DamagedRange:
         """Return the damaged range from `start` to the next valid frame.
 
-        Only frames whose header has a checksum are found. Otherwise the payload of a client could look like many
-        headers, and make the scan read the rest of the file for each of them.
+        The search accepts only frames whose header has its own checksum. Otherwise, a client could publish a payload
+        full of fake headers, and verifying each of them could mean reading the rest of the file.
         """
         from_offset = next_offset = self.next_offset
         to_offset, hunt_from = NO_END, start + 1
@@ -152,10 +156,11 @@ class FrameWalk:
             while at >= 0:
                 yield position + at
                 at = data.find(FRAME_MAGIC, at + 1)
-            position += max(1, len(data) - 1)  # two reads may divide a magic
+            # Overlap the reads by one byte, because the two-byte magic may span two reads.
+            position += max(1, len(data) - 1)
 
 
 def _with_times(header: FrameHeader, data: bytes, path: str) -> FrameHeader:
-    """Return the header of a frame without extension, with the timestamps taken from its records."""
+    """Fill in the timestamps of a frame header that doesn't store any, by decoding the frame's records (`data`)."""
     times = decode_columns(data, header.record_count, header.base_offset, 0, path).times
     return header._replace(min_ms=min(times), max_ms=max(times))

@@ -1,7 +1,7 @@
-"""The search of a reader's topic filters in the postings of segments.
+"""Use a segment's topic postings to find the index entries that match a reader's topic filters.
 
-A reader loads one batch after the other with the same frozenset of filters. What was found for it is kept as long as
-that object exists, so the filters are resolved once for each segment. Any thread may use this module.
+A reader passes the same frozenset of filters for every batch that it loads. Results are cached for the lifetime of that
+frozenset, so each segment is normally searched only once. Any thread may use this module.
 """
 
 from __future__ import annotations
@@ -17,22 +17,26 @@ from highway.matching import FilterSet
 
 from .postings import Postings, StoredPostings, TopicPostings
 
-# A search remembers this many segments, and one more for each filter: the filters may be for different logs.
+# A search caches its results for this many segments, plus one per filter, because each filter may read a different log.
 _KEPT_SEGMENTS = 8
-# After this many lists, a search that has found this share of the entries takes all. The other lists cost more time than
-# they could save.
+# If a search has merged the entry lists of `_MANY_LISTS` topics, and they cover `_NEARLY_ALL` of the index entries, the
+# search selects all entries. Merging the remaining lists would cost more time than it could save.
 _MANY_LISTS = 64
 _NEARLY_ALL = 7 / 8
 
-# By the identity of the frozenset, because comparing two sets of 100,000 filters takes milliseconds.
+# The cached searches, keyed by the `id` of their frozenset of filters. Comparing two sets of 100,000 filters by value
+# would take milliseconds.
 _searches: dict[int, Search] = {}
 
 
 def search_for(topic_filters: Collection[bytes]) -> Search | None:
-    """Return the search for these filters; None if the reader needs every frame."""
+    """Return the cached `Search` for these filters, creating it if necessary.
+
+    Return None if no frame can be skipped.
+    """
     if not topic_filters or b"#" in topic_filters:
         return None
-    key = frozenset(topic_filters)  # the same object, if it is a frozenset already
+    key = frozenset(topic_filters)  # an existing frozenset isn't copied, so its `id` stays the same
     search = _searches.get(id(key))
     if search is None:
         search = _searches.setdefault(id(key), Search(FilterSet(key)))
@@ -41,25 +45,26 @@ def search_for(topic_filters: Collection[bytes]) -> Search | None:
 
 
 class _Found:
-    """The entries of one segment that a search has found."""
+    """The index entries of one segment that may match a reader's filters."""
 
     __slots__ = ("entries", "names", "progress", "searched")
 
     def __init__(self, entries: Iterable[int] = ()) -> None:
-        self.entries = array("I", entries)  # ascending
-        # For growing postings: the matching names, and how far the postings were when they were searched.
+        self.entries = array("I", entries)  # index entry numbers, in ascending order
+        # Used only while the segment is growing: the topic names matched so far, and where the last `update` stopped.
         self.names: list[bytes] = []
         self.progress = (0, -1)
         self.searched = 0
 
     def update(self, postings: TopicPostings, filters: FilterSet) -> None:
         """Search what was added to the postings since the last call."""
-        progress = postings.progress  # first, because the writer goes on
+        # Read this before searching, so that the next call catches frames that the writer adds meanwhile.
+        progress = postings.progress
         if progress == self.progress:
             return
         names, self.searched = postings.names_for(filters, self.searched)
         self.names += names
-        # The last entry of the last call is searched again, because more frames may share it now.
+        # Search the previous call's last index entry again, because more frames may have been added to that entry.
         first, last = max(self.progress[1], 0), progress[1]
         unlisted = postings.unlisted[bisect_left(postings.unlisted, first) :]
         grown = chain([unlisted], postings.lists_of(self.names, first))
@@ -70,7 +75,7 @@ class _Found:
 
 
 class Search:
-    """The filters of a reader, and their entries in the segments that it has read last.
+    """Finds the index entries that may match a reader's filters, and caches them for recently read segments.
 
     The methods raise CorruptionError or OSError if stored postings can't be read.
     """
@@ -81,7 +86,7 @@ class Search:
         self._lock = threading.Lock()
 
     def is_quick(self, postings: Postings | None) -> bool:
-        """Return whether finding an entry certainly takes less time than reading a frame."""
+        """Return whether searching `postings` is certainly faster than reading one frame."""
         if postings is None:
             return False
         return postings in self._found or (not self.filters.has_wildcards and len(self.filters) <= FilterSet.FEW)
@@ -119,7 +124,10 @@ class Search:
 
 
 def _union(lists: Iterable[Iterable[int]], everything: range) -> Sequence[int]:
-    """Return the entries of all lists, ascending, or `everything` if that is hardly more."""
+    """Return the sorted union of `lists`.
+
+    If many lists cover nearly all entries, stop early and return `everything`.
+    """
     entries: set[int] = set()
     for count, listed in enumerate(lists):
         entries.update(listed)
