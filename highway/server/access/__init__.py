@@ -1,1 +1,1 @@
-"""Authentication: certificates, password files and amqtt's plugins, which also decide about topics."""
+"""Authentication by certificate, password or amqtt plugin. Plugins can also authorise access to topics."""

@@ -1,4 +1,4 @@
-"""Authenticates clients as the section `auth:` of the configuration or of their listener says.
+"""Authenticate clients according to the `auth:` section of the configuration, or of their listener.
 
     certificate that TLS has verified   its common name is the user name, and no password is needed; see `tls: login:`
     user of the password file           the password decides, whatever plugins would answer
@@ -6,8 +6,8 @@
     other user name                     plugins decide, if there are any: at least one must accept, and none may refuse
     no user name                        accepted with `anonymous: true`; otherwise plugins decide as above
 
-At a listener that checks no passwords, a client is anonymous whatever name it sends. It keeps that name only if nothing
-in the whole configuration checks names.
+On a listener that checks no passwords, a client counts as anonymous even if it sends a user name. The client keeps that
+unverified name only if no listener or plugin authenticates users.
 
 With `use_username_as_clientid`, the name replaces the client id before plugins see it.
 
@@ -51,7 +51,7 @@ def load_authenticator(
 ) -> ConfiguredAuthenticator:
     """Load the password file and the plugins; `seconds` records how long plugins take to decide.
 
-    Blocks while plugins start. Raises HighwayError if one can't be used, and closes the others.
+    Blocks while the plugins start. If a plugin can't be used, closes the other plugins and raises HighwayError.
     """
     plugins = None
     if settings.plugins:
@@ -67,7 +67,7 @@ def load_authenticator(
 
 @dataclass(frozen=True, eq=False)
 class ConfiguredAuthenticator:
-    """The broker's `Authenticator` with one configuration. A reload replaces it."""
+    """Implements the broker's `Authenticator` for one configuration. Each reload creates a new instance."""
 
     settings: AuthSettings
     loop: asyncio.AbstractEventLoop
@@ -77,11 +77,11 @@ class ConfiguredAuthenticator:
     stored_users: StoredUsers | None = None  # None until the storage is open
 
     def with_users(self, stored_users: StoredUsers | None) -> ConfiguredAuthenticator:
-        """Return the authenticator that also knows the stored users."""
+        """Return a copy of this authenticator that also accepts `stored_users`."""
         return replace(self, stored_users=stored_users)
 
     def close(self) -> None:
-        """End the threads. Blocks for up to two seconds while plugins shut down. Logins in progress fail."""
+        """End the threads. Blocks for up to four seconds while plugins shut down. Logins in progress fail."""
         if self.passwords is not None:
             self.passwords.close()
         if self.plugins is not None:
@@ -93,11 +93,14 @@ class ConfiguredAuthenticator:
 
     @cached_property
     def checks_names(self) -> bool:
-        """Whether any listener authenticates users. Then no client may use a name that it only claims."""
+        """Whether any listener or plugin authenticates users. If so, unverified user names are discarded everywhere."""
         return self.settings.checks_names or self._plugins_check_logins
 
     def adopt(self, clients: Iterable[Client]) -> None:
-        """Tell the plugins about clients that are connected already. The caller then has to renew their permissions."""
+        """Attach already connected clients to this configuration's plugins.
+
+        The caller must then recheck their permissions.
+        """
         for client in clients:
             observer = None
             if self.plugins is not None and client.login is not None:
@@ -112,16 +115,17 @@ class ConfiguredAuthenticator:
         self.tasks.start("login", self._answer(found, done))
 
     async def _answer(self, check: Awaitable[Answer], done: Callable[[Answer], None]) -> None:
-        """Call `done` with the result of a check."""
+        """Await a login check, and call `done` with the result. A refusal of the credentials is delayed."""
         begun = self.loop.time()
         answer = await check
         if isinstance(answer, ProtocolError) and answer.reason_code != ReasonCode.SERVER_UNAVAILABLE:
-            # Delayed since the CONNECT: the duration of the check would reveal whether the user exists.
+            # Measure the delay from the start of the check, so that the response time doesn't reveal whether the user
+            # exists.
             await asyncio.sleep(begun + FAILURE_DELAY_S - self.loop.time())
         done(answer)
 
     def _check(self, login: Login) -> Answer | Awaitable[Answer]:
-        """Return the result, or an awaitable for it if the check takes time."""
+        """Check a login, and return the identity or the refusal. Return an awaitable if the answer isn't immediate."""
         access = self.settings.at(login.listener)
         passwords = self.passwords if access.has_passwords else None
         checks_users = passwords is not None or self._plugins_check_logins
@@ -150,7 +154,8 @@ class ConfiguredAuthenticator:
             return self._ask_plugins(login, Identity(user, user or ""), must_accept=True)
         if access.anonymous:
             if self.checks_names:
-                login.forget_username()  # topic plugins must not see it either
+                # Discard the unverified name, so that neither access rules nor topic plugins trust it.
+                login.forget_username()
             if login.username is None:
                 return self._accept(login, anonymous_at(login.listener))
             return self._accept(login, Identity(login.username, listener=login.listener))
@@ -158,7 +163,7 @@ class ConfiguredAuthenticator:
         return ProtocolError(why, ReasonCode.NOT_AUTHORIZED)
 
     def still_accepts(self, identity: Identity) -> bool:
-        """See `Authenticator`. A login stays valid only in the way in which it was made."""
+        """Return whether these settings would still accept an earlier login, using the same login method."""
         if identity.is_internal:
             return True
         access = self.settings.at(identity.listener)
@@ -180,7 +185,11 @@ class ConfiguredAuthenticator:
         return identity.by_password and self.passwords.has_user(identity.owner, identity.listener)
 
     def may_know(self, user: str, *, by_password: bool) -> bool:
-        """See `Authenticator`. The users of plugins and of certificates are in no list that could lack one."""
+        """Return False only if `user` has certainly been removed.
+
+        `by_password` means that the user last logged in through a password file or as a stored user. Other users may
+        come from plugins or certificates, and the broker has no list of those users.
+        """
         if self.settings.has_in_files(user) or (self.stored_users is not None and user in self.stored_users):
             return True
         has_certificates = any(access.login != "password" for access in self.settings.listeners.values())
@@ -192,7 +201,7 @@ class ConfiguredAuthenticator:
 
     @cached_property
     def _listeners_with_other_file(self) -> set[str]:
-        """Where stored users can't log in. A listener may also name the main password file as its own."""
+        """The listeners whose password file differs from the main one. Stored users can't log in on these listeners."""
         main, own = self.settings.passwords, self.settings.listener_passwords
         return {name for name, file in own.items() if main is None or file.path.absolute() != main.path.absolute()}
 
@@ -207,7 +216,7 @@ class ConfiguredAuthenticator:
         return self._accept(login, identity)
 
     def _check_stored(self, login: Login, user: str) -> Answer | Awaitable[Answer] | None:
-        """Like `_check`, but return None if the listener has no such stored user."""
+        """Check a login against the stored users. Return None if `user` isn't a stored user for this listener."""
         stored = self.stored_users
         if stored is None or login.listener in self._listeners_with_other_file:
             return None
@@ -219,12 +228,12 @@ class ConfiguredAuthenticator:
         return self._accept(login, identity) if is_correct else self._accept_new_secret(stored, login, identity, secret)
 
     async def _accept_new_secret(self, stored: StoredUsers, login: Login, identity: Identity, secret: bytes) -> Answer:
-        """Accept a login once no crash can bring the user's older secrets back."""
+        """Accept a login with a new secret, after durably revoking the user's older secrets."""
         assert identity.user is not None
         login.begin_queueing()
         try:
             await result_of(partial(stored.note_use, identity.user, secret))
-        except StorageError as error:  # clients may connect while the disk is full or fails
+        except StorageError as error:  # accept the login anyway: a full or failing disk must not lock clients out
             logger.warning("a restart may bring the old secret of user %r back: %s", identity.user, error)
         login.end_queueing()
         return self._accept(login, identity)
@@ -234,8 +243,8 @@ class ConfiguredAuthenticator:
         is_correct = await passwords.check(login, user)
         login.end_queueing()
         if passwords.is_closed:
-            # After a reload, the broker asks the new authenticator. When it stops, the answer must not be "wrong
-            # password", after which some clients never try again.
+            # A reload or a shutdown has closed the checker. After a reload, the broker retries with the new
+            # authenticator. At shutdown, avoid answering "wrong password", because some clients never retry after that.
             return ProtocolError("the broker stops", ReasonCode.SERVER_UNAVAILABLE)
         if is_correct:
             return self._accept(login, Identity(user, user, by_password=True))

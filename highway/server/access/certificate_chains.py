@@ -1,8 +1,8 @@
-"""Have OpenSSL check a chain of certificates as a full handshake would, without the client that showed it.
+"""Verify a client's certificate chain with OpenSSL, as a full handshake would, but without involving the client.
 
-The ssl module verifies certificates only in handshakes. But in TLS 1.2, a client sends its chain unencrypted, and the
-server verifies it before the client proves that it has the key. So the start of a handshake in memory is enough, and
-no second implementation of dates, chains and revocation lists can disagree with the real one.
+The ssl module verifies certificates only during a handshake. In TLS 1.2, the client sends its chain unencrypted, and
+the server verifies the chain before the client proves that it has the private key. Simulating the start of a handshake
+in memory is therefore enough. A separate check of dates, chains and CRLs could disagree with OpenSSL.
 """
 
 import ssl
@@ -12,16 +12,18 @@ from functools import cache
 
 from highway.tls import probing_context
 
-# RFC 5246: the type and version of a record with handshake messages (6.2.1), and the type of the message (7.4).
+# From RFC 5246: the type and version of a TLS 1.2 handshake record and the maximum record size (6.2.1), and the type of
+# the Certificate message (7.4).
 _HANDSHAKE_RECORD = b"\x16\x03\x03"
 _RECORD_BYTES = 16 * 1024
 _CERTIFICATE = b"\x0b"
 
 
 def chain_fault(context: ssl.SSLContext, chain: Iterable[bytes]) -> str:
-    """Return why a server with `context` refuses certificates in DER form, the client's own first; "" if it doesn't.
+    """Return why a server with `context` would reject a certificate chain, or "" if the chain is valid.
 
-    It takes about as long as a handshake, and any thread may call it.
+    `chain` holds DER certificates, starting with the client's own. The check takes about as long as a handshake, and
+    may run in any thread.
     """
     incoming = ssl.MemoryBIO()
     server = context.wrap_bio(incoming, ssl.MemoryBIO(), server_side=True)
@@ -30,7 +32,7 @@ def chain_fault(context: ssl.SSLContext, chain: Iterable[bytes]) -> str:
     for start in range(0, len(message), _RECORD_BYTES):
         incoming.write(_HANDSHAKE_RECORD + _with_length(message[start : start + _RECORD_BYTES], size=2))
     try:
-        with suppress(ssl.SSLWantReadError):  # it has accepted the chain, and waits for the client's key
+        with suppress(ssl.SSLWantReadError):  # OpenSSL has accepted the chain, and waits for the next handshake message
             server.do_handshake()
     except ssl.SSLCertVerificationError as error:
         return error.verify_message

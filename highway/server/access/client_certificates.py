@@ -1,9 +1,9 @@
-"""Decide whether a client's certificate would pass a full handshake now. Each login and each reload asks that.
+"""Check at each login and reload whether a client's certificate would still pass a full TLS handshake.
 
-The handshake of a connection doesn't say so: a reload may have replaced the authorities since, and OpenSSL checks nothing
-when a client resumes a TLS session. `certificate_chains` gives the answer, but takes as long as a handshake. So it is asked only
-if the files are other ones, or if a date has passed since the certificate was accepted: its own end, that of an issuer,
-or the start or end of a revocation list.
+A completed handshake doesn't prove that. A reload may have replaced the CAs since, and OpenSSL verifies nothing when a
+client resumes a TLS session. `certificate_chains` can verify the chain again, but is as slow as a handshake. It is
+therefore used only if the CA or CRL files have changed, or if one of these dates has passed since the last check: the
+expiry of the certificate or of an issuer, or the start or expiry of a CRL.
 
 Owner: the event loop. `load_trust` and `Doubt.fault` may run in any thread.
 """
@@ -21,42 +21,43 @@ from highway.config.settings import digests_of
 
 from .certificate_chains import chain_fault
 
-# Only certificates that a trusted authority has signed count, but a stolen authority can sign any number. Above the
-# limit, every certificate is checked again, and a session can't be resumed if its chain needs a further one.
+# The limit on remembered CA certificates. They all come from verified chains, but a stolen CA key could sign any number
+# of them. At the limit, chains are verified again even if no known expiry date has passed, and a resumed session is
+# refused if it needs an intermediate CA that wasn't remembered.
 MAX_ISSUERS = 1000
 _DATE_RESOLUTION_S = 1.0
 
 
 class Trust(NamedTuple):
-    """What the handshakes of one listener accept, from one load of its files until the next."""
+    """A listener's TLS context with its trusted CAs and CRLs, as loaded at startup or at a reload."""
 
     context: ssl.SSLContext
-    sources: tuple[object, ...]  # equal if the same certificates are accepted at the same time
-    list_dates: Sequence[float]  # sorted Unix times at which a revocation list begins or ends
+    sources: tuple[object, ...]  # digests of `cafile` and `crlfile`, to detect whether a reload has changed them
+    list_dates: Sequence[float]  # sorted Unix times at which a CRL becomes valid or expires
     loaded_at: float
 
 
 def load_trust(tls: TlsSection) -> Trust:
-    """Read the files of a listener. Raises CertificateError if one can't be used."""
+    """Load a listener's TLS files. Raises CertificateError if a file can't be used."""
     loaded_at = time.time()
-    # Before the context: if a file changes in between, the next reload takes it for a new one.
+    # Hash the files before loading them. If a file changes in between, the next reload then detects the change.
     digests = digests_of(Path(file) for file in (tls.cafile, tls.crlfile) if file is not None)
     context, dates = make_context(tls), []
     if tls.crlfile is not None:
-        from highway.config.revocation import list_dates  # noqa: PLC0415  see there
+        from highway.config.revocation import list_dates  # noqa: PLC0415  its library takes several megabytes
 
         dates = list_dates(tls.crlfile)
     return Trust(context, tuple(digests.values()), dates, loaded_at)
 
 
 class Doubt(NamedTuple):
-    """A chain that must be checked again; it is empty if the client has shown no certificate."""
+    """A client's certificate chain that must be verified again. `chain` is empty if the client sent no certificate."""
 
     context: ssl.SSLContext
     chain: tuple[bytes, ...]
 
     def fault(self) -> str:
-        """Return why a full handshake refuses the client, or ""."""
+        """Verify the chain. Return why a full handshake would refuse the client, or "" if the chain is valid."""
         if not self.chain:
             return "the client has no certificate, which the listener requires now"
         fault = chain_fault(self.context, self.chain)
@@ -64,22 +65,25 @@ class Doubt(NamedTuple):
 
 
 class ClientCertificates:
-    """The trust of all TLS listeners, and the issuers that the chains of their clients have had."""
+    """Decides which client certificates must be verified again.
+
+    Tracks each listener's CAs and the issuers seen so far.
+    """
 
     def __init__(self) -> None:
-        self.trusts: Mapping[str, Trust] = {}  # by the name of the listener
+        self.trusts: Mapping[str, Trust] = {}  # listener name -> its current CAs and CRLs
         self._issuers: set[Any] = set()
-        self._issuer_ends: list[float] = []  # sorted Unix times
-        # A resumed session has only the client's own certificate. These are the others that clients have sent in
-        # accepted chains, by the issuer of the own one.
+        self._issuer_ends: list[float] = []  # the expiry dates of `_issuers`, as sorted Unix times
+        # The CA certificates that clients have sent in verified chains, keyed by the issuer of the client certificate.
+        # They are needed to verify a resumed TLS session, which keeps only the client's own certificate.
         self._sent: dict[object, set[Any]] = {}
         self._sent_count = 0
 
     def note_handshake(self, ssl_object: Any) -> None:
-        """Remember the issuers in the chain of a complete handshake, for the sessions that resume it."""
+        """Remember the CA certificates of a full handshake, so that resumed TLS sessions can be verified later."""
         if ssl_object.session_reused:
             return
-        # These methods are public only from Python 3.13 on, and then return no dates.
+        # Use the private `_sslobj`. The public chain methods need Python 3.13, and don't give the expiry dates.
         issuers = (ssl_object._sslobj.get_verified_chain() or [])[1:]  # noqa: SLF001
         for issuer in issuers:
             if issuer not in self._issuers and len(self._issuers) < MAX_ISSUERS:
@@ -99,7 +103,9 @@ class ClientCertificates:
         valid_at = None
         if ssl_object.context is trust.context:
             if ssl_object.session_reused:
-                valid_at = trust.loaded_at  # or later: only the context that has made a session can resume it
+                # Only the context that created a TLS session can resume it, so the certificate was verified after this
+                # context was loaded.
+                valid_at = trust.loaded_at
             elif age_s < _DATE_RESOLUTION_S:
                 return ""
             else:
@@ -108,7 +114,10 @@ class ClientCertificates:
         return "" if doubt is None else doubt.fault()
 
     def doubt_at_reload(self, listener: str, ssl_object: Any, before: Trust | None) -> Doubt | None:
-        """Return what must be checked of a client that was accepted while the trust `before` was in force."""
+        """Return a connected client's chain if a reload requires verifying it again, otherwise None.
+
+        `before` holds the listener's CAs and CRLs from before the reload.
+        """
         trust = self.trusts.get(listener)
         if trust is None or trust.context.verify_mode == ssl.CERT_NONE:
             return None
@@ -116,7 +125,11 @@ class ClientCertificates:
         return self._doubt(trust, ssl_object, valid_at)
 
     def _doubt(self, trust: Trust, ssl_object: Any, valid_at: float | None) -> Doubt | None:
-        """Return None if a client is sure to pass. `valid_at`: it passed with the same files at this time or later."""
+        """Return the client's chain if it must be verified again, or None if the client would certainly pass.
+
+        The chain is known to have passed with the same CA and CRL files at Unix time `valid_at` or later. `valid_at` is
+        None if no such check is known.
+        """
         own = ssl_object.getpeercert()
         if not own:
             return Doubt(trust.context, ()) if trust.context.verify_mode == ssl.CERT_REQUIRED else None

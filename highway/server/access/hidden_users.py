@@ -1,6 +1,7 @@
-"""The stored users that the configuration keeps from logging in.
+"""Track the stored users that can't log in, because the main password file overrides them or isn't configured.
 
-The status asks for them every second, and there may be 100,000 users. So only a reload looks at all of them.
+The status needs these users every second, and there may be 100,000 stored users. The set is therefore updated
+incrementally, and rebuilt only at a reload.
 
 Owner: the event loop.
 """
@@ -14,7 +15,7 @@ from highway.stored_keys import STORED_USER
 
 
 class HiddenUsers:
-    """The stored users whose secrets don't work at this broker, under the settings in force."""
+    """The stored users that the current configuration prevents from logging in with their secrets."""
 
     def __init__(self, stored: StoredUsers, auth: AuthSettings, peers: Peers) -> None:
         self._stored = stored
@@ -26,7 +27,7 @@ class HiddenUsers:
         self._names = set(filter(auth.hides, self._stored.names()))
 
     def note_changed(self, names: Iterable[str]) -> None:
-        """Look again at users that may have been made or removed."""
+        """Update the set after the stored users `names` may have been created or removed."""
         for name in names:
             if self._auth.hides(name) and name in self._stored:
                 self._names.add(name)
@@ -34,5 +35,5 @@ class HiddenUsers:
                 self._names.discard(name)
 
     def warning(self) -> str:
-        """Return what to tell the operator; "" if no user is hidden."""
+        """Return the warning about stored users that can't log in, or "" if there are none."""
         return self._auth.hidden_users_warning(self._names)

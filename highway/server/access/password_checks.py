@@ -1,16 +1,16 @@
 """Checks passwords in a few threads, so that hashing never blocks the event loop.
 
-A hash deliberately takes 40 ms of a core and 46 MiB. The small number of threads bounds both, also when a whole fleet
-reconnects or an attacker floods the broker with wrong passwords. The threads have a lower priority than the event loop,
-and they release the interpreter while they hash.
+A hash deliberately takes 40 ms of CPU time and 46 MiB of memory. The small thread pool bounds both costs, even if a
+whole fleet reconnects or an attacker floods the broker with wrong passwords. The threads have a lower priority than the
+event loop, and release the GIL while hashing.
 
-Logins wait for a free thread. IP addresses take turns, so that a flood from one address doesn't delay clients of
-others. Every second turn of an address goes to its oldest login, so that none waits for ever. In the other turns, user
-names take turns, and a name that wasn't waiting yet goes first: a device behind the same address as an attacker passes
-the names that the attacker has tried. For each name, the newest login goes first.
+Waiting logins are served round-robin by IP address, so that a flood from one address doesn't delay other addresses.
+Within an address, every second turn goes to the oldest login, which prevents starvation. The remaining turns go
+round-robin by user name, to each name's newest login. A name that wasn't queued yet goes first, so a device that shares
+an attacker's address overtakes the names that the attacker has tried.
 
-Once a user has logged in, no more hashes are needed for that user: any other password is wrong. Fast hashes, such as
-those of generated secrets, need no thread.
+After a successful login, a fast digest of the password is cached, and that user needs no further slow hashes. Fast
+hashes, such as those of generated secrets, are checked without a thread.
 
 Owner: the event loop; results arrive there.
 """
@@ -43,16 +43,17 @@ class _Check(NamedTuple):
 
     @property
     def queue_name(self) -> str:
-        """The name under which it waits. All unknown users count as one."""
+        """The user name under which this check is queued. All unknown users share the name ""."""
         return "" if self.stored is None else self.user
 
 
 class _Queue:
-    """The waiting checks of one address."""
+    """The pending password checks from one IP address."""
 
     def __init__(self) -> None:
         self._by_age: OrderedDict[_Check, None] = OrderedDict()
-        self._by_name: OrderedDict[str, deque[_Check]] = OrderedDict()  # in the order of their turns
+        # The pending checks by user name, in round-robin order.
+        self._by_name: OrderedDict[str, deque[_Check]] = OrderedDict()
         self._is_turn_of_oldest = False
 
     def __len__(self) -> int:
@@ -95,7 +96,7 @@ class PasswordChecker:
         loop: asyncio.AbstractEventLoop,
         of_listeners: Mapping[str, Passwords] | None = None,
     ) -> None:
-        """`passwords` is for all listeners without a file in `of_listeners`."""
+        """`of_listeners` maps listener names to their own password files. All other listeners use `passwords`."""
         self._passwords = passwords
         self._of_listeners = of_listeners or {}
         files = [file for file in (passwords, *self._of_listeners.values()) if file is not None]
@@ -105,14 +106,18 @@ class PasswordChecker:
         self._pool = ThreadPoolExecutor(threads, "passwords", initializer=lower_thread_priority)
         self._idle = threads
         self.is_closed = False
-        self._waiting: OrderedDict[str, _Queue] = OrderedDict()  # by address, in the order of their turns
-        # (User, stored hash) to a fast keyed hash of the correct password. With it, a fleet that lost its network for a
-        # moment logs in again without 40 ms for each device.
+        # The pending checks by client IP address, in round-robin order.
+        self._waiting: OrderedDict[str, _Queue] = OrderedDict()
+        # `_correct` maps (user, stored hash) to a fast digest of the correct password, keyed with `_key`. This cache
+        # saves 40 ms of hashing per device when a fleet reconnects after a network outage.
         self._key = os.urandom(32)
         self._correct: dict[tuple[str, str], bytes] = {}
 
     def continue_from(self, earlier: "PasswordChecker") -> None:
-        """Take over the correct passwords that the checker before a reload knows. Call it before the first check."""
+        """Inherit the cache of correct passwords from the checker that a reload replaces.
+
+        Call this before any check.
+        """
         self._key, self._correct = earlier._key, earlier._correct  # noqa: SLF001  the same class
 
     def _stored(self, user: str, listener: str) -> str | None:
@@ -135,7 +140,10 @@ class PasswordChecker:
         return None if correct is None else hmac.compare_digest(correct, self._digest(user, password))
 
     def check(self, login: Login, user: str) -> asyncio.Future[bool]:
-        """Hash the password, and return whether it is correct. An unknown user takes as long as a known one."""
+        """Queue a password check, and return a future that is True if the password is correct.
+
+        For an unknown user, a decoy hash is checked, so that the timing doesn't reveal which users exist.
+        """
         check = _Check(login, user, self._stored(user, login.listener), self._loop.create_future())
         self._waiting.setdefault(login.peer.rpartition(":")[0], _Queue()).add(check)
         self._start_checks()
@@ -149,7 +157,7 @@ class PasswordChecker:
                 check.is_correct.cancel()
                 continue
             correct = False if self.is_closed else self.is_correct(check.login, check.user)
-            if correct is not None:  # another login of that user may have succeeded since
+            if correct is not None:  # another login may have cached this user's password while the check was queued
                 check.is_correct.set_result(correct)
             else:
                 self._idle -= 1
@@ -166,10 +174,10 @@ class PasswordChecker:
         file = self._of_listeners.get(check.login.listener, self._passwords)
         against = check.stored or ("" if file is None else self._decoys[file.path])
         correct = not check.login.is_abandoned and bool(against) and verify_password(against, password)
-        with contextlib.suppress(RuntimeError):  # the loop has ended
+        with contextlib.suppress(RuntimeError):  # the event loop may already be closed
             self._loop.call_soon_threadsafe(self._hashed, check, password, correct and check.stored is not None)
 
-    def _hashed(self, check: _Check, password: bytes, correct: bool) -> None:  # noqa: FBT001  the answer itself
+    def _hashed(self, check: _Check, password: bytes, correct: bool) -> None:  # noqa: FBT001  a result, not a flag
         self._idle += 1
         if correct and check.stored is not None:
             self._correct[check.user, check.stored] = self._digest(check.user, password)
@@ -181,6 +189,6 @@ class PasswordChecker:
         return hashlib.blake2b(user.encode() + b"\0" + password, key=self._key, digest_size=32).digest()
 
     def close(self) -> None:
-        """Let all checks fail as soon as the threads have finished their hashes."""
+        """Shut down the thread pool. Queued checks fail once the hashes in progress have finished."""
         self.is_closed = True
         self._loop.call_soon_threadsafe(partial(self._pool.shutdown, wait=False))

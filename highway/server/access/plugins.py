@@ -1,16 +1,15 @@
 """Runs amqtt's authentication, topic and event plugins unchanged, on an event loop in a thread of their own.
 
-`auth: plugins:` names each plugin by its class, with the options that amqtt would give it. Their answers have the same
-effect as in amqtt: a login needs at least one `True` and no `False` from the authentication plugins; a topic needs
-`True` from every topic plugin. A login without an answer is refused, because of an exception or because it takes too
-long; the broker's loop measures that, so that it also notices a plugin that blocks the thread. The broker remembers
-answers for `plugin_cache`.
+`auth: plugins:` lists each plugin's class and its amqtt options. The answers are combined as in amqtt: a login needs at
+least one `True` and no `False` from the authentication plugins, and a topic needs `True` from every topic plugin. A
+login is refused if a plugin raises an exception or times out. The timeout runs on the broker's event loop, so it works
+even if a plugin blocks the plugin thread. The broker caches answers for the `plugin_cache` duration.
 
 Plugins get events for start and shutdown of the broker, and for clients that connect, disconnect, subscribe and
 unsubscribe. There are no events for packets and messages, because each would cost more than the broker's own work on a
 message.
 
-Owner: the event loop, except for methods whose docstring says that they run in the thread.
+Owner: the event loop, except for methods whose docstring says that they run in the plugin thread.
 """
 
 from __future__ import annotations
@@ -64,7 +63,7 @@ def load_plugin(settings: PluginSettings, loop: asyncio.AbstractEventLoop) -> Ba
         context.loop = loop
         context.logger = logging.getLogger(f"highway.plugins.{found.__name__}")
         context.config = _convert(settings.options, cast("Any", found).Config)
-        with warnings.catch_warnings(action="ignore"):  # amqtt's deprecation warnings
+        with warnings.catch_warnings(action="ignore"):  # hide amqtt's deprecation warnings
             plugin = found(context)
         for kind, method in ((BaseAuthPlugin, "authenticate"), (BaseTopicPlugin, "topic_filtering")):
             if isinstance(plugin, kind) and not iscoroutinefunction(getattr(plugin, method)):
@@ -76,9 +75,10 @@ def load_plugin(settings: PluginSettings, loop: asyncio.AbstractEventLoop) -> Ba
 
 
 def _convert(options: Mapping[str, Any], config: type[Any]) -> Any:
-    """Return the options as the class that the plugin declares. Errors don't contain values, which may be secrets.
+    """Convert the configured options to an instance of the plugin's `Config` dataclass.
 
-    YAML has only strings for paths and enumerations. All other options must have the type that the plugin declares.
+    Strings are converted to paths and enums, which YAML lacks. Other options must already have the declared type. Error
+    messages omit the values, which may be secrets.
     """
     if not is_dataclass(config):
         raise TypeError("its Config is not a dataclass")
@@ -92,7 +92,7 @@ def _convert(options: Mapping[str, Any], config: type[Any]) -> Any:
 
 
 def _cause(error: BaseException) -> str:
-    """Describe the original error, which amqtt wraps in its own."""
+    """Describe the root cause of an exception. amqtt wraps the original error in its own exception."""
     while error.__cause__ is not None:
         error = error.__cause__
     return f"{type(error).__name__}: {error}"
@@ -101,16 +101,16 @@ def _cause(error: BaseException) -> str:
 logger = logging.getLogger("highway.plugins")
 
 _SUPPORTED_EVENTS = {event for event in BrokerEvents if "message" not in event}
-# Accepted logins to remember, at 100 bytes each.
+# The size limit for the cache of accepted logins. Each takes about 100 bytes.
 MAX_LOGINS = 10_000
-# After this many questions or events of one kind in a row without an answer, only every hundredth reaches the plugins,
-# since each stays in memory until the thread handles it.
+# After this many consecutive timeouts of one plugin method, only one call in `ASK_EVERY` is still passed to the
+# plugins. Every call occupies memory until the plugin thread handles it, and that thread may be blocked.
 MAX_UNANSWERED = 1_000
 ASK_EVERY = 100
 START_TIMEOUT_S = 20.0  # shorter than the 30 s that `highway reload` waits
 STOP_TIMEOUT_S = 2.0
 
-# Right -> amqtt's actions (for a topic name, for a topic filter).
+# Permission -> the amqtt actions that plugins must allow: (actions for a topic name, actions for a topic filter).
 _ACTIONS: dict[Right, tuple[tuple[Action, ...], tuple[Action, ...]]] = {
     Right.PUBLISH: ((Action.PUBLISH,), (Action.PUBLISH,)),
     Right.SUBSCRIBE: ((Action.RECEIVE,), (Action.SUBSCRIBE,)),
@@ -130,7 +130,7 @@ class PluginClient:
 
     @property
     def authoriser(self) -> TopicAuthoriser | None:
-        """The client itself if there are topic plugins, else None."""
+        """The object that authorises this client's topics: `self` if there are topic plugins, otherwise None."""
         return self if self._host.topic_plugins else None
 
     def decide(self, question: Question, done: Callable[[bool | None], None]) -> None:
@@ -164,14 +164,17 @@ def _session_of(login: Login, user: str | None) -> Session:
     session.remote_address, session.remote_port = host.strip("[]"), int(port) if port.isdigit() else None
     session.is_anonymous = session.username is None
     if login.ssl_object is not None:
-        # Plugins get copies of the certificate, since the connection belongs to the thread of the event loop.
+        # Give plugins a copy of the certificate, because only the broker's event loop may use the real TLS object.
         copies = {binary_form: login.ssl_object.getpeercert(binary_form) for binary_form in (False, True)}
         session.ssl_object = SimpleNamespace(getpeercert=lambda binary_form=False: copies[binary_form])
     return session
 
 
 class PluginHost:
-    """The plugins of one configuration. Call `start` first and `close` at the end, in a thread, because both block."""
+    """Runs the plugins of one configuration.
+
+    Call `start` first and `close` at the end. Both methods block, so call them outside the event loop.
+    """
 
     def __init__(
         self, settings: AuthSettings, loop: asyncio.AbstractEventLoop, tasks: Tasks, seconds: Histogram
@@ -187,7 +190,8 @@ class PluginHost:
         self._auth_plugins: list[BaseAuthPlugin] = []
         self.topic_plugins: list[BaseTopicPlugin] = []
         self._handlers: dict[BrokerEvents, list[Callable[..., Awaitable[None]]]] = {}
-        self._unanswered: Counter[str] = Counter()  # by kind
+        # Plugin method name -> number of consecutive calls without an answer.
+        self._unanswered: Counter[str] = Counter()
         self._logins: dict[bytes, float] = {}
         self._key = os.urandom(32)
 
@@ -210,7 +214,10 @@ class PluginHost:
             raise HighwayError(f"auth.plugins: {why}") from error
 
     async def _load(self) -> None:
-        """Runs in the thread, since some plugins need a running event loop in their constructor."""
+        """Create and start the plugins.
+
+        Runs in the plugin thread, because some constructors need a running event loop.
+        """
         for item in self._settings.plugins:
             plugin = load_plugin(item, self._plugin_loop)
             self._plugins.append(plugin)
@@ -237,7 +244,7 @@ class PluginHost:
                 logger.warning("%s.on_%s is never called: Highway doesn't have this event", name, event)
 
     def _run(self) -> None:
-        """Runs in the thread."""
+        """Run the plugins' event loop until `close` is called. This is the main function of the plugin thread."""
         asyncio.set_event_loop(self._plugin_loop)
         while not self._stopping:
             try:
@@ -247,7 +254,11 @@ class PluginHost:
         self._plugin_loop.close()
 
     def close(self) -> None:
-        """Send the shutdown events and end the thread. Blocks for STOP_TIMEOUT_S at most; a daemon thread may go on."""
+        """Send the shutdown events, and stop the plugin thread.
+
+        Each of the two steps waits at most `STOP_TIMEOUT_S`. A thread that is still blocked is left running as a
+        daemon.
+        """
         if not self._thread.is_alive():
             return
         ended = asyncio.run_coroutine_threadsafe(self._end(), self._plugin_loop)
@@ -260,7 +271,7 @@ class PluginHost:
         self._thread.join(STOP_TIMEOUT_S)
 
     async def _end(self) -> None:
-        """Runs in the thread."""
+        """Send the shutdown events, close the plugins, and cancel their tasks. Runs in the plugin thread."""
         events = (BrokerEvents.PRE_SHUTDOWN, BrokerEvents.POST_SHUTDOWN)
         calls = [handler for event in events for handler in self._handlers.get(event, ())]
         for call in (*calls, *(plugin.close for plugin in self._plugins)):
@@ -277,7 +288,7 @@ class PluginHost:
         return PluginClient(self, login, user)
 
     async def check_login(self, client: PluginClient, login: Login) -> bool | None:
-        """Return whether the plugins accept a login, or have accepted the same one recently; None if none decides."""
+        """Return whether the plugins accept a login, or None if all of them abstain. Accepted logins are cached."""
         digest = self._digest(login)
         if self._logins.get(digest, 0.0) > self._loop.time():
             return True
@@ -298,7 +309,7 @@ class PluginHost:
         return hashlib.blake2b(text.encode(), key=self._key, digest_size=32).digest()
 
     async def _authenticate(self, session: Session) -> bool | None:
-        """Return whether the plugins accept a login; None if none of them decides. Runs in the thread.
+        """Return whether the plugins accept a login; None if none of them decides. Runs in the plugin thread.
 
         After a refusal, no other plugin is asked.
         """
@@ -314,7 +325,10 @@ class PluginHost:
     # Topics.
 
     def decide(self, client: PluginClient, question: Question, done: Callable[[bool | None], None]) -> None:
-        """Ask the topic plugins about one client."""
+        """Ask the topic plugins whether a client may use a topic.
+
+        `done` gets the verdict, or None if a plugin fails.
+        """
         actions = _ACTIONS[question.right][question.selects]
         topic = question.topic.decode()
 
@@ -324,7 +338,7 @@ class PluginHost:
         self._start(ask())
 
     async def _filter(self, session: Session, topic: str, actions: tuple[Action, ...]) -> bool:
-        """Return whether all topic plugins allow all actions. Runs in the thread."""
+        """Return whether all topic plugins allow all actions. Runs in the plugin thread."""
         for action in actions:
             for plugin in self.topic_plugins:
                 if not await plugin.topic_filtering(session=session, topic=topic, action=action):
@@ -334,13 +348,13 @@ class PluginHost:
     # Calls to plugins.
 
     def _start(self, question: Coroutine[Any, Any, Any]) -> None:
-        """Wait for the answer to a question in the background."""
+        """Run a call to the plugins as a background task on the broker's event loop."""
         self._tasks.start("question to plugins", question)
 
     async def _ask(
         self, what: str, make: Callable[[], Awaitable[bool | None]], *, without_answer: bool | None = None
     ) -> bool | None:
-        """Run the coroutine that `make` returns in the thread, and return its result.
+        """Run the coroutine `make()` in the plugin thread, and return its result.
 
         Returns `without_answer` after an exception or a time-out.
         """
@@ -359,18 +373,18 @@ class PluginHost:
         except TimeoutError:
             self._unanswered[what] += 1
             logger.warning("plugins refused: no answer to %s within %g s", what, timeout_s)
-        if not what.startswith("on_"):  # an event needs no decision
+        if not what.startswith("on_"):  # the latency metric covers only decisions, not event handlers (`on_...`)
             self._seconds.observe(self._loop.time() - begun)
         return verdict
 
     async def _call_plugin(self, what: str, call: Callable[[], Awaitable[Any]], *, verdict: bool | None = None) -> Any:
-        """Return the result of `call`, or `verdict` after an exception. Runs in the thread."""
+        """Return the result of `call`, or `verdict` after an exception. Runs in the plugin thread."""
         try:
             return await call()
         except asyncio.CancelledError:
             return verdict  # there was no answer in time, or the plugins are closed
         except BaseException as error:
-            # The text of the exception may contain a password or a token.
+            # Warn with only the exception's type, because its message may contain a password or a token.
             logger.warning("plugins refused: %s failed with %s", what, type(error).__name__)
             logger.debug("traceback of the plugin", exc_info=error)
             return verdict

@@ -1,1 +1,1 @@
-"""What the server runs only as one node of a cluster."""
+"""The server components that are used only in a cluster."""

@@ -12,7 +12,9 @@ from highway.forwarding.forwarder import TICK_S, Forwarder
 from highway.server.bridges import Bridges
 from highway.storage import Cluster
 
-_RESIGN_S = 5.0  # a node that is cut off must go on to notice that it has lost its lease
+# The timeout for releasing claims. Without it, a node that can't reach NATS would keep waiting, and not notice that its
+# lease has expired.
+_RESIGN_S = 5.0
 
 
 class ClaimedBridges(Bridges):
@@ -21,11 +23,16 @@ class ClaimedBridges(Bridges):
     def __init__(self, cluster: Cluster, broker: Broker, data_name: str, *, is_isolated: bool = False) -> None:
         super().__init__(broker, data_name, is_isolated=is_isolated)
         self._cluster = cluster
-        self._sections: Mapping[str, BridgeSection | SinkSection] = {}  # also those that other nodes run
-        self._loaded_ms: dict[str, int] = {}  # the commit time at which each section last changed here
+        # All configured bridges and sinks, including those that other nodes run.
+        self._sections: Mapping[str, BridgeSection | SinkSection] = {}
+        # Bridge or sink name -> the commit time at which this node loaded its current configuration.
+        self._loaded_ms: dict[str, int] = {}
         self._claimed: set[str] = set()
-        self._asked: set[str] = set()  # the servers may name this node for these, also if their answer was lost
-        self._asking = asyncio.Lock()  # a reload must not claim what is being given up
+        # The bridges and sinks that this node has tried to claim. A claim may have succeeded even though the reply was
+        # lost, so it must still be released.
+        self._asked: set[str] = set()
+        # Prevents a reload from claiming a bridge or sink while its claim is being released.
+        self._asking = asyncio.Lock()
         self._claimer: asyncio.Task[None] | None = None
 
     async def _apply(self, sections: Mapping[str, BridgeSection | SinkSection]) -> None:
@@ -43,26 +50,27 @@ class ClaimedBridges(Bridges):
 
     def _new(self, name: str, section: BridgeSection | SinkSection) -> Forwarder:
         forwarder = super()._new(name, section)
-        # This node may have waited for the lease of a dead one, and accepted messages for the added filters meanwhile.
-        if name in self._loaded_ms:  # unless a reload has just removed the section
+        # Apply newly added topic filters from the time at which the configuration was loaded. This node may have
+        # accepted matching messages since then, while waiting for a dead node's lease to expire.
+        if name in self._loaded_ms:  # the name is missing if a reload has just removed this bridge or sink
             forwarder.positions.start_added_filters(self._loaded_ms[name])
         return forwarder
 
     async def _claim(self) -> None:
         """Claim the bridges and sinks that no other node runs."""
         async with self._asking:
-            with suppress(StorageError):  # the next round tries again
+            with suppress(StorageError):  # `_keep_claiming` retries periodically
                 for name in self._sections.keys() - self._claimed:
                     self._asked.add(name)
                     if await self._cluster.claim(name):
                         self._claimed.add(name)
 
     async def _resign(self) -> None:
-        """Leave the bridges and sinks that a reload has removed here to other nodes."""
+        """Release the claims on bridges and sinks that a reload has removed here, so that other nodes can run them."""
         async with self._asking:
             removed = self._asked - self._sections.keys() - self.by_name.keys()
             self._claimed -= removed
-            with suppress(StorageError, TimeoutError):  # the next round tries again
+            with suppress(StorageError, TimeoutError):  # `_keep_claiming` retries periodically
                 async with asyncio.timeout(_RESIGN_S):
                     for name in removed:
                         await self._cluster.resign(name)
@@ -73,7 +81,7 @@ class ClaimedBridges(Bridges):
             await asyncio.sleep(TICK_S)
             if self._cluster.has_lease:
                 await self._claim()
-            else:  # another node is about to take them over
+            else:  # this node's lease has expired, so another node is about to take over its bridges and sinks
                 self._claimed.clear()
             await self._start_and_stop()
             await self._resign()
@@ -84,6 +92,6 @@ class ClaimedBridges(Bridges):
 
     async def close(self) -> None:
         if self._claimer is not None:
-            async with self._changing:  # not while it closes a bridge
+            async with self._changing:  # take the lock, so that the task isn't cancelled while it closes a bridge
                 self._claimer.cancel()
         await super().close()

@@ -1,11 +1,12 @@
 """Find the nodes that have left the cluster without a clean stop, and that no other node has replaced.
 
-A node has a new id after each start, and a killed one stays a member until its lease expires. So the list of members
-can't tell a loss from a restart. The roster has a seat for each running node, and keeps a vacated seat for a day. A
-starting node takes over one vacated seat: that of its own host and data directory, or else the one vacated last. So
-the restart of one node doesn't hide the loss of another, even where host names change.
+The cluster membership can't distinguish a lost node from a restarted one: a node gets a new id at each start, and a
+killed node remains a member until its lease expires. The roster therefore has a record (a *seat*) for each running
+node, and keeps the seat for a day after the node has left. A starting node takes over at most one vacated seat,
+preferably one with the same host and data directory, and otherwise the most recently vacated. Restarting one node
+therefore doesn't hide the loss of another, even if host names change.
 
-The roster is one JSON value beside the list of members, which backups and migrations don't copy.
+The roster is one JSON value, stored in the same bucket as the membership. Backups and migrations don't copy it.
 
 Owner: the event loop.
 """
@@ -28,18 +29,22 @@ _ANSWER_S = 3.0
 
 
 class Seat(NamedTuple):
-    """One node that runs, or has run within the last day."""
+    """The roster's record of a node that is running, or has left within the last day."""
 
-    place: str  # host and data directory
-    left_ms: int | None = None  # commit time
-    has_stopped: bool = False  # cleanly
+    place: str  # the node's host name and data directory
+    left_ms: int | None = None  # the commit time at which the node left the cluster; None while it is a member
+    has_stopped: bool = False  # True if the node shut down cleanly
 
 
-Seats: TypeAlias = dict[str, Seat]  # by node
+Seats: TypeAlias = dict[str, Seat]  # node id -> the node's record
 
 
 def seated(seats: Seats, node: str, place: str, absent: Collection[str]) -> Seats:
-    """Return the seats after a node has started. The nodes in `absent` were gone or didn't answer then."""
+    """Return the roster with `node` added, replacing the record of at most one `absent` node.
+
+    `absent` lists the nodes that had left or didn't answer when `node` started. A record with the same `place` (host
+    and data directory) is replaced first, and otherwise the record of the node that left last.
+    """
 
     def preference(other: str) -> tuple[bool, float]:
         seat = seats[other]
@@ -52,7 +57,7 @@ def seated(seats: Seats, node: str, place: str, absent: Collection[str]) -> Seat
 
 
 class Roster:
-    """The roster, as one node keeps it. Nothing is written while no node comes or goes."""
+    """Maintains the shared list of running and recently departed nodes. Writes only when the list changes."""
 
     def __init__(self, core: Core, cluster: Cluster, place: str) -> None:
         self._core = core
@@ -62,12 +67,18 @@ class Roster:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Take a seat. Call it when the node serves clients: one that can't start replaces no other."""
+        """Add this node to the roster, and keep the roster up to date.
+
+        Call this only once the node serves clients. A node that fails to start must not count as replacing a lost node.
+        """
         self._cluster.handlers[_PING] = lambda _: asyncio.sleep(0)
         self._task = self._core.tasks.keep("keep the roster of the nodes", self._run)
 
     def close(self) -> None:
-        """Record a clean stop. The engine stores it before the node leaves the members."""
+        """Record that this node has stopped cleanly.
+
+        The engine stores the change before the node leaves the cluster.
+        """
         if self._task is not None:
             self._task.cancel()
             if not isinstance(self._core.storage.fault, NodeExpelledError):
@@ -75,7 +86,7 @@ class Roster:
                 self._change(lambda seats: seats | {self._node: seat}, done=lambda: None)
 
     def lost(self) -> list[tuple[str, int]]:
-        """Return the place of each lost node, and the commit time at which it left."""
+        """Return (host and data directory, commit time of leaving) for each node that died and hasn't been replaced."""
         seats = self._updated(self._seats()).values()
         return [(seat.place, seat.left_ms) for seat in seats if seat.left_ms is not None and not seat.has_stopped]
 
@@ -87,7 +98,9 @@ class Roster:
             is_stored = asyncio.Event()
             self._change(partial(self._with_own_seat, absent), is_stored.set)
             await is_stored.wait()
-            absent = []  # if a new node takes this one's seat because it was slow to answer, it gets a new seat
+            # Replace an absent node only once. If a starting node mistakes this node for absent and replaces its
+            # record, this node simply adds a new record.
+            absent = []
             await asyncio.sleep(CHECK_S)
 
     async def _is_running(self, node: str) -> bool:
@@ -103,13 +116,14 @@ class Roster:
         return seated(self._updated(seats), self._node, self._place, absent)
 
     def _updated(self, seats: Seats) -> Seats:
-        """Return the seats with a time for each node that is no longer a member, and without those of yesterday."""
+        """Return the roster with `left_ms` set for nodes that have left, omitting those that left over a day ago."""
         time = self._core.time
         members = {self._node, *self._cluster.others()}
         updated = {}
         for node, seat in seats.items():
             if node in members and not seat.has_stopped:
-                updated[node] = Seat(seat.place)  # another node may have had an older list of members
+                # Clear `left_ms`, which another node may have set from an outdated member list.
+                updated[node] = Seat(seat.place)
             elif seat.left_ms is None:
                 updated[node] = seat._replace(left_ms=time.now_ms())
             elif time.age_ms(seat.left_ms) < KEEP_MS:
@@ -121,7 +135,7 @@ class Roster:
         return {node: Seat(*members) for node, members in stored.items()}
 
     def _change(self, edit: Callable[[Seats], Seats], done: Callable[[], None]) -> None:
-        """Apply an edit, again if another node was faster."""
+        """Update the roster by compare-and-set, retrying `edit` after a conflict, and then call `done`."""
         before = self._seats()
         after = edit(before)
         if after == before:

@@ -1,9 +1,12 @@
-"""The topic entries of a cluster, which are stored with it, so that a node with an old file deletes nothing.
+"""Store the topic entries in the cluster, so that a node with an outdated configuration file can't delete messages.
 
-A reload at any node changes them for all. The entries that a node starts with take effect when all running nodes have
-them, if they keep all messages at least as long and as safely, or if the operator allows the loss. Entries that the
-cluster has had before may be those of a forgotten file, so they don't wait for other nodes to stop. Lower limits
-of a history count as a loss only in such a file: otherwise `history_holds.py` protects it, as on a single broker.
+A reload on any node changes the entries for all nodes. The entries in a starting node's file take effect only once all
+running nodes have the same entries in their files. They must also reduce neither retention nor durability, unless the
+operator passes `--allow-trim`.
+
+Entries that the cluster has used before may come from an outdated file. If any running node disagrees, they are ignored
+instead of staying pending. Lower history limits count as reduced retention only in such a file. Otherwise,
+`history_holds.py` protects the history, as on a single broker.
 """
 
 import json
@@ -30,8 +33,8 @@ from highway.storage import Cluster, Durability, Engine, LogSettings, unconfigur
 
 logger = logging.getLogger("highway.server")
 
-_KEYS = {"topics", "unmatched"}  # of the configuration
-_HISTORY = "history"  # stored with them: the digests of the entries that the cluster has had
+_KEYS = {"topics", "unmatched"}  # the top-level configuration keys that all nodes share
+_HISTORY = "history"  # an extra key in the stored JSON, with the digests of the topic entries used so far
 _MAX_HISTORY = 100
 _ASK = "topic entries"
 _ASK_S = 2.0
@@ -71,10 +74,10 @@ def _with_topics(settings: Settings, stored: bytes) -> Settings:
 
 
 def _has_built_in_day(stored: ConfigFile, own: Settings) -> bool:
-    """Return whether the log `other` has its built-in retention, which doesn't delete commands for sleeping sensors.
+    """Return whether the log `other` uses the built-in retention, which preserves commands for sleeping sensors.
 
-    Stored entries have every key, so they don't show which ones the operator wrote. The node's own file does, if it has
-    the same limits.
+    The stored entries have all defaults filled in, so they don't show whether the operator set the retention. If this
+    node's own file has the same limits, that file decides.
     """
     limits = [(topic.log, topic.retention, topic.retention_bytes) for topic in stored.topics]
     for log in own.logs:
@@ -91,7 +94,7 @@ def _keeps_as_much(new: LogSettings | None, old: LogSettings) -> bool:
 
 
 def _losing_logs(old: Settings, new: Settings, storage: Engine, *, is_outdated: bool) -> list[str]:
-    """Return the logs whose messages or topics `new` keeps for a shorter time, or less safely."""
+    """Return the logs in which changing from `old` to `new` reduces the retention or durability of any topic."""
     after = {log.name: log for log in new.logs}
     before = {name: unconfigured(name) for name, log in storage.logs.items() if name in after and not log.is_empty}
     before |= {log.name: log for log in old.logs}
@@ -107,26 +110,30 @@ def _changes_a_delay(old: Settings, new: Settings) -> bool:
 
 
 class SharedTopics:
-    """What one node knows of the stored topic entries."""
+    """Keeps this node's topic entries in sync with the entries stored in the cluster."""
 
-    _cluster: Cluster  # set when the engine is open, which needs `choose_logs` first
+    _cluster: Cluster  # set by `join`, because the engine is not open yet when it calls `choose_logs`
 
     def __init__(self, settings: Settings, rejoin: Callable[[StorageError], None], *, allows_trim: bool) -> None:
-        """`rejoin` closes the broker, and starts it again."""
-        self.at_start = settings  # with the entries that `choose_logs` and `join` have chosen
-        self.warning = ""  # why the entries that this node has started with aren't in force
-        self.is_stopped = False  # this node can't read the entries, and serves nobody
-        self.is_first_start = False  # the cluster had no entries
-        self.is_author = False  # the last change of the entries was made by this node
+        """`rejoin` must close the broker and start it again."""
+        self.at_start = settings  # the settings to start with; `choose_logs` and `join` decide their topic entries
+        self.warning = ""  # explains why the topic entries in this node's file aren't in effect; otherwise ""
+        self.is_stopped = False  # True if this node refuses all clients, because it can't read the stored entries
+        self.is_first_start = False  # True if the cluster had no stored topic entries when this node started
+        self.is_author = False  # True if this node made the latest change to the stored topic entries
         self._rejoin = rejoin
         self._allows_trim = allows_trim
-        self._of_file = settings  # as of the start or the last reload
+        self._of_file = settings  # the settings from this node's file, as of startup or the last reload
         self._file_entries = _encode(settings)
-        self._is_waiting = False  # for all other nodes to have these, too
-        self._asked: list[str] | None = None  # the nodes of which one didn't
+        # True while the topic entries in this node's file wait for all other nodes to have the same entries.
+        self._is_waiting = False
+        # The list of other nodes when one of them last reported different topic entries. The nodes are asked again only
+        # after this list changes.
+        self._asked: list[str] | None = None
         self._stored: bytes | None = None
-        self._agreed: Settings | None = None  # these have `_in_force`, and needn't be encoded again
-        self._in_force = b""  # at this node, when it last agreed with the cluster
+        # The last settings found to match `_in_force`, cached to avoid encoding them again.
+        self._agreed: Settings | None = None
+        self._in_force = b""  # the encoded topic entries on which this node last agreed with the cluster
 
     def is_file_in_force(self) -> bool:
         """Return whether the entries of the cluster are those of this node's file."""
@@ -136,7 +143,8 @@ class SharedTopics:
         """Return the logs to open, and the entries to store."""
         self._stored, self._in_force = stored, b""
         self.is_first_start = stored is None
-        # No node can start with entries that it can't read, or that the servers refuse. So these must be replaceable.
+        # Let a lone node with `--allow-trim` replace the stored entries. Otherwise, entries that are unreadable, or
+        # that the NATS servers refuse, would prevent every node from starting.
         if stored is None or (is_alone and self._allows_trim):
             stored = self._with_history(self._file_entries)
         self.at_start = _with_topics(self._of_file, stored)
@@ -144,14 +152,19 @@ class SharedTopics:
         return without_history_limits(self.at_start.logs), stored
 
     async def join(self, storage: Engine) -> None:
-        """Put the entries of the file in force if that is due. Raises StorageError if the node can't run with them."""
+        """Apply the topic entries in this node's file to the cluster, if that is safe and all running nodes agree.
+
+        Otherwise, keep the cluster's entries and set `warning`. Raises StorageError if the node can't run with its
+        entries.
+        """
         assert storage.cluster is not None
         self._cluster = storage.cluster
         self._cluster.handlers[_ASK] = self._digest_of_file
         if self.is_file_in_force():
             return
         before, own = self.at_start, self._of_file
-        # The entries of 0.5.0 are the only record of its history limits, and may be replaced below.
+        # Save the current history limits first. Release 0.5.0 recorded them only in the topic entries, which may be
+        # replaced below.
         HistoryHolds(storage).resume(history_limits(before.logs), is_restored=False)
         with suppress(StorageError):  # a node must be able to start with a full store
             await result_of(partial(storage.after, Durability.SAFE))
@@ -169,7 +182,7 @@ class SharedTopics:
             "the topic entries of the file differ from those of the cluster, as `highway config diff` shows; "
             f"they take effect when {how}"
         )
-        with suppress(StorageError):  # `agree` tries again
+        with suppress(StorageError):  # the next call of `agree` retries
             await self._store_if_all_have_them()
         if self.is_file_in_force():
             self.at_start = own
@@ -210,13 +223,16 @@ class SharedTopics:
         self._is_waiting, self.warning = False, ""
 
     async def reloaded(self, settings: Settings) -> None:
-        """Note the settings of a reload, and store their entries. If that raises StorageError, `agree` does it."""
+        """Store the topic entries of a reload in the cluster.
+
+        After a StorageError, the next call of `agree` retries.
+        """
         self._of_file, self._file_entries = settings, _encode(settings)
         self._is_waiting, self.warning = False, ""
         await self._store_changes(settings)
 
     async def _store_changes(self, settings: Settings) -> None:
-        """Store the entries that a reload changes here, unless another node was faster."""
+        """Store the topic entries of `settings` if they have changed, unless another node has changed them first."""
         own = self._in_force if settings is self._agreed else _encode(settings)
         if own != self._in_force:
             await self._store(own)
@@ -224,9 +240,9 @@ class SharedTopics:
             self._agreed = settings
 
     async def agree(self, settings: Settings) -> Settings:
-        """Store the entries that have changed here, and return the settings with those of the cluster.
+        """Store any local change to the topic entries, and return `settings` with the cluster's current entries.
 
-        Raises StorageError; then call it again later.
+        After a StorageError, the caller must try again later.
         """
         await self._store_changes(settings)
         shared = await self._with_stored(settings)
@@ -257,5 +273,9 @@ class SharedTopics:
         return shared
 
     def to_rejoin(self, in_force: Settings) -> Settings:
-        """Return the settings with which this node joins again: entries that wait for other nodes go on waiting."""
+        """Return the settings with which to rejoin the cluster.
+
+        If the topic entries in this node's file are still waiting for the other nodes, return the file's settings, so
+        that those entries stay pending.
+        """
         return self._of_file if self._is_waiting else in_force
