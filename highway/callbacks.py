@@ -12,11 +12,16 @@ from highway.storage import Log, RecordBatch
 
 T = TypeVar("T")
 
-_BATCHES_IN_MEMORY = 8  # that a scan takes at once; a task for each would cost more than to search it for a topic
+# How many in-memory batches `scan` fetches per task. A task per batch would cost more than searching that batch for a
+# topic.
+_BATCHES_IN_MEMORY = 8
 
 
 async def result_of(call: Callable[[Callable[[T | Exception], None]], object]) -> T:
-    """Call `call` with a callback, and return what the callback gets. If that is an error, raise it."""
+    """Call `call` with a callback, and return the value passed to that callback.
+
+    Raise the value if it is an exception.
+    """
     answer: asyncio.Future[T | Exception] = asyncio.get_running_loop().create_future()
 
     def done(result: T | Exception) -> None:
@@ -33,8 +38,8 @@ async def result_of(call: Callable[[Callable[[T | Exception], None]], object]) -
 async def batch_at(log: Log, offset: int, topics: frozenset[bytes] = frozenset()) -> RecordBatch | None:
     """Return the batch at or after `offset`, or None at the end of the log. Raises StorageError if the disk fails.
 
-    It may begin before `offset` even if the last batch ended there: on their way to a segment, batches are joined.
-    With the filters `topics`, batches without a matching record may be skipped.
+    The batch may start before `offset`, even if the previous batch ended exactly there, because batches are merged when
+    they are written to a segment. With the filters `topics`, batches without a matching record may be skipped.
     """
     offset = max(offset, log.log_start_offset)
     batch = log.read(offset)
@@ -47,34 +52,36 @@ async def batch_at(log: Log, offset: int, topics: frozenset[bytes] = frozenset()
 
 
 class _Scannable(Protocol):
-    """A log that has a faster way than `load` for a reader that reads much of it once."""
+    """A log that offers `scan`, which is faster than `load` for a single pass over many records."""
 
     def scan(
         self, offset: int, topics: frozenset[bytes], done: Callable[[list[RecordBatch] | StorageError], None]
     ) -> None:
-        """Like `load`, but with one or more batches, which are neither decoded nor cached."""
+        """Like `Log.load`, but call `done` with one or more batches, which are neither decoded nor cached."""
 
 
 def _can_scan(log: Log) -> TypeGuard[_Scannable]:
-    return hasattr(log, "scan")  # `isinstance` with a protocol takes as long as a small read
+    return hasattr(log, "scan")  # `isinstance` with a protocol would be as slow as a small read
 
 
 async def scan(
     log: Log, offsets: range, topics: frozenset[bytes] = frozenset()
 ) -> AsyncGenerator[tuple[RecordBatch, range], None]:
-    """Yield the batches that have these offsets; otherwise like `batch_at`. The next ones are read in the meantime.
+    """Yield (batch, remaining offsets) for the batches that cover `offsets`, reading ahead in the background.
 
-    Each batch comes with those of the offsets that no batch before it had. It may lack records that don't match `topics`.
+    Batches may overlap, so the caller must ignore records outside the remaining offsets. Records that don't match the
+    filters `topics` may be omitted. Raises StorageError if a read fails.
     """
     reading = asyncio.create_task(_batches_at(log, offsets.start, offsets.stop, topics), name="scan")
     try:
         while batches := await reading:
             reading = asyncio.create_task(_batches_at(log, batches[-1].end_offset, offsets.stop, topics), name="scan")
-            await asyncio.sleep(0)  # lets that read begin
+            await asyncio.sleep(0)  # let the read-ahead task start before the caller processes these batches
             batches.reverse()
             while batches:
                 unread, offsets = offsets, range(batches[-1].end_offset, offsets.stop)
-                yield batches.pop(), unread  # a batch that the caller has decoded is large, so it isn't kept
+                # Drop this list's reference, because a batch takes much memory once the caller has decoded it.
+                yield batches.pop(), unread
     finally:
         reading.cancel()
         await asyncio.gather(reading, return_exceptions=True)

@@ -13,23 +13,26 @@ END_OF_TIME_MS = 2**63 - 1  # later than every Unix time
 class Clock(Protocol):
     """The interface through which all other modules get the time.
 
-    A clock may have an attribute `boot`: a text that stays the same for as long as `monotonic` counts on, also in other
-    processes. It may also have a method `synchronised_ms`, like the function in `kernel_clock`.
+    Two members are optional. `boot` is a string that identifies the current boot: `monotonic` values with the same
+    `boot` are comparable, even across processes. `synchronised_ms` works like `kernel_clock.synchronised_ms`.
     """
 
     def now_ms(self) -> int:
         """Return the Unix time in milliseconds, to show to people. It may be wrong, and it may jump."""
 
     def monotonic(self) -> float:
-        """Return seconds that never go back, for timers and expiry. They also count while the machine sleeps."""
+        """Return monotonic time in seconds, for timers and expiry.
+
+        It includes the time that the machine was suspended.
+        """
 
 
-# On Linux, only this clock counts while the machine sleeps. On macOS, the monotonic clock does, too.
+# A clock that keeps counting while the machine is suspended: CLOCK_BOOTTIME on Linux, and CLOCK_MONOTONIC on macOS.
 _ELAPSED = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def boot_id() -> str:
-    """Return a text that changes with each start of the machine; "" if there is none."""
+    """Return the kernel's boot id, which changes at every reboot, or "" if it isn't available."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     except OSError:
@@ -49,5 +52,6 @@ class SystemClock:
     def synchronised_ms(self) -> int | None:
         return kernel_clock.synchronised_ms()
 
-    # Each message reads this clock several times, and a method in Python would double the cost.
+    # Call the C function directly. The clock is read several times per message, and a Python method would double the
+    # cost.
     monotonic = staticmethod(partial(time.clock_gettime, _ELAPSED))

@@ -1,7 +1,7 @@
-"""zstd for any thread.
+"""Thread-safe zstd compression.
 
-A context is expensive to create, and two threads that use one at the same time crash the process. So each thread has
-its own ones.
+A zstd context is expensive to create, and using it from two threads at once crashes the process. Each thread therefore
+caches its own contexts.
 """
 
 import threading
@@ -11,7 +11,7 @@ import zstandard
 
 class _Contexts(threading.local):
     def __init__(self) -> None:
-        self.compressors: dict[int, zstandard.ZstdCompressor] = {}  # by level
+        self.compressors: dict[int, zstandard.ZstdCompressor] = {}  # compression level -> compressor
         self.decompressor = zstandard.ZstdDecompressor()
 
 
@@ -19,7 +19,7 @@ _contexts = _Contexts()
 
 
 def compress(data: bytes, level: int = 1) -> bytes:
-    """Return one zstd frame, whose header has the size of `data`."""
+    """Compress `data` into one zstd frame, whose header records the uncompressed size."""
     return compressor(level).compress(data)
 
 

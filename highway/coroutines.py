@@ -1,12 +1,12 @@
-"""Work in several steps is an `async def` that waits for callbacks, and runs without asyncio.
+"""Run `async def` functions on plain callbacks, without asyncio.
 
-An asyncio task continues one turn of the event loop after its answer, which would change the order of packets. Besides,
-commands and tests have no event loop. These coroutines continue inside the callback that they wait for:
+An asyncio task resumes one event loop iteration after its result is ready, which would reorder packets. CLI commands
+and tests also run without an event loop. These coroutines instead resume directly inside the callback:
 
     batch = await answer_to(partial(log.load, offset))
 
-`run` drives such a coroutine. The broker has two more drivers: `Inbox.run` pauses a connection meanwhile, and `Lookups`
-lets clients take turns.
+`run` drives such a coroutine. The broker has two more drivers: `Inbox.run` pauses a connection while the coroutine
+waits, and `Lookups` alternates between the coroutines of different clients.
 """
 
 from collections.abc import Callable, Collection, Coroutine, Generator
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 @coroutine
 def answer_to(ask: Callable[[Callable[[T], None]], object]) -> Generator[Callable[..., object], T, T]:
-    """Call `ask` with a callback, wait until it is called, and return its argument."""
+    """Call `ask` with a callback, wait until the callback is called, and return the callback's argument."""
     return (yield ask)
 
 
@@ -52,7 +52,7 @@ async def wait_for_all(asks: Collection[Callable[[Callable[[], None]], object]])
 def run(
     task: Coroutine[Callable[..., object], Any, T], done: Callable[[T | StorageError], object] | None = None
 ) -> None:
-    """Run a coroutine, which continues with each answer, and call `done` with its result or the StorageError it raises."""
+    """Start a callback-driven coroutine. When it ends, call `done` with its result or its StorageError."""
     _resume(task, done)
 
 
@@ -61,7 +61,8 @@ def _resume(
     done: Callable[[T | StorageError], object] | None,
     answer: object = None,
 ) -> None:
-    # A nested function that passes itself on would be a cycle, and keep each loaded batch until a garbage collection.
+    # Don't nest this function in `run`. A closure that refers to itself forms a reference cycle, which would keep each
+    # loaded batch in memory until the next garbage collection.
     result: T | StorageError
     try:
         ask = task.send(answer)
@@ -70,7 +71,7 @@ def _resume(
     except StorageError as error:
         if done is None:
             raise
-        result = error.with_traceback(None)  # which refers to this frame, and to those of the caller
+        result = error.with_traceback(None)  # the traceback would keep this stack frame and its callers' frames alive
     else:
         ask(partial(_resume, task, done))
         return

@@ -1,11 +1,12 @@
-"""What the operator says that the topics of an entry send. `highway.readings` reads payloads accordingly."""
+"""The payload format that a topic entry declares: fields, timestamps and batching. `highway.readings` applies it."""
 
 from typing import Any, NamedTuple, TypeAlias
 
-SENML = "senml"  # as `readings`: the payload is a pack of RFC 8428
+SENML = "senml"  # the value of the `readings` key for payloads that are SenML packs (RFC 8428)
 SENML_TIME = "bt"
 
-Paths: TypeAlias = str | tuple[str, ...]  # one path, or several of which the first that is present counts
+# The path of a value in a payload, or alternative paths of which the first one present is used.
+Paths: TypeAlias = str | tuple[str, ...]
 
 
 def as_paths(written: str | list[str]) -> Paths:
@@ -16,24 +17,24 @@ def as_paths(written: str | list[str]) -> Paths:
 
 
 class DescribedField(NamedTuple):
-    """A value in the payloads, under the operator's name."""
+    """One item of a topic entry's `fields`: a named value to extract from each payload."""
 
     name: str
     path: Paths
     kind: str  # float, integer, boolean or text
     unit: str | None = None
     scale: int | float | None = None
-    valid: tuple[float, float] | None = None  # the lowest and the highest value, after `scale`
+    valid: tuple[float, float] | None = None  # the (minimum, maximum) of valid values, after applying `scale`
 
     @classmethod
     def from_json(cls, members: list[Any]) -> "DescribedField":
-        """Return the field of `as_json`."""
+        """Rebuild a field from the output of `as_json`."""
         name, path, *others = members
         field = cls(name, as_paths(path), *others)
         return field if field.valid is None else field._replace(valid=(field.valid[0], field.valid[1]))
 
     def as_json(self) -> tuple[Any, ...]:
-        """Return the field for JSON, without `scale` and `valid` unless it has one of them."""
+        """Return the field as a JSON-serialisable tuple. `scale` and `valid` are omitted if neither is set."""
         return self if self.is_adjusted else (self.name, self.path, self.kind, self.unit)
 
     @property
@@ -43,14 +44,14 @@ class DescribedField(NamedTuple):
 
     @property
     def is_adjusted(self) -> bool:
-        """Whether a value may be read as another one than was sent."""
+        """Whether `scale` or `valid` may change or discard the value that the sensor sent."""
         return self.scale is not None or self.valid is not None
 
 
 class TimeKeys(NamedTuple):
-    """The keys that decide which readings a message has, and their timestamps."""
+    """The settings of a topic entry that determine how a message is split into readings, and their timestamps."""
 
-    path: Paths | None  # of `time_field`
+    path: Paths | None  # where the payload has the timestamp that `time_field` names
     time_format: str | None
     time_zone: str | None
     readings: str | None
@@ -62,10 +63,13 @@ class TimeKeys(NamedTuple):
 
 
 class EarlierKeys(NamedTuple):
-    """Time keys that an edit has replaced. `highway.readings.batched_readings` decides where they still apply."""
+    """Timestamp settings that a configuration change has replaced.
+
+    `highway.readings.batched_readings` decides to which older messages these settings still apply.
+    """
 
     keys: TimeKeys
-    end: int  # the offset at which the log ended at the edit
+    end: int  # the log's end offset when these settings were replaced
 
 
 class Description(NamedTuple):
@@ -76,21 +80,23 @@ class Description(NamedTuple):
     time_format: str | None = None
     time_zone: str | None = None
     readings: str | None = None  # the path of the list in a message with several readings, or SENML
-    only_changes: bool = False  # a value holds until the next one
-    earlier: tuple[EarlierKeys, ...] = ()  # oldest first; only for a log with a history
+    only_changes: bool = False  # report by exception: a value remains current until the next value arrives
+    # Previous timestamp settings, oldest first; kept only for a log with a history.
+    earlier: tuple[EarlierKeys, ...] = ()
     by_arrival: bool = False  # `alarm_time: arrival`: alarms and current values ignore the timestamps
 
     @classmethod
     def from_json(cls, members: dict[str, Any]) -> "Description":
-        """Return the description of `as_json`. Raises TypeError or KeyError for other values."""
+        """Rebuild a description from the output of `as_json`. Raises TypeError or KeyError for other input."""
         fields = tuple(map(DescribedField.from_json, members["fields"]))
         earlier = tuple(EarlierKeys(TimeKeys.from_json(keys), end) for keys, end in members.get("earlier", ()))
         return cls(**members)._replace(fields=fields, earlier=earlier)
 
     def as_json(self) -> dict[str, Any]:
-        """Return the description for JSON.
+        """Return the description as a JSON-serialisable dict.
 
-        Exports and alarms compare it with what they have stored, so keys that 0.4.0 lacks are left out unless they are set.
+        Keys added after release 0.4.0 are omitted unless they are set. Exports and alarms compare the result with a
+        stored copy, and must not mistake an upgrade for a configuration change.
         """
         members = self._asdict() | {"fields": [field.as_json() for field in self.fields]}
         for key in ("only_changes", "earlier", "by_arrival"):
@@ -100,19 +106,21 @@ class Description(NamedTuple):
 
     @property
     def time_keys(self) -> TimeKeys:
-        # `time_field` may be a name from `fields`.
+        # `time_field` is either the name of a field in `fields`, or a path in the payload.
         path = next((field.path for field in self.fields if field.name == self.time_field), self.time_field)
         return TimeKeys(path, self.time_format, self.time_zone, self.readings)
 
     @property
     def edited_at(self) -> int:
-        """The offset below which messages were stored under `earlier` time keys."""
+        """The log offset at which the current timestamp settings took effect; 0 if there are no `earlier` settings."""
         return self.earlier[-1].end if self.earlier else 0
 
     def replacing(self, before: "Description", stored: range) -> "Description":
-        """Return this description as the successor of another one, in a log that has the offsets `stored`.
+        """Return this description with `earlier` updated for a configuration change from `before`.
 
-        `earlier` changes only together with the time keys, because each change makes the history write blocks again.
+        `stored` is the log's current offset range. Settings that apply only to deleted messages are dropped from
+        `earlier`, but only when the timestamp settings change. Any change to `earlier` makes the history rewrite
+        blocks.
         """
         if self.time_keys == before.time_keys:
             return self._replace(earlier=before.earlier)
@@ -120,11 +128,14 @@ class Description(NamedTuple):
         return self._replace(earlier=tuple(one for one in earlier if one.end > stored.start))
 
     def timed_by(self, time_field: str | None) -> "Description":
-        """Return the description with the time field of a request, if any. The format is that of one field only."""
+        """Return the description with `time_field` overridden, as an API request may ask. None means no override.
+
+        `time_format` is cleared, because it applies only to the configured time field.
+        """
         if time_field in (None, self.time_field):
             return self
         timed = self._replace(time_field=time_field, time_format=None)
-        # Older messages still have their list where it was.
+        # Use the new time field for older messages too, but keep the `readings` path that applied to those messages.
         earlier = (EarlierKeys(timed.time_keys._replace(readings=keys.readings), end) for keys, end in self.earlier)
         return timed._replace(earlier=tuple(earlier))
 
@@ -138,5 +149,5 @@ UNDESCRIBED = Description()
 
 
 def entry_of(log: str) -> str:
-    """Return the name under which a log is described. The logs of a `per_topic` entry share it."""
+    """Return the name under which a log's description is stored. All logs of a `per_topic` entry share one name."""
     return log.partition("/")[0]

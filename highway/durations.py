@@ -12,9 +12,10 @@ from fractions import Fraction
 # The short spellings, which the JSON Schema offers to editors. `parse_duration` accepts more.
 SCHEMA_PATTERN = "([0-9]{1,12}(ms|mo|[smhdwy]))+"
 
-# From large to small, as in 1d12h.
+# The units that `format_duration` writes, in milliseconds. The largest must come first, as in 1d12h.
 _DURATION_UNITS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
-_MONTH_MS, _YEAR_MS = 30 * 86_400_000, 365 * 86_400_000  # whole days, because the output has no larger unit
+# A month and a year are whole numbers of days, because days are the largest unit that `format_duration` writes.
+_MONTH_MS, _YEAR_MS = 30 * 86_400_000, 365 * 86_400_000
 _TIME_WORDS = {
     1: "ms msec millisecond milliseconds",
     1000: "s sec secs second seconds",
@@ -27,24 +28,28 @@ _TIME_WORDS = {
 }
 _MILLISECONDS = {word: length for length, words in _TIME_WORDS.items() for word in words.split()}
 
-# In many countries, 1.500 is fifteen hundred.
+# The lookahead rejects ambiguous numbers such as 1.500, which means fifteen hundred in many countries.
 _NUMBER = r"(?![1-9]\d{0,2}\.\d{3}\D)\d{1,19}(?:\.\d{1,9})?"
-AMOUNT = re.compile(rf"({_NUMBER})[ \xa0]*([A-Za-z]+)", re.ASCII)  # a number and its unit; sizes use it too
+# Matches a number and its unit; also used to parse sizes.
+AMOUNT = re.compile(rf"({_NUMBER})[ \xa0]*([A-Za-z]+)", re.ASCII)
 _DURATION = re.compile(rf"(?:{AMOUNT.pattern} *){{1,6}}", re.ASCII)
 
 
 def form_error(value: object, form: str) -> ValueError:
-    """Return the error for a value that doesn't have a form. A list or section isn't shown: it may hold a secret."""
+    """Return the error "<value> is not <form>". A list or mapping isn't quoted, because it may contain a secret."""
     return ValueError(f"{'this' if isinstance(value, dict | list) else repr(str(value))} is not {form}")
 
 
 def milliseconds_of(unit: str) -> int:
-    """Return the length of a unit of time, or 0. Other tools read `M` as a month."""
+    """Return a time unit's length in milliseconds, or 0 if it is unknown.
+
+    `M` counts as unknown, because it could mean minutes or months.
+    """
     return 0 if unit == "M" else _MILLISECONDS.get(unit.lower(), 0)
 
 
 def parse_duration(text: object) -> int:
-    """Return a duration in milliseconds. Raises ValueError for other texts."""
+    """Parse a duration such as `1h30m`, and return it in milliseconds. Raises ValueError if the text is invalid."""
     form = "a duration: write a number with ms, s, m (minutes), h, d, mo or y, such as 30s, 1h30m, 7d or 18mo"
     if not _DURATION.fullmatch(str(text)):
         raise form_error(text, form)
@@ -57,7 +62,7 @@ def parse_duration(text: object) -> int:
 
 
 def has_months_or_years(duration: str) -> bool:
-    """Return whether a valid duration has a unit whose length differs from that in the calendar."""
+    """Return whether a valid duration uses months or years, whose fixed lengths only approximate the calendar."""
     return any(milliseconds_of(unit) >= _MONTH_MS for _, unit in AMOUNT.findall(duration))
 
 

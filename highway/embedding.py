@@ -1,7 +1,8 @@
 """Highway inside a Python program: `highway.Broker`. docs/embedding.md has examples.
 
-The broker has a thread and an event loop of its own. So a blocking client in the program can't stop it, and none of its
-timers outlives it. It leaves the process alone: signals, logging, the garbage collector and the limit of open files.
+The broker runs in its own thread, with its own event loop. Blocking calls in the host program therefore can't stall the
+broker, and no timers remain after the broker stops. The broker changes no process-wide settings: signal handlers,
+logging, garbage collection or the open file limit.
 """
 
 import asyncio
@@ -25,7 +26,8 @@ from highway.server.lifecycle import serving
 logger = logging.getLogger("highway.server")
 
 _ON_THIS_MACHINE = {"0.0.0.0": "127.0.0.1", "::": "::1"}
-# A temporary directory may be in memory, and a program may create many.
+# Storage settings for a temporary data directory. The files are small, because the directory may be in memory (tmpfs),
+# and a program may start many brokers.
 _SMALL_FILES = {"journal_file_bytes": "4MiB", "reserve_bytes": "1MiB"}
 
 
@@ -44,12 +46,13 @@ class _Run:
         self.ended: Future[None] = Future()
         self._stopping: Future[None] = Future()
         for future in (self.started, self.ended, self._stopping):
-            future.set_running_or_notify_cancel()  # so that a cancelled task that awaits it doesn't cancel it
+            # Mark the future as running, so that cancelling a task that awaits it can't cancel the future too.
+            future.set_running_or_notify_cancel()
         self._source = source
         threading.Thread(target=self._run, name="highway", daemon=True).start()
 
     def stop(self) -> Future[None]:
-        """Ask the broker to stop, also while it starts; return the future of its end."""
+        """Ask the broker to stop, even if it is still starting. The returned future completes once it has stopped."""
         self._stopping.set_result(None)
         return self.ended
 
@@ -62,7 +65,7 @@ class _Run:
                 settings = source.load()
                 with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
                     runner.run(self._serve(settings, source))
-        except BaseException as error:  # noqa: BLE001  the program gets it
+        except BaseException as error:  # noqa: BLE001  the future re-raises it in the host program
             (self.ended if self.started.done() else self.started).set_exception(error)
         if not self.ended.done():
             self.ended.set_result(None)
@@ -94,12 +97,12 @@ def _temporary(source: Source, directory: str) -> Source:
 class Broker:
     """A broker in this process, for `async with` or `with`. It is ready for clients when the block begins.
 
-    `config` has the keys of highway.yaml, or is the path of such a file. With keys, the default is one listener on a
-    free port of 127.0.0.1, and a temporary data directory that is deleted at the end. `data_dir` overrides that of
-    the configuration.
+    `config` is a mapping with the keys of highway.yaml, or the path of such a file. For a mapping, the defaults are one
+    listener on a free port of 127.0.0.1, and a temporary data directory that is deleted at the end. `data_dir`
+    overrides the configured data directory.
 
-    The start raises ConfigError for a wrong configuration, and another HighwayError if a port or the directory can't
-    be used. If the storage fails for good, the broker stops, and the end of the block raises that StorageError.
+    Starting raises ConfigError for an invalid configuration, and another HighwayError if a port or the directory can't
+    be used. If the storage fails permanently, the broker stops, and leaving the block raises that StorageError.
     """
 
     def __init__(
@@ -109,7 +112,8 @@ class Broker:
         data_dir: str | os.PathLike[str] | None = None,
     ) -> None:
         directory = None if data_dir is None else Path(data_dir)
-        # These variables are meant for `highway serve`. They must not lead a test to the data of a real broker.
+        # Ignore the `HIGHWAY__` variables. They are meant for `highway serve`, and could point a test at a real
+        # broker's data.
         environ = {name: value for name, value in os.environ.items() if not name.startswith("HIGHWAY__")}
         if config is None or isinstance(config, Mapping):
             values = {"listeners": {"local": {"port": 0}}, **(config or {})}
@@ -141,7 +145,7 @@ class Broker:
 
     @property
     def data_dir(self) -> Path:
-        """The data directory, as the commands take it in --data-dir."""
+        """The data directory, which can be passed to `highway` commands as --data-dir."""
         return self._addresses().data_dir
 
     def _addresses(self) -> _Addresses:

@@ -30,7 +30,10 @@ class CertificateError(HighwayError):
 
 
 class ReloadRefusedError(HighwayError):
-    """A reload needs consent to lose messages, or would open a listener to all clients. Nothing has changed."""
+    """A reload was refused, because it would delete messages without confirmation, or open a listener to all clients.
+
+    The running configuration is unchanged.
+    """
 
 
 class StorageError(HighwayError):
@@ -60,11 +63,14 @@ class CorruptionError(StorageError):
 
 
 class RecordTooLargeError(StorageError, ValueError):
-    """A record exceeds the maximum size, or an append exceeds a frame."""
+    """A record exceeds the maximum size, or an append is too large for one frame."""
 
 
 class UnknownSequenceError(StorageError):
-    """Storage no longer knows whether it has a producer's message, so it neither stores nor acknowledges it."""
+    """A producer's sequence number can no longer be checked for duplicates.
+
+    The message is neither stored nor acknowledged.
+    """
 
 
 class DiskFullError(StorageError):
@@ -84,11 +90,11 @@ class DiskFailedError(StorageError):
 
 
 class NodeExpelledError(StorageError):
-    """The cluster has gone on without this node. It must drop what it has in memory, and open the storage again."""
+    """The node is out of sync with the cluster. It must discard its in-memory state, and reopen the storage."""
 
 
 def describe_range(start: int, end: int) -> str:
-    """Return what a log with the offsets [`start`, `end`) holds, for error messages."""
+    """Describe a log's offset range [`start`, `end`) for an error message."""
     return f"it holds offsets {start} to {end - 1}" if end > start else "it is empty"
 
 
@@ -128,7 +134,7 @@ class MqttError(HighwayError):
     """A client broke the protocol. `reason_code` is the MQTT 5 reason code.
 
     `rule` is the statement of the specification that was broken, or "". `position` is the index of the wrong byte in
-    the packet, or None. `packet` is the name of its type, if it is known.
+    the packet, or None. `packet` is the name of the packet type, if it is known.
     """
 
     default_reason_code = 0x80
@@ -155,9 +161,10 @@ class MalformedPacketError(MqttError):
 
 
 class ProtocolError(MqttError):
-    """A valid packet, or a value in it, isn't allowed at this point.
+    """A well-formed packet, or a value in it, isn't allowed at this point.
 
-    It closes the connection, except for a topic filter of SUBSCRIBE: then `reason_code` goes into the SUBACK.
+    The broker closes the connection. The exception is a refused topic filter in a SUBSCRIBE, whose `reason_code` is
+    returned in the SUBACK.
     """
 
     default_reason_code = 0x82

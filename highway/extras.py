@@ -1,6 +1,6 @@
-"""Tells how to install the library of an optional feature, in the way that Highway itself was installed.
+"""Suggest the command that installs an optional feature's libraries, using the tool that installed Highway.
 
-The advice names the library and not Highway's extra, because no package index has Highway.
+The command names the libraries instead of `highway[extra]`, because Highway isn't on any package index.
 """
 
 import shlex
@@ -25,10 +25,11 @@ def install_command(extra: str) -> str:
     """Return the shell command that adds the library of an extra to the environment of this process."""
     environment = Path(sys.prefix)
     requirements = REQUIREMENTS[extra].split()
-    if environment == _DEBIAN_PACKAGE:  # dpkg owns its files, and the full package has all extras
+    # Pip must not change files that dpkg manages, so suggest the full Debian package, which includes all extras.
+    if environment == _DEBIAN_PACKAGE:
         return "make deb && sudo apt install ./dist/highway_*.deb"
     if (environment / "pipx_metadata.json").exists():
         return shlex.join(["pipx", "inject", environment.name, *requirements])
-    if find_spec("pip") is None:  # uv creates environments without it
+    if find_spec("pip") is None:  # uv creates environments without pip
         return shlex.join(["uv", "pip", "install", "--python", sys.executable, *requirements])
     return shlex.join([sys.executable, "-m", "pip", "install", *requirements])

@@ -1,6 +1,7 @@
 """Ask Linux whether a time service, such as chrony, ntpd or systemd-timesyncd, keeps the wall clock synchronised.
 
-Run as a script, this file makes the system call once, to show that it survives that. So it imports nothing of Highway.
+A seccomp filter may kill a process that calls adjtimex(2). To test for that, this file runs itself as a standalone
+script in a child process, and must therefore import nothing from Highway.
 """
 
 import ctypes
@@ -11,9 +12,11 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-_TIME_ERROR = 5  # the result for STA_UNSYNC, which a boot, a step and nine hours without a time service all set
+# `adjtimex` returns this while the clock is unsynchronised (STA_UNSYNC): after a boot, after the clock is stepped, or
+# after nine hours without a time service.
+_TIME_ERROR = 5
 _NTPD_START_ERROR_US = 16
-_ERROR_US_PER_S = 500  # what the kernel adds to `maxerror`
+_ERROR_US_PER_S = 500  # the kernel increases `maxerror` by this many microseconds every second
 _TRIAL_TIMEOUT_S = 10
 _SURVIVED = b"survived"
 
@@ -21,11 +24,12 @@ _SURVIVED = b"survived"
 class Timex(ctypes.Structure):
     """The `struct timex` of adjtimex(2).
 
-    On 32 bits, the symbol `adjtimex` of glibc and musl keeps this layout; the one with 64-bit times has another name.
+    This layout is also correct on 32-bit systems, where glibc and musl export the variant with 64-bit times under a
+    different symbol.
     """
 
     _fields_ = (
-        ("modes", ctypes.c_uint),  # 0 only reads, and needs no privilege
+        ("modes", ctypes.c_uint),  # 0 makes the call read-only, which needs no privileges
         ("offset", ctypes.c_long),
         ("freq", ctypes.c_long),
         ("maxerror", ctypes.c_long),
@@ -34,24 +38,26 @@ class Timex(ctypes.Structure):
         ("constant", ctypes.c_long),
         ("precision", ctypes.c_long),
         ("tolerance", ctypes.c_long),
-        ("seconds", ctypes.c_long),  # the fraction after it isn't needed, so STA_NANO, its unit, doesn't matter
-        ("rest", ctypes.c_char * 256),  # more than any architecture writes
+        # The current Unix time. The fraction that follows is unused, so its unit (set by STA_NANO) doesn't matter.
+        ("seconds", ctypes.c_long),
+        ("rest", ctypes.c_char * 256),  # space for the remaining fields, large enough for every architecture
     )
 
 
 def synchronised_ms() -> int | None:
-    """Return the kernel's Unix time, to the second; None if that isn't synchronised, or the kernel can't be asked."""
+    """Return the Unix time in ms, rounded down to a second, or None unless the kernel reports it as synchronised."""
     adjtimex, state = _adjtimex(), Timex()
     if adjtimex is None or not 0 <= adjtimex(ctypes.byref(state)) < _TIME_ERROR:
         return None
-    # ntpd clears STA_UNSYNC when it starts, before any server has answered. It then sets both errors to this value.
+    # ntpd marks the clock as synchronised at startup, before any server has answered. Detect that state by ntpd's
+    # initial 16 us in both error fields, allowing for the kernel's steady increase of `maxerror`.
     is_untouched = state.esterror == state.maxerror % _ERROR_US_PER_S == _NTPD_START_ERROR_US
     return None if is_untouched else int(state.seconds) * 1000
 
 
 @cache
 def _adjtimex() -> Callable[[object], int] | None:
-    """Return the function of the C library; None if there is none, or if a call would kill the process."""
+    """Return the C library's `adjtimex`, or None if it is missing or a seccomp filter would kill the caller."""
     if sys.platform != "linux" or not (_is_unfiltered() or _child_survives_call()):
         return None
     return getattr(ctypes.CDLL(None), "adjtimex", None)
@@ -65,17 +71,22 @@ def _is_unfiltered() -> bool:
 
 
 def _child_survives_call() -> bool:
-    """Try the call in a child, which inherits the filter. A systemd unit without `SystemCallErrorNumber=` kills it."""
+    """Return whether a child process, which inherits this process's seccomp filter, survives calling `adjtimex`.
+
+    In a systemd unit without `SystemCallErrorNumber=`, a forbidden system call kills the process.
+    """
     command = [sys.executable, "-I", "-S", __file__]
     with suppress(OSError, subprocess.SubprocessError):
-        child = subprocess.run(command, input=b"", capture_output=True, timeout=_TRIAL_TIMEOUT_S, check=False)  # noqa: S603  this file
-        return child.stdout == _SURVIVED  # a program that ignores SIGCHLD gets no exit code
+        child = subprocess.run(command, input=b"", capture_output=True, timeout=_TRIAL_TIMEOUT_S, check=False)  # noqa: S603  runs only this file
+        # Check the output, because the exit code is lost if this process ignores SIGCHLD.
+        return child.stdout == _SURVIVED
     return False
 
 
 if __name__ == "__main__":
-    import resource  # Windows lacks it, and the command must get far enough to say that it doesn't run there
+    # Imported here because Windows lacks `resource`, and the CLI must load there to report that Windows is unsupported.
+    import resource
 
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # SIGSYS would leave a core dump
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # avoid a core dump if seccomp kills this process
     ctypes.CDLL(None).adjtimex(ctypes.byref(Timex()))
     sys.stdout.buffer.write(_SURVIVED)

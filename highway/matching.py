@@ -1,6 +1,6 @@
-"""Match topic filters with topic names. The protocol and the index of the storage both use these rules.
+"""Match topic filters against topic names, for both the MQTT layer and the storage index.
 
-Filters must be valid and not shared: see `mqtt.topics`.
+Filters must be valid, and have no `$share/<name>/` prefix: see `mqtt.topics`.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -8,11 +8,12 @@ from functools import cached_property
 from typing import NamedTuple
 
 SEPARATOR = b"\0"  # no topic name has this character: [MQTT-4.7.3-2]
-# The filter of the built-in topic entry that matches every topic which begins with `$`. An access rule can have it too.
-# No client can write it, because it is not valid in MQTT.
+# An internal filter that matches every topic starting with `$`. A built-in topic entry uses it, and access rules may
+# too. Clients can't subscribe to it, because it isn't a valid MQTT filter.
 DOLLAR_TOPICS = b"$#"
 
-# Testing a name takes a step for each shape. A fleet has a few shapes, but a client can make thousands.
+# The limit on distinct wildcard layouts (`_Shape`), above which a `FilterSet` may treat every name as a match. Testing
+# a name takes one lookup per layout. A real fleet uses a few layouts, but a malicious client could create thousands.
 _MAX_SHAPES = 64
 
 
@@ -22,14 +23,17 @@ def has_wildcard(text: bytes) -> bool:
 
 
 def matches(topic_filter: bytes, topic_name: bytes) -> bool:
-    """Return whether `topic_filter` matches `topic_name`. Both must be valid, and the filter not shared."""
+    """Return whether `topic_filter` matches `topic_name`. Both must be valid, without a `$share/<name>/` prefix."""
     if topic_filter == topic_name or is_below(topic_filter, topic_name):
         return True
     return levels_cover(topic_filter.split(b"/"), topic_name.split(b"/"))
 
 
 def is_below(topic_filter: bytes, topic: bytes) -> bool:
-    """Return whether a topic begins with all that precedes the `/#` of a filter: the usual match, found without levels."""
+    """Return whether the filter is `<prefix>/#` and the topic starts with `<prefix>/`.
+
+    This is a shortcut for the most common kind of match, and avoids splitting the topic into levels.
+    """
     return topic_filter.endswith(b"/#") and topic.startswith(topic_filter[:-1])
 
 
@@ -52,7 +56,7 @@ def levels_cover(wide: Sequence[bytes], narrow: Sequence[bytes]) -> bool:
 
 
 def join_names(topic_names: Iterable[bytes]) -> bytes:
-    """Return names as one text, with SEPARATOR before, between and after them."""
+    """Join topic names into one searchable byte string, with SEPARATOR before, between and after them."""
     return SEPARATOR.join([b"", *topic_names, b""])
 
 
@@ -62,20 +66,23 @@ def split_names(text: bytes) -> list[bytes]:
 
 
 class _Shape(NamedTuple):
-    """Where a filter has its wildcards. Of all filters with one shape, at most one matches a given name."""
+    """The depth and wildcard positions of a filter. For example, `a/+/x` and `b/+/y` have the same shape.
 
-    depth: int  # levels, without a final "#"
+    A topic name can match at most one filter of each shape.
+    """
+
+    depth: int  # the number of levels, not counting a final "#"
     plus_levels: tuple[int, ...]
-    is_open: bool  # ends with "#"
+    is_open: bool  # whether the filter ends with "#"
 
 
 class FilterSet:
-    """Any number of filters. The time to test a name doesn't depend on their number.
+    """A set of topic filters, for skipping data that can't match. Testing a name doesn't loop over the filters.
 
-    It is meant for skipping: it finds every matching name, and with more than 64 shapes of filters all others too.
+    There are no false negatives. With more than 64 wildcard layouts (`_Shape`), every name may count as a match.
     """
 
-    FEW = 8  # up to this many filters, a search in a text for each is quicker than a test of each name
+    FEW = 8  # with at most this many filters, a substring search per filter is faster than testing every topic name
 
     def __init__(self, topic_filters: Iterable[bytes]) -> None:
         self._filters = set(topic_filters)
@@ -105,16 +112,17 @@ class FilterSet:
         return False
 
     def may_match_any(self, topic_names: Sequence[bytes]) -> bool:
-        """Return False only if none of the filters matches one of the names."""
+        """Return False only if no filter matches any of the names."""
         if len(self._filters) > self.FEW:
             return any(map(self.may_match, topic_names))
         text = join_names(topic_names)
         return any(matches(one, name) for one in self._filters for name in _candidates(one, text))
 
     def select(self, text: bytes, reaching: Collection[bytes] | None = None) -> list[bytes]:
-        """Return the names in a result of `join_names` that may match.
+        """Return the topic names in `text` that may match. `text` must be in the format of `join_names`.
 
-        `reaching` are the only filters that can match there, if the caller knows them.
+        If the caller knows that only some of the filters can match these names, it can pass those filters as
+        `reaching`.
         """
         topic_filters = self._filters if reaching is None else reaching
         if len(topic_filters) > self.FEW:
@@ -123,7 +131,7 @@ class FilterSet:
 
     @cached_property
     def ranges(self) -> dict[tuple[bytes, bytes], list[bytes]]:
-        """The filters by the range of sorted names that they can match: its lower and upper bound, both inclusive."""
+        """The filters, grouped by the inclusive (lowest, highest) bounds of the topic names that they can match."""
         ranges: dict[tuple[bytes, bytes], list[bytes]] = {}
         for one in self._filters:
             prefix = one.removesuffix(b"#").partition(b"+")[0]
@@ -131,9 +139,9 @@ class FilterSet:
                 bounds = one, one
             elif prefix:
                 parent = prefix[:-1]  # "a/#" also matches "a"
-                bounds = parent, parent + b"0"  # the character after "/"
+                bounds = parent, parent + b"0"  # "0" follows "/" in ASCII, so "a0" sorts after every "a/..."
             else:
-                bounds = b"", b"\xff"  # UTF-8 doesn't use this byte
+                bounds = b"", b"\xff"  # covers all names, because UTF-8 never contains the byte 0xFF
             ranges.setdefault(bounds, []).append(one)
         return ranges
 
@@ -146,12 +154,16 @@ def _shape_of(topic_filter: bytes) -> _Shape:
 
 
 def _candidates(topic_filter: bytes, text: bytes) -> Iterator[bytes]:
-    """Yield the names in a text that contain the rarest literal part of a filter. No Python code runs for the others."""
+    """Yield the topic names in `text` (from `join_names`) that contain the filter's rarest literal part.
+
+    `bytes.find` skips all other names, which is much faster than a Python loop.
+    """
     if topic_filter.endswith(b"#"):
         pattern = SEPARATOR + topic_filter[: -len(b"/#")]
     else:
         pattern = SEPARATOR + topic_filter + SEPARATOR
-    # Nearly every name has a slash or a separator, so counting those would be in vain.
+    # Ignore parts that are only a slash or a separator. They occur in nearly every name, so they can't narrow the
+    # search.
     parts = [part for part in pattern.split(b"+") if len(part) > 1] or [SEPARATOR]
     rarest = min(parts, key=text.count) if len(parts) > 1 else parts[0]
     end = 0

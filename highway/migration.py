@@ -3,9 +3,9 @@
 Both engines are opened only for this, so no broker uses them meanwhile. The source isn't changed. The copy keeps all
 offsets, so the positions of sessions stay valid.
 
-The copy begins with a mark in the state of the target, which names the source. While the mark says that the copy isn't
-complete, no broker starts on the target, and the same migration continues where it was interrupted. At the end both
-engines are opened again, and everything that the target has is compared with the source.
+The migration first stores a marker in the target, which identifies the source. While the marker says "incomplete", no
+broker starts on the target, and rerunning the migration resumes the copy. Finally, both engines are reopened, and the
+target is compared with the source.
 """
 
 from __future__ import annotations
@@ -58,13 +58,15 @@ if TYPE_CHECKING:
     from highway.config import Settings
     from highway.storage import Columns, Engine, Log
 
-    # Shows the progress of a step with a number of messages; yields a function that advances it.
+    # A progress display. It takes a label and the total number of messages, and yields a function that advances the
+    # progress.
     Show = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
 
-_BATCH_BYTES = 512 * 1024  # NATS servers accept 1 MiB
-_JOURNAL_BYTES = 8 << 20  # each file of the journal is allocated whole, also for a small copy
+_BATCH_BYTES = 512 * 1024  # stays below the default NATS message size limit of 1 MiB
+_JOURNAL_BYTES = 8 << 20  # keep journal files small, because they are preallocated even for a tiny copy
 _PUT_BYTES = 256 * 1024
-# A cluster records each run of erased messages as a gap, of about 50 bytes in one NATS message of its checkpoint.
+# The most ranges of erased messages that can be migrated to a cluster. Each range takes about 50 bytes in the cluster's
+# checkpoint, and all ranges must fit into one NATS message.
 MAX_ERASED_RUNS = 15_000
 _OF_ENGINE = prefixes_with(Trait.OF_ENGINE)
 _OF_NEW_BROKER = prefixes_with(Trait.OF_NEW_BROKER)
@@ -84,14 +86,14 @@ class Moved(NamedTuple):
     logs: list[MovedLog]
     sessions: int
     retained: int
-    damaged: list[str]  # damage of the source; the target lacks these messages, too
+    damaged: list[str]  # descriptions of the damaged data in the source, which could not be copied
 
 
 async def migrate(source: Settings, target: Settings, show: Show) -> Moved:
     """Copy everything from the engine of one configuration to that of another, and compare them.
 
-    Raises TargetNotEmptyError if the target has data of another broker, and StorageError if one of them is in use, if
-    something can't be moved, or if the copy differs.
+    Raises TargetNotEmptyError if the target has another broker's data. Raises StorageError if the source or target is
+    in use, if something can't be migrated, or if the copy differs from the source.
     """
     _check_settings(source, target)
     async with _open_to_read(source) as old:
@@ -118,7 +120,7 @@ async def migrate(source: Settings, target: Settings, show: Show) -> Moved:
 
 
 def in_directory(settings: Settings, directory: Path) -> Settings:
-    """Return the settings of a node for a data directory instead of its cluster."""
+    """Return a cluster node's settings, changed to use the embedded engine in `directory`."""
     storage = replace(settings.storage, engine="embedded", reserve_bytes=0, journal_file_bytes=_JOURNAL_BYTES)
     return replace(settings, data_dir=directory, storage=storage)
 
@@ -126,7 +128,8 @@ def in_directory(settings: Settings, directory: Path) -> Settings:
 async def snapshot(cluster: Settings, directory: Path, show: Show, starts: Mapping[str, int] | None = None) -> None:
     """Copy a cluster, whose nodes may be running, to a new data directory. Raises StorageError.
 
-    With `starts`, only these logs get messages, from these offsets on, and the state has only the logs' descriptions.
+    `starts` maps log names to start offsets. If it is given, only those parts of those logs are copied, along with the
+    payload descriptions but no other state.
     """
     async with (
         open_cluster(cluster, with_clients=starts is None) as old,
@@ -163,9 +166,9 @@ async def open_cluster(cluster: Settings, *, with_clients: bool) -> AsyncIterato
 async def _open_to_read(
     settings: Settings, *, may_run: bool = False, with_clients: bool = True
 ) -> AsyncIterator[Engine | None]:
-    """Open what is stored without changing it, or yield None if there is nothing.
+    """Open a data directory or cluster read-only. Yield None if it holds no data.
 
-    Raises StorageError if a broker uses it; the nodes of a cluster may do so with `may_run`.
+    Raises StorageError if a broker is using the storage. `may_run` allows a cluster's nodes to be running.
     """
     clock, directory = SystemClock(), settings.data_dir
     if settings.storage.engine == "jetstream":
@@ -195,8 +198,9 @@ async def _open_to_read(
 
 @asynccontextmanager
 async def _open_to_write(settings: Settings, names: Iterable[str]) -> AsyncIterator[Engine]:
-    """Open the target, with logs that delete nothing."""
-    # After a kill, only logs with SAFE of the embedded engine continue directly after their last message.
+    """Open the target for writing, with all retention limits turned off."""
+    # The embedded engine needs SAFE. In other modes, a log skips offsets after a crash, so a killed migration could not
+    # resume at the next offset.
     durability = Durability.SAFE if settings.storage.engine == "embedded" else Durability.BALANCED
     logs = tuple(LogSettings(name, durability, retention_ms=None, flush_bytes=_frame_bytes(name)) for name in names)
     unlimited = replace(settings, logs=logs, storage=replace(settings.storage, max_bytes=None))
@@ -232,7 +236,7 @@ def _check_logs(old: Engine, source: Settings, target: Settings) -> None:
 
 
 async def _check_erased_runs(old: Engine) -> None:
-    """Raise StorageError if erasures have left more runs of offsets without messages than a cluster can record."""
+    """Raise StorageError if erased messages have left more gaps in the logs than a cluster can record."""
     runs = 0
     for log in old.logs.values():
         totals = log.totals()
@@ -260,7 +264,8 @@ async def _check_target(target: Settings, identity: str) -> None:
             not key.startswith(_OF_NEW_BROKER) for key in _state_of(engine)
         )
         if is_used or mark is not None:
-            # One start is enough: bridges, sinks, alarms and histories store their state before any message comes.
+            # A broker that was merely started once can cause this error, because bridges, sinks, alarms and histories
+            # store state before any message arrives.
             why = f"{location_of(target)} has data of another broker, which may be only what it stored at its start"
             raise TargetNotEmptyError(why, f"choose an empty target; {_how_to_empty(target)}")
 
@@ -285,7 +290,10 @@ async def _put(engine: Engine, puts: list[tuple[bytes, bytes | None]]) -> None:
 
 
 async def _read(engine: Engine, log: Log, offset: int, last_ms: int = 0) -> AsyncIterator[Columns]:
-    """Yield the messages from `offset` on, with wall-clock times. These never decrease, and are at least `last_ms`."""
+    """Yield the messages from `offset` on, with their commit times converted to wall-clock times.
+
+    The times are raised where necessary, so that they never decrease or fall below `last_ms`.
+    """
     end = log.high_watermark
     while offset < end:
         found = await batch_at(log, offset)
@@ -301,7 +309,7 @@ async def _read(engine: Engine, log: Log, offset: int, last_ms: int = 0) -> Asyn
 
 
 def _batches(part: Columns, max_bytes: int) -> Iterator[RecordBatch]:
-    """Encode messages. Those of a batch have consecutive offsets."""
+    """Encode messages into batches of about `max_bytes` at most. A gap in the offsets starts a new batch."""
     encoded: list[bytes] = []
     base = base_ms = last_ms = size = 0
     for offset, flags, time_ms, topic, properties, payload in zip(*part, strict=True):
@@ -324,13 +332,14 @@ def _has_deleted(log: Log) -> bool:
 
 
 async def _copy_logs(old: Engine, new: Engine, show: Show, floors: Mapping[str, int]) -> None:
-    """Copy the messages that the target doesn't have, without those below the `floors` of some logs."""
+    """Copy the messages that the target doesn't have yet. `floors` maps log names to the lowest offset to copy."""
     starts = {
         name: max(log.log_start_offset, new.logs[name].log_end_offset, floors.get(name, 0))
         for name, log in old.logs.items()
     }
     with show("copied", sum(max(0, log.high_watermark - starts[name]) for name, log in old.logs.items())) as advance:
-        # Histories come last. In a running cluster, they then have all that retention has deleted during the copy.
+        # Copy the history logs last. In a running cluster, retention may delete messages during the copy, and by then
+        # the history has their readings.
         for name in sorted(old.logs, key=is_history_log):
             log, copy = old.logs[name], new.logs[name]
             is_empty = not copy.log_end_offset
@@ -350,17 +359,19 @@ async def _copy_logs(old: Engine, new: Engine, show: Show, floors: Mapping[str, 
 
 
 def _skip_to(offset: int, log: Log, copy: Log, time_ms: int) -> None:
-    """Let a copy continue at an offset. Only the offsets below the start of its source count as deleted."""
+    """Advance the target log `copy` to `offset`. Only offsets below the start of the source `log` count as deleted."""
     if not copy.log_end_offset and _has_deleted(log):
-        # An engine takes the offsets before its first moved batch as deleted, and skipped ones as unused.
+        # Mark the source's start with an empty batch. An engine treats offsets before the first migrated batch as
+        # deleted, whereas `skip_to` marks offsets as never used.
         copy.append_batch(RecordBatch(log.log_start_offset, 0, time_ms, time_ms, b""))
     copy.skip_to(offset)
 
 
 def _copy_leading_gaps(log: Log, copy: Log) -> None:
-    """Tell a copy which offsets before its first message were unused.
+    """Record in the target log `copy` which offsets before its first message were never used.
 
-    A crash or a restore skips millions of offsets. Histories, sinks and sessions would count them as deleted messages.
+    A crash or a restore can skip millions of offsets. Without this record, histories, sinks and sessions would count
+    those offsets as deleted messages.
     """
     first = skip_gaps(log.gaps, log.log_start_offset)
     for gap in log.gaps:
@@ -370,13 +381,13 @@ def _copy_leading_gaps(log: Log, copy: Log) -> None:
 
 
 def _state_of(engine: Engine) -> dict[bytes, bytes]:
-    """Return the broker's state as a single broker stores it."""
+    """Return the engine's key-value state in the format of a single broker, without engine-specific keys."""
     state = {key: value for key, value in engine.meta.items() if not key.startswith(_OF_ENGINE)}
     return parts_for(engine).peers.export_state(state)
 
 
 def _site_state(settings: Settings, engine: Engine) -> dict[bytes, bytes]:
-    """Return the state of the source, including what it has only in the files of its data directory."""
+    """Return all state to migrate: the source's key-value state, plus state kept in separate data directory files."""
     descriptions = description_puts(engine.meta, descriptions_of(settings.data_dir, engine.meta))
     devices = file_as_state(settings.data_dir, engine, name_of(settings, engine))
     decisions = last_decisions(engine.meta, (read_last_run(settings.data_dir) or LastRun({})).history_limits())
@@ -429,7 +440,10 @@ async def _compare(old: Engine, wanted: Mapping[bytes, bytes], new: Engine, show
 
 
 async def _contents(engine: Engine, log: Log, start: int, advance: Callable[[int], None]) -> tuple[int, int]:
-    """Return the number of messages of a log, and a checksum, which is valid in this process only."""
+    """Return (message count, checksum) for a log from `start` on.
+
+    The checksum is comparable only within this process.
+    """
     messages = checksum = 0
     async for part in _read(engine, log, start):
         messages += len(part.offsets)

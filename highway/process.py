@@ -8,16 +8,19 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-# macOS may report that open files are unlimited, but accepts only a number: the first one here, or the second on old
-# versions.
+# Open file limits to try on macOS, which may report an unlimited hard limit but accepts only a finite soft limit. Old
+# versions need the lower value.
 _MACOS_LIMITS = (61_440, 10_240)
-_MAX_ADDRESS_BYTES = 103  # of a unix socket on macOS; Linux has room for 107
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # of glibc's malloc.h
-_LARGE_BLOCK_BYTES = 2 * 1024 * 1024  # more than the buffers that come and go with each batch
-_SPARE_HEAP_BYTES = 8 * 1024 * 1024  # returning less to the system would only make it map the pages again
-# When such a thread and the event loop need the same processor, the loop gets three quarters of it. With less for the
-# thread, the loop would wait longer when the thread is interrupted while it holds the interpreter lock, and the thread
-# would hardly run on a busy machine.
+_MAX_ADDRESS_BYTES = 103  # the longest Unix socket path on macOS; Linux allows 107 bytes
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # `mallopt` parameters, from glibc's malloc.h
+# The allocation size from which malloc uses mmap. The short-lived buffers of a batch are smaller, and stay on the heap.
+_LARGE_BLOCK_BYTES = 2 * 1024 * 1024
+# How much free heap malloc keeps. Smaller amounts aren't worth returning to the OS, because they would soon be mapped
+# again.
+_SPARE_HEAP_BYTES = 8 * 1024 * 1024
+# The niceness of background threads. When such a thread shares a CPU with the event loop, the event loop gets three
+# quarters of the time. A higher value would starve the thread on a busy machine, and would stall the event loop for
+# longer whenever the thread is preempted while holding the GIL.
 _NICENESS = 5
 
 
@@ -36,17 +39,19 @@ def peak_resident_bytes() -> int:
 
 
 def release_free_memory() -> None:
-    """Return the free pages between blocks of memory to the system. Only glibc keeps them, and has a function for this."""
+    """Return unused heap pages to the operating system. Does nothing unless the C library is glibc."""
     with suppress(ImportError, OSError, AttributeError):
         import ctypes  # noqa: PLC0415  some builds of Python lack it
 
-        ctypes.pythonapi.malloc_trim(ctypes.c_size_t(0))  # a new CDLL would leave a reference cycle each time
+        # Use `pythonapi`, because creating a CDLL would leave a reference cycle at each call.
+        ctypes.pythonapi.malloc_trim(ctypes.c_size_t(0))
 
 
 def share_free_memory() -> None:
-    """Let threads that start from now on use one heap, unless `MALLOC_ARENA_MAX` is set.
+    """Make all future threads share one malloc arena, unless `MALLOC_ARENA_MAX` is set.
 
-    glibc gives each thread its own. Each would grow to the size of the cache, because any thread of the pool may fill that.
+    By default, glibc gives each thread its own arena. Any pool thread may fill the storage cache, so every arena would
+    grow to the size of that cache.
     """
     if "MALLOC_ARENA_MAX" not in os.environ:
         with suppress(ImportError, OSError, AttributeError):
@@ -56,10 +61,10 @@ def share_free_memory() -> None:
 
 
 def unmap_large_blocks() -> None:
-    """Let the memory of a large block go back to the system when it is freed.
+    """Fix glibc's mmap threshold, so that freeing a large allocation returns its memory to the operating system.
 
-    By default, glibc raises its limit for that to the largest block that it has seen. Each table of a growing fleet would
-    then leave its earlier sizes in the heap.
+    By default, glibc raises the threshold whenever a larger block is freed. As a fleet grows, each resized hash table
+    would then leave its old allocations in the heap.
     """
     with suppress(ImportError, OSError, AttributeError):
         import ctypes  # noqa: PLC0415  some builds of Python lack it
@@ -84,12 +89,12 @@ def raise_open_file_limit() -> None:
 
 
 def lower_thread_priority() -> None:
-    """Prefer other threads and processes to the calling thread, where the system permits that.
+    """Lower the calling thread's scheduling priority, if the system permits it.
 
-    macOS has a niceness only for whole processes.
+    Does nothing on macOS, where niceness applies only to whole processes.
     """
     if sys.platform == "linux":
-        with suppress(OSError):  # a sandbox may forbid it
+        with suppress(OSError):  # a sandbox may forbid changing the priority
             os.nice(_NICENESS)
 
 

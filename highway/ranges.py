@@ -5,7 +5,10 @@ from typing import Any
 
 
 def subtract(ranges: Iterable[tuple[int, int]], holes: Iterable[Sequence[Any]]) -> list[tuple[int, int]]:
-    """Return the parts of `ranges` outside of all `holes`, which begin with their first offset and their end."""
+    """Return the parts of `ranges` that no hole covers.
+
+    The first two items of each hole are its start and end offsets.
+    """
     ordered = sorted((hole[0], hole[1]) for hole in holes)
     left = []
     for start, end in ranges:

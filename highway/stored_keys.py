@@ -1,8 +1,8 @@
-"""Every prefix of a key in the stored state, with its properties.
+"""The table of all key prefixes in the broker's key-value state.
 
-A new kind of key gets a line here, and its module imports the prefix. That module describes the rest of the key, and the
-value. A prefix that a release has stored keeps its meaning for ever, and so stays in the table.
-`highway.erasure.state` must say what an erasure does with the new keys.
+To add a kind of key, define its prefix here, and import the prefix in the module that owns the key. That module
+documents the rest of the key and the value. `highway.erasure.state` must also define how an erasure treats the key.
+Once a release has stored a prefix, never remove the prefix or change its meaning.
 
 A prefix is one character and a slash, because the engines group keys by their first two bytes.
 """
@@ -10,31 +10,31 @@ A prefix is one character and a slash, because the engines group keys by their f
 from enum import Flag, auto
 from typing import NamedTuple
 
-# The names of the logs that hold histories begin with this. The name of an operator's log can't begin with "_".
+# The name prefix of history logs. It can't collide with a configured log, whose name must not start with "_".
 HISTORY_LOG_PREFIX = "_history-"
 
 
 class Trait(Flag):
-    """A property of a kind of key, on which an engine or a migration acts."""
+    """Flags that tell the storage engines and `highway migrate` how to treat a kind of key."""
 
     NONE = 0
     # The client id follows the prefix. In a cluster the key moves with its client, and only that client's node has it.
     OF_CLIENT = auto()
     # Every persistent session has such keys, so the embedded engine compresses them in memory.
     PACKED = auto()
-    # In a cluster, the order of the messages in their log decides which value is the last.
+    # In a cluster, concurrent changes to the key are ordered by their messages' positions in the log.
     IN_LOG_ORDER = auto()
-    # An engine stores it for itself, so a migration neither copies nor compares it.
+    # The key is internal to a storage engine, so a migration neither copies nor compares it.
     OF_ENGINE = auto()
-    # A broker without messages and sessions has it too, so a migration takes such a target for empty.
+    # Even an unused broker stores the key, so a migration target with only such keys counts as empty.
     OF_NEW_BROKER = auto()
 
 
 class Kind(NamedTuple):
-    """The keys with one prefix."""
+    """One kind of stored key, identified by its prefix."""
 
     prefix: bytes
-    words: str  # for operators; the parts of the key after the prefix, which NUL separates, replace the braces
+    words: str  # a description for operators; each {} is filled with one NUL-separated part of the key
     traits: Trait
 
 
@@ -42,12 +42,12 @@ TABLE: list[Kind] = []
 
 
 def _add(prefix: bytes, words: str, traits: Trait = Trait.NONE) -> bytes:
-    """Add a kind to the table. Return its prefix as plain bytes, which cost no more to use than a literal."""
+    """Register a kind of key, and return its prefix as plain bytes, which are as fast to use as a literal."""
     TABLE.append(Kind(prefix, words, traits))
     return prefix
 
 
-# Sessions, groups and retained messages: `broker.sessions.stored_format`.
+# Keys of sessions, shared subscriptions and retained messages; see `broker.sessions.stored_format`.
 SESSION = _add(b"s/", "session of {}", Trait.OF_CLIENT | Trait.PACKED)
 SUBSCRIPTION = _add(b"u/", "subscription of {} to {}", Trait.OF_CLIENT | Trait.PACKED)
 POSITION = _add(b"p/", "position of {} in log {}", Trait.OF_CLIENT | Trait.PACKED)
@@ -58,75 +58,77 @@ GROUP_HISTORY = _add(b"h/", "history of {} in log {}")
 RETAINED_MESSAGE = _add(b"r/", "retained message of {}", Trait.IN_LOG_ORDER)
 DELAYED_RETAINED = _add(b"d/", "delayed retained message of log {}")
 
-# `broker.publishing`
-WILL = _add(b"w/", "will of {}", Trait.OF_CLIENT)  # `wills`
-PRODUCER = _add(b"i/", "sequences of a producer in log {}")  # `requests`
+# Keys of Last Wills and of duplicate detection; see `wills` and `requests` in `broker.publishing`.
+WILL = _add(b"w/", "will of {}", Trait.OF_CLIENT)
+PRODUCER = _add(b"i/", "sequences of a producer in log {}")
 
-# `broker.logs`
-ENTRIES = _add(b"e/", "topic entries of the last run", Trait.OF_NEW_BROKER)  # `topic_logs`, `routing_epochs`, `delays`
-LOG_ORIGIN = _add(b"a/", "first offset of log {}")  # `topic_logs`
-LOG_FLOOR = _add(b"n/", "end of the logs that were removed")  # `topic_logs`
-REMOVED_LOG = _add(b"N/", "record of a removed log")  # `removed_logs`
-FORMER_LOG = _add(b"f/", "note of older topics in log {}")  # `former_logs`
-MESSAGE_COPY = _add(b"k/", "kept message of log {}")  # `message_copies`
-HARMLESS_GAP = _add(b"K/", "note of harmless deletions in log {}")  # `harmless_gaps`
+# Keys that describe the logs. For `ENTRIES`, see `topic_logs`, `routing_epochs` and `delays` in `broker.logs`.
+ENTRIES = _add(b"e/", "topic entries of the last run", Trait.OF_NEW_BROKER)
+LOG_ORIGIN = _add(b"a/", "first offset of log {}")  # see `broker.logs.topic_logs`
+LOG_FLOOR = _add(b"n/", "end of the logs that were removed")  # see `broker.logs.topic_logs`
+REMOVED_LOG = _add(b"N/", "record of a removed log")  # see `broker.logs.removed_logs`
+FORMER_LOG = _add(b"f/", "note of older topics in log {}")  # see `broker.logs.former_logs`
+MESSAGE_COPY = _add(b"k/", "kept message of log {}")  # see `broker.logs.message_copies`
+HARMLESS_GAP = _add(b"K/", "note of harmless deletions in log {}")  # see `broker.logs.harmless_gaps`
 
-# `broker.extensions`
-GENERATIONS = _add(b"G/", "generation of the logs", Trait.OF_NEW_BROKER)  # `generations`
-BOOKMARK_SECRET = _add(b"T/", "secret of bookmarks")  # `bookmarks`
+# Keys of Highway's MQTT extensions; see `generations` and `bookmarks` in `broker.extensions`.
+GENERATIONS = _add(b"G/", "generation of the logs", Trait.OF_NEW_BROKER)
+BOOKMARK_SECRET = _add(b"T/", "secret of bookmarks")
 
-# `broker.access`
-BAN = _add(b"x/", "ban of {} {}")  # `bans`
-STORED_USER = _add(b"Y/", "stored user {}")  # `stored_users`
-USED_SECRET = _add(b"y/", "secret that user {} has used")  # `stored_users`
+# Keys of access control; see `bans` and `stored_users` in `broker.access`.
+BAN = _add(b"x/", "ban of {} {}")
+STORED_USER = _add(b"Y/", "stored user {}")
+USED_SECRET = _add(b"y/", "secret that user {} has used")
 
-# Groups in a cluster: `broker.cluster.claims`. A migration converts the claims to positions of groups.
+# Keys of shared subscriptions in a cluster; see `broker.cluster.claims`. A migration converts the claims to
+# `GROUP_POSITION` keys.
 COMPARED = _add(b"c/", "shared {} of log {}", Trait.OF_ENGINE)
 SETTLED = _add(b"j/", "settled messages of a group")
 
 # Alarms.
 SILENCE_ALARM = _add(b"A/", "alarm of a silent sensor")
-DEVICE_LIST = _add(b"I/", "known or forgotten devices", Trait.OF_NEW_BROKER)  # `alarms.silence`
+DEVICE_LIST = _add(b"I/", "known or forgotten devices", Trait.OF_NEW_BROKER)  # see `alarms.silence`
 UPTIME = _add(b"L/", "times at which sensors could be heard")
-VALUE_ALARMS = _add(b"V/", "state of the alarms on values")  # `alarms.values`
-GATEWAY_ALARMS = _add(b"W/", "state of the alarms of gateways")  # `alarms.gateways`
-ACKNOWLEDGEMENT = _add(b"Q/", "acknowledgement of an alarm")  # `alarms.acknowledgements`
-MUTE = _add(b"M/", "mute of alarms")  # `alarms.mutes`
+VALUE_ALARMS = _add(b"V/", "state of the alarms on values")  # see `alarms.values`
+GATEWAY_ALARMS = _add(b"W/", "state of the alarms of gateways")  # see `alarms.gateways`
+ACKNOWLEDGEMENT = _add(b"Q/", "acknowledgement of an alarm")  # see `alarms.acknowledgements`
+MUTE = _add(b"M/", "mute of alarms")  # see `alarms.mutes`
 
-# `broker.stored_descriptions`
+# The payload descriptions of the topic entries; see `broker.stored_descriptions`.
 DESCRIPTION = _add(b"E/", "field descriptions of log {}", Trait.OF_NEW_BROKER)
 
 # Health.
-RECENT_LOSS = _add(b"J/", "record of lost data")  # `broker.recent_losses`
-HEALTH_RECEIPT = _add(b"O/", "record of a notified health problem")  # `server.health.receipts`
+RECENT_LOSS = _add(b"J/", "record of lost data")  # see `broker.recent_losses`
+HEALTH_RECEIPT = _add(b"O/", "record of a notified health problem")  # see `server.health.receipts`
 
-# `server.history_holds`
+# The retention limits in effect for each history; see `server.history_holds`.
 HISTORY_LIMITS = _add(b"X/", "accepted limits of the history of log {}", Trait.OF_NEW_BROKER)
 
-# `history.ends`
+# Where each log's history ends; see `history.ends`.
 HISTORY_END = _add(b"Z/", "end of the history of log {}", Trait.OF_NEW_BROKER)
 
-# `history.writer`
+# A copy of the history writer's last progress mark; see `history.writer`.
 HISTORY_MARK = _add(b"z/", "copy of the last mark in the history of log {}")
 
-# Bridges and sinks: `forwarding.positions`.
+# Keys of bridges and sinks; see `forwarding.positions`.
 FORWARDING_POSITION = _add(b"b/", "position of bridge or sink {}")
 FORWARDING_REFUSALS = _add(b"B/", "refused or notified messages of bridge or sink {}")
-NOTIFICATIONS = _add(b"H/", "reminder or held notification of sink {}")  # `sinks.notify.unsent`
-SPARKPLUG_BIRTHS = _add(b"S/", "birth certificates that sink {} has read")  # `sinks.unpack.births`
+NOTIFICATIONS = _add(b"H/", "reminder or held notification of sink {}")  # see `sinks.notify.unsent`
+SPARKPLUG_BIRTHS = _add(b"S/", "birth certificates that sink {} has read")  # see `sinks.unpack.births`
 
-# `bridge`
-BRIDGE_FETCHED = _add(b"C/", "bookmarks or refused message of bridge {}")  # `bookmarks`, `set_aside`
-BRIDGE_SENT_VALUES = _add(b"R/", "retained values that bridge {} has sent")  # `remote_values`
-BRIDGE_FETCHED_VALUE = _add(b"v/", "retained value that bridge {} has fetched on {}")  # `value_records`
-BRIDGE_OUTDATED = _add(b"U/", "outdated retained values of bridge {}")  # `retained_refresh`
+# Keys that only bridges use. The modules named below are in `highway.bridge`.
+BRIDGE_FETCHED = _add(b"C/", "bookmarks or refused message of bridge {}")  # see `bookmarks`, `set_aside`
+BRIDGE_SENT_VALUES = _add(b"R/", "retained values that bridge {} has sent")  # see `remote_values`
+BRIDGE_FETCHED_VALUE = _add(b"v/", "retained value that bridge {} has fetched on {}")  # see `value_records`
+BRIDGE_OUTDATED = _add(b"U/", "outdated retained values of bridge {}")  # see `retained_refresh`
 
-# The engines, and `migration`. The prefixes with NUL are exceptions to the form.
-TIME_KEYS = _add(b"t/", "time of earlier runs", Trait.OF_ENGINE)  # `storage.log.broker_runs` and `commit_time`
+# Keys of the storage engines and of `highway migrate`. The prefixes that start with NUL don't have the usual form `x/`.
+TIME_KEYS = _add(b"t/", "time of earlier runs", Trait.OF_ENGINE)  # see `storage.log.broker_runs` and `commit_time`
 MIGRATION_MARK = _add(b"m/", "mark of highway migrate", Trait.OF_ENGINE)
-REFUSED_DAMAGE = _add(b"\0refused/", "note of damage in log {}")  # `storage.log.faults`
-REPAIR = _add(b"\0repair", "mark of a repair")  # it is only ever deleted, which makes the engine write a snapshot
-BLOCK_COPY = _add(b"\0block", "copy of a block")  # only in the journal: `storage.journal.format`
+REFUSED_DAMAGE = _add(b"\0refused/", "note of damage in log {}")  # see `storage.log.faults`
+# This key is never set. Deleting it counts as a change, which forces the engine to write a new snapshot.
+REPAIR = _add(b"\0repair", "mark of a repair")
+BLOCK_COPY = _add(b"\0block", "copy of a block")  # occurs only in the journal; see `storage.journal.format`
 
 # Only earlier releases have stored these: `broker.upgrades` and `bridge.upgrades`.
 OLD_PRODUCER = _add(b"P/", "sequences of a producer in log {}")
@@ -150,4 +152,5 @@ def describe(key: bytes) -> str:
     if kind is None:
         return "unknown key"
     parts = key.removeprefix(kind.prefix).decode(errors="replace").split("\0")
-    return kind.words.format(*parts, "", "")  # a key may have fewer parts than the words have braces
+    # Pad the parts, because the key may have fewer parts than the description has placeholders.
+    return kind.words.format(*parts, "", "")

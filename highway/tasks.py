@@ -1,11 +1,12 @@
-"""Start the background work of a broker, so that none of it ends unseen.
+"""Run the broker's background tasks, and report every failure.
 
     tasks.keep("watch the devices", self._run)          # a loop; after a failure, it starts again
     tasks.start("login", self._answer(check, done))     # runs once
     tasks.every(scheduler, "$SYS topics", 10, publish)  # a function for a timer
 
-A failure is logged and counted, and stays in `failing` until the task has worked for a while. `status`, `/readyz`, the
-metrics and the notifications show that list. A name is a label of a metric, so it never contains a topic or a client.
+A failure is logged and counted, and stays in `failing` until the task has run without errors for a while. `status`,
+`/readyz`, the metrics and the notifications show that list. A task's name becomes a metric label, so it must never
+contain a topic or a client id.
 
 Each broker has its own `Tasks`, as `core.tasks`. Owner: the event loop.
 """
@@ -21,8 +22,8 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from highway.clock import Clock
 
-# Storage and the broker use this module, and commands use those without an event loop. Loading asyncio would delay
-# them, so only the methods that make a task import it.
+# asyncio is imported only by the methods that create a task. CLI commands load this module through the storage and
+# broker packages, need no event loop, and would be slowed down by the import.
 if TYPE_CHECKING:
     import asyncio
 
@@ -32,15 +33,17 @@ logger = logging.getLogger("highway.tasks")
 
 FIRST_PAUSE_S = 1.0
 MAX_PAUSE_S = 60.0
-STEADY_S = 60.0  # a task that runs for this long after a failure works again
-RELATED_S = 3600.0  # failures of a task that are at most this far apart are one trouble
-CALLBACKS = "callbacks of the event loop"  # the name for all work that has none of its own
+STEADY_S = 60.0  # a task counts as recovered after running for at least this long without a failure
+# If a task fails again within this interval, it must run for twice the gap between the failures to count as recovered.
+RELATED_S = 3600.0
+CALLBACKS = "callbacks of the event loop"  # the task name under which errors in unnamed callbacks are reported
 
 
 def aligned_s(clock: Clock, interval_s: float) -> float:
-    """Return the delay to the whole second that is nearest to the end of an interval. A shorter one stays as it is.
+    """Adjust a timer delay so that the timer fires on the nearest whole second. Delays below 1 s are unchanged.
 
-    Timers that end together wake the process once. On a quiet broker, a wake-up costs more than the work of most timers.
+    Aligned timers share one wake-up of the process. On an idle broker, waking up costs more CPU time than most timers'
+    work.
     """
     now = clock.monotonic()
     return interval_s if interval_s < 1 else round(now + interval_s) - now
@@ -56,16 +59,16 @@ class _Scheduler(Protocol):
 
 @dataclass(slots=True)
 class Failure:
-    """The failures of the tasks with one name. It holds no exception, whose frames would keep much else in memory."""
+    """The failure history of one task name. The exception isn't kept, because its traceback would pin much memory."""
 
     name: str
-    error_type: str = ""  # of the last failure
-    error_text: str = ""  # may quote anything, also a secret
-    total: int = 0  # since the start of the broker
-    in_a_row: int = 0  # without a recovery between them
-    since_ms: int = 0  # the first of these, in Unix time
-    last_at: float = float("-inf")  # monotonic
-    recovers_at: float = float("-inf")  # monotonic; unless it fails again
+    error_type: str = ""  # the class name of the latest exception
+    error_text: str = ""  # the message of the latest exception, which may contain secrets
+    total: int = 0  # the number of failures since the broker started
+    in_a_row: int = 0  # the number of failures since the task last recovered
+    since_ms: int = 0  # Unix time of the first failure since the task last recovered
+    last_at: float = float("-inf")  # monotonic time of the latest failure
+    recovers_at: float = float("-inf")  # monotonic time at which the task counts as recovered, unless it fails again
 
 
 class Tasks:
@@ -74,14 +77,15 @@ class Tasks:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._failures: dict[str, Failure] = {}
-        self._running: set[asyncio.Future[Any]] = set()  # the event loop refers to its tasks only weakly
+        # Keeps tasks from being garbage-collected; the event loop holds only weak references.
+        self._running: set[asyncio.Future[Any]] = set()
 
     # Starting.
 
     def start(
         self, name: str, work: Coroutine[Any, Any, T], *, loop: asyncio.AbstractEventLoop | None = None
     ) -> asyncio.Task[T]:
-        """Run `work` once, by default in the running loop. The caller cancels the task when it closes."""
+        """Run `work` once as a task, by default in the running loop. The caller must cancel the task at shutdown."""
         import asyncio  # noqa: PLC0415
 
         task = (loop or asyncio.get_running_loop()).create_task(work, name=name)
@@ -89,7 +93,7 @@ class Tasks:
         return task
 
     def watch(self, name: str, future: asyncio.Future[Any]) -> None:
-        """Report it if work that is already running fails, such as a call in a thread."""
+        """Report a failure of `future`. Use this for work that is already running, such as a call in a thread."""
         self._running.add(future)
         future.add_done_callback(partial(self._ended, name))
 
@@ -99,7 +103,10 @@ class Tasks:
             self.report(name, error)
 
     def keep(self, name: str, work: Callable[[], Awaitable[object]]) -> asyncio.Task[None]:
-        """Run `work` until it returns or the task is cancelled. It must be able to begin anew after a failure."""
+        """Run `work` until it returns or the task is cancelled.
+
+        After a failure, restart `work` with exponential backoff.
+        """
         import asyncio  # noqa: PLC0415
 
         async def attempt() -> None:
@@ -111,7 +118,8 @@ class Tasks:
                 raise RuntimeError("something that the task waited for was cancelled") from error
 
         async def pause(seconds: float) -> None:
-            if task.cancelling():  # an error during the clean-up has replaced the cancellation
+            # Don't restart: the task was cancelled, but an error during its cleanup hid the CancelledError.
+            if task.cancelling():
                 raise asyncio.CancelledError
             await asyncio.sleep(seconds)
 
@@ -121,7 +129,11 @@ class Tasks:
     async def retrying(
         self, name: str, work: Callable[[], Awaitable[object]], sleep: Callable[[float], Awaitable[object]]
     ) -> None:
-        """Do what `keep` does, as a coroutine for `coroutines.run`. `sleep` waits for some seconds."""
+        """Run `work` until it returns, reporting each failure and retrying with exponential backoff.
+
+        `sleep(seconds)` must wait between attempts. This method needs no asyncio, so it also works with
+        `coroutines.run`.
+        """
         pause_s = FIRST_PAUSE_S
         while True:
             began = self._clock.monotonic()
@@ -146,21 +158,24 @@ class Tasks:
         first_in_s: float | None = None,
         is_aligned: bool = False,
     ) -> Regular:
-        """Call `work` at regular intervals. With `is_aligned`, they end as `aligned_s` says.
+        """Call `work` every `interval_s`. With `is_aligned`, calls are moved to whole seconds to share wake-ups.
 
-        A failure doesn't lengthen the interval: the part of a round before the error may be what keeps the broker alive.
+        There is no backoff after a failure, because the steps that `work` completes before failing may be essential.
         """
         regular = Regular(self, scheduler, name, interval_s, work, self._clock if is_aligned else None)
         regular.call_in(interval_s if first_in_s is None else first_in_s)
         return regular
 
     def watch_callbacks(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Report the errors in all other callbacks of a loop that only this broker uses."""
+        """Report uncaught exceptions in the loop's callbacks as task failures.
+
+        The loop must belong to this broker alone.
+        """
 
         def handle(_: object, context: dict[str, Any]) -> None:
             if "handle" in context and "exception" in context:
                 self.report(CALLBACKS, context["exception"])
-            else:  # such as an error of one connection
+            else:  # not raised by a callback; for example, a transport error on one connection
                 loop.default_exception_handler(context)
 
         loop.set_exception_handler(handle)
@@ -169,7 +184,7 @@ class Tasks:
 
     @contextmanager
     def reporting(self, name: str, *, again_in_s: float = 0.0) -> Iterator[None]:
-        """Report an error in the block, and go on after it. For one step of a task, which mustn't hold up the others."""
+        """Report and suppress any exception in the `with` block, so that one failed step doesn't stop the rest."""
         try:
             yield
         except Exception as error:  # noqa: BLE001  it is reported
@@ -186,13 +201,14 @@ class Tasks:
         failure.total += 1
         failure.in_a_row += 1
 
-        # A task may fail only in a step that it takes every few minutes. It has recovered when it gets past that step.
+        # A task may fail only in a step that runs every few minutes. Wait for twice the gap between failures, so that
+        # this step has run again before the task counts as recovered.
         apart_s = now - failure.last_at
         proof_s = max(STEADY_S, 2 * apart_s) if apart_s <= RELATED_S else STEADY_S
         failure.last_at = now
         failure.recovers_at = max(failure.recovers_at, now + again_in_s + proof_s)
 
-        # The 1st, 2nd, 4th, 8th and so on, because a timer may fail ten times a second.
+        # Log a repeated error only the 1st, 2nd, 4th, 8th time and so on, because a timer may fail ten times a second.
         if is_other_error or failure.in_a_row.bit_count() == 1:
             what = "internal error in the task '%s'; failures in a row: %d"
             logger.error(what, name, failure.in_a_row, exc_info=error)
@@ -209,30 +225,30 @@ class Tasks:
 
 @dataclass(eq=False)
 class Regular:
-    """The calls of `Tasks.every`."""
+    """A repeating timer, as returned by `Tasks.every`."""
 
     _tasks: Tasks
     _scheduler: _Scheduler
     _name: str
-    interval_s: float  # a change applies after the next call
+    interval_s: float  # may be changed; the new interval applies after the next call
     _work: Callable[[], object]
     _aligned_to: Clock | None
     _timer: _Timer | None = None
 
     def call_in(self, seconds: float) -> None:
-        """Move the next call."""
+        """Reschedule the next call for `seconds` from now."""
         self.cancel()
         self._timer = self._scheduler.call_later(seconds, self.call_now)
 
     def call_now(self) -> None:
-        """Make the next call at once."""
+        """Run the work immediately, and restart the interval."""
         delay_s = self.interval_s if self._aligned_to is None else aligned_s(self._aligned_to, self.interval_s)
-        self.call_in(delay_s)  # first, so that the work can cancel it
+        self.call_in(delay_s)  # schedule the next call first, so that `_work` can cancel the timer
         with self._tasks.reporting(self._name, again_in_s=self.interval_s):
             self._work()
 
     def cancel(self) -> None:
-        """Make no more calls."""
+        """Stop the timer."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -1,4 +1,4 @@
-"""Makes every TLS context of Highway, and explains why a server's handshake is refused.
+"""Create all of Highway's TLS contexts, and explain failed handshakes with servers.
 
 The defaults of the ssl module differ between versions and builds of Python: Debian keeps the ciphers of OpenSSL where
 other builds have a shorter list, and `create_default_context` refuses homemade certificates from 3.13 on. So this module
@@ -12,10 +12,12 @@ from typing import Any
 
 from highway.errors import CertificateError
 
-# For TLS 1.2, best first; the ssl module can't change the ciphers of TLS 1.3. Small devices often have only CBC, CCM or
-# the key exchange with RSA. Level 2 demands keys of 2,048 bits (RSA), and refuses certificates signed with SHA-1.
+# The TLS 1.2 ciphers, best first; the ssl module can't configure TLS 1.3 ciphers. CBC, CCM and RSA key exchange are
+# included because small devices often support nothing else. Security level 2 requires RSA keys of at least 2,048 bits,
+# and rejects certificates signed with SHA-1.
 CIPHERS = "@SECLEVEL=2:ECDHE+AESGCM:ECDHE+CHACHA20:ECDHE+AES:DHE+CHACHA20:DHE+AES:kRSA+AESGCM:kRSA+AES:!aDSS:!AESCCM8"
-# With these, a connection would have no certificate or no encryption. Lists such as `ALL` include some.
+# Appended to every cipher list, to exclude ciphers without certificates or without encryption. Lists such as `ALL`
+# include some of those ciphers.
 _NEVER = ":!aNULL:!eNULL:!PSK:!SRP"
 _OPTIONS = (
     ssl.OP_ALL
@@ -25,7 +27,7 @@ _OPTIONS = (
     | ssl.OP_ENABLE_MIDDLEBOX_COMPAT
 )
 
-# Codes of X509_verify_cert.
+# OpenSSL's certificate verification error codes (X509_V_ERR_...).
 _NOT_YET_VALID, _EXPIRED = 9, 10
 _UNKNOWN_AUTHORITY = (2, 18, 19, 20, 21)
 _WRONG_HOST, _WRONG_ADDRESS = 62, 64
@@ -34,7 +36,7 @@ _TOO_WEAK = (66, 67, 68)
 _NO_TLS = "is that a TLS port?"
 _OWN_CERTIFICATE = "the server needs a current certificate of this client, from an authority that it trusts"
 _WEAK_REMEDY = "it needs keys of 2,048 bits and SHA-256; a bridge accepts less with `ciphers: DEFAULT:@SECLEVEL=0`"
-# Part of OpenSSL's reason -> what to change. The first one that fits counts.
+# Substring of OpenSSL's error reason -> advice for the operator. The first match wins.
 _REMEDIES = {
     "WRONG_VERSION_NUMBER": _NO_TLS,
     "RECORD_LAYER_FAILURE": _NO_TLS,
@@ -53,13 +55,13 @@ _REMEDIES = {
 def server_context(ciphers: str | None = None) -> ssl.SSLContext:
     """Return a context for a listener, without certificates. Raises ssl.SSLError if `ciphers` selects none."""
     context = _new_context(ssl.PROTOCOL_TLS_SERVER, ciphers)
-    # A client with TLS 1.2 could request many handshakes, each as expensive as a new connection.
+    # Forbid renegotiation, with which a TLS 1.2 client could force many expensive handshakes on one connection.
     context.options |= ssl.OP_NO_RENEGOTIATION
     return context
 
 
 def _no_password() -> str:
-    # Otherwise OpenSSL would ask on the terminal, which a service doesn't have.
+    # Without this callback, OpenSSL would prompt for the key's password on the terminal, which a service doesn't have.
     raise ValueError("the private key has a password; store it without one")
 
 
@@ -74,11 +76,13 @@ def client_context(
 ) -> ssl.SSLContext:
     """Return a context that checks the name and the chain of a server. Raises CertificateError for an unusable file.
 
-    Without `cafile`, it trusts the authorities of the system. `broker_host` is the MQTT broker that the context is for:
-    see `_check_address`. With None as `password`, OpenSSL asks for that of an encrypted key on the terminal.
+    Without `cafile`, the system's CAs are trusted. Pass `broker_host` when connecting to an MQTT broker: an IP address
+    is then matched more leniently, by `_check_address`. With `password=None`, OpenSSL prompts on the terminal for the
+    password of an encrypted key.
     """
     context = _new_context(ssl.PROTOCOL_TLS_CLIENT, ciphers)
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # `cafile` may have an intermediate, or the server's own
+    # Allow `cafile` to contain only an intermediate CA, or the server's own certificate.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.hostname_checks_common_name = True
     if _address_of(broker_host) is not None:
         context.sslobject_class, context.sslsocket_class = _AddressCheckingObject, _AddressCheckingSocket
@@ -100,7 +104,7 @@ def client_context(
 
 
 def probing_context(*, only_tls_1_2: bool = False) -> ssl.SSLContext:
-    """Return a client's context for handshakes in memory with one's own listener. It takes any cipher and certificate."""
+    """Return a client context that accepts any cipher and certificate, for in-memory tests of a listener's context."""
     context = _new_context(ssl.PROTOCOL_TLS_CLIENT, "ALL:@SECLEVEL=0")
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -114,7 +118,8 @@ def _new_context(protocol: int, ciphers: str | None) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options = _OPTIONS
     context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST
-    context.set_ciphers(CIPHERS + _NEVER)  # its security level stays, unless `ciphers` names another one
+    # Always set the default list first, so that its security level applies unless `ciphers` has its own @SECLEVEL.
+    context.set_ciphers(CIPHERS + _NEVER)
     if ciphers is not None:
         context.set_ciphers(ciphers + _NEVER)
     return context
@@ -144,10 +149,10 @@ class _AddressCheckingSocket(ssl.SSLSocket):
 
 
 def _check_address(connection: ssl.SSLObject | ssl.SSLSocket) -> None:
-    """Raise ssl.SSLCertVerificationError unless the server's certificate, whose chain is valid, names its address.
+    """Raise ssl.SSLCertVerificationError unless the server's verified certificate contains the server's IP address.
 
-    OpenSSL looks for an address only among the IP entries. The clients of mosquitto 2.0 also look among the DNS entries,
-    or without any in the common name, and many sites have made their certificates that way.
+    OpenSSL accepts an IP address only in the IP entries of `subjectAltName`. Like mosquitto 2.0's clients, this
+    function also checks the DNS entries or, if there are none, the common name. Many sites' certificates rely on that.
     """
     certificate: dict[str, Any] = connection.getpeercert() or {}
     entries = certificate.get("subjectAltName", ())
@@ -169,11 +174,14 @@ def _address_of(host: str | None) -> ipaddress.IPv4Address | ipaddress.IPv6Addre
         return None
 
 
-# Errors of clients.
+# Explaining errors of outgoing connections.
 
 
 def explain(error: OSError, cafile_key: str) -> str:
-    """Return why TLS with a server has failed, and what to change. `cafile_key` is the caller's name for `cafile`."""
+    """Explain a failed TLS handshake with a server, and how to fix it.
+
+    `cafile_key` is the configuration key or option that the advice should name for the CA file.
+    """
     if isinstance(error, ssl.SSLCertVerificationError):
         remedy = _certificate_remedy(error.verify_code, cafile_key)
         return f"{error.verify_message.removesuffix('.')}; {remedy}"

@@ -1,4 +1,4 @@
-"""Let live messages pass while an answer takes long."""
+"""Yield to the event loop during long computations, so that they don't delay MQTT traffic."""
 
 import asyncio
 import time
@@ -11,20 +11,20 @@ _TURN_S = 0.001
 
 
 class Turns:
-    """Divides a long task into turns of the event loop."""
+    """Splits a long task into time slices of one millisecond. The task must await `give_way` frequently."""
 
     def __init__(self) -> None:
         self._end = 0.0
 
     async def give_way(self) -> None:
-        """Let live messages pass if this turn has lasted a millisecond."""
+        """Yield to the event loop if a millisecond has passed since this method last yielded."""
         if time.monotonic() >= self._end:
             await asyncio.sleep(0)
             self._end = time.monotonic() + _TURN_S
 
 
 async def in_turns(items: Iterable[T]) -> AsyncIterator[T]:
-    """Yield the items, and let live messages pass before the first one and after each millisecond."""
+    """Iterate over `items`, yielding to the event loop before the first item and then once per millisecond."""
     end = 0.0
     for item in items:
         if time.monotonic() >= end:
