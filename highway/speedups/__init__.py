@@ -1,7 +1,7 @@
-"""The optional C module for loops over bytes. README.md has its rules.
+"""Load the optional C module, which speeds up byte-level hot loops. README.md has its rules.
 
-A function or class with `@prefer_c` is replaced by the one of the same name in C, if the module is in use. `IN_USE` says
-whether it is, and `REASON` why not.
+`@prefer_c` replaces a function or class with the C version of the same name. `IN_USE` says whether the module is
+loaded. If it isn't, `REASON` says why.
 """
 
 import os
@@ -17,14 +17,14 @@ from typing import Any, TypeVar
 F = TypeVar("F", bound=Callable[..., Any])
 
 FOLDER = Path(__file__).parent
-SWITCH = "HIGHWAY_NO_SPEEDUPS"  # an environment variable
+SWITCH = "HIGHWAY_NO_SPEEDUPS"  # setting this environment variable disables the C module
 
-# The functions with `@prefer_c` by name, for the tests that compare both versions.
+# The Python originals of everything decorated with `@prefer_c`, by name. Tests compare them with the C versions.
 PYTHON_VERSIONS: dict[str, Callable[..., Any]] = {}
 
 
 def file_name() -> str:
-    """Return the name of the compiled module. It has a checksum of the C files, so an outdated build is never found."""
+    """Return the compiled module's file name. It includes a source checksum, so a stale build is never loaded."""
     sources = b"".join(path.read_bytes() for path in sorted(FOLDER.glob("*.[ch]")))
     return f"compiled-{zlib.crc32(sources):08x}.abi3.so"
 
@@ -33,13 +33,14 @@ def obstacle() -> str:
     """Return why this process must neither build nor use the module, or "" if it may."""
     if os.environ.get(SWITCH):
         return f"{SWITCH} is set"
-    if sys.implementation.name != "cpython" or "t" in getattr(sys, "abiflags", ""):  # "t" is for free threading
+    # The ABI flag "t" marks a free-threaded build.
+    if sys.implementation.name != "cpython" or "t" in getattr(sys, "abiflags", ""):
         return "this Python has no stable ABI"
     return ""
 
 
 def load(path: Path) -> ModuleType:
-    """Return the compiled module in a file. Raises ImportError if it can't be loaded."""
+    """Load the compiled module from `path`. Raises ImportError on failure."""
     name = f"{__name__}.compiled"
     loader = ExtensionFileLoader(name, str(path))
     module = module_from_spec(ModuleSpec(name, loader, origin=str(path)))
@@ -48,14 +49,14 @@ def load(path: Path) -> ModuleType:
 
 
 def _find() -> tuple[ModuleType | None, str]:
-    """Return the compiled module, or None and the reason."""
+    """Return (compiled module, ""), or (None, reason) if the module is unavailable."""
     if reason := obstacle():
         return None, reason
     path = FOLDER / file_name()
     if path.exists():
         try:
             return load(path), ""
-        except ImportError as error:  # for example, it was built for another processor
+        except ImportError as error:  # for example, the module was built for another CPU architecture
             return None, f"it can't be loaded: {error}"
     if any(FOLDER.glob("compiled-*.so")):
         return None, "its C files have changed; run `make speedups`"
@@ -67,7 +68,7 @@ IN_USE = _compiled is not None
 
 
 def describe(reason: str | None) -> str:
-    """Return the words for an operator, from the `REASON` of this process or of a running broker."""
+    """Describe the C module's status for an operator. `reason` is the `REASON` of this process or a running broker."""
     return f"not in use, because {reason}" if reason else "in use"
 
 

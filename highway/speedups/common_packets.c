@@ -1,6 +1,6 @@
-/* Split the usual CONNECT and SUBSCRIBE into their fields, for mqtt/common_packets.py, which defines them.
+/* Split the common forms of CONNECT and SUBSCRIBE into their fields. mqtt/common_packets.py lists those forms.
  *
- * Any other packet, valid or not, gives None. Python then decodes it, and names the error if there is one.
+ * The functions return None for any other packet. Python then decodes that packet, and reports any error.
  */
 #include "speedups.h"
 
@@ -20,10 +20,11 @@ enum {
 /* The subscription options. Before 5.0, there is only the QoS. */
 enum { QOS = 0x03, NO_LOCAL = 0x04, RETAIN_AS_PUBLISHED = 0x08, RETAIN_HANDLING = 0x30 };
 
-/* A topic of this length can't have too many levels, and a packet of this length not too many filters. */
+/* Within these sizes, a topic can't exceed MAX_LEVELS and a SUBSCRIBE can't exceed MAX_FILTERS, so this file needn't
+ * count levels or filters. */
 enum { MAX_TOPIC_BYTES = 200, MAX_SUBSCRIBE_BYTES = 4096 };
 
-/* The properties of CONNECT that are numbers. */
+/* The integer properties of CONNECT, with their sizes in bytes and their valid ranges. */
 static const struct {
     uint32_t identifier;
     int width;
@@ -38,7 +39,7 @@ static const struct {
 };
 enum { NUMBER_COUNT = sizeof NUMBERS / sizeof NUMBERS[0] };
 
-/* A span without a start stands for a field that the packet doesn't have. `Py_BuildValue` makes None of it. */
+/* A decoded CONNECT. An absent field is a span whose `start` is NULL, which `Py_BuildValue` converts to None. */
 typedef struct {
     uint32_t version, flags, keep_alive;
     struct {
@@ -56,7 +57,7 @@ static bool take_topic(Span *body, Span *topic) {
     return take_name(body, topic) && topic->size > 0 && topic->size <= MAX_TOPIC_BYTES;
 }
 
-/* Take a property block that is empty. Before 5.0, there is no block. */
+/* Consume an empty property block; return false if there are properties. Before MQTT 5, there is no block. */
 static bool take_no_properties(Span *body, uint32_t version) {
     uint32_t length;
     return version != V5 || (take_number(body, 1, &length) && length == 0);
@@ -72,7 +73,7 @@ static bool are_flags_usual(uint32_t flags) {
 }
 
 static bool take_connect_properties(Span *body, Connect *connect) {
-    /* All these properties together have 20 bytes, so their length has one byte. */
+    /* The properties in NUMBERS total at most 20 bytes, so the block's length fits into one byte. */
     Span block;
     if (!take_field(body, 1, &block)) {
         return false;
@@ -137,7 +138,7 @@ static PyObject *borrow_bool(uint32_t bits) {
     return bits ? Py_True : Py_False;
 }
 
-/* Return the arguments of `Will`, or None. */
+/* Return the constructor arguments for Python's `Will`, or None if the packet has no will. */
 static PyObject *new_will(const Connect *connect) {
     if (!(connect->flags & WILL)) {
         return new_none();
@@ -162,7 +163,7 @@ PyObject *split_connect(PyObject *Py_UNUSED(module), PyObject *arguments) {
     PyObject *will = new_will(&connect);
     PyObject *properties = will == NULL ? NULL : new_properties(&connect);
     return Py_BuildValue(
-        "(Is#OIs#y#)NN", /* "N" passes on the reference, or the exception if the object is NULL */
+        "(Is#OIs#y#)NN", /* "N" steals the reference, and propagates the exception if the object is NULL */
         connect.version,
         connect.client_id.start, connect.client_id.size,
         borrow_bool(connect.flags & CLEAN_START),
@@ -175,7 +176,7 @@ PyObject *split_connect(PyObject *Py_UNUSED(module), PyObject *arguments) {
 
 /* SUBSCRIBE */
 
-/* Return whether each wildcard is a whole level, and "#" the last one. */
+/* Return whether every wildcard occupies a whole level, and "#" occurs only as the last level. */
 static bool are_wildcards_valid(Span topic_filter) {
     uint32_t previous = '/', character;
     while (take_number(&topic_filter, 1, &character)) {
@@ -204,7 +205,7 @@ static bool take_subscription(Span *body, uint32_t version, Span *topic_filter, 
         && take_number(body, 1, options) && are_options_valid(*options, version);
 }
 
-/* Return the arguments of `Subscription`. */
+/* Return the constructor arguments for Python's `Subscription`. */
 static PyObject *new_subscription(Span topic_filter, uint32_t options) {
     return Py_BuildValue(
         "y#IOOI",

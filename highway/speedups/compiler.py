@@ -1,6 +1,6 @@
 """Compile the C module. `make speedups` runs this file, and hatch_build.py calls it for a wheel.
 
-The module is optional, so a machine that can't compile it gets a note and no error.
+The module is optional, so a failed build only prints a warning.
 """
 
 import os
@@ -17,7 +17,7 @@ from pathlib import Path
 from highway.speedups import FOLDER, file_name, load, obstacle
 
 _FLAGS = ("-std=c11", "-O2", "-Wall", "-Wextra", "-fPIC", "-fvisibility=hidden")
-# The functions of Python are not linked. The interpreter provides them when it loads the module.
+# Don't link against libpython. The interpreter provides those symbols when it loads the module.
 _LINKING = ("-bundle", "-undefined", "dynamic_lookup") if sys.platform == "darwin" else ("-shared",)
 
 
@@ -56,15 +56,15 @@ def build(folder: Path) -> Path | None:
     if obstacle():
         return None
     target = folder / file_name()
-    with suppress(ImportError):  # it is missing, or comes from another machine
+    with suppress(ImportError):  # build the module below if it is missing, or was built for another machine
         load(target)
         return target
     try:
-        # A broker that starts meanwhile must not find half a file.
+        # Build in a temporary directory and then rename, so that a starting broker never loads a partly written file.
         with tempfile.TemporaryDirectory(dir=folder) as temporary:
             built = Path(temporary, target.name)
             compile_module(built)
-            load(built)  # a cross compiler makes a module for another machine
+            load(built)  # check that the module loads here, because `CC` might be a cross compiler
             for outdated in folder.glob("compiled-*.so"):
                 outdated.unlink(missing_ok=True)
             built.replace(target)

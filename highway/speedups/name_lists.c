@@ -1,29 +1,29 @@
-/* The class `NameLists` of storage/segment/postings.py: a hash table from topic names to lists of entries.
+/* The C version of `NameLists` in storage/segment/postings.py: a hash table from topic names to index entries.
  *
- * `append` works without the interpreter's lock. So each table has a lock of its own, and its memory comes from `malloc`.
- * A thread that holds the table's lock runs no Python code and never waits for the interpreter. Therefore other threads
- * may keep the interpreter while they wait for the table.
+ * `append` releases the GIL, so each table has its own lock, and allocates with `malloc`. A thread that holds the
+ * table's lock runs no Python code and never waits for the GIL. Other threads can therefore wait for the table's
+ * lock while holding the GIL, without deadlock.
  */
 #include "speedups.h"
 
 #include <stdlib.h>
 
 typedef struct {
-    PyObject *object; /* `bytes`, which can't change */
+    PyObject *object; /* the immutable `bytes` object that `text` points into */
     Span text;
-    size_t hash; /* Python's: it has a secret key, so publishers can't choose names that collide */
+    size_t hash; /* Python's hash, which is randomised so that publishers can't choose colliding names */
 } Name;
 
 typedef struct {
-    Name name; /* with a reference to its object */
+    Name name; /* the list owns a reference to `name.object` */
     uint32_t count, capacity; /* 1 <= count <= capacity */
-    unsigned int entries[]; /* ascending; the items of an `array("I")` */
+    unsigned int entries[]; /* ascending index entry numbers, laid out like a Python `array("I")` */
 } List;
 
 typedef struct {
     PyObject_HEAD
     PyThread_type_lock lock; /* guards the other fields, and the lists */
-    List **slots; /* at least half of them are NULL, so every search ends */
+    List **slots; /* open addressing; at least half of the slots are NULL, so probing always ends */
     size_t slot_count; /* a power of two */
     size_t list_count;
 } Table;
@@ -34,11 +34,12 @@ typedef struct {
     List **slot; /* NULL if the name has no list */
 } Wanted;
 
-enum { FIRST_SLOTS = 2, FIRST_ENTRIES = 4, MAX_ENTRIES = 1 << 28 }; /* the size of a list fits into 32 bits */
+/* MAX_ENTRIES ensures that a list's size in bytes fits into 32 bits. */
+enum { FIRST_SLOTS = 2, FIRST_ENTRIES = 4, MAX_ENTRIES = 1 << 28 };
 
-/* The table. These functions need its lock, but not the interpreter. They fail only for lack of memory. */
+/* Hash table operations. They require the table's lock, but not the GIL, and fail only when out of memory. */
 
-/* Return the slot that has the list of a name, or else the empty slot for it. */
+/* Return the slot that holds the list for `name`, or the empty slot where that list belongs. */
 static List **slot_of(List **slots, size_t slot_count, const Name *name) {
     for (size_t index = name->hash;; index++) {
         List **slot = &slots[index & (slot_count - 1)];
@@ -82,7 +83,7 @@ static bool resize(List **slot, uint32_t capacity) {
 
 static bool append_entry(List **slot, unsigned int entry) {
     uint32_t count = (*slot)->count;
-    /* The lists take most of the memory, so they grow in small steps. */
+    /* Grow by about 1/16 instead of doubling, because the lists account for most of the table's memory. */
     if (count == (*slot)->capacity && !resize(slot, count + count / 16 + FIRST_ENTRIES)) {
         return false;
     }
@@ -90,7 +91,8 @@ static bool append_entry(List **slot, unsigned int entry) {
     return true;
 }
 
-/* Append an entry to the lists of all names, or of none if one has no list. Return how many grew, or -1. */
+/* Append `entry` to the list of every wanted name. If any name has no list, change nothing. Return the number of
+ * lists that grew, or -1 when out of memory. */
 static Py_ssize_t append_to_all(Table *table, Wanted *wanted, Py_ssize_t count, unsigned int entry) {
     bool are_known = true;
     for (Py_ssize_t index = 0; index < count; index++) {
@@ -113,7 +115,7 @@ static Py_ssize_t append_to_all(Table *table, Wanted *wanted, Py_ssize_t count, 
 
 /* Converters for "O&" in `PyArg_ParseTuple`. */
 
-/* The name is valid as long as the object is. */
+/* Convert a `bytes` object to a `Name`. The reference is borrowed, so the object must outlive the `Name`. */
 static int as_name(PyObject *object, void *result) {
     Name *name = result;
     if (!span_of(object, &name->text)) {
@@ -171,7 +173,8 @@ static PyObject *new_unknown(const Wanted *wanted, Py_ssize_t count) {
     return unknown;
 }
 
-/* `wanted` has room for each item of the tuple `names`. */
+/* Append `entry` to the lists of the tuple `names`, with the GIL released. `wanted` is scratch space with one
+ * element per name. */
 static PyObject *append_names(Table *table, PyObject *names, Wanted *wanted, unsigned int entry) {
     Py_ssize_t count = PyTuple_Size(names), grown;
     for (Py_ssize_t index = 0; index < count; index++) {
@@ -224,7 +227,8 @@ static PyObject *entries_from(PyObject *self, PyObject *arguments) {
 
 static PyObject *sorted_names(PyObject *self, PyObject *Py_UNUSED(arguments)) {
     Table *table = (Table *)self;
-    PyObject *names = PyList_New(0); /* before the lock, because it may start the garbage collector */
+    /* Create the list before locking, because that can trigger garbage collection, which may run Python code. */
+    PyObject *names = PyList_New(0);
     bool is_complete = names != NULL;
     PyThread_acquire_lock(table->lock, WAIT_LOCK);
     for (size_t index = 0; is_complete && index < table->slot_count; index++) {
@@ -241,7 +245,7 @@ static PyObject *sorted_names(PyObject *self, PyObject *Py_UNUSED(arguments)) {
 /* The class. */
 
 static PyObject *new_table(PyTypeObject *type, PyObject *Py_UNUSED(arguments), PyObject *Py_UNUSED(keywords)) {
-    Table *table = (Table *)PyType_GenericAlloc(type, 0); /* filled with zeros */
+    Table *table = (Table *)PyType_GenericAlloc(type, 0); /* all fields start as zero */
     if (table == NULL) {
         return NULL;
     }

@@ -18,7 +18,7 @@ static bool take_packet(Span *rest) {
     return false;
 }
 
-/* Return the size of the first group of some packets. */
+/* Return the total size of the leading packets that fit into `max_bytes`. The first packet is always included. */
 static Py_ssize_t first_group_size(Span packets, Py_ssize_t max_bytes) {
     Span rest = packets;
     Py_ssize_t size = 0;

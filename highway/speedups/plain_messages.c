@@ -1,4 +1,4 @@
-/* Decode plain messages into columns, like mqtt/plain_messages.py, which defines them. */
+/* The fast path for decoding PUBLISH packets. mqtt/plain_messages.py defines which packets qualify ("plain"). */
 #include "speedups.h"
 
 enum { FIRST_PLAIN_BYTE = 0x30, LAST_PLAIN_BYTE = 0x35 }; /* PUBLISH without DUP, of QoS 0 to 2 */
@@ -15,12 +15,12 @@ enum {
     USER_PROPERTY = 0x26,
 };
 
-/* `Rules` in plain_messages.py. */
+/* The per-connection decoding settings, unpacked from `Rules` in mqtt/plain_messages.py. */
 typedef struct {
     int has_properties;
     Py_ssize_t max_remaining;
-    PyObject *aliases;  /* dict */
-    PyObject *requests; /* tuple */
+    PyObject *aliases;  /* dict: topic alias -> topic name */
+    PyObject *requests; /* tuple: the user property names that need the full decoder */
 } Rules;
 
 /* The lists that `read_plain` appends to. */
@@ -33,13 +33,13 @@ typedef struct {
     bool retain;
     Span topic_name;
     Span packet_id;    /* empty at QoS 0 */
-    uint32_t alias;    /* 0 if there is none */
-    Span before_alias; /* the properties; all of them if there is no alias */
+    uint32_t alias;    /* the topic alias, or 0 if there is none */
+    Span before_alias; /* the encoded properties before the topic alias; all properties if there is no alias */
     Span after_alias;
     Span payload;
 } Message;
 
-/* The functions that check a part of a packet return false if it isn't plain, and also after an exception. */
+/* The checks below return false if the packet needs the full decoder, or if a Python exception was raised. */
 
 /* Return whether the text is well-formed UTF-8 without U+0000. */
 static bool is_string(Span text) {
@@ -60,7 +60,7 @@ static bool is_string(Span text) {
     return true;
 }
 
-/* A block is too short for a topic with too many levels, so they aren't counted. */
+/* Validate a response topic. Levels aren't counted, because a 127-byte property block can't exceed the level limit. */
 static bool is_response_topic(Span text) {
     return text.size > 0 && is_printable(text) && !contains(text, '+') && !contains(text, '#');
 }
@@ -109,7 +109,7 @@ static bool take_properties(Span *body, const Rules *rules, Message *message) {
         return false;
     }
     message->before_alias = block;
-    uint64_t seen = 0; /* a bit for each identifier */
+    uint64_t seen = 0; /* one bit per property identifier, to detect duplicates */
     uint32_t identifier;
     while (take_number(&block, 1, &identifier)) {
         Py_ssize_t from_here = 1 + block.size;
@@ -164,7 +164,7 @@ static bool take_message(Span *rest, const Rules *rules, Message *message) {
     return !sets_alias;
 }
 
-/* Return a new reference to the value of a new key, and release the key. Return NULL if either is missing. */
+/* Return a new reference to `dict[key]`, or NULL if `key` is NULL or not found. Steals the reference to `key`. */
 static PyObject *look_up(PyObject *dict, PyObject *key) {
     if (key == NULL) {
         return NULL;
@@ -191,7 +191,7 @@ static PyObject *new_properties(const Message *message) {
     return finish(&writer);
 }
 
-/* Append a message, and release its route. */
+/* Append a message's fields to the lists. Steals the reference to `route`. */
 static bool append_message(const Lists *lists, PyObject *route, const Message *message) {
     uint32_t flags = message->qos | (message->retain ? FLAG_RETAIN : 0);
     return append_new(lists->routes, route)
@@ -201,7 +201,7 @@ static bool append_message(const Lists *lists, PyObject *route, const Message *m
         && (message->qos == 0 || append_new(lists->packet_ids, new_bytes(message->packet_id)));
 }
 
-/* A converter for "O&" in `PyArg_ParseTuple`. */
+/* Convert Python's `Rules` tuple to the C struct, for "O&" in `PyArg_ParseTuple`. */
 static int as_rules(PyObject *tuple, void *result) {
     Rules *rules = result;
     return PyArg_ParseTuple(

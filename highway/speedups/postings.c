@@ -1,7 +1,7 @@
-/* Encode the entries of one topic, like storage/segment/postings.py. */
+/* Delta-encode the index entry numbers of one topic, like `encode_entries` in storage/segment/postings.py. */
 #include "speedups.h"
 
-/* Take an item of an `array("I")`, which has the byte order of the processor. */
+/* Consume one item of a Python `array("I")`, which is in native byte order. */
 static bool take_entry(Span *entries, long long *entry) {
     unsigned int item;
     Span bytes;
@@ -13,7 +13,7 @@ static bool take_entry(Span *entries, long long *entry) {
     return true;
 }
 
-/* Return the number of bytes that the largest distance between two entries needs. */
+/* Return how many bytes (1, 2 or 4) are needed for the largest delta between consecutive entries. */
 static int width_of(Span entries) {
     long long previous = 0, entry, largest = 0;
     for (; take_entry(&entries, &entry); previous = entry) {

@@ -1,14 +1,14 @@
 /* Encode PUBLISH packets, like mqtt/publish_encoder.py. */
 #include "speedups.h"
 
-enum { QOS_BITS = 0x06 }; /* of the first byte */
+enum { QOS_BITS = 0x06 }; /* the QoS bits in the first byte of a PUBLISH */
 enum { MAX_VARINT = 268435455 };
 
 typedef struct {
     long long first_byte;
     Span topic_name;
     long long packet_id; /* ignored at QoS 0 */
-    bool has_properties; /* MQTT 5 */
+    bool has_properties; /* true for MQTT 5, whose packets always have a property length */
     Span properties;
     Span payload;
 } Publish;

@@ -1,18 +1,19 @@
-/* Encode, decode and search records of version 3, for storage/segment/records.py, which shows their layout.
+/* Encode, decode and search version 3 records. storage/segment/records.py shows their layout.
  *
- * Data with an older or a damaged record gives None. Python then decodes it, and names the damage if there is any.
+ * The functions return None for data with an older or damaged record. Python then decodes that data, and reports any
+ * damage.
  */
 #include "speedups.h"
 
 enum { VERSION = 3, FLAG_PROPERTIES = 0x08 };
-enum { LENGTH_BYTES = 4, FIXED_BYTES = 10 }; /* the head: the length, and the fields after it */
+enum { LENGTH_BYTES = 4, FIXED_BYTES = 10 }; /* a record header's length field, and the rest of the header */
 
 typedef struct {
     long long flags, delta_ms;
     Span topic, properties, payload;
 } Record;
 
-/* Tuples for encoding, and lists for decoding. Only decoding has `times`. */
+/* One Python sequence per record field: tuples when encoding, lists when decoding. Only decoding uses `times`. */
 typedef struct {
     PyObject *flags, *times, *topics, *properties, *payloads;
 } Columns;
@@ -27,7 +28,7 @@ static void release(Columns *columns) {
 
 /* Encoding */
 
-/* Return the value of the length field. */
+/* Return a record's encoded size, excluding its length field. */
 static long long length_of(const Record *record) {
     return (long long)FIXED_BYTES + record->topic.size + record->properties.size + record->payload.size;
 }
@@ -45,7 +46,7 @@ static void put_record(Writer *writer, const Record *record) {
     put(writer, record->payload);
 }
 
-/* Get all fields of a record but its delta. */
+/* Fill `record` from row `index` of the columns, leaving `delta_ms` unchanged. */
 static bool record_at(const Columns *columns, Py_ssize_t index, Record *record) {
     return number_at(columns->flags, index, &record->flags)
         && span_at(columns->topics, index, &record->topic)
@@ -60,7 +61,7 @@ static bool put_records(Writer *writer, const Columns *columns, long long delta_
         PyErr_SetString(PyExc_ValueError, "the columns of the records differ in length");
         return false;
     }
-    /* Measuring first takes less time than the copies of a growing buffer. */
+    /* Compute the total size first, which is faster than growing the buffer repeatedly. */
     Record record = {.delta_ms = delta_ms};
     long long size = 0;
     for (Py_ssize_t index = 0; index < count; index++) {
@@ -125,7 +126,7 @@ static bool create_lists(Columns *columns) {
         && (columns->payloads = PyList_New(0)) != NULL;
 }
 
-/* Python adds the two numbers, because the base time of a damaged frame may be large enough to overflow. */
+/* Return `base_ms + delta_ms`. Use Python integers, because a damaged frame's base time could overflow in C. */
 static PyObject *new_time(PyObject *base_ms, long long delta_ms) {
     PyObject *delta = PyLong_FromLongLong(delta_ms);
     PyObject *time_ms = delta == NULL ? NULL : PyNumber_Add(base_ms, delta);
@@ -141,9 +142,9 @@ static bool append_record(const Columns *columns, const Record *record, PyObject
         && append_new(columns->payloads, new_bytes(record->payload));
 }
 
-/* Append all records in `rest`. Return false at one that can't be decoded here, and also after an exception. */
+/* Decode all records in `rest` into the columns. Return false on a damaged or older record, or an exception. */
 static bool append_records(const Columns *columns, Span rest, PyObject *base_ms) {
-    /* The records of one append have the same time, and share one object for it. */
+    /* Consecutive records often have the same commit time, so they share one Python integer. */
     PyObject *time_ms = NULL;
     long long last_delta_ms = -1;
     bool is_appended = true;

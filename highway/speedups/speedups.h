@@ -1,7 +1,7 @@
-/* What the files of the module share: its functions, and the only code that reads input or writes output.
+/* Shared declarations, and the bounds-checked helpers through which the module reads input and writes output.
  *
- * Input is a `Span`, and `take` cuts its fields off after it has checked their bounds. Output goes to a `Writer`, and
- * `put` makes room before it copies. README.md has the rules of the module.
+ * Input is a `Span`, from which `take` consumes bytes after checking the size. Output goes to a `Writer`, which
+ * `put` grows before copying. README.md has the rules of the module.
  */
 #ifndef HIGHWAY_SPEEDUPS_H
 #define HIGHWAY_SPEEDUPS_H
@@ -13,8 +13,9 @@
 #include <stdint.h>
 #include <string.h>
 
-/* Before Python 3.13, formats with "#" need these two variants. Later headers no longer choose them, so a module that
- * is built with those would fail in older versions. Both variants are part of the stable ABI. */
+/* Before Python 3.13, format strings with "#" need the `_SizeT` variants of these functions. Newer headers no longer
+ * select those variants, so select them here to keep the build working on 3.11 and 3.12. Both variants are part of
+ * the stable ABI. */
 #if PY_VERSION_HEX >= 0x030D0000
 PyAPI_FUNC(int) _PyArg_ParseTuple_SizeT(PyObject *arguments, const char *format, ...);
 PyAPI_FUNC(PyObject *) _Py_BuildValue_SizeT(const char *format, ...);
@@ -98,12 +99,12 @@ static inline bool is_printable(Span text) {
 
 /* Writing. After an error, further calls do nothing and `finish` returns NULL, so callers check only once. */
 
-/* A growing buffer. It begins as {0}, and must be passed to `finish`. */
+/* A growing output buffer. Initialise it with {0}, and always call `finish`, which frees it. */
 typedef struct {
     char *start;
     Py_ssize_t size;
     Py_ssize_t capacity;
-    bool has_failed; /* an exception is set */
+    bool has_failed; /* true once a write has failed and set a Python exception */
 } Writer;
 
 static inline bool make_room(Writer *writer, Py_ssize_t size) {
@@ -113,7 +114,7 @@ static inline bool make_room(Writer *writer, Py_ssize_t size) {
     if (size <= writer->capacity - writer->size) {
         return true;
     }
-    /* Doubling keeps the time for all copies linear. Most single packets fit into the first 256 bytes. */
+    /* Double the capacity, so that the total copying time stays linear. The extra 256 bytes fit most single packets. */
     bool is_possible = size < PY_SSIZE_T_MAX / 4 - writer->size;
     Py_ssize_t capacity = is_possible ? 2 * writer->size + size + 256 : 0;
     char *start = is_possible ? PyMem_Realloc(writer->start, (size_t)capacity) : NULL;
@@ -163,9 +164,10 @@ static inline PyObject *finish(Writer *writer) {
     return result;
 }
 
-/* Python objects. These functions return false or NULL only with an exception. */
+/* Helpers for Python objects. Whenever they return false or NULL, a Python exception is set. */
 
-/* `Py_RETURN_NONE` of Python 3.12 takes no reference, so a module that is built with it would break Python 3.11. */
+/* Use this instead of `Py_RETURN_NONE`. Since Python 3.12, that macro doesn't increment the reference count, which
+ * would crash the same build on Python 3.11. */
 static inline PyObject *new_none(void) {
     return Py_NewRef(Py_None);
 }
@@ -210,7 +212,7 @@ static inline bool append_new(PyObject *list, PyObject *item) {
 /* A converter for "O&" in `PyArg_ParseTuple`: any sequence as a tuple, which the caller must release. */
 static inline int as_tuple(PyObject *sequence, void *result) {
     PyObject **tuple = result;
-    if (sequence == NULL) { /* Python calls again in this way if a later argument is invalid */
+    if (sequence == NULL) { /* the cleanup call, which Python makes if a later argument is invalid */
         Py_CLEAR(*tuple);
         return 0;
     }
