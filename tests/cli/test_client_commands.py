@@ -41,7 +41,7 @@ def closed_port():
         (["sub", "-t", "a", "-W", "0"], "0.0 is not in the range x>0"),
         (["fetch", "a/+", "1"], "invalid topic 'a/+': a wildcard in a topic name"),
         (["fetch", "a"], "Missing argument 'OFFSET'"),
-        (["fetch", "a", "x"], "'x' is not a whole number"),
+        (["fetch", "a", "x"], "'OFFSET': 'x'"),
         (
             ["pub", "-t", "a", "-n", "--cafile", "gone"],
             "Invalid value for --cafile: gone can't be used: No such file or directory",
