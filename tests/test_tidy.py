@@ -54,6 +54,7 @@ RANKS = {
     "installed": 1,
     "log_lines": 1,
     "process": 1,
+    "file_owners": 1,
     "speedups": 1,
     "tasks": 1,
     "tls": 1,

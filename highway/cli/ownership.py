@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from highway.cli.terminal import say
+from highway.file_owners import creating_for
 
 
 class _Entry(NamedTuple):
@@ -20,7 +21,10 @@ class _Entry(NamedTuple):
 
 @contextmanager
 def keeping_owner(data_dir: Path) -> Iterator[None]:
-    """Give what root creates in `data_dir` during the `with` block to the owner of that directory, also after an error.
+    """Give what root creates in `data_dir` during the `with` block to the owner of that directory.
+
+    On Linux, the broker's files are created with that owner, so a kill leaves none of root's. The end of the block also
+    changes the owner of any other new files, such as those of a plugin, or all of them on macOS.
 
     The command can't become that user instead: it may have to read a backup of root, or pass /var/lib/private.
     """
@@ -30,7 +34,8 @@ def keeping_owner(data_dir: Path) -> Iterator[None]:
     owner = data_dir.stat()
     earlier = {(entry.name, entry.inode) for entry in _entries_of_root(data_dir)}
     try:
-        yield
+        with creating_for(owner.st_uid, owner.st_gid):
+            yield
     finally:
         try:
             for entry in _entries_of_root(data_dir):

@@ -24,7 +24,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from highway.errors import HighwayError
-from highway.storage import DISK, replace_file
+from highway.storage import DISK
+from highway.storage.disk.small_files import NewFile
 
 from .problems import MAX_PROBLEMS
 from .secret_files import SecretError, read_private_file
@@ -283,15 +284,19 @@ def change_users(path: Path, changes: Mapping[str, str | None]) -> None:
     data = "".join(f"{line}\n" for line in lines).encode()
     if len(data) > _MAX_FILE_BYTES:
         raise SecretError(f"{path} was not changed: it would have more than 64 MiB, which the broker doesn't read")
-    target = path.resolve()  # replace the file that a link points to, and not the link
-    replace_file(DISK, target, data)
-    if before is not None:
-        _keep_readers(target, before)
+    file = NewFile(DISK, path.resolve())  # replace the file that a link points to, and not the link
+    try:
+        file.write(data, 0)
+        if before is not None:
+            _keep_readers(file, before)
+        file.commit()
+    except OSError:
+        file.discard()
+        raise
 
 
-def _keep_readers(path: Path, before: os.stat_result) -> None:
+def _keep_readers(file: NewFile, before: os.stat_result) -> None:
     """Let a service that could read the old file, as its owner or through its group, read the new one."""
     group_reads = before.st_mode & stat.S_IRGRP
     if group_reads or before.st_uid != os.geteuid():
-        os.chown(path, before.st_uid, before.st_gid)
-        path.chmod(0o600 | group_reads)
+        file.set_access(before.st_uid, before.st_gid, 0o600 | group_reads)

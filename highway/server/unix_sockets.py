@@ -4,6 +4,7 @@ import errno
 import socket
 from pathlib import Path
 
+from highway.file_owners import create_entry
 from highway.process import socket_address
 
 # Value of `socket_access` -> mode of the file. A client needs the permission to write.
@@ -20,7 +21,7 @@ def listen_unix(path: Path, mode: int, backlog: int) -> socket.socket:
             raise OSError(errno.EEXIST, "the path is taken")
         listening = socket.socket(socket.AF_UNIX)
         try:
-            listening.bind(address)
+            create_entry(lambda _name, **_options: listening.bind(address), path)
             path.chmod(mode)  # before `listen`, so that no client connects under the mode that the umask gives
             listening.listen(backlog)
         except OSError:

@@ -38,6 +38,7 @@ from highway.broker.logs.feed import Feed
 from highway.callbacks import time_at
 from highway.config.sinks import SinkSection
 from highway.extras import install_command
+from highway.file_owners import create_directory
 from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.readers import RangeReader
 from highway.record_fields import COMMIT_MS, OFFSET, PAYLOAD
@@ -111,7 +112,7 @@ class ParquetSink(Sink):
 
     def _recover(self, positions: dict[str, int]) -> None:
         """Complete or delete the files that were being written at a kill, and note those beyond the positions."""
-        self._directory.mkdir(parents=True, exist_ok=True)
+        create_directory(self._directory, parents=True)
         self._covered = defaultdict(list)
         for prefix in positions:
             (self._directory / f".{prefix}.partial").unlink(missing_ok=True)

@@ -18,8 +18,8 @@ from highway.config.last_run import record_run
 from highway.installed import installed_broker
 from tests.cli.data_directory import killed, stopped
 from tests.harness.broker_process import ROOT, BrokerProcess, free_port
+from tests.harness.killed_command import OTHER_USER, give_away
 
-OTHER_USER = 54_321
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act for another user")
 
 
@@ -43,11 +43,6 @@ def using(broker):
 
 def owners(directory):
     return {path.lstat().st_uid for path in (directory, *directory.rglob("*"))}
-
-
-def give_away(directory):
-    for path in (directory, *directory.rglob("*")):
-        os.chown(path, OTHER_USER, OTHER_USER)
 
 
 def test_the_places_are_those_of_the_units_and_the_image(monkeypatch):

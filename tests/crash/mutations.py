@@ -406,6 +406,13 @@ MUTANTS = (
         (BULK,),
     ),
     Mutant(
+        "a checkpoint syncs large additions in one step",
+        "highway/storage/checkpoint/checkpointer.py",
+        " and segment.length - segment.durable_length < SMALL_BYTES",
+        "",
+        (BULK,),
+    ),
+    Mutant(
         "a restore skips no offsets",
         "highway/storage/backup/restore.py",
         "all_logs=floor",

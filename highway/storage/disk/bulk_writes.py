@@ -8,9 +8,12 @@ leaves the data in the drive's cache, which the journal's next sync would have t
 """
 
 import io
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal
+
+from highway.file_owners import create_entry
 
 from .filesystem import DISK, FileSystem
 
@@ -65,7 +68,7 @@ def open_bulk_file(path: Path, mode: Literal["wb", "ab"]) -> io.BufferedWriter:
 
 class _BulkFile(io.FileIO):
     def __init__(self, path: Path, mode: str) -> None:
-        super().__init__(path, mode)
+        super().__init__(path, mode, opener=lambda _, flags: create_entry(os.open, path, flags, 0o666))
         self._writer = BulkWriter(DISK)
 
     def write(self, data: Any, /) -> int:

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, NoReturn, cast
 
 from highway.errors import DiskFailedError, DiskFullError, OutOfResourcesError
+from highway.file_owners import create_directory, create_entry
 from highway.process import open_file_limit
 
 from .mounts import mount_identity
@@ -44,7 +45,7 @@ _HINTS: dict[int | None, str] = {
     errno.ENFILE: "raise the limit of open files of the machine: sysctl fs.file-max",
     errno.ENOMEM: "free some memory",
     errno.EROFS: "make the file system writable; a systemd service needs the directory in ReadWritePaths=",
-    errno.EACCES: "check its owner and mode",
+    errno.EACCES: "check its owner and mode: `sudo chown -R USER: DATA_DIR/` gives the data to the broker's user",
     errno.EPERM: "check its owner and mode, and its attributes with lsattr",
     errno.ENOTDIR: "a file is in the place of a directory",
     errno.EISDIR: "a directory is in the place of a file",
@@ -106,7 +107,8 @@ def storage_error(error: Exception, what: str) -> DiskFullError | OutOfResources
         return DiskFullError(f"{what}: {error}", hint_for(error))
     if is_shortage(error):
         return OutOfResourcesError(f"{what}: {error}", hint_for(error))
-    return DiskFailedError(f"{what}: {error if isinstance(error, OSError) else repr(error)}", DISK_HINT)
+    hint = hint_for(error) if isinstance(error, PermissionError) else DISK_HINT
+    return DiskFailedError(f"{what}: {error if isinstance(error, OSError) else repr(error)}", hint)
 
 
 @contextmanager
@@ -166,7 +168,7 @@ class FileSystem:
         if not create:
             return os.open(path, flags)
         with _creating(path):
-            return os.open(path, flags | os.O_CREAT | os.O_EXCL, FILE_MODE)
+            return create_entry(os.open, path, flags | os.O_CREAT | os.O_EXCL, FILE_MODE)
 
     def close(self, fd: int) -> None:
         os.close(fd)
@@ -285,7 +287,7 @@ class FileSystem:
     def mkdir(self, path: Path) -> None:
         """Create a directory unless it exists; durable only after `sync_dir` of its parent."""
         with _creating(path):
-            path.mkdir(mode=DIRECTORY_MODE, exist_ok=True)
+            create_directory(path, DIRECTORY_MODE)
 
     def rmdir(self, path: Path) -> None:
         """Delete an empty directory; durable only after `sync_dir` of its parent."""
@@ -341,7 +343,7 @@ class FileSystem:
         Raises BlockingIOError if another process has the lock.
         """
         with _creating(path):
-            return _with_lock(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE))
+            return _with_lock(create_entry(os.open, path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE))
 
     def lock_directory(self, path: Path) -> int:
         """Do what `lock` does, for an existing directory."""

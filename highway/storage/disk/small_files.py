@@ -1,6 +1,7 @@
 """Reading small files as a whole, replacing them atomically, and finding files by their numbers."""
 
 import contextlib
+import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -83,6 +84,11 @@ class NewFile:
 
     def write(self, data: bytes, position: int) -> None:
         self._writer.write(self._open(), data, position)
+
+    def set_access(self, uid: int, gid: int, mode: int) -> None:
+        """Set the owner, group and mode that the file has when it gets its name. Needs the real file system."""
+        os.fchown(self._open(), uid, gid)
+        os.fchmod(self._open(), mode)
 
     def commit(self) -> None:
         """Give the content its name, durably."""

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 
 from highway.errors import StorageError
 from highway.storage.checkpoint.meta import Meta
-from highway.storage.disk.filesystem import is_full, is_shortage
+from highway.storage.disk.filesystem import hint_for, is_full, is_shortage
 from highway.storage.gaps import CORRUPTION, Gap, close_gaps
 from highway.storage.recovery.failed_syncs import SyncError
 from highway.storage.settings import LogSettings
 from highway.stored_keys import REFUSED_DAMAGE
 
 _RANGE = struct.Struct(">QQ")
-_RESTART = "check the disk, owner and mode of its files, then restart the broker"
+_RESTART = "then restart the broker"
 
 
 def is_local(error: Exception) -> bool:
@@ -47,7 +47,9 @@ class LogFaults:
 
     def __init__(self, name: str, open_error: OSError | None) -> None:
         self._name = name
-        self._unopened = None if open_error is None else self._error(f"can't open it: {open_error}", _RESTART)
+        self._unopened: StorageError | None = None
+        if open_error is not None:
+            self._unopened = self._error(f"can't open it: {open_error}", f"{hint_for(open_error)}; {_RESTART}")
         self.reading = self._unopened  # readers get this error, and try again later
         self.writing = self._unopened  # its files aren't changed; its newest records stay in the journal
         self.needs_restart = open_error is not None
@@ -55,8 +57,8 @@ class LogFaults:
     def write_failed(self, error: Exception) -> StorageError:
         """Stop writing, and return the fault. A failed write may be repeated, but a failed sync must not."""
         self.needs_restart = self.needs_restart or isinstance(error, SyncError)
-        hint = _RESTART if self.needs_restart else "check the disk, owner and mode of its files; the broker tries again"
-        self.writing = self._error(f"can't write its segment: {error}", hint)
+        next_step = _RESTART if self.needs_restart else "the broker tries again"
+        self.writing = self._error(f"can't write its segment: {error}", f"{hint_for(error)}; {next_step}")
         return self.writing
 
     def check_damage(self, settings: LogSettings, gaps: Sequence[Gap], meta: Meta) -> None:

@@ -12,7 +12,7 @@ from typing import Protocol, TypeVar
 from highway.coroutines import answer_to
 from highway.errors import OffsetCorruptError, OffsetGapError, OffsetNotFoundError, OutOfResourcesError, StorageError
 from highway.storage.core import Core
-from highway.storage.disk.filesystem import storage_error
+from highway.storage.disk.filesystem import hint_for, storage_error
 from highway.storage.gaps import CORRUPTION, Gap, find_gap
 from highway.storage.segment.records import Record, RecordBatch
 from highway.storage.segment.segment import Segment
@@ -171,9 +171,8 @@ class Search:
         if isinstance(error, StorageError):
             return error
         fault = storage_error(error, f"log {self._log.name} can't be read now")
-        hint = (
-            fault.hint if isinstance(fault, OutOfResourcesError) else "nothing is lost; check the disk if this persists"
-        )
+        has_remedy = isinstance(fault, OutOfResourcesError) or isinstance(error, PermissionError)
+        hint = hint_for(error) if has_remedy else "nothing is lost; check the disk if this persists"
         self._log.read_error = StorageError(fault.detail, hint)
         self._log.read_error_ms = self._core.time.now_ms()
         return self._log.read_error
