@@ -10,22 +10,32 @@ Owner: the event loop.
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Collection, Mapping
 from dataclasses import dataclass
+from itertools import pairwise
+from typing import NamedTuple
 
 from highway.broker.logs.feed import NO_LIMIT, Feed
+from highway.broker.logs.topic_logs import Logs
 from highway.descriptions import Description
 from highway.readings.last_values import LastValues
 from highway.readings.state import ORIGIN, WILL
 
 from .backwards import Backwards, Found, Source
-from .recent import newest_first
+from .recent import ALL_OFFSETS, newest_first
 
 
-@dataclass
+class Part(NamedTuple):
+    """A range of offsets in a log or a history."""
+
+    source: Source
+    offsets: range = ALL_OFFSETS
+
+
+@dataclass(repr=False)  # each part refers to all former logs of its log, so the text would be huge
 class HeldSearch:
     """How far the search for the fields of one topic has come."""
 
     last: LastValues
-    sources: list[Source]  # that are left, the newest first
+    parts: list[Part]  # that are left, the newest first
     before: int = NO_LIMIT  # the offset below which the first of them is unread
     discovery_left: int = 0  # readings in which it still looks for fields that aren't described
 
@@ -36,7 +46,7 @@ class HeldSearch:
 
     @property
     def is_done(self) -> bool:
-        return not self.sources or not (self.discovery_left or self.last.unsettled)
+        return not self.parts or not (self.discovery_left or self.last.unsettled)
 
     async def add(self, found: Found, backwards: Backwards) -> None:
         """Add the next message or block."""
@@ -46,25 +56,37 @@ class HeldSearch:
             await backwards.turns.give_way()
             # Without `only_changes`, only a will is held. Looking behind other readings would read every log whole.
             if not self.last.description.only_changes and not stamp[ORIGIN] & WILL:
-                self.sources = []
+                self.parts = []
                 break
         self.before = found.offset
 
-    def leave_source(self) -> None:
-        self.last.conclude()  # a history repeats the readings of its log
-        self.sources = self.sources[1:]
+    def leave_part(self) -> None:
+        # Consecutive logs are folded together, so that backfill stays backfill. A history repeats its log's readings.
+        continues_in_log = [part.source.is_history for part in self.parts[:2]] == [False, False]
+        if not continues_in_log:
+            self.last.conclude()
+        self.parts = self.parts[1:]
         self.before = NO_LIMIT
 
 
-def sources_of(feeds: Collection[Feed], latest: Feed | None, with_history: Collection[Feed]) -> list[Source]:
-    """Return where to search for a topic, the newest first: in the logs that may have it, and in some histories."""
-    sources = []
-    for feed in sorted(newest_first({*feeds, *with_history}), key=lambda feed: (feed is not latest, feed not in feeds)):
-        if feed in feeds:
-            sources.append(Source(feed))
-        if feed in with_history:
-            sources.append(Source(feed, is_history=True))
-    return sources
+def parts_of(logs: Logs, topic_name: bytes, with_history: Collection[Feed]) -> list[Part]:
+    """Return where to search for a topic, the newest messages first. The first part is in the topic's present log, if any.
+
+    A topic may have left a log and returned, so whole logs have no order. But a topic's offsets increase across logs, and
+    between two moves, only one log has its messages. The logs are therefore cut at the offset of each move.
+    """
+    feeds = newest_first(logs.holding([topic_name]))
+    present = logs.find(topic_name)
+    left_at = {(one.feed, one.end) for one in logs.former_logs_of(topic_name)} if len(feeds) > 1 else set()
+    bounds = sorted({0, NO_LIMIT, *(end for _, end in left_at)}, reverse=True)
+    parts = []
+    for stop, start in pairwise(bounds):
+        for feed in sorted(feeds, key=lambda feed: ((feed, stop) not in left_at, feed is not present)):
+            parts.append(Part(Source(feed), range(start, stop)))
+            # A history stands in for the messages that its log has deleted.
+            if feed in with_history and start <= max(0, feed.log.log_start_offset - 1) < stop:
+                parts.append(Part(Source(feed, is_history=True)))
+    return parts + [Part(Source(feed, is_history=True)) for feed in newest_first(with_history) if feed not in feeds]
 
 
 async def search_held(backwards: Backwards, searches: Mapping[bytes, HeldSearch]) -> AsyncGenerator[list[bytes], None]:
@@ -72,16 +94,16 @@ async def search_held(backwards: Backwards, searches: Mapping[bytes, HeldSearch]
     left = dict(searches)
     while left := {topic: search for topic, search in left.items() if not search.is_done}:
         # The topics of one log share its reads.
-        groups: defaultdict[tuple[Source, Description], set[bytes]] = defaultdict(set)
+        groups: defaultdict[tuple[Part, Description], set[bytes]] = defaultdict(set)
         for topic, search in left.items():
-            groups[search.sources[0], search.last.description].add(topic)
-        for (source, description), wanted in groups.items():
-            offsets = range(max(searches[topic].before for topic in wanted))
+            groups[search.parts[0], search.last.description].add(topic)
+        for ((source, whole), description), wanted in groups.items():
+            offsets = range(whole.start, min(whole.stop, max(searches[topic].before for topic in wanted)))
             steps = backwards.steps(source, offsets, wanted, description, lambda topic: searches[topic].wanted)
             async for step in steps:
                 yield await _add_step(backwards, step, searches, wanted)
             for topic in wanted:
-                searches[topic].leave_source()
+                searches[topic].leave_part()
                 await backwards.turns.give_way()
             yield [topic for topic in wanted if searches[topic].is_done]
 

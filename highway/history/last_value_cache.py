@@ -11,14 +11,16 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Mapping
 from contextlib import aclosing
 from dataclasses import replace
+from itertools import dropwhile
 from typing import NamedTuple
 
 from highway.broker import Broker
 from highway.broker.logs.feed import NO_LIMIT, Feed
+from highway.descriptions import Description
 from highway.readings.last_values import MAX_READINGS, RECENT_READINGS, LastValues
 from highway.readings.times import CLOCK_TOLERANCE_MS
 
-from .held import HeldSearch, search_held, sources_of
+from .held import HeldSearch, Part, parts_of, search_held
 from .recent import Recent, RecentSearch
 
 MAX_ROWS = 2000  # four of the largest pages
@@ -54,13 +56,26 @@ class _RowSearch(RecentSearch):
         self.hurried: set[bytes] = set()  # the topics whose search has ended because of the work
         self._all_fields = all_fields
 
-    def discovers(self, recent: Recent) -> bool:
+    def discovers(self, description: Description) -> bool:
         """Return whether a row also keeps the held values of fields that aren't described."""
-        return recent.description.only_changes and (self._all_fields or not recent.description.fields)
+        return description.only_changes and (self._all_fields or not description.fields)
+
+    def description_for(self, topic: bytes, recent: Recent) -> Description:
+        """Return how to read a topic's values. A held value in a log without fields is read as the alarm rules read it."""
+        if not recent.description.fields and (found := self._broker.logs.find(topic)) is not None:
+            present = self._core.description_of(found.log.name if isinstance(found, Feed) else found.name)
+            if present.only_changes and present.fields:
+                return present
+        return recent.description
+
+    def parts_from(self, topic: bytes, recent: Recent) -> list[Part]:
+        """Return the part with the newest message of a topic, and all older parts."""
+        parts = parts_of(self._broker.logs, topic, self.with_history)
+        return list(dropwhile(lambda part: part.source != recent.source or recent.offset not in part.offsets, parts))
 
     def _has_enough(self, topic: bytes, recent: Recent) -> bool:
         is_continued = topic in self.continued
-        if recent.last.has_described_values and not (is_continued and self.discovers(recent)):
+        if recent.last.has_described_values and not (is_continued and self.discovers(recent.description)):
             return True
         if is_continued and recent.description.only_changes:
             return recent.readings >= MAX_READINGS  # to stop earlier would lose the held values of the row
@@ -122,14 +137,17 @@ class LastValueCache:
         meaning = feed, self._core.description_of(log.name), len(log.gaps), clock_correction_ms
         return _Extent(feed, feed.visible_end, meaning)
 
-    def _is_valid(self, search: _RowSearch, row: _Row, extents: tuple[_Extent, ...]) -> bool:
+    def _is_valid(self, search: _RowSearch, topic: bytes, row: _Row, extents: tuple[_Extent, ...]) -> bool:
         if [one.meaning for one in row.extents] != [one.meaning for one in extents]:
             return False
-        if row.recent is None:
+        if row.recent is None or row.held is None:
             return True
+        description = row.held.last.description
+        if description != search.description_for(topic, row.recent):
+            return False
         log = search.backwards.log_of(row.recent.source)
         # A held value outlasts its message.
-        needed = row.recent.offset if row.recent.description.only_changes else row.recent.oldest_offset
+        needed = row.recent.offset if description.only_changes else row.recent.oldest_offset
         is_stored = log is not None and needed >= log.log_start_offset
         return is_stored and not row.recent.last.future  # such readings become values as time passes
 
@@ -139,7 +157,7 @@ class LastValueCache:
         """Return the rows of those topics for which it is enough to read the new messages."""
         by_ends: defaultdict[tuple[int, ...], set[bytes]] = defaultdict(set)
         for topic in topics:
-            if (known := self._rows.get(topic)) is not None and self._is_valid(search, known, extents):
+            if (known := self._rows.get(topic)) is not None and self._is_valid(search, topic, known, extents):
                 by_ends[tuple(one.end for one in known.extents)].add(topic)
         rows = {}
         for ends, names in by_ends.items():
@@ -147,7 +165,7 @@ class LastValueCache:
             offsets = {one.feed: range(end, one.end) for end, one in zip(ends, extents, strict=True)}
             changed = await search.run(offsets, names)
             for topic in names:
-                if (row := _updated(search, self._rows[topic], extents, changed.get(topic))) is not None:
+                if (row := _updated(search, topic, self._rows[topic], extents, changed.get(topic))) is not None:
                     rows[topic] = row
                 await search.backwards.turns.give_way()
         search.continued = ()
@@ -178,33 +196,42 @@ async def _new_rows(search: _RowSearch, extents: tuple[_Extent, ...], topics: se
     rows = dict.fromkeys(topics, _Row(extents))
     found = await search.run_with_histories({one.feed: range(one.end) for one in extents}, topics)
     for topic, recent in found.items():
-        rows[topic] = _new_row(search, extents, recent)
+        rows[topic] = _new_row(search, topic, extents, recent)
         await search.backwards.turns.give_way()
     return rows
 
 
-def _new_row(search: _RowSearch, extents: tuple[_Extent, ...], recent: Recent) -> _Row:
+def _new_row(search: _RowSearch, topic: bytes, extents: tuple[_Extent, ...], recent: Recent) -> _Row:
     last = recent.last
     last.conclude()
+    description = search.description_for(topic, recent)
     is_all_in_future = last.future > 0 and not last.fields
     # A row with future readings is made anew for each request.
-    discovery = MAX_READINGS if search.discovers(recent) and not last.future else 0
-    if not recent.description.only_changes or not (last.unsettled or discovery) or is_all_in_future:
+    discovery = MAX_READINGS if search.discovers(description) and not last.future else 0
+    if not description.only_changes or is_all_in_future:
         return _Row(extents, recent, HeldSearch(last, []))
-    sources = sources_of([one.feed for one in extents], recent.source.feed, search.with_history)
+    parts = search.parts_from(topic, recent)
+    # If the topic has left this log and returned, `last` lacks the changes that were stored elsewhere meanwhile.
+    if parts and (recent.oldest_offset not in parts[0].offsets or description != recent.description):
+        afresh = LastValues(description, last.horizon_ms)
+        return _Row(extents, recent, HeldSearch(afresh, parts, recent.offset + 1, discovery))
     # Of each block, the search has read only the newest readings.
     before = NO_LIMIT if recent.source.is_history else recent.stopped_at or 0
-    return _Row(extents, recent, HeldSearch(last, sources[sources.index(recent.source) :], before, discovery))
+    return _Row(extents, recent, HeldSearch(last, parts, before, discovery))
 
 
-def _updated(search: _RowSearch, row: _Row, extents: tuple[_Extent, ...], newer: Recent | None) -> _Row | None:
+def _updated(
+    search: _RowSearch, topic: bytes, row: _Row, extents: tuple[_Extent, ...], newer: Recent | None
+) -> _Row | None:
     """Return a row with the readings since it was made; None if these don't continue it."""
     if newer is None:
         return row._replace(extents=extents)
     if newer.stopped_at is not None:
-        return _new_row(search, extents, newer)
+        return _new_row(search, topic, extents, newer)
     if row.recent is None or row.held is None or row.recent.source != newer.source:
         return None
+    if len(extents) > 1 and (parts := search.parts_from(topic, newer)) and row.recent.offset not in parts[0].offsets:
+        return None  # the topic has been in another log meanwhile
     newer.last.conclude(row.held.last)
     newer.oldest_offset = row.recent.oldest_offset
     partial_readings = row.partial_readings

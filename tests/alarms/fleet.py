@@ -41,6 +41,9 @@ class Fleet:
         if self.rules.get((group, name)) == rule:
             return
         self.rules[group, name] = rule
+        self.set_model_rule(group, name, rule, now_ms)
+
+    def set_model_rule(self, group, name, rule, now_ms):
         for topic, model in self.models.items():
             model.note_edit()
             if topic.startswith(group):

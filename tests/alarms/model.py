@@ -351,6 +351,8 @@ class Topic:
 
     def edit(self, name, rule, now):
         if name not in self.fields:
+            if rule is None:
+                return
             self.fields[name] = Field(rule, self, self.sent[name])
             sample = self.page[name]
             if sample.reading and (self.only_changes or sample.reading in self.wills):

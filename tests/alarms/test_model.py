@@ -231,6 +231,45 @@ class NightsByArrival(Nights):
         super().compare_pages()
 
 
+class Moves(NightsByArrival):
+    """The operator also moves the doors between logs, and mistypes their filter, which sends them to the log `other`."""
+
+    def __init__(self, site, chance):
+        super().__init__(site, chance)
+        self.weights |= {self.move: 10, self.mistype: 8}
+
+    def move(self):
+        self.compare_alarms()
+        log = self.chance.choice(["door", "gate", "own"])
+        self.fleet.places["door"] = {"log": log, "per_topic": log == "own"}
+        self._apply_entries()
+
+    def mistype(self):
+        doors = [topic for topic in self.topics if topic.startswith("door")]
+        rules = {name: self.fleet.rules["door", name] for name in FIELDS}
+        self._set_filter("doors/+", dict.fromkeys(FIELDS))
+        for topic in self.chance.choices(doors, k=self.chance.randint(0, 4)):
+            self.site.harness.advance(10)
+            self._report(topic)
+        self._set_filter("door/+", rules)
+
+    def _set_filter(self, topic_filter, rules):
+        """Edit the doors' filter. To the model, that removes or adds their rules."""
+        self.compare_alarms()
+        self.fleet.places["door"]["topic"] = topic_filter
+        for name, rule in rules.items():
+            self.fleet.set_model_rule("door", name, rule, self.site.now_ms())
+        self._apply_entries()
+
+    def _apply_entries(self):
+        before = self.site.settings
+        self.site.reload(*self.fleet.entries())
+        if self.site.settings != before:
+            for model in self.fleet.models.values():
+                model.note_edit()
+        self.compare_alarms()
+
+
 class Backlogs(Campaign):
     """Loggers send lists of old readings, some late, while the rules and the logs change and the check is behind."""
 
@@ -305,7 +344,7 @@ def site(tmp_path, monkeypatch):
     ("campaign", "seed"),
     [
         (campaign, seed)
-        for campaign, count in ((Nights, 12), (NightsByArrival, 3), (Backlogs, 3))
+        for campaign, count in ((Nights, 12), (NightsByArrival, 3), (Moves, 4), (Backlogs, 3))
         for seed in seeds(count)
     ],
 )

@@ -19,7 +19,7 @@ from highway.history import backwards, last_value_cache
 from highway.history.last_value_cache import LastValueCache
 from highway.readings.quality import BAD
 from highway.readings.state import DATED, WILL
-from tests.alarms.cold_store import MINUTE_MS, Site, cold, shown
+from tests.alarms.cold_store import MINUTE_MS, Site, WatchedSite, cold, shown
 from tests.alarms.nights import SETTLE_S, Gateway, after, doors, minutes_of
 from tests.harness import packets
 from tests.harness.depth import seeds
@@ -261,3 +261,23 @@ def test_polls_continue_the_search_for_a_held_value_and_parse_no_message_twice(s
     for _ in range(2):
         page = shown(site, cache, "tank/1", "tank/2")
         assert (page["tank/1", "level"], page["tank/1", "flow"], len(parsed)) == ((5, True), (10_999, False), 1)
+
+
+@pytest.mark.parametrize("apply", [WatchedSite.reload, WatchedSite.kill])
+@pytest.mark.parametrize("is_check_behind", [False, True])
+def test_a_corrected_filter_evaluates_the_messages_in_the_other_log(tmp_path, apply, is_check_behind):
+    with asyncio.Runner() as runner:
+        site = WatchedSite(tmp_path, runner)
+        site.reload(doors({"for": "1s"}))
+        for name, value in ("front", b"closed"), ("back", b"open"), ("quiet", b"open"):
+            site.send(f"door/{name}", value)
+        assert len(after(site, 2)) == 2
+        apply(site, doors({"for": "1s"}, topic="doors/+"))
+        site.send("door/front", b"open")
+        site.send("door/back", b"closed")
+        if not is_check_behind:
+            assert after(site, 2) == [("ok", None)] * 2
+        apply(site, doors({"for": "1s"}))
+        site.alarms()
+        after(site, 2)
+        assert sorted(site.values.open) == [b"door/front", b"door/quiet"]

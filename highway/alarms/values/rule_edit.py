@@ -18,7 +18,7 @@ from highway.broker import Broker
 from highway.clock import END_OF_TIME_MS
 from highway.errors import StorageError
 from highway.history.backwards import Backwards
-from highway.history.held import HeldSearch, search_held, sources_of
+from highway.history.held import HeldSearch, parts_of, search_held
 from highway.history.running import feeds_with_history
 from highway.readings.last_values import FieldState, LastValues
 from highway.readings.state import ORIGIN, WILL
@@ -144,16 +144,21 @@ class RuleEdit:
             return None
         feeds = self._broker.logs.holding([topic_name])
         may_have_moved = feeds != {place.feed}
+        # After several edits in a row, a topic may have been in a log without rules, and still have its earlier samples.
+        may_have_returned = may_have_moved and len(self.epochs) > 2
         fields = tuple(
             rule.field
             for name, rule in place.entry.rules.items()
-            if rule in self._new or (may_have_moved and self._sensors.lacks_sample(topic_name, name))
+            if rule in self._new
+            or may_have_returned
+            or (may_have_moved and self._sensors.lacks_sample(topic_name, name))
         )
         if not fields:
             return None
         description = place.entry.description._replace(fields=fields)
         histories = self._with_history if description.only_changes else ()  # they don't tell wills from readings
-        search = HeldSearch(LastValues(description, END_OF_TIME_MS), sources_of(feeds, place.feed, histories))
+        parts = parts_of(self._broker.logs, topic_name, histories)
+        search = HeldSearch(LastValues(description, END_OF_TIME_MS), parts)
         if place.feed in feeds:  # the check brings the later messages, and in their order
             search.before = self.epochs[-1].position_in(place.feed, self._checkpoints.positions)
         return search
