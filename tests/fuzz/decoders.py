@@ -42,10 +42,10 @@ class SparkplugReader:
         self.format, self.offset = SparkplugFormat(section, core, "up", ["spBv1.0/#"]), 0
         self.format._births.progress["log"] = Progress([])
 
-    def unpack(self, topic, payload, after_ms=0):
+    def unpack(self, topic, payload, after_ms=0, *, is_retried=False):
         self.offset += 1
         topic_name = f"spBv1.0/g/{topic}".encode()
-        message = Message("log", self.offset, topic_name, payload, NOW_MS + after_ms)
+        message = Message("log", self.offset, topic_name, payload, NOW_MS + after_ms, is_retried)
         self.format._note(message, Arrival(after_ms), is_skipped=False)
         return self.format.unpack(message, MAX_PACKET)
 

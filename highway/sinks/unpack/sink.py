@@ -98,6 +98,11 @@ class UnpackSink(Sink):
         self._room.release_forgotten()
         return await super().retry()
 
+    def _sought(self, logs: list[str]) -> None:
+        super()._sought(logs)
+        if self._format is not None:
+            self._format.note_seek()
+
     def stopped_clocks(self) -> Collection[bytes]:
         """Return the topics whose values change while their timestamp doesn't."""
         return () if self._format is None else self._format.stopped_clocks()
@@ -167,7 +172,7 @@ class UnpackSink(Sink):
                 reader.hold(self, records[0][OFFSET])
                 records = reader.keep_below(positions.ordered_end(reader), records)
             await decoder.follow(source.feed, min(reader.next_offset, source.end), partial(self._is_skipped, records))
-            outcomes += await self._unpack(decoder, writer, reader.track, records)
+            outcomes += await self._unpack(decoder, writer, reader, records)
             if time.monotonic() >= turn_ends_at:  # the readings of one turn share a write
                 await asyncio.sleep(0)
                 turn_ends_at = time.monotonic() + _TURN_S
@@ -197,9 +202,10 @@ class UnpackSink(Sink):
         return f"{self.client_id}/{self._generations.name_at(commit_ms)}/{log}"
 
     async def _unpack(
-        self, decoder: Format, writer: UnpackWriter, track: SourceTrack, records: Sequence[Record]
+        self, decoder: Format, writer: UnpackWriter, reader: Reader, records: Sequence[Record]
     ) -> list[Outcome]:
         """Append the readings of some messages, in as many turns as that takes."""
+        track = reader.track
         topics = {record[TOPIC] for record in records if self._is_source[record[TOPIC]]}
         if self._core.devices.has_bundles and not self._core.devices.topics.keys() >= topics:
             await result_of(self._broker.dispatcher.note_bundles)  # for `_publisher_of`
@@ -214,7 +220,7 @@ class UnpackSink(Sink):
                     track.refusals.done(offset, topic_name)
                 continue
             origin = origin_for(flags, commit_ms, properties)
-            message = Message(track.source.name, offset, topic_name, payload, origin.time_ms)
+            message = Message(track.source.name, offset, topic_name, payload, origin.time_ms, reader is track.retry)
             if self._timeouts.by_node:
                 expired = self._timeouts.expired_before(decoder.node_of(topic_name), offset, origin.arrival(commit_ms))
                 await self._expire(decoder, writer, expired)

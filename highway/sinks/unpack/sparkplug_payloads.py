@@ -103,13 +103,13 @@ def parse_payload(data: bytes) -> Any:
 
 
 def metrics_in(payload: Any, names: dict[int, str], *, with_all: bool = False) -> Iterator[tuple[str | None, Any, int]]:
-    """Yield each metric with its name, and its time or 0. Raises UnfitError.
+    """Yield each metric with its name, and its own or its template's timestamp, or 0. Raises UnfitError.
 
     `names` has the names by alias; the name is None if it isn't known. The members of a template follow it, with names
     such as `motor/speed`; those of a template that is left out only `with_all`. The members of a historical template
     are historical too.
     """
-    for count, found in enumerate(_named(payload.metrics, names, "", payload.timestamp, 0, with_all=with_all), 1):
+    for count, found in enumerate(_named(payload.metrics, names, "", 0, 0, with_all=with_all), 1):
         if count > MAX_METRICS:
             raise UnfitError(_TOO_MANY)
         yield found

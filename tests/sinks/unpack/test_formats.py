@@ -229,3 +229,10 @@ def test_a_birth_without_room_is_shown_and_ends_the_one_before(node, monkeypatch
     node.unpack("DBIRTH/n/d", payload(metric("x" * 900, INT16, 1, alias=1)))
     assert "birth certificates exceed" in node.format.trouble()
     assert "no birth certificate" in node.unpack("DDATA/n/d", payload(metric(None, INT16, 2, alias=1))).reason
+
+
+def test_an_ndeath_leaves_out_a_device_that_is_offline_already():
+    reader = SparkplugReader()
+    for topic in "NBIRTH/n", "DBIRTH/n/retired", "DBIRTH/n/pump", "DDEATH/n/retired":
+        reader.unpack(topic, payload(bd_seq=0))
+    assert readings_of(reader.unpack("NDEATH/n", payload(bd_seq=0))) == [("out/n", OFFLINE), ("out/n/pump", OFFLINE)]

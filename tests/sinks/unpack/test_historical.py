@@ -5,8 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.fuzz.decoders import SparkplugReader
 from tests.harness.broker_process import wait_until
-from tests.harness.sparkplug import INT16, TEMPLATE, field, metric
+from tests.harness.sparkplug import INT16, TEMPLATE, field, metric, payload
 from tests.sinks.unpack.conftest import ask, stored, unpacked
 from tests.sinks.unpack.edge_node import PLANT, EdgeNode
 
@@ -47,3 +48,48 @@ def test_only_entries_with_arrival_ignore_historical_values(new_broker, alarm_ti
     assert stored(broker)["out/n/d"][-1] == {"p": 8, "q": 9, "time": start_ms + 300}
     chart = ask(broker, "history?topic=out/n/d&field=p")
     assert [point["value"] for point in chart] == [1, *[7] * 200, 8]
+
+
+def live(time_ms):
+    return metric("p", INT16, 1, time=time_ms)
+
+
+def old(time_ms):
+    return live(time_ms) + HISTORICAL
+
+
+BIRTH = payload(live(50), time=100)
+
+
+@pytest.mark.parametrize(
+    ("birth", "messages", "are_marked"),
+    [
+        (BIRTH, [payload(old(99), old(100), old(101), old(200), old(201), time=200)], [True, True, False, False, True]),
+        (BIRTH, [payload(old(160), old(150), time=200)], [False, False]),
+        (BIRTH, [payload(live(150)), payload(old(150), old(151), time=200)], [True, False]),
+        (BIRTH, [payload(old(150), time=200), payload(old(140), time=200)], [True]),
+        (BIRTH, [payload(old(140), live(150), time=200)], [True, False]),
+        # One of the timestamps is unknown.
+        (payload(live(50)), [payload(old(150), time=200)], [True]),
+        (payload(old(50), time=100), [payload(old(150), time=200)], [True]),
+        (BIRTH, [payload(live(None)), payload(old(150), time=200)], [True]),
+        (BIRTH, [payload(old(150))], [True]),
+        (BIRTH, [payload(old(None), time=200)], [True]),
+    ],
+    ids=lambda _: "",
+)
+def test_a_historical_value_is_live_only_if_all_timestamps_prove_it(birth, messages, are_marked):
+    reader = SparkplugReader()
+    reader.unpack("NBIRTH/n", birth)
+    *_, last = (reader.unpack("NDATA/n", message) for message in messages)
+    assert [bool(reading.marks) for reading in last.readings] == are_marked
+
+
+@pytest.mark.parametrize("cause", ["seek", "retry"])
+def test_a_message_out_of_order_keeps_its_marks(cause):
+    reader = SparkplugReader()
+    reader.unpack("NBIRTH/n", BIRTH)
+    if cause == "seek":
+        reader.format.note_seek()
+    (reading,) = reader.unpack("NDATA/n", payload(old(150), time=200), is_retried=cause == "retry").readings
+    assert reading.marks

@@ -58,8 +58,10 @@ class Reference:
             self.born.add(device)
             self.left_s.pop(device, None)
             self.states[device].append(True)
-        else:
-            self.die([one for one in self.born | self.left_s.keys() if device in ("", one)])
+        elif kind == "NDEATH":
+            self.die([one for one, found in self.states.items() if found[-1]])
+        elif device in self.born or device in self.left_s:
+            self.die([device])
 
     def wait(self, seconds):
         self.left_s = {device: left - seconds for device, left in self.left_s.items()}
