@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from highway.broker.devices import is_retained_deletion
-from highway.broker.extensions.bridge_properties import FLAG_WILL, is_will, original_time_ms, unpacked_time_ms
+from highway.broker.extensions.bridge_properties import FLAG_WILL, IS_LATE, is_will, original_time_ms, unpacked_time_ms
 from highway.descriptions import Description
 from highway.storage import Columns, Record
 
@@ -97,7 +97,7 @@ def _origins(readings: Columns, dated: int) -> list[int]:
 def _origin(flags: int, properties: bytes, dated: int) -> int:
     origin = WILL if is_will(flags, properties) else dated
     if unpacked_time_ms(flags, properties):
-        return origin | FORWARDED | UNPACKED
+        return origin | UNPACKED | (FORWARDED if IS_LATE in properties else 0)
     return origin | FORWARDED if original_time_ms(flags, properties) else origin
 
 

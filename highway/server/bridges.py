@@ -44,6 +44,9 @@ class Bridges:
     async def configure(self, bridges: Mapping[str, BridgeSection], sinks: Mapping[str, SinkSection]) -> None:
         """Start, change and stop bridges. Those with the same settings stay connected, and all keep their positions."""
         sections: dict[str, BridgeSection | SinkSection] = {**bridges, **sinks}
+        self._broker.core.devices.relay_filters = {
+            self.client_id_of(name): sink.unpack.topic_filters for name, sink in sinks.items() if sink.unpack
+        }
         if self._is_isolated:
             if sections:
                 logger.info("not started because of --isolated: %s", ", ".join(sections))

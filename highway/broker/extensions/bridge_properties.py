@@ -58,6 +58,7 @@ ALARM_PREFIX = "alarms"
 FLAG_COPIED_TRAIL = 0b0010_0000
 FLAG_WILL = 0b0100_0000  # record flag: this broker published the message as a client's Last Will
 IS_WILL = user_property("highway-will", "1")
+IS_LATE = user_property("highway-late", "1")  # an unpacked reading whose topic may already have a newer one
 # The producer of a retained message that a bridge sends again, because the other broker may have lost it.
 RESTORING = "$retained"
 HAS_QOS_0 = user_property(QOS, "0")

@@ -1,16 +1,39 @@
-"""Keep the readings of one message in timestamp order for entries with `alarm_time: arrival`.
+"""Keep the order of a topic's readings recognisable once each is a message of its own.
 
-Each reading becomes a message of its own, and the last one is current. Afterwards, nothing shows that they came together.
+The last stored reading is current. So the readings of one message are sorted for entries with `alarm_time: arrival`, and
+a reading that a newer source message may have overtaken is marked. Commit times decide that, because they never decrease.
 """
 
 from collections import defaultdict
 from collections.abc import Callable
 
+from highway.broker.core import Core
+from highway.broker.devices import MAX_TOPICS
+from highway.broker.extensions.bridge_properties import IS_LATE
 from highway.descriptions import Description
 from highway.readings.decoding import parse_payloads, timestamps_in
 
+from .origins import Origin
 from .readings import Kind
 from .writer import Routed
+
+
+class LateReadings:
+    """Finds the readings that one sink stores out of order, as after a retry or a seek."""
+
+    def __init__(self, core: Core) -> None:
+        self._newest_ms = core.devices.unpacked_ms
+        self._started_ms = core.time.now_ms()  # an earlier run or another node may have unpacked up to this time
+
+    def mark(self, routed: list[Routed], origin: Origin, commit_ms: int) -> None:
+        """Mark the late readings of a source message in place. Forwarded ones need no mark: their gateway orders them."""
+        newest_ms = self._newest_ms
+        for row, (route, reading) in enumerate(routed):
+            known_ms = newest_ms.get(reading.topic_name, 0)
+            if known_ms <= commit_ms and self._started_ms <= commit_ms and (known_ms or len(newest_ms) < MAX_TOPICS):
+                newest_ms[reading.topic_name] = commit_ms
+            elif not origin.is_forwarded:
+                routed[row] = route, reading._replace(marks=reading.marks + IS_LATE)
 
 
 def sort_by_timestamp(routed: list[Routed], description_of: Callable[[str], Description], arrival_ms: int) -> None:

@@ -35,7 +35,7 @@ from highway.sinks.sink import Sink
 from highway.storage import Record
 
 from .formats import format_of
-from .order import sort_by_timestamp
+from .order import LateReadings, sort_by_timestamp
 from .origins import Origin, origin_of
 from .readings import Format, Message, UnfitError, Unpacked
 from .room import Room
@@ -75,6 +75,7 @@ class UnpackSink(Sink):
         self._format: Format | None = None  # until the sink runs, because its library may be missing
         self._room = Room(broker.core.devices, section.unpack)
         self._timeouts = Timeouts(self.positions, name)
+        self._late = LateReadings(broker.core)
         self._expired: set[Timeout] = set()  # in this round
         self._is_source = TopicCache(MAX_CACHED_TOPICS, self._has_readings)
         self._reported_at = -_REPORT_S
@@ -229,6 +230,7 @@ class UnpackSink(Sink):
                 self._timeouts.start(decoder.node_of(topic_name), message, origin.arrival(commit_ms), origin)
             routed = self._route(unpacked)
             sort_by_timestamp(routed, self._core.description_of, origin.time_ms or commit_ms)
+            self._late.mark(routed, origin, commit_ms)
             is_new = writer.add(family_at(commit_ms), offset, routed, origin, self._publisher_of(topic_name, origin))
             is_refused, is_repeated = bool(unpacked.reason) and not routed, bool(routed) and not is_new
             outcomes.append(
@@ -255,7 +257,9 @@ class UnpackSink(Sink):
             # The message's own readings have used its offset as their sequence, so these need another producer.
             family = f"{self._family(timeout.log, timeout.commit_ms)}/timeout"
             writer.flush()
-            writer.add(family, timeout.offset, self._route(unpacked), timeout.origin, self.client_id)
+            routed = self._route(unpacked)
+            self._late.mark(routed, timeout.origin, timeout.commit_ms)
+            writer.add(family, timeout.offset, routed, timeout.origin, self.client_id)
             writer.flush()
             await asyncio.sleep(0)
 
