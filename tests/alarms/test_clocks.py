@@ -233,8 +233,8 @@ def test_an_absent_gateway_is_urgent_once_an_urgent_alarm_is_overdue(site):
     gateway.forward("door/1", b'{"value": "open", "leak": "wet"}')
     assert after(site, SETTLE_S) == []
     gateway.client.drop()
-    assert (after(site, 900), absent()) == ([], (["site7"], []))
-    assert (after(site, 900), absent()) == ([], ([], ["site7"]))
+    assert (after(site, 900), absent()) == ([], ({"site7": [b"door/1"]}, {}))
+    assert (after(site, 900), absent()) == ([], ({}, {"site7": [b"door/1"]}))
 
 
 def test_a_search_that_stops_in_a_backlog_is_incomplete_until_a_live_reading_comes(site, monkeypatch):

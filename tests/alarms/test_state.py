@@ -183,10 +183,10 @@ def test_a_gateway_is_reported_while_a_pending_alarm_behind_it_is_overdue(site):
         gateway = Gateway(site, name)
         gateway.forward(f"door/{name}", value)
         gateway.client.drop()
-    assert (after(site, 899), site.values.absent_gateways()) == ([], [])
-    assert (after(site, 2), site.values.absent_gateways()) == ([], ["site7"])
+    assert (after(site, 899), site.values.absent_gateways()) == ([], {})
+    assert (after(site, 2), site.values.absent_gateways()) == ([], {"site7": [b"door/site7"]})
     Gateway(site)
-    assert (after(site, SETTLE_S), site.values.absent_gateways()) == ([("equals", "open")], [])
+    assert (after(site, SETTLE_S), site.values.absent_gateways()) == ([("equals", "open")], {})
 
 
 @pytest.mark.parametrize("keys", [{}, {"per_topic": True}])

@@ -19,6 +19,8 @@ class Finding(NamedTuple):
     log: str | None = None
     when_ms: int | None = None  # Unix time
     text_to_tell: str = ""  # if a notification needs another text
+    # If it stands for alarms, only the sinks that subscribe to one of their topics are notified. None means all sinks.
+    alarm_topics: tuple[bytes, ...] | None = None
 
     @property
     def all_clear(self) -> str:

@@ -38,8 +38,9 @@ class Health:
             Kind.STUCK_CLIENT: lambda: subscribers.stuck(self._broker),
             Kind.SUBSCRIBER_BEHIND: self.backlogs.findings,
             Kind.OPEN_ALARM: lambda: sensors.open_alarms(monitor),
-            Kind.GATEWAY_ABSENT: lambda: sensors.absent_gateways(monitor, Kind.GATEWAY_ABSENT),
+            # The urgent kind comes first, because a sink gets only the first finding about a gateway that concerns it.
             Kind.GATEWAY_ABSENT_URGENT: lambda: sensors.absent_gateways(monitor, Kind.GATEWAY_ABSENT_URGENT),
+            Kind.GATEWAY_ABSENT: lambda: sensors.absent_gateways(monitor, Kind.GATEWAY_ABSENT),
             Kind.UNCHECKED: lambda: sensors.unchecked(monitor, sparkplug.logs_awaiting_rebirth(reloader)),
             Kind.REBIRTH_NEEDED: lambda: sparkplug.needed_rebirths(reloader),
             Kind.STOPPED_CLOCK: lambda: sparkplug.stopped_clocks(reloader),

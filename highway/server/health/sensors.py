@@ -7,7 +7,9 @@ from itertools import islice
 from highway.alarms.gateways import GatewayAlarms
 from highway.alarms.kinds import describe_alarm
 from highway.alarms.monitor import Monitor
+from highway.alarms.mutes import MutedSensors
 from highway.alarms.values.check import ValueAlarms
+from highway.broker.access.authorisation import ALARMS
 from highway.log_lines import printable, rfc3339
 
 from .finding import MAX_NAMED, Finding, short_name
@@ -48,9 +50,12 @@ def unchecked(monitor: Monitor, incomplete_logs: Container[str]) -> Iterator[Fin
 def absent_gateways(monitor: Monitor, kind: Kind) -> Iterator[Finding]:
     """Yield the gateways whose absence keeps an alarm from firing. The finding stands for it, so it is as urgent."""
     alarm = "an urgent alarm" if kind.row.is_urgent else "a pending alarm"
-    for name in map(short_name, monitor.values.absent_gateways(urgent=kind.row.is_urgent)):
+    muted = MutedSensors(monitor.board.mutes.current())
+    for gateway, topics in sorted(monitor.values.absent_gateways(urgent=kind.row.is_urgent).items()):
+        name = short_name(gateway)
         text = f"Gateway {name} is not connected, and {alarm} behind it is overdue; see the Sensors page"
-        yield Finding(kind, text, name)
+        alarm_topics = tuple(ALARMS + topic for topic in topics if not muted.until_ms(topic))
+        yield Finding(kind, text, name, alarm_topics=alarm_topics)
 
 
 def silent(monitor: Monitor) -> Iterator[Finding]:

@@ -31,6 +31,8 @@ class Listener(Protocol):
     name: str
     remind_ms: int | None
 
+    def subscribes_to(self, topic_name: bytes) -> bool: ...
+
     def tell(self, sentence: str, *, urgent: bool, on_sent: Callable[[], None] = ...) -> None: ...
 
 
@@ -74,19 +76,19 @@ class Troubles:
 
     def update(self, found: Iterable[Finding], listeners: Listeners, now: float, sender: str) -> None:
         """Send what is due. A listener with a new key also learns of the broker's problems that are already open."""
-        current: dict[str, Finding] = {}
+        current: dict[str, list[Finding]] = {}
         for finding in found:
-            current.setdefault(finding.all_clear, finding)
+            current.setdefault(finding.all_clear, []).append(finding)
         for all_clear, (ended_at, _) in list(self._ended.items()):
             if now - ended_at >= FORGET_S and all_clear not in self._open:
                 del self._ended[all_clear]
 
-        for all_clear, finding in current.items():
-            trouble = self._open.setdefault(all_clear, Trouble(finding, began_at=now))
-            trouble.finding = finding
+        for all_clear, findings in current.items():
+            trouble = self._open.setdefault(all_clear, Trouble(findings[0], began_at=now))
+            trouble.finding = findings[0]
             trouble.gone_at = None
             if self._is_due(trouble, now):
-                self._notify(trouble, listeners, now, sender)
+                self._notify(trouble, findings, listeners, now, sender)
 
         for all_clear in [all_clear for all_clear in self._open if all_clear not in current]:
             self._note_absence(self._open[all_clear], listeners, now, sender)
@@ -97,10 +99,12 @@ class Troubles:
             return False
         return row.notify_after_s is not None and now - trouble.began_at >= row.notify_after_s
 
-    def _notify(self, trouble: Trouble, listeners: Listeners, now: float, sender: str) -> None:
-        finding = trouble.finding
-        row = finding.kind.row
+    def _notify(self, trouble: Trouble, findings: list[Finding], listeners: Listeners, now: float, sender: str) -> None:
         for key, listener in listeners.items():
+            finding = next((one for one in findings if _concerns(one, listener)), None)
+            if finding is None:
+                continue
+            row = finding.kind.row
             text = finding.text_to_tell or finding.text
             told_at = trouble.told.get((key, row.level, row.is_urgent), trouble.delivered.get(listener.name))
             if told_at is not None:
@@ -137,13 +141,17 @@ class Troubles:
 
     def _send_all_clear(self, trouble: Trouble, listeners: Listeners, sentence: str) -> None:
         told = {key for key, _, _ in trouble.told}
-        was_urgent = trouble.finding.kind.row.is_urgent or any(is_urgent for _, _, is_urgent in trouble.told)
+        told_urgently = {key for key, _, is_urgent in trouble.told if is_urgent}
         for key, listener in listeners.items():
             if key in told or listener.name in trouble.delivered:
-                listener.tell(sentence, urgent=was_urgent)
+                listener.tell(sentence, urgent=key in told_urgently)
         if trouble.delivered and self._store is not None:
             trouble.delivered.clear()
             self._store(trouble)
+
+
+def _concerns(finding: Finding, listener: Listener) -> bool:
+    return finding.alarm_topics is None or any(map(listener.subscribes_to, finding.alarm_topics))
 
 
 def _remind_s(listener: Listener, *, is_urgent: bool) -> float:

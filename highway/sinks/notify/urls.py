@@ -20,6 +20,7 @@ from highway.config.secret_files import SecretError
 from highway.config.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.policy import Backoff
+from highway.mqtt.topics import matches
 from highway.sinks.sink import TargetError
 from highway.tasks import Tasks
 
@@ -124,6 +125,9 @@ class Urls:
         """The URLs that can't be loaded or whose last attempt has failed, and their file if it can't be read."""
         failures = (self._file_failure, *(url.failure for url in self.current))
         return [failure for failure in failures if failure is not None]
+
+    def subscribes_to(self, topic_name: bytes) -> bool:
+        return any(matches(topic_filter.encode(), topic_name) for topic_filter in self.section.topics)
 
     def tell(self, sentence: str, *, urgent: bool, on_sent: Callable[[], None] = lambda: None) -> None:
         """Send a sentence to all URLs, and call `on_sent` when each has it. An urgent one doesn't wait for others."""

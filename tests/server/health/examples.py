@@ -432,7 +432,8 @@ def silent_topic(site):
 def gateway_absent(site):
     site.start(topics=[WITH_ALARM])
     with site.patched(
-        "highway.alarms.values.holding.HeldValues.absent_gateways", lambda *_, urgent: [] if urgent else ["site7"]
+        "highway.alarms.values.holding.HeldValues.absent_gateways",
+        lambda *_, urgent: {} if urgent else {"site7": [b"meter/1"]},
     ):
         yield "Gateway site7 is not connected"
 
@@ -441,7 +442,8 @@ def gateway_absent(site):
 def gateway_absent_with_urgent_alarm(site):
     site.start(topics=[WITH_ALARM])
     with site.patched(
-        "highway.alarms.values.holding.HeldValues.absent_gateways", lambda *_, urgent: ["site7"] if urgent else []
+        "highway.alarms.values.holding.HeldValues.absent_gateways",
+        lambda *_, urgent: {"site7": [b"meter/1"]} if urgent else {},
     ):
         yield "Gateway site7 is not connected, and an urgent alarm"
 

@@ -196,3 +196,25 @@ def test_a_broker_whose_disk_fails_says_so_before_it_stops(tmp_path, web, monkey
         broker.__exit__()
     (sentence,) = told(web, "night")
     assert sentence.startswith("The broker has to stop, so it accepts no messages")
+
+
+@pytest.mark.slow
+def test_the_alert_for_a_postponed_alarm_goes_to_the_sinks_of_that_alarm(site):
+    def sink(name, customer, **keys):
+        return name, notify(site.folder, site.web, name, topics=[f"$highway/alarms/{customer}/#"], **keys)
+
+    def overdue(*_, urgent):
+        return {"mall": [b"clinic/door", b"muted/door"] if urgent else [b"shop/door"]}
+
+    sinks = dict([sink(name, name) for name in ("bakery", "shop", "muted")])
+    sinks |= [sink(f"{name}-phone", name, only="urgent") for name in ("clinic", "shop")]
+    site.start(sinks=sinks)
+    site.command("alarms", "mute", "muted/#", "--for", "1h")
+    with site.patched("highway.alarms.values.check.ValueAlarms.absent_gateways", overdue):
+        wait_until(lambda: site.mails("an urgent alarm"))
+    wait_until(lambda: site.mails("no longer holds up"))
+    site.stop()  # sends what still waits
+
+    got = {name: [line for line in told(site.web, name) if "mall" in line] for name in ("mail", *sinks)}
+    assert {name: len(lines) for name, lines in got.items() if lines} == {"mail": 2, "shop": 2, "clinic-phone": 2}
+    assert "a pending alarm" in got["shop"][0]
