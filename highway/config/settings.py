@@ -25,7 +25,7 @@ from highway.config.other_log import (
     other_entry,
     warn_of_unused_limits,
 )
-from highway.config.problems import sorted_lines
+from highway.config.problems import Mark, sorted_lines
 from highway.config.schema import ConfigFile, LogKeys, TopicSection
 from highway.config.text_files import TextFileError, read_bytes
 from highway.config.topic_entries import OTHER_FILTER, OTHER_LOG, log_name
@@ -55,6 +55,7 @@ class Settings:
     warnings: tuple[str, ...] = ()
     digests: Mapping[Path, str] = field(default_factory=dict, compare=False)  # of every file that was read
     http_tokens: HttpTokens = field(default_factory=HttpTokens)
+    entry_marks: Mapping[str, Mark] = field(default_factory=dict, compare=False)  # by the filter of a topic entry
 
 
 def digests_of(paths: Iterable[Path]) -> dict[Path, str]:
@@ -87,7 +88,9 @@ def load_settings(model: ConfigFile, document: Document, auth: AuthSettings) -> 
     tokens = read_tokens(file.http)
     token_files = [token.path for token in (tokens.full, tokens.read_only) if token is not None]
     digests = digests_of([*document.files, *tls, *passwords, *token_files, *plugin_files])
-    return replace(settings, warnings=tuple(sorted_lines(document.warnings)), digests=digests, http_tokens=tokens)
+    marks = {entry.topic: document.mark_of(("topics", number)) for number, entry in enumerate(model.topics)}
+    warnings = tuple(sorted_lines(document.warnings))
+    return replace(settings, warnings=warnings, digests=digests, http_tokens=tokens, entry_marks=marks)
 
 
 def _completed(model: ConfigFile, folder: Path, auth: AuthSettings) -> ConfigFile:

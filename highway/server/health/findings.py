@@ -14,6 +14,7 @@ from highway.tasks import Regular
 from . import broker_faults, configuration, forwarders, losses, redundancy, sensors, sparkplug, subscribers
 from .disk import Disk
 from .finding import Finding
+from .hidden_rules import HiddenRules
 from .kinds import Kind
 from .timestamps import Timestamps
 
@@ -31,6 +32,7 @@ class Health:
         self._broker = reloader.broker
         self.backlogs = subscribers.Backlogs(reloader.broker)
         self._timestamps = Timestamps(reloader.broker)
+        self._hidden_rules = HiddenRules(reloader)
         self._roster: Roster | None = None
         self._timer: Regular | None = None
         # These sources pass all clients or sensors. Each yields one kind, and runs only when that kind is asked for.
@@ -41,7 +43,7 @@ class Health:
             # The urgent kind comes first, because a sink gets only the first finding about a gateway that concerns it.
             Kind.GATEWAY_ABSENT_URGENT: lambda: sensors.absent_gateways(monitor, Kind.GATEWAY_ABSENT_URGENT),
             Kind.GATEWAY_ABSENT: lambda: sensors.absent_gateways(monitor, Kind.GATEWAY_ABSENT),
-            Kind.UNCHECKED: lambda: sensors.unchecked(monitor, sparkplug.logs_awaiting_rebirth(reloader)),
+            Kind.UNCHECKED: self._unchecked,
             Kind.REBIRTH_NEEDED: lambda: sparkplug.needed_rebirths(reloader),
             Kind.STOPPED_CLOCK: lambda: sparkplug.stopped_clocks(reloader),
             Kind.UNDATED: self._timestamps.findings,
@@ -84,6 +86,10 @@ class Health:
     def as_json(self, readers: list[dict[str, Any]] | None = None) -> list[dict[str, Any]]:
         """Return the list as `attention` of the API."""
         return [finding.as_json() for finding in self.findings(readers)]
+
+    def _unchecked(self) -> Iterator[Finding]:
+        yield from sensors.unchecked(self.monitor, sparkplug.logs_awaiting_rebirth(self._reloader))
+        yield from self._hidden_rules.findings()
 
     def _quick_findings(self) -> Iterator[Finding]:
         """Yield the findings of the sources that are cheap enough for every few seconds, even in a large fleet."""
