@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from highway.broker.devices import is_retained_deletion
 from highway.broker.extensions.bridge_properties import FLAG_WILL, IS_LATE, is_will, original_time_ms, unpacked_time_ms
+from highway.broker.message import FLAG_PUBLISHER, split_publisher
 from highway.descriptions import Description
 from highway.storage import Columns, Record
 
@@ -96,7 +97,9 @@ def _origins(readings: Columns, dated: int) -> list[int]:
 
 def _origin(flags: int, properties: bytes, dated: int) -> int:
     origin = WILL if is_will(flags, properties) else dated
-    if unpacked_time_ms(flags, properties):
+    # A Sparkplug death is no sign of life, so its properties begin with an empty publisher.
+    block = split_publisher(flags, properties)[1] if flags & FLAG_PUBLISHER else properties
+    if unpacked_time_ms(flags, block):
         return origin | UNPACKED | (FORWARDED if IS_LATE in properties else 0)
     return origin | FORWARDED if original_time_ms(flags, properties) else origin
 

@@ -1,5 +1,6 @@
 """Unpacked devices have the alarms of their last state, however the operator moves their topics and renames their sink."""
 
+import math
 import random
 
 import pytest
@@ -79,16 +80,17 @@ class Plant:
 
     def compare(self):
         def open_alarms():
-            self.site.pass_time(2)  # a longer step would count as an outage
+            self.site.pass_time(5)
             self.site.call(self.site.health.monitor.values._wake.set)
             return {(one["topic"][-1], one["field"]) for one in ask(self.site, "alarms")["alarms"]}
 
         expected = {alarm for alarm, is_wrong in self.is_wrong.items() if is_wrong}
-        wait_until(lambda: open_alarms() == expected, every=0.02, what=f"the alarms {expected}")
+        wait_until(lambda: open_alarms() == expected, every=0.1, what=f"the alarms {expected}")
 
 
 @pytest.mark.parametrize("seed", seeds(2))
-def test_alarms_survive_moved_topics_and_renamed_sinks(site, seed):
+def test_alarms_survive_moved_topics_and_renamed_sinks(site, seed, monkeypatch):
+    monkeypatch.setattr("highway.broker.operations.broker_uptime.BREAK_S", math.inf)  # a clock step is no outage
     plant = Plant(site, seed)
     steps = [plant.rename_the_sink, plant.move, plant.mistype] * 2 + [plant.remove_the_sink]
     plant.chance.shuffle(steps)

@@ -106,6 +106,7 @@ def test_the_will_of_an_earlier_connection_does_not_end_a_node_and_its_devices(n
     late = node.unpack("NDEATH/n", payload(bd_seq=4))
     assert (late.readings, late.reason) == ([], "")
     assert readings_of(node.unpack("DDEATH/n/d", payload(seq=2))) == [("out/n/d", OFFLINE)]
+    node.unpack("DBIRTH/n/d", payload(seq=3))
     assert readings_of(node.unpack("NDEATH/n", payload(bd_seq=5))) == [("out/n", OFFLINE), ("out/n/d", OFFLINE)]
 
 

@@ -1,6 +1,7 @@
 """Historical Sparkplug values are charted. With `alarm_time: arrival`, they are neither current nor evaluated."""
 
 import time
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
@@ -76,7 +77,7 @@ BIRTH = payload(live(50), time=100)
         (BIRTH, [payload(old(150))], [True]),
         (BIRTH, [payload(old(None), time=200)], [True]),
     ],
-    ids=lambda _: "",
+    ids=count(),
 )
 def test_a_historical_value_is_live_only_if_all_timestamps_prove_it(birth, messages, are_marked):
     reader = SparkplugReader()
