@@ -86,10 +86,17 @@ def _selection(options: Options) -> str:
     """Return the flags that --remove has to repeat. An age such as `30d` is shown as the time that it means now."""
     flags = [f"--where {shlex.quote(f'{column}={value}')}" for column, value in options.conditions]
     if options.period.from_ms:
-        flags.append(f"--from {rfc3339(options.period.from_ms)}")
+        flags.append(f"--from {_as_flag(options.period.from_ms)}")
     if options.period.until_ms != NO_END:
-        flags.append(f"--until {rfc3339(options.period.until_ms)}")
+        flags.append(f"--until {_as_flag(options.period.until_ms)}")
     return " ".join(flags)
+
+
+def _as_flag(time_ms: int) -> str:
+    try:
+        return rfc3339(time_ms)
+    except OverflowError:  # after the year 9999
+        return f"@{time_ms}"
 
 
 def preview_lines(preview: Row) -> Iterator[str]:
@@ -187,8 +194,8 @@ def _notes_on_rows(file: CheckedFile, plan: Plan) -> Iterator[str]:
             yield f"the header says {quoted(label)}, but the times are read in {layout.file_zone.zone}; check --time-zone"
     if file.without_values:
         yield f"left out: {counted(file.without_values, 'row')} with a time but no value"
-    if file.row_filter.rejected_rows:
-        yield f"left out: {counted(file.row_filter.rejected_rows, 'row')} that --where doesn't select"
+    if rejected := file.row_filter.rejected_rows:
+        yield f"left out by --where: {counted(rejected, 'row')}; {file.row_filter.seen_values}"
     if file.outside_period:
         yield f"left out: {counted(file.outside_period, 'row')} outside --from and --until"
     if lines := [line for sensor in file.sensors.values() for line in sensor.hours.undecided]:

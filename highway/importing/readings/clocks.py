@@ -1,6 +1,7 @@
 """Read the time of day in a timestamp, by the same rules with and without --time-format."""
 
 import re
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta, tzinfo
 from functools import lru_cache
 from itertools import product
@@ -18,7 +19,7 @@ CLOCK = re.compile(
     re.IGNORECASE,
 )
 _HALF = re.compile(r"[ap]\.m\.?|[ap]m?", re.IGNORECASE)
-_WORD = re.compile(r"[a-z]+", re.IGNORECASE)
+_WORD = re.compile(r"UTC|GMT|[a-z]+?(?=UTC|GMT|[^a-z]|$)", re.IGNORECASE)
 _OFFSET = re.compile(r"(?:(?:UTC|GMT) ?)?[+-][\d:]{1,5}", re.IGNORECASE)
 _ISO_HOUR_24 = re.compile(r"(?<=\d[T ])24")
 _CODE = re.compile("%.")
@@ -72,6 +73,9 @@ def read_with_pattern(text: str, pattern: str) -> Timestamp:
     `strptime` rejects `24:00` and `1:30p`, ignores %p beside %H, and discards %Z. So each part of the text that could be
     one of these is tried as a literal in the pattern, and the parts that fit are interpreted here.
     """
+    if "%p" not in pattern and "%Z" not in pattern:
+        with suppress(ValueError):  # the search below gives the same result, but takes twice as long
+            return datetime.strptime(text, pattern), None  # noqa: DTZ007  `FileZone` adds the zone
     codes = _CODE.findall(pattern)
     halves = _candidates(_HALF, text) if "%p" in codes else [""]
     zones = _candidates(_WORD, text) + _candidates(_OFFSET, text) if "%Z" in codes else [""]

@@ -67,5 +67,9 @@ class RowFilter:
         for name, _ in self._conditions:
             if name not in self._columns:
                 return missing_column(quoted(name), last_row, "write --where COLUMN=VALUE")
-        seen = "; ".join(f"column {quoted(column)} has {values}" for column, values in self._seen.items())
-        return UnusableFileError("no row matches --where", seen)
+        return UnusableFileError("no row matches --where", self.seen_values)
+
+    @property
+    def seen_values(self) -> str:
+        """The first values of each compared column, which reveal a misspelling in the flag or in the file."""
+        return "; ".join(f"column {quoted(column)} has {values}" for column, values in self._seen.items())

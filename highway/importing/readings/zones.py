@@ -21,9 +21,9 @@ _OFFSET_IN_HEADER = re.compile(
     r"(?<![a-z])(UTC|GMT)(?![a-z])( ?[+-][01]?\d(:?[0-5]\d)?)?|(?<=[(\[])[+-][01]\d:?[0-5]\d(?=[)\]])", re.IGNORECASE
 )
 _NAME_IN_HEADER = re.compile(r"[a-z]+(?:/[\w+-]+)+|(?<=[(\[])\w{5,}(?=[)\]])", re.IGNORECASE)
-_ABBREVIATION = re.compile(r"(?<![a-z])(?:[a-z]{1,3}t|mes?z|msk|wib|wita)(?![a-z])", re.IGNORECASE)
+_ABBREVIATION = re.compile(r"(?<![a-z])(?:[a-z]{1,3}t|mes?z|msk|wib|wita)(?![a-z.]|-zeit)", re.IGNORECASE)
 # These have the shape of an abbreviation, but in a header they are ordinary words or just mean "local time".
-_NOT_A_ZONE = re.compile(r"DS?T|L[DS]?T|[TU]T|INT|LAST|TEXT|[Cc]at|[Ee]at|[Ii]st|[Mm]et|[Ww]es?t")
+_NOT_A_ZONE = re.compile(r"DS?T|L[DS]?T|[TU]T|INT|LAST|OUT|SENT|TEXT|[Cc]at|[Ee]at|[Ii]st|[Mm]et|[Ww]es?t")
 _GERMAN_ABBREVIATIONS = {"MEZ": "CET", "MESZ": "CEST"}
 _REFERENCE_YEAR = 2024  # the abbreviations in use during this year count as known
 _ASK_FOR_ZONE = "name the zone with --time-zone, such as Europe/Berlin, or +01:00 if the offset never changes"

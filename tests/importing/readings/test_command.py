@@ -248,6 +248,14 @@ def test_remove_takes_the_topics_from_the_file_and_an_age_from_the_preview(room,
     assert room.readings() == []
 
 
+def test_the_preview_shows_the_selection_and_the_spellings_that_it_leaves_out(room):
+    room.file.write_text("time,meter,temp\n2025-01-01,hall,1\n2025-01-02,Hall,2\n")
+    flags = f"--where meter=hall --until @{10**17}"
+    preview = room.apply(*flags.split())
+    assert preview["selection"] == flags
+    assert preview["notes"] == ["left out by --where: 1 row; column 'meter' has 'hall', 'Hall'"]
+
+
 def test_the_id_of_a_file_without_where_never_changes(room):
     room.write((1, 20))
     with import_readings._locked(room.file, Options(period=Period(1, 2))) as file_id:

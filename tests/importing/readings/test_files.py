@@ -121,6 +121,7 @@ def test_a_doubtful_file_is_refused(read, text, line, phrase):
         ("2024-03-13 12:30a", "%Y-%m-%d %H:%M%p", "03-12 23:30"),
         ("13 Apr 2024 03:00 p.m.", "%d %b %Y %H:%M %p", "04-13 13:00"),
         ("2024-03-13 15:00 PM", "%Y-%m-%d %H:%M %p", "03-13 14:00"),
+        ("2024-03-13 3:00 PMUTC", "%Y-%m-%d %I:%M %p%Z", "03-13 15:00"),
         ("24.03.24 24:00", "%d.%m.%y %H:%M", "03-24 23:00"),
         ("202403312400", "%Y%m%d%H%M", "03-31 22:00"),
         ("2024-03-13T24:00:00Z", "iso8601", "03-14 00:00"),
@@ -182,7 +183,18 @@ def test_an_abbreviation_that_fits_no_named_zone_is_refused(read, header, suffix
 
 
 @pytest.mark.parametrize(
-    "header", ["Time (ISO)", "Time (LST)", "time (localtime)", "CREATED_AT", "ZEIT", "Date (DD/MM/YY)", "time_west"]
+    "header",
+    [
+        "Time (ISO)",
+        "Time (LST)",
+        "time (localtime)",
+        "CREATED_AT",
+        "ZEIT",
+        "Date (DD/MM/YY)",
+        "time_west",
+        "IST-Zeit",
+        "Time (est.)",
+    ],
 )
 def test_other_words_in_a_header_are_no_zones(read, header):
     assert read(f"{header},°C\n2024-03-12 13:00,21.5") == SAMPLE[:1]
