@@ -1,7 +1,7 @@
-"""Translates who may log in and what they may do: password files, ACL files and dynamic security.
+"""Translates logins and permissions: password files, ACL files and dynamic security.
 
-mosquitto asks its plugins in their order, and then `password_file` and `acl_file`. A file of passwords or rules decides
-about every client, so nothing behind it is asked. Dynamic security passes on the clients that it doesn't know.
+mosquitto consults its plugins in order, and then `password_file` and `acl_file`. A password or ACL file decides for
+every client, so later sources are never consulted. Dynamic security leaves unknown clients to the next source.
 """
 
 import re
@@ -23,7 +23,7 @@ _MAX_ACL_BYTES = 16 * 1024 * 1024
 _MAX_JSON_BYTES = 64 * 1024 * 1024
 _NAME_IN_LEVEL = re.compile(r"[^/]%[cu]|%[cu][^/]")
 
-# What mosquitto allows without rules. Without any, Highway would also allow replays.
+# These rules match mosquitto without an ACL file. If Highway had no rules at all, it would also allow replays.
 _OPEN_RULES: list[Rule] = [
     {"allow": ["publish", "subscribe"], "topic": topic} for topic in ("#", DOLLAR_TOPICS.decode())
 ]
@@ -41,18 +41,18 @@ _ROLE_DIFFERENCES = (
 
 @dataclass(slots=True)
 class Access:
-    """The users and rules of some listeners."""
+    """The users and access rules that apply to one or more listeners."""
 
     password_file: Commented | None = None
     users: frozenset[str] = frozenset()
     rules: list[Rule] = field(default_factory=lambda: _OPEN_RULES)
-    rules_line: Line | None = None  # names the file that they come from
-    checks_subscriptions: bool = False  # otherwise, mosquitto has checked only their messages
+    rules_line: Line | None = None  # the mosquitto.conf line that names the source file of `rules`
+    checks_subscriptions: bool = False  # False if mosquitto checked only delivered messages, and not SUBSCRIBE
     needs_wide_subscriptions: bool = False
 
 
 def translate_access(draft: Draft, chain: list[Plugin], *, with_anonymous: bool) -> Access:
-    """Return what some plugins and files say, which are in the order in which mosquitto asks them."""
+    """Return the users and rules defined by `chain`, which lists plugins and files in the order mosquitto consults them."""
     report = draft.conf.report
     logins = _asked(draft, chain, Kind.PASSWORD_FILE)
     rights = _asked(draft, chain, Kind.ACL_FILE)
@@ -80,7 +80,7 @@ def translate_access(draft: Draft, chain: list[Plugin], *, with_anonymous: bool)
 
 
 def _asked(draft: Draft, chain: list[Plugin], last: Kind) -> list[Plugin]:
-    """Return dynamic security and the first file of a kind, as far as mosquitto asks them."""
+    """Return the sources that mosquitto consults: the first file of kind `last`, and dynamic security if it comes earlier."""
     found: list[Plugin] = []
     for plugin in chain:
         if plugin.kind not in (last, Kind.DYNAMIC_SECURITY) or plugin in found:
@@ -110,13 +110,13 @@ def _read_roles(draft: Draft, plugin: Plugin) -> DynamicSecurity:
 
 
 def _passwords(draft: Draft, logins: list[Plugin], security: DynamicSecurity) -> tuple[Commented, frozenset[str]]:
-    """Return the name of a password file with all users, and their names. Listeners with the same users share it."""
+    """Add a password file to the draft, and return its name and its user names. An identical earlier copy is reused."""
     last = logins[-1]
     original = str(draft.conf.resolve(last.file.value))
     content = draft.read(last.file, _MAX_PASSWORD_BYTES) if last.kind is Kind.PASSWORD_FILE else b""
     lines = [text for _, text in numbered_lines(decode_text(content, original, errors="replace"))]
     if logins[0].kind is Kind.DYNAMIC_SECURITY:
-        # The lines of the file keep their numbers, for the messages about them.
+        # Overridden users become blank lines, so that error messages keep the original line numbers.
         lines = ["" if text.partition(":")[0].strip() in security.users else text for text in lines]
         lines += _password_lines(draft, logins[0].file, security)
         content = "".join(f"{text}\n" for text in lines).encode()

@@ -1,14 +1,14 @@
-"""Reads mosquitto.db in the formats 5 (mosquitto 1.6) and 6 (up to 2.1).
+"""Reads mosquitto.db in formats 5 (mosquitto 1.6) and 6 (up to 2.1).
 
-After a header, the file is a series of chunks: type u32, length u32, a C structure, and texts whose lengths are in the
-structure. Numbers of 64 bits have the byte order of the machine, all others are big-endian. The messages come first,
-then each session with its queue, the subscriptions, and the retained messages. These refer to messages by an id.
+After a header, the file is a series of chunks: type u32, length u32, a C structure, and strings whose lengths are in
+the structure. 64-bit numbers have the machine's byte order, and all others are big-endian. The messages come first.
+Sessions with their queues, subscriptions and retained messages follow, and refer to a message by its id.
 
-The format has no checksums. So each length, text and reference is checked, but a changed payload can't be noticed.
+The format has no checksums. Every length, string and reference is validated, but a corrupted payload can't be detected.
 
-For a session without a user name, mosquitto 2.0.11 writes the last name that it has written, with the two bytes of the
-last length swapped. So the first such session has that name and stray bytes from memory, the second one just the name, and
-so on. After a restart of that version, all of them have just the name.
+mosquitto 2.0.11 has a bug: for an anonymous session, it writes the previous session's user name, with the two bytes of
+the previous length swapped. Consecutive anonymous sessions therefore alternate between that name followed by stray
+memory, and just that name. Once 2.0.11 has restarted, all of these sessions have just the name.
 """
 
 import struct
@@ -31,7 +31,7 @@ from highway.mqtt.wire import FieldReader
 _MAGIC = b"\x00\xb5\x00mosquitto db"
 _HEADER = struct.Struct(">15s4xI")  # magic, format
 _CHUNK = struct.Struct(">II")  # type, length
-_SETTINGS = struct.Struct(">8x?B")  # written at a clean stop, size of an id
+_SETTINGS = struct.Struct(">8x?B")  # clean shutdown flag, size of a message id in bytes
 _MESSAGE = struct.Struct(">8s8sI2xHHH2xBB")  # id, expiry; lengths of payload, client id, user and topic; QoS, retain
 _QUEUED = struct.Struct(
     ">8sHHBBBB"
@@ -43,7 +43,7 @@ _SESSION_6 = struct.Struct(">HH")  # format 6 adds: port of the listener, length
 
 
 def read_database(path: Path) -> Database:
-    """Return the content of a file. Raises CorruptionError, HighwayError for another format, and OSError."""
+    """Read mosquitto.db. Raises CorruptionError, OSError, or HighwayError for an unsupported format."""
     if is_special_file(path):
         raise HighwayError(f"{path} can't be read: it is not a regular file")
     with path.open("rb") as file:
@@ -74,7 +74,7 @@ class _Chunk:
         return checked_text(self.take(count))
 
     def properties(self) -> bytes:
-        """Return the MQTT properties at the end of the chunk, which may have none."""
+        """Return the MQTT properties that end the chunk, or b"" if there are none."""
         block = self.take(self.left)
         if not block:
             return b""
@@ -98,8 +98,8 @@ class _Reader:
         self._found = Database()
         self._messages: dict[bytes, StoredMessage] = {}
         self._unused: set[bytes] = set()
-        self._last_user = b""  # the last real name of a session's user
-        self._last_user_bytes = 0  # the length that the last session has
+        self._last_user = b""  # the latest user name that wasn't left over from another session by mosquitto 2.0.11
+        self._last_user_bytes = 0  # the user name length stored for the previous session
 
     def read(self, path: Path) -> Database:
         magic, self._format = _HEADER.unpack(self._take(_HEADER.size))
@@ -133,7 +133,7 @@ class _Reader:
         return kind, _Chunk(self._take(length))
 
     def _check_end(self) -> None:
-        """Look for signs that the file is cut off between two chunks. The list of retained messages is the last part."""
+        """Detect truncation at a chunk boundary, by checking that the final list of retained messages is complete."""
         self._found.unused_messages = len(self._unused)
         for message in map(self._messages.__getitem__, self._unused):
             is_missing = message.retain and message.payload and message.topic not in self._found.retained
@@ -161,7 +161,7 @@ class _Reader:
     def _session(self, chunk: _Chunk) -> None:
         expires_at, expiry_s, id_bytes = chunk.fields(_SESSION)
         port, user_bytes = chunk.fields(_SESSION_6) if self._format == 6 else (0, 0)
-        padding = chunk.left - id_bytes - user_bytes  # it depends on the processor
+        padding = chunk.left - id_bytes - user_bytes  # the C structure's padding depends on the CPU architecture
         require(padding in (0, 4), "a session has a wrong length")
         chunk.take(padding)
         client_id = chunk.text(id_bytes).decode()
@@ -185,7 +185,7 @@ class _Reader:
     def _queued(self, chunk: _Chunk) -> None:
         message_id, packet_id, id_bytes, qos, state, flags, direction = chunk.fields(_QUEUED)
         client_id = chunk.text(id_bytes).decode()
-        chunk.properties()  # the identifier, which the subscription has too
+        chunk.properties()  # skip the subscription identifier, which is also stored with the subscription
         require(client_id in self._found.sessions, "a queued message belongs to no session")
         session, message = self._found.sessions[client_id], self._use(message_id)
         session.add(message, packet_id, qos, state, direction, retain=bool(flags >> 4), dup=bool(flags & 0x0F))

@@ -30,7 +30,7 @@ FIRST_LINE_DECIDES = "a topic that several of its lines match crosses once, as t
 
 
 def translate_bridges(draft: Draft, sessions: Mapping[str, StoredSession]) -> dict[str, str]:
-    """Add `bridges` to a draft. Return for each of them the client id of the session that has its queue in mosquitto."""
+    """Add `bridges` to the draft. Return, by bridge name, the client id of the mosquitto session that holds its queue."""
     sections: dict[str, Commented] = {}
     local_ids = {}
     for block in draft.conf.bridges:
@@ -49,7 +49,10 @@ def translate_bridges(draft: Draft, sessions: Mapping[str, StoredSession]) -> di
 
 
 def _default_id(name: str, client_ids: Collection[str]) -> str:
-    """Return HOST.NAME. The database knows the host, also if mosquitto ran in a container or on another machine."""
+    """Return mosquitto's default client id for a bridge, HOST.NAME.
+
+    The host is taken from the stored `client_ids` if possible, because mosquitto may have run on another machine.
+    """
     here = f"{socket.gethostname()}.{name}"
     stored = [
         found.removeprefix("local.")
@@ -60,7 +63,7 @@ def _default_id(name: str, client_ids: Collection[str]) -> str:
 
 
 def _state(block: Block, remote_id: str) -> dict[str, Any]:
-    """Return the keys that say where the state of the bridge is published. mosquitto has one topic for both brokers."""
+    """Return the keys for the bridge's state topics. mosquitto uses the same topic on the local and the remote broker."""
     line, is_local = block.take("notification_topic"), block.switch("notifications_local_only")
     if not block.switch("notifications", default=True):
         return {"notifications": "off"}
@@ -75,7 +78,7 @@ def _state(block: Block, remote_id: str) -> dict[str, Any]:
 
 
 def _connection(draft: Draft, block: Block, name: str) -> dict[str, Any]:
-    """Return the keys that say how to connect."""
+    """Return a bridge's connection settings: addresses, credentials, timing, protocol and TLS."""
     section: dict[str, Any] = {}
     if line := block.take("address"):
         section["addresses"] = Commented([_address(word) for word in line.words], line)
@@ -87,7 +90,7 @@ def _connection(draft: Draft, block: Block, name: str) -> dict[str, Any]:
     if line := block.take("bridge_bind_address"):
         section["bind"] = Commented(line.value, line)
     if line := block.take("keepalive_interval"):
-        section["keepalive"] = Commented(f"{max(5, block.number(line))}s", line)  # the minimum of mosquitto
+        section["keepalive"] = Commented(f"{max(5, block.number(line))}s", line)  # mosquitto's minimum is 5 s
     section["backoff"] = Commented("1s..30s", "the longest pause of mosquitto")
     if line := block.take("restart_timeout"):
         pauses = [max(1, block.number(line, position)) for position in range(len(line.words[:2]))]
@@ -102,7 +105,7 @@ def _connection(draft: Draft, block: Block, name: str) -> dict[str, Any]:
 
 
 def _address(word: str) -> str:
-    host, colon, port = word.rpartition(":")  # mosquitto has no brackets around an address of IPv6
+    host, colon, port = word.rpartition(":")  # mosquitto writes IPv6 addresses without brackets
     if not colon:
         return format_address(word, 1883)
     return f"[{host}]:{port}" if ":" in host and "@" not in host and not host.startswith("[") else word
@@ -115,7 +118,7 @@ def _tls(draft: Draft, block: Block, name: str) -> dict[str, Any] | None:
     if not (trusts_system or cafile or capath):
         return None
     if all(draft.is_of_system(line) for line in (cafile, capath) if line is not None):
-        cafile = capath = None  # the default, which the system keeps up to date
+        cafile = capath = None  # Highway then uses the system's CA store, which stays up to date
     elif of_system is not None and trusts_system:
         block.report.note(of_system, "left out: the bridge trusts only the authorities in its `cafile`")
     tls = {"cafile": draft.authorities(f"bridge-{name}", cafile, capath)}
@@ -133,7 +136,7 @@ def _tls(draft: Draft, block: Block, name: str) -> dict[str, Any] | None:
 
 
 def _forwarding(block: Block, queued: int, *, is_v5: bool, queues_qos_0: bool) -> dict[str, Any]:
-    """Return the keys that say what to forward. `queued` messages wait for the bridge."""
+    """Return a bridge's forwarding and session settings. `queued` is the number of messages in its queue."""
     assert block.head is not None
     lines = block.take_all("topic")
     section: dict[str, Any] = {"topics": [Commented(_topic(line), line) for line in lines]}
@@ -169,7 +172,7 @@ def _forwarding(block: Block, queued: int, *, is_v5: bool, queues_qos_0: bool) -
 
 
 def _keeps_session(block: Block) -> bool:
-    """Return whether the other broker has kept a session of MQTT 5."""
+    """Return whether an MQTT 5 bridge asks the remote broker to keep its session after a disconnect."""
     line = block.take("bridge_session_expiry_interval")
     seconds = 0 if line is None else block.number(line)
     if line is not None and 0 < seconds < _NEVER:
@@ -180,13 +183,13 @@ def _keeps_session(block: Block) -> bool:
 def _rules_of(lines: list[Line]) -> list[TopicRule]:
     rules: list[TopicRule] = []
     for line in lines:
-        with suppress(ValueError):  # the check of the configuration reports it
+        with suppress(ValueError):  # an invalid line is reported later, when the generated configuration is loaded
             rules += read_topic_line(_topic(line))
     return rules
 
 
 def _differences(rules: list[TopicRule]) -> Iterator[str]:
-    """Yield what differs for a bridge with these rules, whatever its other lines say."""
+    """Yield notes on how Highway forwards differently from mosquitto with these topic rules."""
     yield OWN_QOS
     if any(not rule.inbound for rule in rules):
         yield RETAINED_ONCE

@@ -24,12 +24,12 @@ _NUMBER = re.compile(r"-?[0-9]{1,12}")
 
 @dataclass(slots=True)
 class Block:
-    """The lines about the broker, a listener or a bridge that were not used yet, by keyword."""
+    """The untranslated lines of the broker, a listener or a bridge, by keyword."""
 
     report: Report
-    head: Line | None = None  # `listener` or `connection`
+    head: Line | None = None  # the `listener` or `connection` line that opens the block
     lines: dict[str, list[Line]] = field(default_factory=dict)
-    plugins: list[Plugin] = field(default_factory=list)  # in their order
+    plugins: list[Plugin] = field(default_factory=list)  # in configuration order
 
     def add(self, line: Line) -> None:
         keyword = keywords.SYNONYMS.get(line.keyword, line.keyword)
@@ -50,7 +50,10 @@ class Block:
         return self.take_all(keyword)[-1] if keyword in self.lines else None
 
     def choice(self, keyword: str, *choices: str) -> str | None:
-        """Take a line whose value is one of `choices`. Return the value, or None without a valid one."""
+        """Consume a keyword's line, and return its value.
+
+        Return None if it is absent or, with an error, not in `choices`.
+        """
         line = self.take(keyword)
         if line is None:
             return None
@@ -64,7 +67,7 @@ class Block:
         return default if word is None else word in ("true", "1")
 
     def number(self, line: Line, position: int = 0) -> int:
-        """Return a word of a line as a number, or 0 after an error."""
+        """Return the word at `position` as an integer. If the word is invalid, report an error and return 0."""
         if _NUMBER.fullmatch(line.words[position]):
             return int(line.words[position])
         self.report.error(line, "a whole number is expected")
@@ -72,10 +75,10 @@ class Block:
 
 
 class ConfFile:
-    """A configuration of mosquitto. Its absolute paths begin at `root`."""
+    """A parsed mosquitto configuration. If `root` is given, absolute paths are resolved below it."""
 
     def __init__(self, path: Path, report: Report, root: Path | None = None) -> None:
-        """Read the files. Their errors go to `report`."""
+        """Read the file and its includes, and add any errors to `report`."""
         self.path = path
         self.report = report
         self.broker = Block(report)
@@ -84,8 +87,8 @@ class ConfFile:
         self.bridges: list[Block] = []
         self.is_per_listener = False
         self.pid_file: Path | None = None
-        self.keywords: set[str] = set()  # of all lines
-        self.plugins: list[Plugin] = []  # all that are loaded
+        self.keywords: set[str] = set()  # every keyword that occurs in the files
+        self.plugins: list[Plugin] = []  # every loaded plugin, whether or not it is used
         self._named_plugins: dict[str, Plugin] = {}
         self._root = root
         self._read(path, is_included=False)
@@ -94,7 +97,7 @@ class ConfFile:
 
     @property
     def is_2_1(self) -> bool:
-        """Whether the file has something that only mosquitto 2.1 knows."""
+        """Whether the configuration uses a keyword or plugin that was introduced in mosquitto 2.1."""
         has_new_plugin = any(plugin.kind not in (None, Kind.DYNAMIC_SECURITY) for plugin in self.plugins)
         return has_new_plugin or not self.keywords.isdisjoint(keywords.SINCE_2_1)
 
@@ -118,7 +121,8 @@ class ConfFile:
         path = Path(name)
         if path.is_absolute():
             return path if self._root is None else self._root.absolute() / name.lstrip("/")
-        # mosquitto begins at its working directory, which is unknown here.
+        # mosquitto resolves relative paths against its working directory, which is unknown. Try the configuration's
+        # folder first.
         beside = self.path.absolute().parent / path
         return beside if os.path.lexists(beside) else path.absolute()
 
@@ -217,6 +221,6 @@ class ConfFile:
         except OSError as error:
             self.report.error(line, f"{folder} can't be read: {error.strerror}")
             return
-        # The order of mosquitto: A.conf, a.conf, B.conf.
+        # Sort as mosquitto does: A.conf, a.conf, B.conf.
         for name in sorted(names, key=lambda name: [(letter.upper(), letter) for letter in name]):
             self._read(folder / name, is_included=True)

@@ -40,12 +40,12 @@ AS_RESENT = "gets some of its queued messages as resent ones: with DUP, at least
 
 _ORDINARY = b""  # the source of subscriptions that are neither shared nor replays
 _MAX_EXPIRY_S = 0xFFFF_FFFF
-# Of one write to the journal.
+# A batch for the journal ends when it reaches either limit.
 _STEP_BYTES, _STEP_ITEMS = 1024 * 1024, 4096
 
 
 class Imported(NamedTuple):
-    """How much was stored. A message in several queues counts for each."""
+    """The numbers of imported items. A message counts once for each queue that holds it."""
 
     retained: int
     sessions: int
@@ -56,7 +56,7 @@ class Imported(NamedTuple):
 async def store_state(
     database: Database, translation: Translation, settings: Settings, note: Callable[[str], None]
 ) -> Imported:
-    """Create the data directory of `settings`. `note` is told what is left out. Raises HighwayError."""
+    """Create the data directory of `settings`. Calls `note` for anything left out or changed. Raises HighwayError."""
     storage = await open_storage(settings, asyncio.get_running_loop(), SystemClock())
     try:
         return await _State(storage, settings, translation, note).store(database)
@@ -88,14 +88,14 @@ class _State:
         self._settings = settings
         self._translation = translation
         self._note = note
-        self._now_s = SystemClock().now_ms() // 1000  # for the times of mosquitto
-        self._now_ms = storage.time.now_ms()  # the same moment as a commit time
-        self._offsets: dict[int, int] = {}  # by number of the message
+        self._now_s = SystemClock().now_ms() // 1000  # Unix time, for comparison with mosquitto's expiry times
+        self._now_ms = storage.time.now_ms()  # the current time on the storage engine's commit clock
+        self._offsets: dict[int, int] = {}  # log offsets by `StoredMessage.number`
 
     async def store(self, database: Database) -> Imported:
         clients = {name: self._current(session) for name, session in database.sessions.items()}
-        # mosquitto passes a QoS 2 message on when it is released, and Highway when it arrives. So these are published
-        # now, after all positions.
+        # mosquitto forwards a QoS 2 message on PUBREL, but Highway does so on PUBLISH. Messages that still await PUBREL
+        # are therefore appended at the end of the log, where every subscriber will read them.
         unreleased = sorted(item.message for session in clients.values() for item in session.received)
         unreleased = [message for message in unreleased if self._is_alive(message)]
         bridges = {
@@ -128,12 +128,13 @@ class _State:
         return not stored.expires_at_s or stored.expires_at_s > self._now_s
 
     def _current(self, session: StoredSession) -> StoredSession:
-        """Return a session without expired messages, and without subscriptions that mean something else here."""
+        """Return a copy of a session without expired messages, shared subscriptions, or filters such as `$replay/...`."""
         subscriptions = {name: options for name, options in session.subscriptions.items() if is_ordinary_filter(name)}
         for name in sorted(session.subscriptions.keys() - subscriptions.keys()):
             self._note(f"left out: the subscription of {session.client_id!r} to {name.decode()!r}")
         queue = [item for item in session.queue if item.is_released or self._is_alive(item.message)]
-        # The time may come from a `persistent_client_expiration` that is gone. mosquitto ignores it then.
+        # A stored expiry time may stem from a `persistent_client_expiration` line that was since removed. mosquitto
+        # ignores such a time.
         never_expires = session.expiry_s is None and self._settings.broker.session_expiry_ms is None
         return replace(
             session, subscriptions=subscriptions, queue=queue, expires_at_s=0 if never_expires else session.expires_at_s
@@ -198,7 +199,7 @@ class _State:
         return {"expiry_ms": left_ms, "expires_at_ms": None if left_ms is None else self._now_ms + left_ms}
 
     def _in_flight(self, session: StoredSession, position: int) -> dict[int, Queued]:
-        """Return the queued messages that a session doesn't get from its position on, by packet id."""
+        """Return, by packet id, the queued messages that reading the log from `position` wouldn't deliver."""
         items = [
             item
             for item in session.queue
@@ -207,7 +208,7 @@ class _State:
         if len(items) > MAX_PACKET_ID:
             why = f"{len(items):,} queued messages of {session.client_id!r} need a packet id, and MQTT has {MAX_PACKET_ID:,}"
             raise HighwayError(why, "let the client receive them from mosquitto first")
-        # The client recognises a QoS 2 message that it has received by its packet id.
+        # Sent messages keep their packet ids, because the client detects QoS 2 duplicates by packet id.
         found = {item.packet_id: item for item in reversed(items) if item.is_sent}
         highest = max(found, default=0)
         free = (

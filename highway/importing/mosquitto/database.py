@@ -1,4 +1,4 @@
-"""What mosquitto has stored, in either of its databases. The methods that add to it raise ValueError or MqttError."""
+"""The content of a mosquitto database, binary or SQLite. The `add` methods raise ValueError or MqttError for bad data."""
 
 from dataclasses import dataclass, field
 from typing import NamedTuple, Self
@@ -7,12 +7,12 @@ from highway.mqtt import MAX_PACKET_BYTES, check_stored_properties, validate_top
 from highway.mqtt.topics import MAX_TOPIC_BYTES
 from highway.mqtt.wire import text_fault
 
-MAX_ITEM_BYTES = MAX_PACKET_BYTES + 1024 * 1024  # of a message with all that is stored about it
+MAX_ITEM_BYTES = MAX_PACKET_BYTES + 1024 * 1024  # the maximum size of a stored message, including its metadata
 _MAX_IDENTIFIER = 268_435_455
 _MAX_PACKET_ID = 65_535
 _NEVER = 0xFFFF_FFFF
 _NO_LOCAL, _RETAIN_AS_PUBLISHED = 0x04, 0x08
-# States of a queued message.
+# mosquitto's codes for the delivery state of a queued message.
 _RELEASED = (6, 9)  # the client has sent PUBREC
 _NOT_SENT = 11
 
@@ -24,13 +24,13 @@ def require(condition: object, fault: str) -> None:
 
 
 def checked_text(text: bytes) -> bytes:
-    """Return `text` if MQTT allows it as a name; raises ValueError otherwise."""
+    """Return `text` if it is a valid MQTT string. Raises ValueError otherwise."""
     require(len(text) <= MAX_TOPIC_BYTES and text_fault(text) is None, "a name is not valid text")
     return text
 
 
 class StoredMessage(NamedTuple):
-    """A message that is retained or in a queue. A later one has a higher `number`."""
+    """A retained or queued message. `number` increases in order of arrival."""
 
     number: int
     topic: bytes
@@ -55,7 +55,7 @@ class Queued(NamedTuple):
     packet_id: int
     qos: int
     retain: bool = False
-    is_sent: bool = False  # the client may know the packet id
+    is_sent: bool = False  # True if the client may already have seen this packet id
     is_released: bool = False
 
 
@@ -70,24 +70,24 @@ class StoredSubscription(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class StoredSession:
-    """A persistent session. A bridge has one too."""
+    """The persistent session of a client or a bridge."""
 
     client_id: str
     user: str | None = None
-    port: int = 0  # of its listener; 0 if that isn't known
+    port: int = 0  # the listener's port, or 0 if unknown
     expiry_s: int | None = None  # None: as long as the broker allows
     expires_at_s: int = 0  # Unix time; 0 if it isn't known
     subscriptions: dict[bytes, StoredSubscription] = field(default_factory=dict)
     queue: list[Queued] = field(default_factory=list)
     received: list[Queued] = field(default_factory=list)  # QoS 2 messages from the client that wait for its PUBREL
-    # The user may be that of another session, see `binary_database`.
+    # True if mosquitto 2.0.11 may have copied `user` from the previous session (see `binary_database`).
     has_doubtful_user: bool = False
     is_likely_anonymous: bool = False
 
     def add(
         self, message: StoredMessage, packet_id: int, qos: int, state: int, direction: int, *, retain: bool, dup: bool
     ) -> None:
-        """Add a message to the queue, or with the direction 0 to those that were received."""
+        """Add an outgoing message (`direction` 1) to `queue`, or an incoming message (`direction` 0) to `received`."""
         require(0 <= qos <= 2 and 0 <= state <= _NOT_SENT and direction in (0, 1), "a queued message has invalid flags")
         require(bool(qos) <= packet_id <= _MAX_PACKET_ID, "a queued message has no packet id")
         is_sent = bool(qos) and (state != _NOT_SENT or dup)
@@ -101,9 +101,10 @@ class Database:
 
     sessions: dict[str, StoredSession] = field(default_factory=dict)
     retained: dict[bytes, StoredMessage] = field(default_factory=dict)
-    is_final: bool = True  # mosquitto wrote it when it stopped
-    unused_messages: int = 0  # nothing refers to them
-    clients_without_session: set[str] = field(default_factory=set)  # but with subscriptions
+    is_final: bool = True  # True if the database was written at a clean shutdown
+    unused_messages: int = 0  # the number of messages that are neither queued nor retained
+    # Ids of clients that have subscriptions but no stored session.
+    clients_without_session: set[str] = field(default_factory=set)
     wills: int = 0
 
     def add_session(self, session: StoredSession) -> None:
@@ -115,7 +116,7 @@ class Database:
     def add_subscription(self, client_id: str, topic_filter: bytes, qos: int, options: int, identifier: int) -> None:
         validate_topic_filter(topic_filter)
         require(qos <= 2 and 0 <= identifier <= _MAX_IDENTIFIER, "a subscription has invalid options")
-        if client_id not in self.sessions:  # a bridge with `local_cleansession` leaves these
+        if client_id not in self.sessions:  # a bridge with `local_cleansession` leaves subscriptions without a session
             self.clients_without_session.add(client_id)
             return
         no_local, as_published = bool(options & _NO_LOCAL), bool(options & _RETAIN_AS_PUBLISHED)

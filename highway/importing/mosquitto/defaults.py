@@ -1,4 +1,4 @@
-"""Says where Highway differs from the defaults of mosquitto. The guide has the differences that all sites have."""
+"""Reports where Highway differs from mosquitto's defaults. Differences that affect every site are in the guide."""
 
 from collections.abc import Iterable
 
@@ -16,7 +16,7 @@ QOS_0_WAITS = (
 
 
 def note_qos_0(conf: ConfFile, sessions: Iterable[StoredSession]) -> None:
-    """Note that commands with QoS 0 may arrive late, unless mosquitto has queued them too. `sessions` are of clients."""
+    """Warn that QoS 0 messages are now queued, unless mosquitto queued them too. `sessions` must exclude bridges."""
     if conf.queues_qos_0:
         return
     names = [one.client_id for one in sessions if any(not options.qos for options in one.subscriptions.values())]

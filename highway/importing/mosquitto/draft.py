@@ -23,7 +23,7 @@ _SYSTEM_BUNDLES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/ssl/cert.pem", "/
 
 @dataclass(frozen=True, slots=True)
 class Commented:
-    """A value with the line that it comes from, or with a reason."""
+    """A configuration value with its YAML comment: the mosquitto line that it comes from, or an explanation."""
 
     value: Any
     comment: Line | str | None
@@ -31,15 +31,15 @@ class Commented:
 
 @dataclass(slots=True)
 class Draft:
-    """The result of a translation. `files` has the content of further files by their relative path."""
+    """The translated configuration. `tree` becomes highway.yaml, and `files` holds other files by relative path."""
 
     conf: ConfFile
     tree: dict[str, Any] = field(default_factory=dict)
     files: dict[str, bytes] = field(default_factory=dict)
-    originals: dict[str, str] = field(default_factory=dict)  # the paths of those files that are copies
+    originals: dict[str, str] = field(default_factory=dict)  # the source path of each copied file in `files`
 
     def path_of(self, line: Line) -> Commented:
-        """Return the path of a file that stays where it is, so that its renewal goes on working."""
+        """Return the absolute path that a line names. The file isn't copied, so certificate renewal keeps working."""
         return Commented(str(self.conf.resolve(line.value)), line)
 
     def read(self, line: Line, max_bytes: int) -> bytes:
@@ -51,7 +51,10 @@ class Draft:
             return b""
 
     def authorities(self, name: str, cafile: Line | None, capath: Line | None) -> Commented | None:
-        """Return the `cafile` for a file and a folder of certificates. Those of a folder are copied to one file."""
+        """Return Highway's `cafile` for mosquitto's `cafile` and `capath`.
+
+        With `capath`, all CAs are copied into one file.
+        """
         if capath is None:
             return None if cafile is None else Commented(str(self._trusted(cafile)), cafile)
         parts = []
@@ -68,22 +71,30 @@ class Draft:
         return Commented(f"{name}-ca.pem", capath)
 
     def issuers(self, name: str, certfile: Line, block: Block) -> Commented | None:
-        """Return the `chainfile` of a listener. mosquitto completes a single certificate from `cafile` and `capath`."""
+        """Return a listener's `chainfile`, if it needs one.
+
+        When `certfile` holds a single certificate, mosquitto builds the chain from `cafile` and `capath`.
+        """
         if self.read(certfile, _MAX_CERTIFICATE_BYTES).count(b"-----BEGIN CERTIFICATE-----") != 1:
             return None
         cafile, capath = block.take("cafile"), block.peek("capath")
         if cafile is not None and capath is not None and self.is_of_system(capath):
-            capath = None  # devices have these roots already, and a copy of `cafile` would miss its renewal
+            # Devices already have the system's root CAs, and merging them would copy `cafile`, which then misses
+            # renewals.
+            capath = None
         has_folder = capath is not None and any(self._trusted(capath).glob(_HASHED_NAME))
         return self.authorities(name, cafile, block.take("capath") if has_folder else None)
 
     def is_of_system(self, line: Line) -> bool:
-        """Return whether a line names all authorities of the system. A bundle that is there keeps its own path."""
+        """Return whether a line names the system's CA folder, or a system CA bundle that is missing at its resolved path."""
         is_missing_bundle = line.value in _SYSTEM_BUNDLES and not self.conf.resolve(line.value).exists()
         return is_missing_bundle or line.value.rstrip("/") in _SYSTEM_FOLDERS[:2]
 
     def _trusted(self, line: Line) -> Path:
-        """Return the path of authorities. Those of the system are in the image of a container, and not in its volumes."""
+        """Resolve a CA path, falling back to this machine's copy of a missing system CA path.
+
+        A container has its system CAs in the image, so they are absent from the volumes below --root.
+        """
         path, here = self.conf.resolve(line.value), Path(line.value)
         is_system = line.value in _SYSTEM_BUNDLES or any(map(here.is_relative_to, _SYSTEM_FOLDERS))
         if path.exists() or not is_system or not here.exists():
@@ -93,14 +104,14 @@ class Draft:
 
 
 def unique_name(wanted: str, taken: Container[str]) -> str:
-    """Return a valid name for a listener or bridge that is like `wanted`."""
+    """Return a valid listener, bridge or file name that resembles `wanted` and isn't in `taken`."""
     stem = re.sub(r"[^a-z0-9_]+", "-", wanted.lower()).strip("-_")[:50] or "unnamed"
     names = (stem if number == 1 else f"{stem}-{number}" for number in count(1))
     return next(name for name in names if name not in taken)
 
 
 def yaml_lines(tree: dict[str, Any], indent: str = "", origin: Line | None = None) -> Iterator[tuple[str, Line | None]]:
-    """Yield the lines of a section, each with the line of mosquitto that it or its section comes from."""
+    """Yield each YAML line of `tree`, paired with the mosquitto line from which that line or its section was translated."""
     for key, item in tree.items():
         value, comment, source = _parts(item, origin)
         if value is None:
@@ -120,7 +131,7 @@ def yaml_lines(tree: dict[str, Any], indent: str = "", origin: Line | None = Non
 
 
 def _parts(item: Any, origin: Line | None) -> tuple[Any, str, Line | None]:
-    """Return the value of an item, the end of its line, and where it comes from."""
+    """Return an item's value, its trailing YAML comment, and its source line (by default `origin`)."""
     if not isinstance(item, Commented):
         return item, "", origin
     comment = "" if item.comment is None else f" # {printable(str(item.comment))}"
@@ -128,7 +139,7 @@ def _parts(item: Any, origin: Line | None) -> tuple[Any, str, Line | None]:
 
 
 def _inline(value: Any) -> str:
-    """Return a value on one line. Whatever a text contains, it stays this text."""
+    """Format a value as one line of YAML. Strings are quoted and escaped as needed to load unchanged."""
     if isinstance(value, dict):
         return "{" + ", ".join(f"{key}: {_inline(item)}" for key, item in value.items() if item is not None) + "}"
     if isinstance(value, list):

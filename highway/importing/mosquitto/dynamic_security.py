@@ -14,12 +14,12 @@ from highway.mqtt.wire import text_fault
 
 T = TypeVar("T")
 
-# Types of a role's entries, in lower case. The first two and SUBSCRIBE also name a default.
+# The `acltype` values, in lower case. SEND, RECEIVE and SUBSCRIBE are the keys of `defaultACLAccess`.
 SEND, RECEIVE = "publishclientsend", "publishclientreceive"
 LITERAL, PATTERN, SUBSCRIBE = "subscribeliteral", "subscribepattern", "subscribe"
 _UNSUBSCRIBE = ("unsubscribeliteral", "unsubscribepattern")
 
-_MAX_PRIORITY = 100_000  # the plugin takes higher ones for this
+_MAX_PRIORITY = 100_000  # the plugin clamps priorities to this value
 _KINDS = {str: "a text", bool: "true or false", int: "a whole number", list: "a list", dict: "an object"}
 
 
@@ -37,15 +37,15 @@ class Role:
 
     name: str
     entries: tuple[Entry, ...]
-    allows_wildcards: bool = True  # in subscriptions
+    allows_wildcards: bool = True  # whether subscriptions may contain wildcards
 
 
 @dataclass(slots=True)
 class User:
-    """A client of the plugin. Its roles, and then those of its groups, are in the order in which they decide."""
+    """An entry of `clients`. `roles` is in evaluation order: the user's own roles, then the roles of its groups."""
 
     name: str
-    password_hash: str | None  # as in a password file
+    password_hash: str | None  # in the format of a password file
     client_id: str | None
     is_disabled: bool
     roles: list[Role]
@@ -53,19 +53,20 @@ class User:
 
 @dataclass(slots=True)
 class DynamicSecurity:
-    """The content of the file."""
+    """The content of dynamic-security.json."""
 
     users: dict[str, User] = field(default_factory=dict)
     anonymous_roles: list[Role] = field(default_factory=list)
-    defaults: dict[str, bool] = field(default_factory=dict)  # for SEND, RECEIVE and SUBSCRIBE, if no entry matches
+    # Whether SEND, RECEIVE and SUBSCRIBE are allowed if no entry matches.
+    defaults: dict[str, bool] = field(default_factory=dict)
 
 
 class _Object:
-    """A JSON object and its place in the file. Its methods raise ValueError."""
+    """A JSON object with its path in the file, for error messages. The methods raise ValueError for invalid values."""
 
     def __init__(self, value: object, place: str) -> None:
         if not isinstance(value, dict):
-            raise ValueError(f"{place or 'the file'}: an object is expected")  # noqa: TRY004  the file is wrong
+            raise ValueError(f"{place or 'the file'}: an object is expected")  # noqa: TRY004  bad input
         self._values = value
         self._place = place
 
@@ -97,13 +98,13 @@ class _Object:
         return found
 
     def rank(self, default: int) -> int:
-        """Return a number by which the highest priority is sorted first."""
+        """Return a sort key that puts the highest `priority` first."""
         priority = self.get("priority", int)
         return -max(-_MAX_PRIORITY, min(_MAX_PRIORITY, default if priority is None else priority))
 
 
 def read_dynamic_security(text: str) -> DynamicSecurity:
-    """Return the content of the file. Raises ValueError, whose text has the place and never a password."""
+    """Parse dynamic-security.json. Raises ValueError with the location of the problem, but never with a password."""
     try:
         top = _Object(json.loads(text, object_pairs_hook=_first_of_each_key), "")
     except json.JSONDecodeError as error:
@@ -162,7 +163,7 @@ def _roles_of(item: _Object, roles: dict[str, Role]) -> list[Role]:
 
 
 def _hash(client: _Object) -> str | None:
-    """Return the hash of a password. mosquitto 2.1 writes it whole, and 2.0 its parts."""
+    """Return a client's hash in password file format. mosquitto 2.1 stores it as one string, and 2.0 as three keys."""
     if (encoded := client.get("encoded_password", str)) is not None:
         return encoded
     parts = client.get("iterations", int), client.get("salt", str), client.get("password", str)

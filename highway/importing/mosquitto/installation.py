@@ -1,6 +1,6 @@
-"""Imports a mosquitto installation into a new directory: all of it or nothing. The source is only read.
+"""Imports a mosquitto installation into a new directory, completely or not at all. The source is never modified.
 
-highway.yaml gets its name last, so that an interrupted import leaves nothing that a broker would start with.
+highway.yaml is written last, so that a broker can't start from an interrupted import.
 """
 
 import asyncio
@@ -38,7 +38,8 @@ _NOTES_IN_FILE = 1000
 def import_mosquitto(conf_path: Path, target: Path, report: Report, root: Path | None = None) -> Imported:
     """Write a configuration and a data directory to `target`, and add the differences from mosquitto to `report`.
 
-    Absolute paths in the configuration begin at `root`. Raises HighwayError or OSError, and leaves nothing then.
+    Absolute paths in the configuration are resolved below `root`. Raises HighwayError or OSError after removing its
+    output.
     """
     if content_of(DISK, target):
         raise TargetNotEmptyError(f"{target} is not empty", "choose a new or empty directory")
@@ -87,7 +88,7 @@ def _read_database(conf: ConfFile) -> tuple[Path | None, Database]:
         folder, file = broker.take("persistence_location"), broker.take("persistence_file")
         name = "mosquitto.db" if file is None else file.value
     else:
-        if all(plugin.kind is not None for plugin in conf.plugins):  # an unknown plugin may store them
+        if all(plugin.kind is not None for plugin in conf.plugins):  # an unknown plugin may provide persistence
             what = "mosquitto stores no messages and sessions without `persistence true`; Highway always does"
             report.note(line or conf.path, what)
         return None, Database()
@@ -102,7 +103,7 @@ def _read_database(conf: ConfFile) -> tuple[Path | None, Database]:
 
 
 def _is_running(pid_file: Path | None) -> bool:
-    """Return whether mosquitto has a process id in its file, which it deletes when it stops."""
+    """Return whether mosquitto's pid file holds a process id. mosquitto deletes the file at a clean shutdown."""
     with suppress(TextFileError):
         return pid_file is not None and read_text(pid_file, 100).strip().isdecimal()
     return False
@@ -110,10 +111,11 @@ def _is_running(pid_file: Path | None) -> bool:
 
 @contextmanager
 def _removed_after_error(target: Path) -> Iterator[None]:
-    """Create a directory that is missing or empty, and make it so again after an error."""
+    """Create `target` if necessary. If the body raises, delete its content and the directories that were created."""
     created = [folder for folder in (target, *target.parents) if not folder.exists()]
     target.mkdir(parents=True, exist_ok=True)
-    if content_of(DISK, target):  # a path with `..` can lead to an existing directory once its parents are there
+    # Check again: a path with `..` may resolve to an existing directory now that its parents exist.
+    if content_of(DISK, target):
         raise TargetNotEmptyError(f"{target} is not empty", "choose a new or empty directory")
     try:
         yield
@@ -130,10 +132,10 @@ def _removed_after_error(target: Path) -> Iterator[None]:
 
 
 def _write_and_check(draft: Draft, target: Path) -> Settings:
-    """Write the files of a draft, and load them. Problems and warnings name the lines of mosquitto that cause them."""
+    """Write a draft's files, and load them as settings. Errors name the mosquitto lines that cause them."""
     for name, content in draft.files.items():
         (target / name).parent.mkdir(exist_ok=True)
-        replace_file(DISK, target / name, content)  # only the owner can read it
+        replace_file(DISK, target / name, content)  # the new file is readable only by its owner
     head = f"# Imported from {printable(str(draft.conf.path))}. `highway config show` prints all other keys."
     lines: list[tuple[str, Line | None]] = [(head, None), *yaml_lines(draft.tree)]
     path = target / _UNFINISHED

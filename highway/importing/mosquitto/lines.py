@@ -11,7 +11,7 @@ from highway.log_lines import printable
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A line with a keyword. Its text is its place: the value may be a password."""
+    """A configuration line. `str()` and `repr()` omit the value, because it may be a password."""
 
     file: Path
     number: int
@@ -37,7 +37,7 @@ class Report:
 
     def note(self, place: Line | Path, text: str) -> None:
         note = printable(f"{place}: {text}")
-        if note not in self._noted:  # a role has the same note for each of its users
+        if note not in self._noted:  # a role would otherwise repeat its note for each of its users
             self._noted.add(note)
             self.notes.append(note)
 

@@ -14,7 +14,7 @@ from highway.importing.mosquitto.draft import Commented, Draft, unique_name, yam
 from highway.importing.mosquitto.lines import Line
 from highway.importing.mosquitto.plugins import Kind, Plugin
 
-# Further rules go to files in conf.d, so that no file exceeds the size limit.
+# Rules beyond this number go into files in conf.d, so that no file exceeds the size limit.
 _RULES_IN_A_FILE = 10_000
 _LOOPBACK_INTERFACES = ("lo", "lo0")
 _FILES = {"password_file": Kind.PASSWORD_FILE, "acl_file": Kind.ACL_FILE}
@@ -26,7 +26,7 @@ class _Login(NamedTuple):
     port: int
     access: Access
     is_anonymous: bool
-    by_certificate: bool  # which names the user
+    by_certificate: bool  # True if the client certificate supplies the user name
 
     @property
     def checks_names(self) -> bool:
@@ -34,10 +34,11 @@ class _Login(NamedTuple):
 
 
 class Listeners:
-    """Adds `listeners`, `auth` and `insecure` to a draft, and knows afterwards which user names were proven."""
+    """Adds `listeners`, `auth` and `insecure` to a draft. After `translate`, `owner` assigns stored sessions to users."""
 
     def __init__(self, draft: Draft) -> None:
-        self.max_connections: list[tuple[int, Line | None]] = []  # of each listener; negative: no limit
+        # (limit, source line) for each listener. A negative limit means unlimited.
+        self.max_connections: list[tuple[int, Line | None]] = []
         self._draft = draft
         self._conf = conf = draft.conf
         self._report = conf.report
@@ -45,7 +46,7 @@ class Listeners:
         self._rules: list[Commented] = []
         self._logins: list[_Login] = []
         self._is_local_only = not conf.listeners and not conf.default_listener.lines.keys() & {"port", "bind_address"}
-        self._chain = _chain_of(conf.broker)  # for all listeners
+        self._chain = _chain_of(conf.broker)  # the plugins and files that apply to every listener
         self._anonymous = self._allows_anonymous(conf.broker, self._chain)
 
     def translate(self) -> None:
@@ -72,7 +73,7 @@ class Listeners:
         self._note_unchecked_names()
 
     def owner(self, session: StoredSession) -> str | None:
-        """Return the owner of a session: its user name, unless the client only claimed that or may have had none."""
+        """Return the user who owns a session, or None if the name wasn't authenticated or the client was probably anonymous."""
         at_port = [login for login in self._logins if session.port and login.port == session.port]
         logins = at_port or self._logins
         is_known = any(login.by_certificate or session.user in login.access.users for login in logins)
@@ -87,7 +88,7 @@ class Listeners:
         return owner
 
     def _options(self) -> dict[str, str]:
-        """Return the keys of `auth` that say how the rules work. They are for all listeners."""
+        """Return the `auth` keys that control how access rules are evaluated. They apply to all listeners."""
         accesses = [login.access for login in self._logins if login.access.rules_line is not None]
         if accesses and all(access.checks_subscriptions and not access.needs_wide_subscriptions for access in accesses):
             return MOSQUITTO_OPTIONS | {"acl_wide_subscriptions": "refuse"}
@@ -158,7 +159,7 @@ class Listeners:
     def _note_closed(self, place: Line | Path) -> None:
         """Note a listener that accepts no login. If a plugin checked its clients, don't advise anonymous access."""
         if any(plugin.kind is None for plugin in self._conf.plugins):
-            return  # there is an error about it
+            return  # the unknown plugin has already been reported as an error
         may_be_1 = not self._conf.plugins and not self._conf.is_2_1 and "allow_anonymous" not in self._conf.keywords
         advice = "; for mosquitto 1 without passwords or a plugin for them, see the key `anonymous`" * may_be_1
         self._report.note(place, f"admits no client, as in mosquitto 2{advice}")
@@ -169,7 +170,7 @@ class Listeners:
             self._report.refuse(line, remedy)
 
     def _addresses(self, block: Block) -> tuple[int, dict[str, dict[str, Any]]]:
-        """Return the port, and the keys of each address by a name. Highway needs a listener each for IPv4 and IPv6."""
+        """Return the port, and the address keys by proposed listener name. IPv4 and IPv6 need separate listeners."""
         line, bind_address = block.head or block.take("port"), block.take("bind_address")
         port = 1883 if line is None else block.number(line)
         hosts = [] if block.head is None else block.head.words[1:2]
@@ -209,7 +210,8 @@ class Listeners:
         elif version is not None and version.words[0] != "tlsv1.2":
             self._report.note(version, "left out: clients need TLS 1.2 or 1.3")
         if not needs_certificate:
-            # mosquitto asks for no certificate then. With a `cafile`, Highway would accept one in place of a password.
+            # mosquitto requests no client certificate here. Omit `cafile`, or Highway would accept a certificate
+            # instead of a password.
             for keyword in ("use_identity_as_username", "use_subject_as_username"):
                 self._refuse_if_on(block, keyword, "mosquitto admits no client without `require_certificate true`")
             return tls | {"chainfile": self._draft.issuers(name, certfile, block)}
@@ -226,13 +228,13 @@ class Listeners:
 
 
 def _chain_of(block: Block) -> list[Plugin]:
-    """Take the plugins and files of a block, in the order in which mosquitto asks them."""
+    """Return a block's plugins and access files in the order mosquitto consults them. Consumes the files' lines."""
     files = [(block.take(keyword), kind) for keyword, kind in _FILES.items()]
     return [*block.plugins, *(Plugin(line, kind) for line, kind in files if line is not None)]
 
 
 def _opens_default_listener(block: Block) -> bool:
-    """Return whether the lines that belong to no `listener` make mosquitto open one more, on 1883 by default."""
+    """Return whether the lines outside any `listener` make mosquitto open its default listener (usually port 1883)."""
     if block.lines.keys() & {"port", "bind_address", "certfile", "password_file"}:
         return True
     defaults = {"protocol": "mqtt", "max_connections": "-1"}
@@ -241,7 +243,10 @@ def _opens_default_listener(block: Block) -> bool:
 
 @cache
 def _has_ipv6() -> bool:
-    """Return whether this machine has IPv6. mosquitto goes on without it, while Highway wouldn't start."""
+    """Return whether this machine has IPv6.
+
+    mosquitto skips an unavailable IPv6 address, but Highway would fail to start.
+    """
     try:
         with socket.socket(socket.AF_INET6) as probe:
             probe.bind(("::1", 0))

@@ -1,4 +1,4 @@
-"""The plugins that come with mosquitto. They are known by the names of their files."""
+"""The plugins that ship with mosquitto, recognised by their library file names."""
 
 import enum
 from dataclasses import dataclass, field
@@ -10,7 +10,7 @@ from highway.importing.mosquitto.lines import Line, Report
 class Kind(enum.Enum):
     """What a plugin does. The value is the name of its file, without the extension."""
 
-    PASSWORD_FILE = "mosquitto_password_file"  # noqa: S105  no password
+    PASSWORD_FILE = "mosquitto_password_file"  # noqa: S105  this is a file name
     ACL_FILE = "mosquitto_acl_file"
     DYNAMIC_SECURITY = "mosquitto_dynamic_security"
     SQLITE = "mosquitto_persist_sqlite"
@@ -28,7 +28,7 @@ _REMEDY = "if it checks clients, move its users and rules to a password_file and
 
 @dataclass(slots=True, eq=False)
 class Plugin:
-    """A plugin, or `password_file` or `acl_file`, which work like one. `kind` is None for an unknown plugin."""
+    """A plugin, or a `password_file` or `acl_file` line treated as a plugin. `kind` is None for an unknown plugin."""
 
     line: Line
     kind: Kind | None
@@ -37,12 +37,12 @@ class Plugin:
 
     @classmethod
     def at(cls, line: Line, path: str) -> "Plugin":
-        name = PureWindowsPath(path.strip()).stem  # this knows both separators
+        name = PureWindowsPath(path.strip()).stem  # PureWindowsPath accepts both slashes and backslashes
         return cls(line, next((kind for kind in Kind if kind.value == name), None))
 
     @property
     def file(self) -> Line:
-        """The line that names the file of the plugin. `check` makes sure that those for passwords and rules have one."""
+        """The line that names the data file: the plugin's file option if it has one, or else the plugin's own line."""
         return self.named_file or self.line
 
     def add_option(self, name: str, line: Line) -> None:

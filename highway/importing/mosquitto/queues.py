@@ -13,7 +13,9 @@ from highway.broker.topic_tables import TopicMap
 from highway.importing.mosquitto.database import Queued, StoredMessage, StoredSession
 from highway.mqtt import matches
 
-_NOT_BY_POSITION = -1  # in place of a QoS: the delivery has begun, or the queue has the message twice
+# Stands in for the QoS of a message that was already sent or is queued twice, so that it never matches a delivery from
+# the log.
+_NOT_BY_POSITION = -1
 
 
 def is_logged(session: StoredSession, item: Queued) -> bool:
@@ -21,7 +23,8 @@ def is_logged(session: StoredSession, item: Queued) -> bool:
     topic = item.message.topic
     if is_reserved(topic) or item.is_released:
         return False
-    # Without this option, RETAIN marks the answer to a new subscription, and a log would deliver it without the flag.
+    # Without Retain As Published, a queued RETAIN flag marks a retained message sent on subscribing. Delivery from a
+    # log would drop that flag.
     subscriptions = session.subscriptions.items()
     return not item.retain or any(
         options.retain_as_published and matches(name, topic) for name, options in subscriptions
@@ -29,9 +32,10 @@ def is_logged(session: StoredSession, item: Queued) -> bool:
 
 
 def positions_of(sessions: Collection[StoredSession], log: Sequence[StoredMessage]) -> dict[StoredSession, int]:
-    """Return for each session the lowest offset from which the log gives it exactly the rest of its queue."""
-    holders: dict[int, dict[StoredSession, int]] = {}  # by number of the message: the QoS for each session
-    readers: dict[bytes, dict[StoredSession, int]] = {}  # the same by filter, for sessions without a position
+    """Return each session's lowest offset from which reading the log delivers exactly the rest of its queue."""
+    holders: dict[int, dict[StoredSession, int]] = {}  # message number -> session -> queued QoS
+    # Topic filter -> session -> subscribed QoS. A session is removed once its position is found.
+    readers: dict[bytes, dict[StoredSession, int]] = {}
     filters: TopicMap[bytes] = TopicMap()
     for session in sessions:
         for item in session.queue:
@@ -57,9 +61,9 @@ def positions_of(sessions: Collection[StoredSession], log: Sequence[StoredMessag
 
 
 def ranges_of(queued: Collection[int], matching: Sequence[int]) -> dict[int, int]:
-    """Return the ranges with which a bridge forwards only the `queued` ones of the `matching` offsets.
+    """Return the offset ranges that make a bridge forward the `queued` offsets and skip the other `matching` offsets.
 
-    The result has the position of each range by its start. A range ends where the next one starts.
+    The result maps each range's start to the next offset to forward in it. A range ends where the next range starts.
     """
     ranges = {0: 0}
     start, has_messages = 0, False

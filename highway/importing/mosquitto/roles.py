@@ -1,8 +1,8 @@
-"""Turns the roles of dynamic security into access rules, user by user.
+"""Converts dynamic security roles into access rules, user by user.
 
-The plugin asks two lists before a client gets a message: one about the filter of the subscription, and one about the topic
-of the message. Highway has the one right `subscribe`. So its rules are the intersections of both lists, and a client gets
-no topic that it couldn't get from mosquitto by some subscription.
+The plugin checks two lists before a client gets a message: one for the subscription's filter, and one for the message's
+topic. Highway has the single permission `subscribe`, so its rules are the intersection of both lists. A client
+therefore gets no topic that it couldn't get from mosquitto through some subscription.
 """
 
 import re
@@ -24,15 +24,16 @@ from highway.importing.mosquitto.dynamic_security import (
 from highway.matching import DOLLAR_TOPICS
 from highway.mqtt.topics import has_wildcard, intersection, matches
 
-MAX_RULES = 500_000  # of all users, before the needless ones are removed
+MAX_RULES = 500_000  # the limit for all users together, counted before redundant rules are removed
 _ALL_TOPICS = (b"#", DOLLAR_TOPICS)
-_NO_MESSAGES = (b"$CONTROL", b"$replay", b"$log", b"$fetch", b"$range", b"$share")  # first levels
+# Topics with these first levels are requests or shared subscriptions, and carry no ordinary messages.
+_NO_MESSAGES = (b"$CONTROL", b"$replay", b"$log", b"$fetch", b"$range", b"$share")
 _LEVEL_WITH_NAME = re.compile(rb"(?<![^/])[^/]*%[cu][^/]*")
 _ANONYMOUS = "anonymous clients"
 
 
 class _Verdict(NamedTuple):
-    """Allows or denies the topics of a filter. A level of it may be `%c`."""
+    """Allows or denies the topics of a filter. The filter may have `%c` as a level, for the client id."""
 
     topic: bytes
     allow: bool
@@ -51,7 +52,7 @@ def _overlap_for_one_client(one: bytes, other: bytes) -> bool:
 
 
 def _deciding(verdicts: Iterable[_Verdict]) -> list[_Verdict]:
-    """Return the verdicts without those that an earlier one covers."""
+    """Drop each verdict that can never apply, because an earlier verdict covers all its topics."""
     found: dict[bytes, _Verdict] = {}
     wide: list[bytes] = []
     for verdict in verdicts:
@@ -62,7 +63,7 @@ def _deciding(verdicts: Iterable[_Verdict]) -> list[_Verdict]:
 
 
 def _needed(verdicts: Iterable[_Verdict]) -> list[_Verdict]:
-    """Return the deciding verdicts, without denials of what no later one allows."""
+    """Drop unreachable verdicts, and denials that are redundant because no later verdict allows their topics."""
     found: list[_Verdict] = []
     for verdict in reversed(_deciding(verdicts)):
         if verdict.allow or any(later.allow and _may_overlap(later.topic, verdict.topic) for later in found):
@@ -71,18 +72,19 @@ def _needed(verdicts: Iterable[_Verdict]) -> list[_Verdict]:
 
 
 class RoleRules:
-    """The rules for the content of one file. Raises ValueError if there would be too many."""
+    """The access rules for one dynamic-security.json. Raises ValueError if there would be more than MAX_RULES."""
 
     def __init__(self, security: DynamicSecurity, note: Callable[[str], None], *, with_anonymous: bool) -> None:
         self.rules: list[Rule] = []
-        # Whether a client may subscribe to more than it may receive, such that no one rule can allow its subscription.
+        # True if a client may subscribe to a filter but receive only part of it, so that no single rule allows the
+        # subscription.
         self.needs_wide_subscriptions = False
         self._defaults = security.defaults
         self._note = note
         self._count = 0
         self._user: User | None = None
         for user in security.users.values():
-            if not user.is_disabled and user.client_id != "":  # no client has an empty id
+            if not user.is_disabled and user.client_id != "":  # a user bound to an empty client id can never connect
                 self._add(user, user.roles, {"user": user.name, "client": user.client_id})
         if with_anonymous:
             self._add(None, security.anonymous_roles, {"anonymous": True})
@@ -109,7 +111,7 @@ class RoleRules:
         return [_Verdict(topic, allow=True) for topic in _ALL_TOPICS if self._defaults[kind]]
 
     def _verdicts(self, roles: Iterable[Role], kind: str) -> Iterator[_Verdict]:
-        """Yield the entries of one type, with the names of the user filled in."""
+        """Yield a verdict for each role entry of type `kind`, with the current user's name and client id substituted."""
         for role in roles:
             for entry in role.entries:
                 topic = self._filled(entry.topic, has_names=kind != LITERAL) if entry.kind == kind else None
@@ -123,14 +125,14 @@ class RoleRules:
                 if not any(map(_LEVEL_WITH_NAME.search, plain)):
                     yield _Verdict(topic, entry.allow)
                     continue
-                # For the plugin these are ordinary characters here, which no rule can express.
+                # The plugin treats this %c or %u as literal text, which a Highway rule can't express.
                 why = f"role {role.name!r}: {topic.decode()!r}: %c and %u don't stand for names here"
                 self._note(f"{why}; {'the entry is left out' if entry.allow else 'the level is denied for all names'}")
                 if not entry.allow:
                     yield _Verdict(_for_all_names(topic), allow=False)
 
     def _filled(self, topic: str, *, has_names: bool) -> bytes | None:
-        """Return a filter with the names that are known; None if it matches nothing with them."""
+        """Substitute %u and a fixed %c if `has_names` is set. Return None if a name isn't usable as that topic level."""
         user, levels = self._user, topic.split("/")
         names = {"%u": "" if user is None else user.name, "%c": (user and user.client_id) or "%c"}
         for depth, level in enumerate(levels):
@@ -141,9 +143,10 @@ class RoleRules:
         return "/".join(levels).encode()
 
     def _subscribing(self, roles: list[Role]) -> list[_Verdict]:
-        """Return the topics that the user can reach by a subscription, as far as rules about topics can tell."""
+        """Return verdicts on the topics that the user can subscribe to. They approximate the plugin's checks of filters."""
         found: list[_Verdict] = []
-        refused: set[bytes] = set()  # filters with wildcards, whose topics other filters may reach
+        # Denied `subscribeLiteral` filters with wildcards. Their topics stay reachable through other filters.
+        refused: set[bytes] = set()
         allows_wildcards = True
         for role in roles:
             allows_wildcards &= role.allows_wildcards
@@ -171,7 +174,7 @@ class RoleRules:
 
 
 def _without_share_names(verdicts: list[_Verdict]) -> Iterator[_Verdict]:
-    """Yield the verdicts about ordinary subscriptions, and then the filters that shared ones are allowed."""
+    """Yield the verdicts for ordinary subscriptions, then each allowed shared filter without its `$share/GROUP/` prefix."""
     yield from (verdict for verdict in verdicts if verdict.topic.partition(b"/")[0] != b"$share")
     for topic, allow in verdicts:
         first, *rest = topic.split(b"/", 2)
@@ -194,7 +197,7 @@ def _both(receiving: list[_Verdict], subscribing: list[_Verdict]) -> Iterator[_V
 
 
 def _is_wider(topic_filter: bytes, receiving: list[_Verdict]) -> bool:
-    """Return whether a subscription within a filter may get messages although no rule would allow it."""
+    """Return whether `receiving` allows only part of a filter, so that a useful subscription to it might be refused."""
     allows_a_part = False
     for topic, allow in receiving:
         if allow and matches(topic, topic_filter):

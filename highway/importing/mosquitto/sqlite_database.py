@@ -29,7 +29,7 @@ from highway.mqtt.wire import encode_binary
 
 _MAGIC = b"SQLite format 3\0"
 _TEXT_PROPERTIES = {"content-type": PropertyId.CONTENT_TYPE, "response-topic": PropertyId.RESPONSE_TOPIC}
-# Names are read as bytes. In a column of the type STRING, SQLite has made a number of a topic such as 42.
+# Names are cast to bytes, because SQLite stores a topic such as `42` as a number in a column of type STRING.
 _MESSAGES = (
     "store_id, expiry_time, CAST(topic AS BLOB), payload, payloadlen, CAST(source_id AS BLOB), qos, retain, "
     "CAST(properties AS BLOB)"
@@ -39,11 +39,11 @@ _SESSIONS = (
 )
 _SUBSCRIPTIONS = "CAST(client_id AS BLOB), CAST(topic AS BLOB), subscription_options, subscription_identifier"
 _QUEUES = "CAST(client_id AS BLOB), store_id, mid, qos, state, retain, dup, direction"
-_U32, _U64 = 2**32, 2**64  # SQLite has only signed numbers
+_U32, _U64 = 2**32, 2**64  # moduli that turn SQLite's signed integers back into unsigned values
 
 
 class DamagedTableError(CorruptionError):
-    """A database of SQLite is damaged. Its places are tables and rows."""
+    """An SQLite database is damaged. The message names a table and a row instead of a byte position."""
 
     def __init__(self, path: str, place: str, reason: str) -> None:
         super().__init__(path, 0, reason)
@@ -51,7 +51,7 @@ class DamagedTableError(CorruptionError):
 
 
 def read_sqlite_database(path: Path) -> Database:
-    """Return the content of a file. Raises CorruptionError, HighwayError for another schema, and OSError."""
+    """Read mosquitto.sqlite3. Raises CorruptionError, OSError, or HighwayError for an unsupported schema."""
     journal = Path(f"{path}-wal")
     if is_special_file(path) or is_special_file(journal):
         raise HighwayError(f"{path} can't be read: it is not a regular file")
@@ -69,7 +69,7 @@ def read_sqlite_database(path: Path) -> Database:
 
 @contextmanager
 def _opened(path: Path, journal: Path | None) -> Iterator[sqlite3.Connection]:
-    """Open a database without writing beside it. To read its journal, SQLite has to write, so it gets a copy then."""
+    """Open a database without writing to its folder. Reading a write-ahead log needs write access, so that uses a copy."""
     with TemporaryDirectory() as folder:
         address = f"{path.absolute().as_uri()}?immutable=1"
         if journal is not None:
@@ -91,7 +91,7 @@ def _numbers(*values: Any) -> list[int]:
 
 
 def _properties(written: bytes | None) -> bytes:
-    """Return the MQTT properties for their form in JSON."""
+    """Convert the plugin's JSON list of properties to MQTT's wire format."""
     try:
         return b"".join(map(_property, json.loads(written or b"[]")))
     except (TypeError, KeyError, AttributeError, OverflowError, RecursionError, ValueError, MqttError):
@@ -101,7 +101,7 @@ def _properties(written: bytes | None) -> bytes:
 def _property(item: dict[str, Any]) -> bytes:
     name = item["identifier"]
     if name == "message-expiry-interval":
-        return b""  # the message has the time at which it expires
+        return b""  # the expiry is read from the column `expiry_time` instead
     if name == "payload-format-indicator":
         return bytes([PropertyId.PAYLOAD_FORMAT_INDICATOR, item["value"]])
     if name == "correlation-data":
@@ -139,12 +139,13 @@ class _Reader:
                 found.add_retained(message)
                 used.add(store_id)
         found.unused_messages = len(self._messages) - len(used)
-        if self._connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'wills'").fetchone():  # since 1.1
+        # The table `wills` exists only since schema version 1.1.
+        if self._connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'wills'").fetchone():
             found.wills = sum(1 for _ in self._rows("wills", "1"))
         return found
 
     def _check_tables(self) -> None:
-        """Refuse what is computed when it is read, because that could take any time and memory."""
+        """Refuse views, triggers, virtual tables and generated columns, which could take unbounded time and memory."""
         for name, kind, page in self._connection.execute("SELECT name, type, rootpage FROM sqlite_master").fetchall():
             require(kind in ("table", "index") and page, "it has a view, a trigger or a virtual table")
             hidden = self._connection.execute("SELECT 1 FROM pragma_table_xinfo(?) WHERE hidden", [name])
@@ -184,7 +185,7 @@ class _Reader:
             self._found.add_subscription(name, topic_filter or b"", options & 0x03, options, identifier)
 
     def _read_queues(self) -> set[int]:
-        """Return the ids of the messages in them."""
+        """Add the queued messages to their sessions, and return the ids of those messages."""
         used = set()
         for client_id, *numbers in self._rows("client_msgs", _QUEUES):
             store_id, packet_id, qos, state, retain, dup, direction = _numbers(*numbers)

@@ -1,4 +1,4 @@
-"""Translates a configuration of mosquitto as a whole, with limits that leave room for what its database holds."""
+"""Translates a whole mosquitto configuration, and raises Highway's limits to fit the content of the database."""
 
 import re
 from collections import Counter
@@ -17,21 +17,22 @@ from highway.importing.mosquitto.listeners import Listeners
 from highway.importing.mosquitto.plugins import Kind
 from highway.storage.settings import DAY_MS, MIB
 
-DATA_DIR = "highway-data"  # where commands look without -c
+DATA_DIR = "highway-data"  # commands find this directory even without -c
 
 _GIB = 1024 * MIB
 _MIN_PACKET, _MAX_PACKET = 128, 256 * MIB
 _MAX_PACKET_2_1 = 2_000_000
-_TOPIC_ROOM = 1024  # mosquitto can limit the payload alone, and Highway only the whole packet
+# Added to `message_size_limit`, which limits the payload, whereas Highway limits the whole packet.
+_TOPIC_ROOM = 1024
 _MAX_INFLIGHT = 65_535
 _EXPIRY_UNITS = {"s": 1000, "h": DAY_MS // 24, "d": DAY_MS, "w": 7 * DAY_MS, "m": 30 * DAY_MS, "y": 365 * DAY_MS}
 
 
 class Translation(NamedTuple):
-    """A configuration for Highway, and what it means for the sessions of mosquitto."""
+    """The translated configuration, and the users and bridges to which mosquitto's sessions belong."""
 
     draft: Draft
-    owners: dict[str, str | None]  # by client id
+    owners: dict[str, str | None]  # client id -> user name, or None for an anonymous session
     bridge_ids: dict[str, str]  # name of a bridge -> client id of its session
 
 
@@ -47,7 +48,7 @@ def translate(conf: ConfFile, database: Database) -> Translation:
     limits = _room_for(database) | _connection_limit(conf.broker, listeners.max_connections)
     draft.tree["limits"] = limits | {"max_packet": _packet_limit(conf), "connect_timeout": _login_time(conf)}
     draft.tree["limits"] |= _limits(conf.broker)
-    draft.tree["auth"] = draft.tree.pop("auth")  # the longest section comes last
+    draft.tree["auth"] = draft.tree.pop("auth")  # move the longest section to the end of the file
     conf.note_unused_lines()
     clients = {name: session for name, session in database.sessions.items() if name not in bridge_ids.values()}
     note_qos_0(conf, clients.values())
@@ -72,7 +73,7 @@ def _topics(database: Database) -> Commented:
 
 
 def _room_for(database: Database) -> dict[str, Any]:
-    """Return higher limits where the database fills more than half of the default. mosquitto has none of them."""
+    """Return twice the current usage for each limit of which the database uses more than half the default."""
     sessions = database.sessions.values()
     used = {
         "max_connections": min(len(sessions), 500_000),
@@ -126,7 +127,7 @@ def _limits(broker: Block) -> dict[str, Any]:
 
 
 def _login_time(conf: ConfFile) -> Commented:
-    """Until the CONNECT, mosquitto assumes a keep alive of 60 s, or from 2.1 on of 20 s, and waits half as long again."""
+    """Return mosquitto's CONNECT timeout: 1.5 times its initial keep alive of 60 s, or of 20 s since version 2.1."""
     if conf.is_2_1:
         return Commented("30s", "as long as mosquitto 2.1 waits")
     return Commented("90s", "as long as mosquitto 2.0 waits")

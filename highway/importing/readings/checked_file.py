@@ -18,7 +18,7 @@ from .time_columns import column_named, find_time_columns, missing_column, time_
 from .timestamps import Timestamps
 from .zones import FileZone
 
-# A chart expects no reading that is dated further ahead of the time at which it was stored.
+# Charts assume that a reading's timestamp is at most this far ahead of the time at which it was stored.
 _MAX_LEAD_MS = 3_600_000
 
 
@@ -68,16 +68,16 @@ class Layout:
 class Sensor:
     """One topic of a file."""
 
-    number: int  # in the spool
+    number: int  # identifies the sensor in the spool
     topic: str
     layout: Layout
     hours: RepeatedHours = field(default_factory=RepeatedHours)
     rows: int = 0
-    period: Period = field(default_factory=Period)  # from its first row to its last
+    period: Period = field(default_factory=Period)  # the time span of the sensor's rows
 
 
 class CheckedFile:
-    """The readings of a file, after `read`."""
+    """Validates a file's rows, and summarises them by sensor. The attributes are complete after `read`."""
 
     def __init__(self, table: Table, options: Options, target_of: Callable[[str], Target], now_ms: int) -> None:
         """`target_of` raises UnusableFileError for a topic that can't have imports."""
@@ -86,10 +86,10 @@ class CheckedFile:
         self.row_filter = RowFilter(table, options.conditions)
         self._target_of = target_of
         self._now_ms = now_ms
-        self._by_cell: dict[str, Sensor] = {}  # by the text in the column `topic`
-        self.layouts: dict[str, Layout] = {}  # by log
-        self.sensors: dict[int, Sensor] = {}  # those with readings, by number
-        self.without_values = 0  # rows
+        self._by_cell: dict[str, Sensor] = {}  # keyed by the text in the column `topic`
+        self.layouts: dict[str, Layout] = {}  # keyed by log name
+        self.sensors: dict[int, Sensor] = {}  # the sensors that have readings, keyed by `Sensor.number`
+        self.without_values = 0  # the number of rows with a time but no value
         self.outside_period = 0
 
     @property
@@ -102,7 +102,7 @@ class CheckedFile:
         return Period(min(starts), max(ends))
 
     def read(self, spool: Spool, advance: Advance) -> None:
-        """Raises UnusableFileError for the first row that can't be imported, and for a file without readings."""
+        """Read all rows into the spool. Raises UnusableFileError at the first bad row, or if there are no readings."""
         spool.add_rows(self._readings(advance))
         sensors = list(self._by_cell.values())
         for sensor in sensors:
@@ -161,7 +161,7 @@ class CheckedFile:
         return time_ms
 
     def _check_chosen_columns(self) -> None:
-        """In JSON Lines, a key may first appear in the last line."""
+        """Raise UnusableFileError if --field names a missing column. Runs last, because any JSON line may add a key."""
         columns = [pair for layout in self.layouts.values() for pair in layout.fields.by_column.items()]
         imported = [column for column, found in columns if found is not None]
         for _, column in self.options.fields:

@@ -16,7 +16,7 @@ from .timestamps import has_date, is_clock
 
 SEPARATORS = {"\t": "tabs", ";": "semicolons", ",": "commas", "|": "bars", " ": "spaces"}
 SEARCHED_LINES = 200
-ROWS_OF_UNITS = 3  # at most; Campbell loggers write two
+ROWS_OF_UNITS = 3  # the maximum number of unit rows below a header; Campbell loggers write two
 
 
 class Header(NamedTuple):
@@ -38,17 +38,19 @@ class Header(NamedTuple):
 
 
 class _Likelihood(NamedTuple):
-    """Sorts the rows that may be the header."""
+    """The sort key of a candidate header row. The highest key wins."""
 
     is_above_dates: bool
     names_time: bool
-    width: int  # 0 if the other two hold: then the first such row wins, so that no readings are taken for a title
+    # The number of non-empty cells, or 0 if both flags are true. The earliest such row then wins, so that no readings
+    # are skipped as a title.
+    width: int
 
 
 def split_rows(
     lines: Iterable[str], separator: str, first_line: int = 1, *, strict: bool = True
 ) -> Iterator[tuple[int, list[str]]]:
-    """Yield the cells of the rows that aren't empty, each with its first line."""
+    """Yield (number of its first line, cells) for each non-empty row."""
     reader = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=strict)
     line = first_line
     try:
@@ -75,7 +77,7 @@ def find_header(lines: list[str], time_names: Iterable[str]) -> Header:
 
 def _candidates(lines: list[str], separator: str, time_names: set[str]) -> Iterator[tuple[_Likelihood, Header]]:
     rows: list[tuple[int, list[str]]] = []
-    with suppress(UnusableFileError):  # with the right separator, reading the rows reports it
+    with suppress(UnusableFileError):  # if this separator is chosen, `CsvTable.rows` reports the error later
         rows.extend(split_rows(lines, separator, strict=False))
     for index, (line, cells) in enumerate(rows):
         if len(cells) < 2 or any(has_date(cell) or is_clock(cell) for cell in cells):
@@ -93,7 +95,8 @@ def _is_above_dates(header: Header, time_columns: list[int], below: list[tuple[i
     are_readings = [_is_reading(row, len(header.cells), time_columns) for _, row in below]
     if time_columns or True not in are_readings:
         return True in are_readings
-    # Without a usual name, the row may be a title, above a row such as `Exported,2024-04-01` or above the real header.
+    # No cell is named like a time column, so this row may be a title above `Exported,2024-04-01` or above the real
+    # header.
     units = are_readings.index(True)
     are_units_adjacent = not units or below[units - 1][0] == header.line + units
     return are_units_adjacent and not any(_may_be_names(row) for _, row in below[units:] if row != header.cells)

@@ -19,8 +19,8 @@ from .timestamps import has_date
 _MISSING = frozenset(["-", "--", "---", "NA", "N/A", "n/a", "#N/A", "null", "NULL", "None", "\\N"])
 _BOOLEANS = {"true": True, "false": False}
 _IDENTIFIER = re.compile(r"0\d+|\d+(\.\d+){3}")  # as a number, 007 would lose its zeros, and an IP address its dots
-_SURVEYED_ROWS = 100_000  # in which the decimal mark is looked for
-_CACHED_VALUES = 20_000  # a sensor has few different ones
+_SURVEYED_ROWS = 100_000  # the number of rows that are searched for the decimal mark
+_CACHED_VALUES = 20_000  # caching pays because a sensor repeats the same few values
 
 
 class CsvTable:
@@ -41,7 +41,7 @@ class CsvTable:
         lines = islice(self._file.lines(advance), header.line - 1, None)
         units_left = 0
         for line, cells in split_rows(lines, header.separator, header.line):
-            if cells == header.cells:  # loggers repeat it after a restart
+            if cells == header.cells:  # loggers repeat the header after a restart
                 units_left = ROWS_OF_UNITS
             elif units_left and not any(cell[:1].isdigit() or has_date(cell) or numbers_in(cell) for cell in cells):
                 units_left -= 1
@@ -68,7 +68,7 @@ class CsvTable:
         return numbers[self._decimal_mark or self._mark_for(column, text)]
 
     def _mark_for(self, column: str, text: str) -> str:
-        """Return the decimal mark of a number such as 1,234: that of its column, or else that of the other columns."""
+        """Infer the decimal mark of an ambiguous number such as 1,234 from its column, or else from the other columns."""
         marks = self._marks_seen[column] or set().union(*self._marks_seen.values())
         if len(marks) == 1:
             return next(iter(marks))
@@ -81,7 +81,7 @@ class CsvTable:
 
     @cached_property
     def _marks_seen(self) -> defaultdict[str, set[str]]:
-        """The decimal marks of the numbers that allow only one, by column."""
+        """The decimal marks of the unambiguous numbers in each column."""
         marks: defaultdict[str, set[str]] = defaultdict(set)
         for _, cells in islice(self.rows(), _SURVEYED_ROWS):
             for column, text in cells.items():

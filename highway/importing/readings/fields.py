@@ -22,18 +22,21 @@ from .table import Cells, Table, UnusableFileError, quoted
 from .time_columns import column_named
 
 WHOLE_READING = "whole_reading"  # the column in which the export of docs/history.md has each reading as JSON
-# The columns that `highway query` and `highway export` write about a message, and those by which they are recognised.
+# A file with either set of columns comes from `highway query` or `highway export`. These columns and _MESSAGE_COLUMNS
+# then describe the message, and aren't fields.
 _SIGNS_OF_EXPORT = ({"time", "topic", "log_offset", "commit_time"}, {"time", "topic", "offset", "time_ms", "qos"})
 _MESSAGE_COLUMNS = frozenset(
     ["log", "qos", "retain", "payload", "payload_base64", "payload_bytes", "payload_time", "properties_base64"]
 )
-_BARE = "value"  # as the only field, it is stored like the payload `21.5`, which charts find as `value` and as `.`
-_ROW_NUMBERS = "column_1"  # a first column without a name, or named `#`; they differ from one download to the next
+# If this is the only field, it is stored as a bare payload such as `21.5`, which charts find as `value` and as `.`.
+_BARE = "value"
+# A first column that is unnamed or named `#` holds row numbers. It is skipped, because they change between downloads.
+_ROW_NUMBERS = "column_1"
 _MAX_COLUMNS = 10_000
 
 
 def message_columns(columns: Collection[str]) -> frozenset[str]:
-    """Return the columns that are no fields if a file is one of Highway's exports; otherwise none."""
+    """Return the message metadata columns if `columns` come from a Highway export, and otherwise an empty set."""
     return next((_MESSAGE_COLUMNS | signs for signs in _SIGNS_OF_EXPORT if signs.issubset(columns)), frozenset())
 
 
@@ -61,16 +64,16 @@ def described_name(key: str, description: Description) -> str | None:
 
 @dataclass
 class Field:
-    """Where the cells of one column go, and what they were."""
+    """Maps one column to a payload field, and counts its values for the preview."""
 
     name: str
     column: str
     described: DescribedField | None
-    key: str  # in the payload
+    key: str  # the key in the stored payload
     is_text: bool
-    charted: int = 0  # values that a chart can show
+    charted: int = 0  # the number of values that a chart can show
     uncharted: int = 0
-    first_uncharted: tuple[int, Any] | None = None  # its line and its value
+    first_uncharted: tuple[int, Any] | None = None  # (line, value) of the first text that a chart can't show
 
     def count(self, line: int, value: Any) -> None:
         if isinstance(value, str) and to_level(value) is None:
@@ -99,7 +102,7 @@ class Fields:
             self._is_raw = True
         self._is_bare = (set(self._chosen.values()) or first_row.keys() - self._ignored) == {_BARE}
         self._first_cells: defaultdict[str, FirstValues] = defaultdict(FirstValues)
-        self.by_column: dict[str, Field | None] = {}  # of all columns so far; None for one that isn't imported
+        self.by_column: dict[str, Field | None] = {}  # every column seen so far; None if it isn't imported
 
     @property
     def left_out(self) -> list[str]:
@@ -150,7 +153,7 @@ class Fields:
             raise UnusableFileError(f"the file has more than {_MAX_COLUMNS:,} columns", "is it the right file?")
         if column not in self._chosen and (self._chosen or column in self._ignored or column == _ROW_NUMBERS):
             return None
-        # No path has an empty key, so a chart couldn't ask for `Temp.`.
+        # Drop stray dots, as in `Temp.`, because a field path can't contain an empty key.
         name = self._chosen.get(column) or ".".join(filter(None, column.split("."))) or "column"
         if name == WHOLE:
             return Field(name, column, self._description.field(name), WHOLE, is_text=True)

@@ -1,4 +1,4 @@
-"""Tell the format of a file from its content: loggers name their files .txt, .dat or .log."""
+"""Detect a file's format from its content, because extensions such as .txt, .dat or .log don't reveal it."""
 
 import re
 from collections.abc import Iterable

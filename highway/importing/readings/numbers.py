@@ -8,7 +8,7 @@ POINT = "."
 COMMA = ","
 
 _MINUS_SIGN = "\u2212"
-_GROUPING = " '\u2019\u00a0\u2009\u202f"  # besides the mark that isn't the decimal one
+_GROUPING = " '\u2019\u00a0\u2009\u202f"  # thousands separators other than the point and the comma
 
 
 def _pattern(decimal: str, grouping: str) -> re.Pattern[str]:
@@ -25,7 +25,7 @@ _TRANSLATIONS = {POINT: _translation(POINT, COMMA), COMMA: _translation(COMMA, P
 
 
 def numbers_in(text: str) -> dict[str, int | float]:
-    """Return the number that a text means with each decimal mark that fits it: `1,234` is 1234 or 1.234."""
+    """Return a text's value for each decimal mark that fits it: `1,234` gives {".": 1234, ",": 1.234}."""
     numbers = {}
     for mark, pattern in _PATTERNS.items():
         if pattern.fullmatch(text) and (number := to_number(text.translate(_TRANSLATIONS[mark]))) is not None:

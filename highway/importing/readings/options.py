@@ -1,4 +1,4 @@
-"""What the operator and the broker say about an import."""
+"""The settings of an import: the command's flags, and the target that the broker reports."""
 
 from datetime import tzinfo
 from typing import NamedTuple
@@ -8,7 +8,7 @@ from highway.readings.selection import Period
 
 
 class Options(NamedTuple):
-    """The flags of the command. The topic entry or the file decides what isn't set."""
+    """The command's flags. Unset options are taken from the topic entry, or detected in the file."""
 
     topic: str | None = None
     time_columns: tuple[str, ...] = ()
@@ -28,4 +28,4 @@ class Target(NamedTuple):
 
     log: str
     description: Description
-    free_bytes: int | None = None  # with more, a size limit would delete other readings
+    free_bytes: int | None = None  # importing more bytes than this would make a size limit delete other readings

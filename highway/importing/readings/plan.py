@@ -45,8 +45,10 @@ class Plan:
         self._file_id = file_id
         self._spool = spool
         self._by_topic = {sensor.topic.encode(): sensor for sensor in file.sensors.values()}
-        self._replaced_in: set[tuple[str, int]] = set()  # (log, sensor): a topic may have moved since an import
-        # Readings of earlier imports, by (sensor, file id).
+        # The (log, sensor) pairs that need a replacement record. A topic may have moved to another log since an earlier
+        # import.
+        self._replaced_in: set[tuple[str, int]] = set()
+        # How many previously imported readings are superseded and how many remain, by (sensor, file id).
         self._superseded: Counter[tuple[int, bytes]] = Counter()
         self._spared: Counter[tuple[int, bytes]] = Counter()
         self.from_same_file = 0  # readings that this file imported earlier, and that share a field with its rows
@@ -54,7 +56,7 @@ class Plan:
         self.lost_by_replace: set[str] = set()  # fields that --replace would delete, and that the rows don't have
         self.overlaps = {sensor.topic: Overlap() for sensor in file.sensors.values()}
         self.new = 0
-        self.conflicting = 0  # new readings with the time and a field of a stored one
+        self.conflicting = 0  # new rows for whose time and field another value is already stored
         self.simultaneous = 0  # rows of the file that have the same topic and time, but different values
         self.first_simultaneous_line = 0
         self.bytes_by_log: Counter[str] = Counter()
@@ -65,7 +67,7 @@ class Plan:
 
     @property
     def left_over(self) -> int:
-        """The number of readings that stay of the imports that are superseded in part."""
+        """The number of readings that remain from partly superseded imports."""
         return sum(self._spared[key] for key in self._superseded)
 
     @cached_property
@@ -102,7 +104,7 @@ class Plan:
                 yield from ((sensor.number, *reading) for reading in zip(run.times, run.contents(), strict=True))
 
     def _remaining(self, part: BlockPart, sensor: Sensor) -> list[Run]:
-        """Return the readings of a block that still count after the import, and count the others."""
+        """Return the runs of a block that remain after the import, and count its superseded and remaining readings."""
         runs = [part.run]
         if part.file_id is None:
             return runs
@@ -136,7 +138,10 @@ class Plan:
         return Replacement(self._file_id, Period(chosen.from_ms or sensor.period.from_ms, until_ms))
 
     def make_records(self, advance: Advance) -> None:
-        """`advance` gets numbers of rows. Raises UnusableFileError for a row that is too large."""
+        """Write the replacements and new blocks to the spool, and report the rows done to `advance`.
+
+        Raises UnusableFileError for a row that is too large.
+        """
         for log, number in sorted(self._replaced_in):
             sensor = self._file.sensors[number]
             self._add_record(log, sensor, self._replacement(sensor).encode())
@@ -159,7 +164,7 @@ class Plan:
             new, other_values = _unmatched(moment, self._file.sensors[moment.sensor].layout.target.description)
             self._note_overlap(moment, len(new))
             self.conflicting += min(len(new), other_values)
-            if moment.in_file[1:] != moment.in_file[:-1]:  # not all are equal
+            if moment.in_file[1:] != moment.in_file[:-1]:  # the rows with this timestamp differ from each other
                 self.simultaneous += len(moment.in_file)
                 self.first_simultaneous_line = self.first_simultaneous_line or moment.lines[0]
             for index in new:
@@ -171,7 +176,10 @@ class Plan:
         advance(unreported)
 
     def _note_overlap(self, moment: Moment, new_rows: int) -> None:
-        """A published reading can count twice only if it has a field of the rows, and no row was skipped for it."""
+        """Add a timestamp to its sensor's `Overlap`.
+
+        Published readings count only if they share a field but match no row.
+        """
         sensor = self._file.sensors[moment.sensor]
         if moment.published and new_rows == len(moment.in_file):
             readers = (_reader_of(key, sensor.layout.target.description) for key in self._keys_by_sensor[sensor.number])
@@ -182,7 +190,7 @@ class Plan:
 
 
 def compared_period(rows: Period) -> Period:
-    """Return the period of the published readings that the rows of a period may repeat."""
+    """Return the period to search for stored readings. It starts early, because a row may be stamped after its original."""
     return Period(max(0, rows.from_ms - MAX_SKEW_MS), rows.until_ms)
 
 
@@ -207,7 +215,7 @@ def _unmatched(moment: Moment, description: Description) -> tuple[Sequence[int],
         stored[values] -= 1
         if stored[values] < 0:
             new.append(index)
-    del stored[(None,) * len(readers)]  # readings that have only other fields
+    del stored[(None,) * len(readers)]  # a stored reading with none of the rows' fields is no conflict
     return new, sum(count for count in stored.values() if count > 0)
 
 
@@ -228,7 +236,7 @@ def _comparable(value: Any) -> Any:
 
 
 def _blocks_of(rows: list[_Row]) -> Iterator[bytes]:
-    """Yield the block for some rows; several if one would be too large."""
+    """Encode rows as one block, or as several blocks if a single block would exceed MAX_STORED_BYTES."""
     block = encode_block([row.time_ms for row in rows], [row.content for row in rows])
     if len(block) <= MAX_STORED_BYTES:
         yield block

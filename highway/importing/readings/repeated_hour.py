@@ -22,17 +22,17 @@ class Twofold(NamedTuple):
 
 
 class RepeatedHours:
-    """The order of one sensor's rows."""
+    """Resolves one sensor's ambiguous local times from the order of its rows."""
 
     def __init__(self) -> None:
         self._by_day: defaultdict[date, list[Twofold]] = defaultdict(list)
         self._previous_ms: int | None = None
-        self._oldest_ms: int | None = None  # of the rows outside repeated hours
-        self._direction = 0  # steps forward in time, less the steps back
+        self._oldest_ms: int | None = None  # the earliest time among the rows outside repeated hours
+        self._direction = 0  # forward steps minus backward steps; negative if the newest row comes first
         self.undecided: list[int] = []  # after `second_passes`: the first line of each hour that the file has only once
 
     def add(self, line: int, day: date, first_ms: int, second_ms: int) -> None:
-        """Add the next row, with the two meanings of its time. Mostly they are equal."""
+        """Add the next row with its earlier and later possible Unix time. The two differ only in a repeated hour."""
         if self._previous_ms is not None:
             self._direction += (first_ms > self._previous_ms) - (first_ms < self._previous_ms)
         self._previous_ms = first_ms
@@ -42,7 +42,7 @@ class RepeatedHours:
             self._oldest_ms = first_ms
 
     def second_passes(self) -> Iterator[Twofold]:
-        """Yield the rows that have their second meaning. Raises UnusableFileError."""
+        """Yield the rows that belong to the second occurrence of a repeated hour. Raises UnusableFileError."""
         for rows in self._by_day.values():
             yield from self._second_pass(rows if self._direction >= 0 else rows[::-1])
 

@@ -26,7 +26,7 @@ class Moment(NamedTuple):
     sensor: int
     time_ms: int
     lines: list[int]
-    in_file: list[Any]  # one for each of the lines
+    in_file: list[Any]  # the payload of each line in `lines`
     stored: list[Any]
     published: list[Any]  # the part of `stored` that wasn't imported
 
@@ -55,13 +55,13 @@ class Spool:
         return self._database.execute("delete from file where time not between ? and ?", bounds).rowcount
 
     def extents(self) -> Iterator[tuple[int, int, Period]]:
-        """Yield each sensor with the number and the period of its rows."""
+        """Yield (sensor, row count, time span of the rows) for each sensor."""
         statement = "select sensor, count(*), min(time), max(time) from file group by sensor"
         for sensor, count, first_ms, last_ms in self._database.execute(statement):
             yield sensor, count, Period(first_ms, last_ms + 1)
 
     def first_rows(self, count: int) -> list[tuple[int, int, Any]]:
-        """Return (sensor, time in ms, parsed payload) for the top of the file."""
+        """Return (sensor, time in ms, parsed payload) for the first `count` rows."""
         rows = self._database.execute("select sensor, time, content from file order by line limit ?", (count,))
         return [(sensor, time_ms, _unpacked(content)) for sensor, time_ms, content in rows]
 

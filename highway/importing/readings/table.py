@@ -5,14 +5,14 @@ from typing import Any, Protocol, TypeAlias
 
 from highway.errors import HighwayError
 
-Cells: TypeAlias = dict[str, Any]  # by column
+Cells: TypeAlias = dict[str, Any]  # one row, keyed by column name
 Advance: TypeAlias = Callable[[int], None]  # moves a progress bar
 
 _QUOTED_CHARS = 60
 
 
 class UnusableFileError(HighwayError):
-    """A file can't be imported as it is. Whoever knows the `line` (for Parquet, the row) sets it."""
+    """A file can't be imported. `line` is the line number (for Parquet, the row), which a caller may fill in later."""
 
     def __init__(self, detail: str, hint: str = "", line: int | None = None) -> None:
         super().__init__(detail, hint)
@@ -33,6 +33,6 @@ class Table(Protocol):
 
 
 def quoted(cell: Any) -> str:
-    """Return the beginning of a cell, for a message."""
+    """Return a cell's text, quoted and shortened for a message to the operator."""
     text = str(cell)
     return repr(text if len(text) <= _QUOTED_CHARS else text[:_QUOTED_CHARS] + "...")

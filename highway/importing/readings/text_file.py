@@ -14,7 +14,7 @@ from .table import Advance, UnusableFileError
 _MAX_LINE_CHARS = 1024 * 1024
 _CHUNK_BYTES = 1024 * 1024
 _PROGRESS_LINES = 4096
-_WINDOWS = "cp1252"  # what Excel and most loggers write, unless it is Unicode
+_WINDOWS = "cp1252"  # the encoding of Excel and most loggers when they don't write Unicode
 _UNDECODED = re.compile("[\udc80-\udcff]")
 
 
@@ -27,7 +27,7 @@ class TextFile:
         self.size = path.stat().st_size
 
     def lines(self, advance: Advance | None = None) -> Iterator[str]:
-        """Yield the lines with their ends. `advance` gets numbers of bytes."""
+        """Yield the lines with their line endings, and report the bytes read to `advance`."""
         hint = "name its encoding with --encoding, or save it as UTF-8"
         reported = 0
         with (

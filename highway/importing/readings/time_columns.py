@@ -8,7 +8,7 @@ from highway.descriptions import Description
 from .table import Cells, UnusableFileError, quoted
 from .timestamps import has_date, is_calendar_date, is_clock, is_day, is_midnight
 
-# A usual name, perhaps with a remark, as in `Date Time, GMT+01:00` and `time [s]`.
+# Matches the common names of time columns, with an optional suffix as in `Date Time, GMT+01:00` and `time [s]`.
 _TIME_NAME = re.compile(
     r"[#_ ]*(date|(date\W?_?)?time|time ?stamp|ts|hour|datum|(datum\W?)?(uhr)?zeit|zeitstempel)([_ ](utc|local|ms))?"
     r"( ?[(\[].*[)\]]|, (GMT|UTC)[-+:\d ]*)?",
@@ -63,7 +63,7 @@ def find_time_columns(first_row: Cells, chosen: Sequence[str], preferred: Sequen
         ]
         return [main, *_only_one(clocks)]
     if is_midnight(texts[main]):
-        # It may be a mere date, whose time of day is in another column.
+        # A timestamp at midnight may be just a date, with the real time of day in another column.
         clocks = [column for column, text in others.items() if is_time_name(column) and is_clock(text)]
         if clocks:
             raise _unclear_column([main, *clocks])
@@ -71,7 +71,7 @@ def find_time_columns(first_row: Cells, chosen: Sequence[str], preferred: Sequen
 
 
 def _dotted_clocks(texts: dict[str, str]) -> dict[str, str]:
-    """Return `18:00:00` for a cell `18.00.00`, which looks like a date, in a column `Time` beside a column `Date`."""
+    """Return clock cells rewritten with colons. In a column `Time` beside `Date`, `18.00.00` is a time and not a date."""
     named = {column: text for column, text in texts.items() if is_time_name(column)}
     dates = [column for column, text in named.items() if "dat" in column.lower() and is_day(text)]
     with_colons = {column: text.replace(".", ":", 2) for column, text in named.items() if column not in dates}
@@ -96,7 +96,7 @@ def _main_column(texts: dict[str, str]) -> str:
 
 
 def _only_one(columns: list[str]) -> list[str]:
-    """Return at most one of some columns: the only one, or the only one with a usual name."""
+    """Narrow candidate columns to at most one, preferring common time names. Raises UnusableFileError if several remain."""
     best = [column for column in columns if is_time_name(column)] or columns
     if len(best) > 1:
         raise _unclear_column(best)

@@ -1,4 +1,4 @@
-"""Read the timestamps of a file. Nothing is guessed, and no part of a date ever comes from today's.
+"""Read the timestamps of a file. Ambiguous dates are refused, and missing parts are never filled in from today's date.
 
 A general date parser decides for each value alone, so it reads 12/03 and 13/03 of one file in different orders. Here a
 file has one order of day, month and year: the only one in which all its dates exist and aren't in the future.
@@ -18,20 +18,23 @@ from .table import UnusableFileError, quoted
 
 _WEEKDAY = r"(?:(?P<weekday>(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*),? )?"
 _DAY = r"(?:\d{1,4}|[a-z]{3,9})(?:[-./] ?| )(?:\d\d?|[a-z]{3,9})(?:[-./,] ?| )(?:\d{4}|\d\d?)"
-_MIDNIGHT = r"(?:[ T](?:00?:00(?::00)?|12:00(?::00)? AM))"  # which spreadsheets and databases add to a date
+# Spreadsheets and databases append this time of day to a plain date.
+_MIDNIGHT = r"(?:[ T](?:00?:00(?::00)?|12:00(?::00)? AM))"
 _DATE_AND_CLOCK = re.compile(
     rf"{_WEEKDAY}(?P<day>{_DAY})(?:{_MIDNIGHT}?(?:,?\s+|[T_])(?P<clock>{CLOCK.pattern}))?", re.IGNORECASE
 )
 _COMPACT = re.compile(r"((?:19|20)\d\d[01]\d[0-3]\d)(?:[T _]?(\d\d:?\d\d(?::?\d\d)?(?:Z|[+-][\d:]+)?))?")
 _ISO = re.compile(r"\d{4}-\d\d-\d\d[T ](?!24)\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)?")
-_SERIAL_DAY = re.compile(r"[34]\d{4}([.,]\d+)?")  # counted from 1900 or from 1904, which the file doesn't say
+# A spreadsheet's day number. It can't be imported, because the file doesn't say whether it counts from 1900 or 1904.
+_SERIAL_DAY = re.compile(r"[34]\d{4}([.,]\d+)?")
 _PARTS = re.compile(r"[^-./, ]+")
 
-# Patterns for the three parts of a date. Only with numbers for all of them can a date fit several.
+# Patterns for the three parts of a date. Those in _CERTAIN are unambiguous, but an all-numeric date may fit several
+# _ORDERS.
 _CERTAIN = ("%Y %m %d", "%Y %b %d", "%d %b %Y", "%d %B %Y", "%b %d %Y", "%B %d %Y", "%d %b %y", "%b %d %y")
 _DAY_FIRST = "day first"
 _ORDERS = {_DAY_FIRST: ("%d %m %Y", "%d %m %y"), "month first": ("%m %d %Y", "%m %d %y"), "year first": ("%y %m %d",)}
-_LOGGING_INTERVAL = timedelta(hours=6)  # rows that are so close weren't written by hand once a month
+_LOGGING_INTERVAL = timedelta(hours=6)  # rows at most this far apart count as consecutive readings of a logger
 _CACHED = 4096
 
 
@@ -68,13 +71,13 @@ class Timestamps:
     def __init__(
         self, chosen_format: str | None, entry_format: str | None, all_texts: Callable[[], Iterable[str]], today: date
     ) -> None:
-        """The entry's format is that of the device and not of the file, so it is the last resort."""
+        """`entry_format` is tried last, because it describes the device's messages and not the file."""
         self._chosen_format = chosen_format
         self._entry_format = entry_format
         self._all_texts = all_texts
-        self._last_day = today + timedelta(days=1)  # in any time zone
+        self._last_day = today + timedelta(days=1)  # in zones ahead of UTC, it may already be tomorrow
         self._day = lru_cache(_CACHED)(self._read_day)
-        self.order: str | None = None  # once a date has needed it
+        self.order: str | None = None  # a key of _ORDERS, determined at the first date that needs it
 
     def read(self, text: str) -> Timestamp:
         """Parse the timestamp of a row. Raises UnusableFileError."""
@@ -96,7 +99,7 @@ class Timestamps:
         raise UnusableFileError(f"{quoted(text)} can't be read as a date{like_others}", hint)
 
     def _in_usual_format(self, text: str) -> Timestamp:
-        if _ISO.fullmatch(text):  # the next rule gives the same result, but slowly
+        if _ISO.fullmatch(text):  # a fast path; the next branch would give the same result
             return datetime.fromisoformat(text), None
         if found := _DATE_AND_CLOCK.fullmatch(text):
             if self.order is None and not _certain_day(found["day"]):
@@ -115,7 +118,10 @@ class Timestamps:
         return day
 
     def _find_order(self, first_text: str, first_day: str) -> str:
-        """Return the only order that the dates allow. Raises ValueError if the first date fits none."""
+        """Return the order of day, month and year that the file's dates allow.
+
+        Raises ValueError if the first date fits no order, and UnusableFileError if several orders fit.
+        """
         timestamps = filter(None, map(_DATE_AND_CLOCK.fullmatch, self._all_texts()))
         possible = _orders_with_dots(timestamps) if "." in first_day else self._fitting_orders(first_day, timestamps)
         orders = [order for order in possible if _day_in(first_day, _ORDERS[order])]
@@ -128,7 +134,7 @@ class Timestamps:
         raise UnusableFileError(what, f"add {flags}")
 
     def _fitting_orders(self, first_day: str, timestamps: Iterable[re.Match[str]]) -> list[str]:
-        """Read ahead until the dates leave one order."""
+        """Return the orders of day, month and year that fit the dates, reading ahead until only one order is left."""
         orders = [order for order, patterns in _ORDERS.items() if _day_in(first_day, patterns)]
         for found in timestamps:
             # A date that fits no order is reported when its row is read.
@@ -160,7 +166,7 @@ def _are_close(before: re.Match[str], after: re.Match[str], order: str) -> bool:
         return False
     try:
         clock, next_clock = (read_clock(found["clock"] or "0:00").since_midnight for found in (before, after))
-    except ValueError:  # reported when its row is read
+    except ValueError:  # an invalid time of day is reported when its row is read
         return False
     return abs(next_day - day + next_clock - clock) <= _LOGGING_INTERVAL
 
@@ -192,7 +198,7 @@ def _day_in(text: str, patterns: tuple[str, ...]) -> date | None:
 
 
 def _format_of(text: str, order: str) -> str:
-    """Return the value of --time-format that reads a timestamp in one of the orders."""
+    """Return the --time-format pattern that reads `text` with this order of day, month and year."""
     found = _DATE_AND_CLOCK.fullmatch(text)
     assert found is not None
     codes = iter(next(one for one in _ORDERS[order] if _day_in(found["day"], (one,))).split())

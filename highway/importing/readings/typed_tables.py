@@ -16,7 +16,7 @@ from .table import Advance, Cells, UnusableFileError
 from .text_file import TextFile
 
 _BATCH_ROWS = 4096
-_BUFFER_BYTES = 1024 * 1024  # without it, Arrow reads a whole row group at once
+_BUFFER_BYTES = 1024 * 1024  # without a buffer size, Arrow reads a whole row group at once
 
 
 class _TypedTable:
@@ -81,7 +81,7 @@ class ParquetTable(_TypedTable):
 
     def _cells(self, column: Any) -> list[Any]:
         pa = self._arrow
-        if pa.types.is_temporal(column.type):  # `datetime` has no nanoseconds
+        if pa.types.is_temporal(column.type):  # read times as text, because `datetime` can't hold nanoseconds
             column = column.cast(pa.string())
         elif pa.types.is_float32(column.type):  # widened directly, 21.3 would become 21.299999237060547
             column = column.cast(pa.string()).cast(pa.float64())
