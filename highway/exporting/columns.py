@@ -30,12 +30,12 @@ from highway.typos import nearest
 
 from .statements import Use, Uses
 
-Sample: TypeAlias = Iterable[tuple[Description, Any]]  # parsed payloads
+Sample: TypeAlias = Iterable[tuple[Description, Any]]  # pairs of a topic entry's description and a parsed payload
 
 MAX_FOUND_COLUMNS = 500
 _MAX_NAMED_OMISSIONS = 500
 _WHOLE_PAYLOAD = "payload_json"
-_PADDED = re.compile(r"0\d+")  # as a number, it loses its zeros
+_PADDED = re.compile(r"0\d+")  # text such as 007, which would lose its leading zeros as a number
 _AS_NUMBER = Use.SORTED | Use.COMPUTED
 
 
@@ -44,18 +44,20 @@ class SqlError(HighwayError):
 
 
 class TableColumns:
-    """The columns with fields of the payloads, for one statement."""
+    """Chooses and checks the columns that hold payload fields, for one statement."""
 
     def __init__(self, uses: Uses, fixed_names: Collection[str]) -> None:
         self.columns: list[Column] = []
         self._notes: list[str] = []
-        # Fields that the statement spells, and that the sample has only in another case. No message may have them.
+        # Names that the statement spells in a different letter case than the sample. If a message turns out to have
+        # that spelling too, the name is ambiguous, and `check` raises an error.
         self.unseen: list[Column] = []
         self._uses = uses
-        self._sent_units: defaultdict[str, set[str]] = defaultdict(set)  # by field, in the sample
-        self._widths: defaultdict[Column, set[int]] = defaultdict(set)  # of sorted text; 0 for any but digits
+        self._sent_units: defaultdict[str, set[str]] = defaultdict(set)  # the SenML units in the sample, by field
+        # The lengths of the digit strings in each sorted text column. Any other text is recorded as 0.
+        self._widths: defaultdict[Column, set[int]] = defaultdict(set)
         self._has_numbers: set[Column] = set()
-        self._misspelt: dict[str, str] = {}  # a warning by column name, until the column has a value
+        self._misspelt: dict[str, str] = {}  # spelling warnings by column name; dropped once the column has a value
         self._fixed_names = fixed_names
         self._omitted: dict[str, None] = {}  # fields beyond MAX_FOUND_COLUMNS
 
@@ -84,7 +86,7 @@ class TableColumns:
     def _suspect_spelling(
         self, chosen: Sequence[Column], described: list[Column], examples: dict[Column, list[Any]]
     ) -> None:
-        """Note the chosen fields that are unknown, and resemble a known one."""
+        """Prepare a warning for each --field that is unknown but resembles a known field."""
         sent = [column for column, values in examples.items() if values.count(None) < len(values)]
         known = {column.field for column in (*described, *sent)}
         for column in map(_with_bare_value, chosen):
@@ -111,8 +113,9 @@ class TableColumns:
     def _add_rare_fields(
         self, examples: dict[Column, list[Any]], descriptions: list[Description], census: Sample
     ) -> None:
-        """Add to the results of `_examples` what only the census has."""
-        # Fields that need no more examples. Those of the sample keep their type, whether or not there is a census.
+        """Extend `examples` and `descriptions` in place with the fields and descriptions that only the census has."""
+        # Fields with values in the sample get no more examples, so that their type doesn't depend on whether the census
+        # is read.
         settled = {column.field for column, values in examples.items() if not all(map(is_missing, values))}
         for description, content in census:
             if description not in descriptions:
@@ -120,7 +123,7 @@ class TableColumns:
             found = [(self._column_of(field), value) for field, value in fields_of(content) if field not in settled]
             for path, value in containers_beyond_fields(content):
                 column = self._column_of(".".join(path)) if path else Column(_WHOLE_PAYLOAD, ())
-                found.append((column, type(value)()))  # it may be large, and only its type matters
+                found.append((column, type(value)()))  # an empty container suffices to determine the type
             for column, value in found:
                 if column in examples or self._admits(column, len(examples)):
                     values = examples.setdefault(column, [])
@@ -135,7 +138,7 @@ class TableColumns:
         return Column(f"payload_{field}" if field.lower() in self._fixed_names else field, path_of(field))
 
     def _admits(self, column: Column, count: int) -> bool:
-        """Return whether a table with `count` columns of fields gets another one. If not, note the omission."""
+        """Return whether `column` may join a table that has `count` field columns. If not, record the omission."""
         if count < MAX_FOUND_COLUMNS or column.name.lower() in self._uses.spellings:
             return True
         if len(self._omitted) <= _MAX_NAMED_OMISSIONS:
@@ -143,8 +146,8 @@ class TableColumns:
         return False
 
     def _omissions(self) -> list[str]:
-        """Return the warning for a statement that asks for all columns, and doesn't get them."""
-        present = {column.field for column in self.columns}  # such as by --field
+        """Return a warning if the statement selects all columns but MAX_FOUND_COLUMNS has excluded some fields."""
+        present = {column.field for column in self.columns}  # an omitted field may have been added by --field
         omitted = [field for field in islice(self._omitted, _MAX_NAMED_OMISSIONS) if field not in present]
         if not omitted or not self._uses.sees_all:
             return []
@@ -153,7 +156,7 @@ class TableColumns:
         return [f"the table is limited to {MAX_FOUND_COLUMNS} fields, and omits {names}; {remedy}"]
 
     def _named(self, candidates: list[Column]) -> list[Column]:
-        """Return the columns under names that SQL, which ignores the case, can tell apart."""
+        """Return the distinct columns. SQL ignores letter case, so names that would collide get trailing underscores."""
         namesakes: defaultdict[str, list[Column]] = defaultdict(list)
         for column in candidates:
             if (name := column.name.lower()) in self._fixed_names:
@@ -179,11 +182,14 @@ class TableColumns:
         return named
 
     def _hides(self, column: Column) -> bool:
-        """Return whether a fixed column has the name of this field in another case."""
+        """Return whether the field's name differs only in letter case from a fixed column's, as `Topic` does from `topic`."""
         return column.field not in self._fixed_names and column.field.lower() in self._fixed_names
 
     def _meant(self, namesakes: list[Column]) -> Column:
-        """Return the column that is spelled as in the statement, of some whose names differ only in case."""
+        """Among columns whose names differ only in letter case, return the one that the statement means.
+
+        Raises SqlError.
+        """
         first = namesakes[0]
         spellings = self._uses.spellings.get(first.name.lower(), set())
         if len(namesakes) == 1 or not spellings:
@@ -212,7 +218,7 @@ class TableColumns:
         raise SqlError(detail, f"select one with --topic, or add --field {column.option}:float")
 
     def _guessed_kind(self, column: Column, examples: list[Any]) -> str:
-        """Return the type that most values have, but that of the numbers if the statement computes with them."""
+        """Return the type of most example values, or a numeric type if the statement computes with the column."""
         values = [value for value in examples if not is_missing(value)]
         numbers = [number for number in map(to_number, values) if number is not None]
         kind, use = _usual_kind(values, numbers), self._uses.of(column.name)
@@ -230,7 +236,10 @@ class TableColumns:
         return _number_kind(numbers)
 
     def check(self, column: Column, values: Sequence[Any]) -> None:
-        """Look at some values of a column. Raises SqlError if they show that the sample has misled."""
+        """Check a batch of a column's values.
+
+        Raises SqlError if they contradict the name or type guessed from the sample.
+        """
         if column.name in self._misspelt and values.count(None) < len(values):
             del self._misspelt[column.name]
         if column in self.unseen and values.count(None) < len(values):
@@ -246,9 +255,9 @@ class TableColumns:
                 self._has_numbers.add(column)
 
     def warnings(self) -> list[str]:
-        """Return what the user should know, after all values were checked."""
+        """Return the warnings about the columns. Call this after all values have passed through `check`."""
         misspelt = [text for name, text in self._misspelt.items() if self._uses.of(name)]
-        # Digits of one length have the same order as text and as numbers.
+        # Digit strings of equal length sort alike as text and as numbers, so they need no warning.
         return [*self._notes, *misspelt, *self._omissions()] + [
             f"{column.name} is text here, so a sort puts 99 after 1189; {_choice(column)}"
             for column, widths in self._widths.items()
@@ -256,7 +265,7 @@ class TableColumns:
         ]
 
     def hints(self) -> list[str]:
-        """Return how to get the numbers of the text columns in use, for a statement that DuckDB has refused."""
+        """Return a --field hint for each used column that was guessed to be text, to accompany a DuckDB error."""
         texts = [one for one in self.columns if one.is_guessed and one.kind == "text" and self._uses.of(one.name)]
         return [f"{one.name} is text; --field {one.option}:float reads its numbers." for one in texts]
 
@@ -272,7 +281,7 @@ def _case_clash(fields: list[str]) -> SqlError:
 
 
 def _mixed_values(column: Column) -> SqlError:
-    """Return the error for a statement that would put numbers in the order of their digits."""
+    """Return the error for computing with a column that has both numbers and text."""
     detail = f"the statement can't compute or sort by {column.name}, which has both numbers and text"
     return SqlError(detail, _choice(column))
 
@@ -297,4 +306,4 @@ def _usual_kind(values: list[Any], numbers: list[int | float]) -> str:
 def _number_kind(numbers: list[int | float]) -> str:
     if any(map(is_long_integer, numbers)):
         return "text" if None in map(CONVERTERS["integer"], numbers) else "integer"
-    return "float"  # also for integers: the next reading may have a fraction
+    return "float"  # even if all values are integers, because the next reading may have a fraction

@@ -1,6 +1,6 @@
-"""Write CSV (RFC 4180, with line feeds) in which the text of a device stays text in a spreadsheet.
+"""Write CSV (RFC 4180, with line feeds) so that a spreadsheet doesn't run a device's text as a formula.
 
-The module `csv` of Python 3.11 doesn't quote a carriage return if lines end with a line feed.
+The `csv` module isn't used, because in Python 3.11 it doesn't quote a carriage return if lines end with a line feed.
 """
 
 import re
@@ -16,7 +16,8 @@ _NEEDS_QUOTES = re.compile(r'[",;\t\r\n]')  # some spreadsheets also split at se
 def encode_rows(rows: Iterable[Iterable[Any]], *, verbatim: bool = False) -> bytes:
     """Return lines of CSV. Unless `verbatim`, text that looks like a formula gets an apostrophe in front."""
     lines = (",".join([_cell(value, verbatim=verbatim) for value in row]) for row in rows)
-    return "".join([(line or '""') + "\n" for line in lines]).encode()  # readers skip an empty line
+    # A single empty cell is written as "", because CSV readers skip empty lines.
+    return "".join([(line or '""') + "\n" for line in lines]).encode()
 
 
 def unguarded(cell: str) -> str:

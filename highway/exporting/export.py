@@ -26,7 +26,7 @@ from highway.storage.segment.records import Record
 from .csv_text import encode_rows
 from .rows import RECORD_COLUMNS, decoder_of, payload_members, rows_of
 
-# A chunk ends at the first of these limits. It is kept in memory.
+# A chunk is held in memory, and ends when it reaches either limit.
 _CHUNK_RECORDS = 65_536
 _CHUNK_BYTES = 16 * 1024 * 1024
 
@@ -39,9 +39,11 @@ class Progress:
     until_offset: int  # exclusive
     next_offset: int
     records: int = 0
-    position: int = 0  # of the output: bytes of the partial file, or the number of parts
-    lost: list[tuple[int, int, str]] = field(default_factory=list)  # from, to (exclusive), reason
-    # The times of the wanted readings. A late one is stored after `until_offset`, and before `search_end`.
+    position: int = 0  # the length of the partial file in bytes, or the number of Parquet parts
+    # Offset ranges that couldn't be exported, as (start, exclusive end, reason).
+    lost: list[tuple[int, int, str]] = field(default_factory=list)
+    # The period to export. Backfilled readings of this period are also searched for between `until_offset` and
+    # `search_end`.
     from_ms: int = 0
     until_ms: int = NO_END
     search_end: int = 0
@@ -53,7 +55,7 @@ class Progress:
 
 
 class Output(Protocol):
-    """Where the records go. Without `finish`, the partial file stays, so that the export can be continued."""
+    """The destination of an export. The partial file stays until `finish`, so that an interrupted export can resume."""
 
     def open(self, position: int) -> None:
         """Continue at a position that `write` returned; 0 for a new export."""
@@ -76,13 +78,13 @@ def incomplete(partial: Path) -> HighwayError:
 
 
 class Export:
-    """An export to `target`; `options` must be the same to continue it. Without `target` it can't be continued."""
+    """An export to `target`, which can be resumed with the same `options`. An export without a target can't be resumed."""
 
     def __init__(self, output: Output, target: Path | None, options: dict[str, Any]) -> None:
         self._output = output
         self._target = target
         self._state = None if target is None else target.with_name(target.name + ".partial.state")
-        self._options = json.loads(json.dumps(options))  # as `load` returns them
+        self._options = json.loads(json.dumps(options))  # normalised for comparison with the JSON state file
 
     def load(self) -> Progress | None:
         """Return the progress, or None for a new export; raises HighwayError if the file belongs to another export."""
@@ -143,7 +145,7 @@ class Export:
 
 
 def _chunks(records: Iterable[Record], until_offset: int) -> Iterator[tuple[list[Record], int]]:
-    """Yield (records, the offset after the last record that was read)."""
+    """Yield each chunk of records with the offset at which the export resumes after it."""
     chunk: list[Record] = []
     size = 0
     for record in records:
@@ -158,7 +160,10 @@ def _chunks(records: Iterable[Record], until_offset: int) -> Iterator[tuple[list
 
 
 def encode_jsonl(records: Sequence[Record], columns: Sequence[Column] | Decoder = (), *, payload: bool = True) -> bytes:
-    """Encode records as JSON Lines, with the payload as text or base64; without a decoder, with their commit times."""
+    """Encode records as JSON Lines, with the payload as text or base64.
+
+    If `columns` is a plain sequence instead of a Decoder, each row's time is the commit time.
+    """
     lines = []
     for record, row in zip(records, rows_of(records, decoder_of(columns)), strict=True):
         if row["time_ms"] != record[COMMIT_MS]:
@@ -193,7 +198,7 @@ def csv_header(columns: Sequence[Column], *, payload: bool) -> bytes:
 
 @dataclass
 class TextOutput:
-    """Writes to a file; without `partial` to standard output. The position is the length of the file."""
+    """Writes to the file `partial`, or to standard output if that is None. A position is the file's length in bytes."""
 
     partial: Path | None
     encode: Callable[[Sequence[Record]], bytes]

@@ -25,7 +25,7 @@ from highway.storage.segment.records import FLAG_QOS_MASK, FLAG_RETAIN, Record
 from .export import incomplete
 from .rows import decoder_of
 
-# Readers skip row groups and read them in parallel. DuckDB writes the same size.
+# Rows per row group, as in DuckDB's own files. Readers can skip row groups, or read them in parallel.
 ROW_GROUP = 122_880
 ROW_GROUP_BYTES = 8 * 1024 * 1024  # writing a group takes several times its size in memory
 
@@ -33,7 +33,7 @@ ARROW_TYPES = {"float": pa.float64(), "integer": pa.int64(), "boolean": pa.bool_
 
 
 class DurableFile:
-    """A Parquet file that gets its name when it is complete and synced; `path` is its name until then."""
+    """A Parquet file that is written under the temporary name `path`, and renamed once it is complete and synced."""
 
     def __init__(self, path: Path) -> None:
         self.footer: dict[str, str] = {}  # keys and values for the metadata of the file
@@ -135,9 +135,9 @@ class ParquetOutput:
 def record_table(
     records: Sequence[Record], columns: dict[str, pa.Array], *, payload: bool, times: Sequence[int] = ()
 ) -> pa.Table:
-    """Return a table of records, with `columns` and the payload behind the columns that every table has.
+    """Return an Arrow table with the standard record columns, then `columns`, then optionally the payload.
 
-    `times` replace those of the records.
+    If `times` is given, it replaces the records' commit times.
     """
     offsets, flags, record_times, topics, _, payloads = as_columns(records)
     times = times or record_times
@@ -167,7 +167,7 @@ def text_or_none(payload: bytes) -> str | None:
 
 
 def _array(values: Sequence[Any]) -> pa.Array:
-    """Return the values of a field as an array, of text if they have no other common type."""
+    """Return a field's values as an Arrow array of numbers or booleans if possible, and otherwise of text."""
     kinds = {type(value) for value in values if value is not None and not is_nan(value)}
     if kinds <= {int, float} or kinds == {bool}:
         try:
@@ -175,7 +175,7 @@ def _array(values: Sequence[Any]) -> pa.Array:
                 [None if is_nan(value) else value for value in values], pa.float64() if float in kinds else None
             )
         except (pa.ArrowInvalid, OverflowError):
-            pass  # an integer has more than 64 bits
+            pass  # an integer doesn't fit the numeric type, so fall back to text
     return pa.array([to_text(value) for value in values], pa.string())
 
 
@@ -184,7 +184,7 @@ def _common_type(parts: Sequence[pq.ParquetFile], field: pa.Field) -> pa.DataTyp
     if len(known) == 1:
         return known.pop()
     if known == {pa.int64(), pa.float64()}:
-        with suppress(pa.ArrowInvalid):  # a float would round one of the integers
+        with suppress(pa.ArrowInvalid):  # raised if an integer is too large to be an exact float
             for part in parts:
                 part.read([field.name]).column(field.name).cast(pa.float64())
             return pa.float64()

@@ -25,7 +25,7 @@ def parse_columns(texts: Sequence[str]) -> list[Column]:
     for text in texts:
         name, _, path = text.rpartition("=")
         field, _, kind = path.rpartition(":")
-        if not field or kind not in CONVERTERS:  # the names of SenML have colons too
+        if not field or kind not in CONVERTERS:  # a colon may also be part of the field, as in SenML names
             field, kind = path, "json"
         column = Column(name or ("value" if field == WHOLE else field), path_of(field), kind)
         if not re.fullmatch(FIELD_PATTERN, field):
@@ -42,7 +42,7 @@ def parse_columns(texts: Sequence[str]) -> list[Column]:
 
 
 def decoder_of(columns: Sequence[Column] | Decoder) -> Decoder:
-    """Return a decoder as it is, or one for these columns that leaves the records their times."""
+    """Return `columns` if it is already a Decoder. Otherwise create a Decoder that dates records by their commit time."""
     return columns if isinstance(columns, Decoder) else Decoder(columns, COMMIT_TIME)
 
 
@@ -71,7 +71,7 @@ def payload_members(payload: bytes) -> dict[str, str]:
         return {"payload_base64": base64.b64encode(payload).decode()}
 
 
-# For programs that convert one record at a time.
+# The names below serve external programs that convert one record at a time.
 
 as_text = to_text
 

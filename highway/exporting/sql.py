@@ -1,7 +1,7 @@
 """Run SQL over readings with DuckDB (the extra `[query]`).
 
-DuckDB reads the table `readings` as a stream of Arrow batches, so the memory doesn't grow with the logs. Making a column
-takes longer than anything that DuckDB does with it, so the table has only the columns that the statement can mean.
+DuckDB reads the table `readings` as a stream of Arrow batches, so memory use doesn't grow with the logs. Building a
+column costs more than DuckDB's work on it, so the table has only the columns that the statement may refer to.
 """
 
 import re
@@ -26,9 +26,10 @@ from .parquet import ARROW_TYPES, text_or_none
 from .statements import TABLE, Uses
 
 _RESULT_ROWS = 2048
-_BATCH_BLOCKS = 32  # a call of Arrow takes as long as a small block
-_BATCH_TOPIC_BYTES = 4 * 1024 * 1024  # each row repeats its topic
-# DuckDB guesses among its system tables, and among the few columns that were made for the statement.
+_BATCH_BLOCKS = 32  # blocks are batched, because one Arrow call costs as much as decoding a small block
+_BATCH_TOPIC_BYTES = 4 * 1024 * 1024  # bounds a batch's memory, because each row has a copy of its topic
+# Matches DuckDB's suggestions in an error. They mislead, because DuckDB sees only its system tables and the few columns
+# built for the statement.
 _GUESS = re.compile(r"(Table with name .*)\nDid you mean .*|\n+Candidate bindings:.*")
 _HOW_TO_SELECT = (
     "The messages of all logs are in the table readings, as in: select * from readings where topic = 'cold/box'\n"
@@ -47,9 +48,9 @@ def _times(times_ms: Sequence[int]) -> pa.Array:
     return pa.array(times_ms, pa.int64()).view(pa.timestamp("ms", "UTC")).cast(_TIME)
 
 
-# Not all functions of DuckDB take milliseconds.
+# Times are in microseconds, because some DuckDB functions reject millisecond timestamps.
 _TIME = pa.timestamp("us", "UTC")
-# The columns beside `time` that every message has: the type of each, and how its values are made.
+# The fixed columns other than `time`, each with its Arrow type and the function that builds its values.
 _MESSAGE_COLUMNS: dict[str, tuple[pa.DataType, Callable[[Part], Any]]] = {
     "topic": (pa.string(), lambda part: _texts(part.messages.topics)),
     "payload": (pa.string(), lambda part: _texts(part.messages.payloads)),
@@ -63,28 +64,28 @@ _MESSAGE_COLUMNS: dict[str, tuple[pa.DataType, Callable[[Part], Any]]] = {
     "qos": (pa.int8(), lambda part: [flags & FLAG_QOS_MASK for flags in part.messages.flags]),
     "retain": (pa.bool_(), lambda part: [bool(flags & FLAG_RETAIN) for flags in part.messages.flags]),
 }
-_IN_BLOCKS = ("topic", "log")  # the others are NULL for a reading whose message is deleted
+_IN_BLOCKS = ("topic", "log")  # the other message columns are NULL for readings from history blocks
 FIXED_NAMES = ("time", *_MESSAGE_COLUMNS)
 
 
 class Source(Protocol):
-    """The readings that a statement is about."""
+    """The readings that a statement queries."""
 
-    descriptions: dict[str, Description]  # by log
-    has_period: bool  # they are selected by their time
+    descriptions: dict[str, Description]  # keyed by log name
+    has_period: bool  # True if the readings are filtered by time
 
     def read(self, *, prefers_messages: bool) -> Iterator[Part | BlockPart]:
-        """Yield all of them. With `prefers_messages`, only those without a message come from blocks."""
+        """Yield all readings. With `prefers_messages`, history blocks supply only readings that have no stored message."""
 
     def sample(self) -> Sample:
         """Yield the parsed payloads in which to look for fields."""
 
     def census(self) -> Sample:
-        """Yield parsed payloads that together have every field of the histories. Read nothing before the first is taken."""
+        """Yield parsed payloads that together have every field in the histories. Must read nothing until iterated."""
 
 
 class _Table:
-    """The readings as DuckDB takes them. Each use of the table in a statement reads the logs anew."""
+    """Exposes the readings to DuckDB as an Arrow stream. Each scan of the table reads the logs again."""
 
     def __init__(self, source: Source, found: TableColumns, uses: Uses) -> None:
         self._source = source
@@ -101,8 +102,8 @@ class _Table:
                 *((column.name, ARROW_TYPES[column.kind]) for column in self._columns),
             ]
         )
-        self._decoder = Decoder()  # of the last use
-        self.error: BaseException | None = None  # DuckDB passes on only its text
+        self._decoder = Decoder()  # the decoder of the latest scan, which counts conversion failures
+        self.error: BaseException | None = None  # a scan's exception, kept because DuckDB passes on only its text
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         return pa.RecordBatchReader.from_batches(self._schema, self._batches()).__arrow_c_stream__(requested_schema)
@@ -132,7 +133,7 @@ class _Table:
         return self._batch(times, [_MESSAGE_COLUMNS[name][1](part) for name in self._fixed], values)
 
     def _of_blocks(self, parts: list[BlockPart], decoder: Decoder) -> pa.RecordBatch:
-        """Return the readings of some blocks of one log."""
+        """Build one Arrow batch from history blocks that belong to the same log."""
         decoder.description = parts[0].description
         runs = [part.run for part in parts]
         times = list(chain.from_iterable(run.times for run in runs))
@@ -148,7 +149,7 @@ class _Table:
         return self._batch(times, fixed, decoder.convert(found, no_values))
 
     def _batch(self, times: Sequence[int], fixed: list[Any], values: list[Sequence[Any]]) -> pa.RecordBatch:
-        """Return the rows of some readings. `values` has those of each column of the decoder."""
+        """Check the field values, and build an Arrow batch. `values` has one sequence for each column of the decoder."""
         for column, found in zip(self._decoder.columns, values, strict=True):
             self._found.check(column, found)
         return pa.record_batch([_times(times), *fixed, *values[: len(self._columns)]], schema=self._schema)
@@ -183,19 +184,20 @@ class Result(NamedTuple):
     """The result of a statement."""
 
     names: list[str]
-    batches: Iterator[list[tuple[Any, ...]]]  # of rows; intervals are seconds
-    take_warnings: Callable[[], list[str]]  # about the columns in use, after the last batch
-    tables: Iterable[pa.Table] = ()  # instead of `batches`: the rows with their types, in at least one table
+    batches: Iterator[list[tuple[Any, ...]]]  # lists of rows, with SQL intervals converted to seconds
+    take_warnings: Callable[[], list[str]]  # call after the last batch to get the warnings about the used columns
+    # The same rows as one or more Arrow tables. Consume either `tables` or `batches`.
+    tables: Iterable[pa.Table] = ()
 
 
 @contextmanager
 def run_query(statement: str, source: Source, chosen: Sequence[Column], memory_bytes: int) -> Iterator[Result]:
-    """Run a statement, with the `chosen` columns among others. Raises SqlError, also while the result is read."""
+    """Run a statement. `chosen` are the columns of --field. Raises SqlError, even while the result is being read."""
     with tempfile.TemporaryDirectory(prefix="highway-query-") as spill:
         settings: dict[str, Any] = {
             "memory_limit": f"{memory_bytes}B",
             "temp_directory": spill,
-            "threads": 1,  # Python reads the logs no faster, and a broker beside it needs a core
+            "threads": 1,  # reading the logs in Python is the bottleneck, and a running broker needs a core
             "autoinstall_known_extensions": False,
             "python_enable_replacements": False,
         }
@@ -213,7 +215,7 @@ def run_query(statement: str, source: Source, chosen: Sequence[Column], memory_b
                 connection.execute("set TimeZone = 'UTC'; set enable_progress_bar = false")
                 connection.register(TABLE, table)
                 relation: Any = connection.sql(statement)
-                if relation is None:  # such as COPY
+                if relation is None:  # statements such as COPY return no rows
                     yield Result([], iter(()), table.take_warnings)
                 else:
                     with relation.to_arrow_reader(_RESULT_ROWS) as reader:
@@ -257,7 +259,8 @@ def _tables(reader: pa.RecordBatchReader) -> Iterator[pa.Table]:
 def _as_duckdb_errors() -> Iterator[None]:
     try:
         yield
-    except (OSError, OverflowError, pa.ArrowException) as error:  # errors of DuckDB come through Arrow as these
+    # Arrow's reader wraps DuckDB's errors in these types.
+    except (OSError, OverflowError, pa.ArrowException) as error:
         raise duckdb.Error(str(error)) from error
 
 

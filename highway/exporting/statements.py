@@ -1,8 +1,9 @@
-"""Find out what SQL does with each column, from the syntax tree of DuckDB.
+"""Determine from DuckDB's syntax tree how a statement uses each column.
 
-A value is followed only while it keeps its name or gets one with AS. Names aren't resolved: one stands for every column
-that has it. Whatever goes into another construct counts as shown, and as sorted if the statement can sort at all. That
-never changes the type or the values of a column, so its worst result is a needless warning.
+A value is tracked only while it keeps its name or is renamed with AS. Scopes aren't resolved, so a name stands for
+every column with that name. A value that enters any other construct counts as SHOWN, and also as SORTED if the
+statement can sort at all. This fallback never changes a column's type or values. At worst it causes an unnecessary
+warning.
 """
 
 import json
@@ -25,21 +26,22 @@ class Use(Flag):
     """What a statement does with a column."""
 
     NONE = 0
-    READ = auto()  # counted or passed on
-    SHOWN = auto()  # or grouped or matched: "07" and "7" differ
+    READ = auto()  # only counted, tested for NULL or passed through
+    SHOWN = auto()  # displayed, grouped or matched, so the difference between "07" and "7" matters
     TEXT = auto()  # compared with text, or given to a function that isn't known to take numbers
-    SORTED = auto()  # perhaps
-    COMPUTED = auto()  # certainly
+    SORTED = auto()  # possibly sorted
+    COMPUTED = auto()  # certainly used as a number
 
 
-# Functions that return one of their arguments, those that return their first, and those for numbers.
+# _PASSING functions return one of their arguments, _PASSING_FIRST functions their first, and _COMPUTING functions take
+# numbers.
 _PASSING = re.compile(r"(first|last|any|nth|list)(_value)?|arbitrary|lag|lead|if(null)?|array_agg|unnest")
 _PASSING_FIRST = re.compile(r"arg_?(min|max)|(min|max)_by")
 _COMPUTING = re.compile(
     r"[-+*/%^]+|(list_)?(min|max|avg|mean|sum|median)|greatest|least|abs|round|floor|ceil|sqrt|pow|power|ln|log\d*|corr"
     r"|(approx_)?quantile(_cont|_disc)?|(stddev|var|covar)(_pop|_samp)?|variance|regr_\w+"
 )
-# Every way of SQL to put text in an order has one of these.
+# A statement can sort or rank text only if it contains one of these words or operators.
 _ORDERING = re.compile(
     r"order|sort|grade|min|max|median|quantile|greatest|least|between|summarize|asof|[<>]", re.IGNORECASE
 )
@@ -52,22 +54,25 @@ _QUERY_WITHIN = re.compile(
 
 
 class Uses:
-    """The uses of columns in some statements. Raises duckdb.Error if they are invalid."""
+    """How one or more SQL statements use each column. Raises duckdb.Error for invalid SQL."""
 
     def __init__(self, connection: duckdb.DuckDBPyConnection, statements: str, fixed_columns: int) -> None:
-        """The table begins with `fixed_columns` that aren't fields."""
-        self.spellings: dict[str, set[str]] = {}  # by name in lower case
+        """`fixed_columns` is the number of leading columns in the table that aren't payload fields."""
+        self.spellings: dict[str, set[str]] = {}  # the spellings in the statements, keyed by lower-case name
         self._text = statements
         self._fixed_columns = fixed_columns
         self._unknown = Use.SHOWN | (Use.SORTED if _ORDERING.search(statements) else Use.NONE)
         self.sees_all = False
         self._named: defaultdict[str, Use] = defaultdict(lambda: Use.NONE)
-        self._qualifiers: defaultdict[str, Use] = defaultdict(lambda: Use.NONE)  # such as `s` in `s.a`
-        self._unnamed: set[tuple[str, frozenset[str], Use]] = set()  # pattern of the names, and the excluded ones
-        self._subqueries: defaultdict[str, dict[int, Node]] = defaultdict(dict)  # of WITH, by name and identity
+        # Uses of names that qualify another name, such as `s` in `s.a`.
+        self._qualifiers: defaultdict[str, Use] = defaultdict(lambda: Use.NONE)
+        # Uses through `*` or COLUMNS(...), as (name pattern, excluded names, use).
+        self._unnamed: set[tuple[str, frozenset[str], Use]] = set()
+        # The subqueries defined by WITH, keyed by name and then by the node's `id()`.
+        self._subqueries: defaultdict[str, dict[int, Node]] = defaultdict(dict)
         self._visited: set[tuple[int, Use]] = set()
         trees = [(one, _parsed(connection, one.query)) for one in connection.extract_statements(statements)]
-        # The use of an alias is known only after its expression was visited.
+        # Repeat until nothing changes, because an alias may be used after its expression has been visited.
         before = None
         while before != (known := (dict(self._named), dict(self._qualifiers), set(self._unnamed))):
             before, self._visited = known, set()
@@ -80,22 +85,22 @@ class Uses:
                         self._note(quoted.replace('""', '"') or word, self._unknown)
 
     def may_see(self, name: str) -> bool:
-        """Return whether the table needs a column. This doesn't depend on what is done with it."""
+        """Return whether the statements may read a column, because they mention its name or can select all columns."""
         quoted = re.escape(name.replace('"', '""'))
         return self.sees_all or re.search(rf"(?<!\w){quoted}(?!\w)", self._text, re.IGNORECASE) is not None
 
     def may_need_more(self, names: Iterable[str]) -> bool:
-        """Return whether the statements may mean other columns than those with these names."""
+        """Return whether the statements may refer to a column that isn't in `names`."""
         unknown = self.spellings.keys() - {name.lower() for name in names}
         return self.sees_all or not all(map(self._is_alias, unknown))
 
     def _is_alias(self, name: str) -> bool:
-        """Return whether a name first appears after AS. In `avg(co2) as co2`, it is a column too."""
+        """Return whether a name first appears after AS. False for `avg(co2) as co2`, where co2 is also a column."""
         first = re.search(rf'(\bas\s+"?)?(?<![\w\']){re.escape(name)}(?!\w)', self._text, re.IGNORECASE)
         return first is not None and first[1] is not None
 
     def of(self, name: str) -> Use:
-        """Return what is done with a column."""
+        """Return all the ways in which the statements use a column."""
         found = (use for pattern, but, use in self._unnamed if name.lower() not in but and _may_match(pattern, name))
         return self._named.get(name.lower(), Use.NONE) | _union(found)
 
@@ -108,7 +113,7 @@ class Uses:
     def _note(self, name: str, use: Use) -> None:
         self.spellings.setdefault(name.lower(), set()).add(name)
         self._named[name.lower()] |= use
-        if "(" in name:  # the name that DuckDB gives an expression
+        if "(" in name:  # a generated name such as "max(v)" may depend on any column
             self._note_all(self._unknown)
 
     def _note_all(self, use: Use, pattern: str = "", excluded: Iterable[str] = ()) -> None:
@@ -116,10 +121,11 @@ class Uses:
         self._unnamed.add((pattern, frozenset(map(str.lower, excluded)), use))
 
     def _query(self, node: Node, use: Use) -> None:
-        """Visit a query. `use` is that of all columns of its result."""
+        """Visit a query. `use` applies to every column of its result."""
         for one in node.get("cte_map", {}).get("map", ()):
             self._subqueries[one["key"].lower()][id(one)] = one["value"]
-        if node["type"] != "SELECT_NODE":  # such as UNION, which renames by position
+        # UNION and its relatives match columns by position, so names can't be tracked.
+        if node["type"] != "SELECT_NODE":
             self._visit([value for key, value in node.items() if key != "cte_map"], self._unknown, {})
             return
         if node.get("group_expressions") or node["aggregate_handling"] == "FORCE_AGGREGATES":
@@ -139,7 +145,7 @@ class Uses:
         self._visit([node.get(clause) for clause in clauses], Use.SHOWN, node)
 
     def _sorted_by(self, key: Node, query: Node) -> Sequence[int]:
-        """Return the items of the select list that a key of ORDER BY may mean; visit any other key."""
+        """Return the indexes of the select items that an ORDER BY key may refer to. Any other key is visited as SORTED."""
         items = query["select_list"]
         if key["class"] == "STAR" and not key.get("expr"):  # ORDER BY ALL
             return range(len(items))
@@ -156,7 +162,7 @@ class Uses:
         return aliased
 
     def _leading_fixed_columns(self, query: Node) -> int:
-        """Return how many columns at the start of `select * from readings` are no fields; 0 for another query."""
+        """Return the number of fixed columns that start the result of `select * from readings`, or 0 for any other query."""
         first = query["select_list"][0]
         is_plain = first["class"] == "STAR" and not first["expr"] and not first["replace_list"]
         if not is_plain or query["from_table"].get("table_name", "").lower() != TABLE or TABLE in self._subqueries:
@@ -164,7 +170,7 @@ class Uses:
         return self._fixed_columns - len(first["exclude_list"]) - len(first["qualified_exclude_list"])
 
     def _table(self, table: Node, use: Use, query: Node, excluded: Sequence[str] = ()) -> None:
-        """Visit what follows FROM. `use` is that of all its columns but the `excluded`."""
+        """Visit a table expression in FROM. `use` applies to all its columns except `excluded`."""
         is_row = (table.get("alias") or table.get("table_name", "")).lower() in self.spellings
         if is_row or table.get("column_name_alias"):
             use, excluded = use | self._unknown, ()
@@ -198,7 +204,7 @@ class Uses:
                     self._note_all(self._unknown)
 
     def _visit(self, node: Any, use: Use, query: Node) -> None:
-        """Visit the expressions in a part of a query. `use` is that of their values."""
+        """Visit all expressions below `node`. `use` says how their values are used."""
         if isinstance(node, list):
             for item in node:
                 self._visit(item, use, query)
@@ -255,7 +261,7 @@ class Uses:
     def _function(self, node: Node, use: Use, query: Node) -> None:
         name, arguments = node["function_name"].lower(), node.get("arguments", ())
         may_sort = _ORDERING.search(name) or any(one["expression"]["class"] == "LAMBDA" for one in arguments)
-        if node.get("schema") not in (None, "", "main"):  # `v.upper()` has its first argument in front
+        if node.get("schema") not in (None, "", "main"):  # DuckDB parses the `v` in `v.upper()` as a schema
             self._note(node["schema"], Use.TEXT | self._unknown)
         for index, argument in enumerate(arguments):
             if _PASSING.fullmatch(name) or (not index and _PASSING_FIRST.fullmatch(name)):
@@ -269,7 +275,7 @@ class Uses:
 
 
 def _parsed(connection: duckdb.DuckDBPyConnection, statement: str) -> Node | None:
-    """Return the tree of a query, also of one within a plain COPY or CREATE; None if there is none."""
+    """Return the syntax tree of a query, or of the query inside a simple COPY or CREATE. Otherwise return None."""
     within = _QUERY_WITHIN.match(statement)
     text = (within["copied"] or within["created"]) if within else statement
     ((tree,),) = connection.execute("select json_serialize_sql(?::varchar)", [text or ""]).fetchall()
@@ -281,7 +287,7 @@ def _union(uses: Iterable[Use]) -> Use:
 
 
 def _indirect(use: Use) -> Use:
-    """Return the use of a value from which another one is made in an unknown way."""
+    """Return the use of an input to an unknown operation, given the `use` of that operation's result."""
     return Use.SHOWN | Use.SORTED if use & (Use.SORTED | Use.COMPUTED) else Use.SHOWN
 
 
@@ -292,7 +298,7 @@ def _text_of(expression: Node) -> str:
 def _may_match(pattern: str, name: str) -> bool:
     try:
         return "[:" in pattern or re.search(pattern, name) is not None
-    except re.error:  # DuckDB has other regular expressions
+    except re.error:  # DuckDB's regular expression syntax differs from Python's, so assume a match
         return True
 
 
