@@ -13,6 +13,7 @@ from highway.broker import Broker
 from highway.broker.access.authentication import Identity
 from highway.broker.extensions.bridge_properties import HAS_QOS_0, VERSION
 from highway.broker.message import limit_expiry, mark_publisher
+from highway.broker.sessions.link import UNLIMITED_CREDIT, PacedSender
 from highway.errors import ProtocolError
 from highway.mqtt import V5, ConnectPacket, PubackPacket, ReasonCode, check_stored_properties, encode_publish
 from highway.mqtt.client import ClientProtocol
@@ -134,6 +135,9 @@ class LocalClient:
 
     def certificate_fault(self) -> str:
         return ""
+
+    def request_credit(self, sender: PacedSender) -> int:  # noqa: ARG002
+        return UNLIMITED_CREDIT
 
     def established(self, keep_alive_s: int) -> None: ...
 

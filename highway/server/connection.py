@@ -16,6 +16,7 @@ from typing import Any, cast
 from highway.broker import Broker
 from highway.broker.access.authentication import anonymous_at
 from highway.broker.connections.client import Client
+from highway.broker.sessions.link import UNLIMITED_CREDIT, PacedSender
 from highway.broker.turns import Deliveries
 from highway.errors import MqttError
 from highway.log_lines import about
@@ -25,6 +26,7 @@ from highway.mqtt.packet_groups import group_packets
 from .access.client_certificates import ClientCertificates
 from .deadlines import Deadlines
 from .limits import ConnectionSlot, ConnectionSlots
+from .pacing import LOCAL_ROUND_TRIP_S, Pacer
 from .transport import Transport
 
 logger = logging.getLogger("highway.server")
@@ -140,6 +142,7 @@ class Connection:
         "_largest_write",
         "_login_bytes",
         "_open_transport",
+        "_pacer",
         "_paused",
         "_shared",
         "_slot",
@@ -173,6 +176,7 @@ class Connection:
         self._is_overdue = False  # the keep alive had passed at the last check
         self._paused = 0  # the reasons for which reading is paused, one bit each
         self._unread_bytes = 0  # size of the write buffer at the last check
+        self._pacer: Pacer | None = None  # created for the first large backlog, unless the network is local
         self.congested = False
         self._largest_write = 0  # in bytes, while it is congested
         self.can_take_plain = False  # the next read begins with a whole packet and may be handled by `take_plain`
@@ -286,7 +290,7 @@ class Connection:
         if self._throttle_timer is not None:
             self._throttle_timer.cancel()
             self._throttle_timer = None
-        self._transport = self._open_transport = None
+        self._transport = self._open_transport = self._pacer = None
         self.can_take_plain = False
         self._finish()
 
@@ -416,6 +420,17 @@ class Connection:
     def unsent_bytes(self) -> int:
         buffered = 0 if self._transport is None else self._transport.get_write_buffer_size()
         return max(0, buffered - self._largest_write)
+
+    def request_credit(self, sender: PacedSender) -> int:
+        if self._open_transport is None:
+            return 0
+        if self._pacer is None:
+            read_progress = partial(self._open_transport.get_extra_info, "tcp_progress")
+            progress = read_progress()
+            if progress is None or progress.round_trip_s < LOCAL_ROUND_TRIP_S:
+                return UNLIMITED_CREDIT
+            self._pacer = Pacer(read_progress, self._deadlines, self._shared.loop.time)
+        return self._pacer.request_credit(sender)
 
     def close(self, last: bytes = b"") -> None:
         self._shared.handle_reads()

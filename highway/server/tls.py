@@ -160,4 +160,4 @@ class TlsTransport:
         self._below.set_write_buffer_limits(high=high)
 
     def get_extra_info(self, name: str) -> Any:
-        return self._ssl_object if name == "ssl_object" else None
+        return self._ssl_object if name == "ssl_object" else self._below.get_extra_info(name)

@@ -20,6 +20,7 @@ from typing import Any, Protocol
 
 from .deadlines import Deadlines
 from .poller import READABLE, WRITABLE, Poller
+from .tcp_progress import read_tcp_progress
 
 logger = logging.getLogger("highway.server")
 
@@ -74,7 +75,7 @@ class Transport(Protocol):
     def set_write_buffer_limits(self, *, high: int) -> None: ...
 
     def get_extra_info(self, name: str) -> Any:
-        """Return the `ssl.SSLObject` for the name `ssl_object`; None without TLS."""
+        """Return the `ssl.SSLObject` for the name `ssl_object`, or the `TcpProgress` for `tcp_progress`; else None."""
 
 
 class SocketTransport:
@@ -234,8 +235,8 @@ class SocketTransport:
     def set_write_buffer_limits(self, *, high: int) -> None:
         self._high_bytes = high
 
-    def get_extra_info(self, name: str) -> Any:  # noqa: ARG002  a bare socket has none
-        return None
+    def get_extra_info(self, name: str) -> Any:
+        return read_tcp_progress(self._fd, self._unsent_bytes) if name == "tcp_progress" and self._fd >= 0 else None
 
     # Closing.
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from highway.broker import Broker, BrokerSettings, TopicEntry
+from highway.broker.sessions.link import UNLIMITED_CREDIT
 from highway.storage import DISK, Durability, LogSettings, Storage, StorageSettings
 from tests.harness import packets, packets5
 from tests.harness.authenticator import EveryoneAuthenticator
@@ -93,6 +94,8 @@ class FakeLink:
         self.opened_at = 0.0
         self.ssl_object: Any = None
         self.other_end: FakeClient | None = None
+        self.slow_bytes: int | None = None  # a slow link grants this credit, and only when the test calls `carry`
+        self._waiting_sender: Any = None
 
     @property
     def congested(self) -> bool:
@@ -108,6 +111,19 @@ class FakeLink:
     @property
     def unsent_bytes(self) -> int:
         return 1 << 40 if self._is_congested else 0
+
+    def request_credit(self, sender: Any) -> int:
+        if self.slow_bytes is None:
+            return UNLIMITED_CREDIT
+        self._waiting_sender = sender
+        return 0
+
+    def carry(self) -> bool:
+        """Let a slow link grant its next credit; return whether a backlog has waited for that."""
+        sender, self._waiting_sender = self._waiting_sender, None
+        if sender is not None:
+            sender.credit_granted(self.slow_bytes)
+        return sender is not None
 
     def established(self, keep_alive_s: int) -> None:
         self.keep_alive = keep_alive_s

@@ -11,9 +11,9 @@
 3: each message and each SUBSCRIBE has a number, its order of arrival, and retained messages are sent at that of their
 SUBSCRIBE. Until then they wait as a `RetainedSnapshot`.
 
-Nothing here blocks. Sending stops
-when the receive window is full, the socket is congested, a read from disk is needed, or the session's share of this turn
-of the event loop is used. `Recipient.wake` then schedules the next call.
+Nothing here blocks. Sending stops when the receive window is full, the socket is congested, a slow link grants no credit,
+a read from disk is needed, or the session's share of this turn of the event loop is used. `Recipient.wake` then schedules
+the next call.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from highway.storage import Durability, Record, RecordBatch
 from .encoding import SLICE_RECORDS, find_slice
 from .groups.group import Group, Member
 from .groups.registry import return_unacknowledged
-from .outlet import Outlet, send_message
+from .outlet import Outlet
 from .paused_subscriptions import settle_rights
 from .redelivery import resend_unacknowledged
 from .replay_end import end_replay, knows_end
@@ -134,7 +134,11 @@ def _deliver_to(recipient: Recipient) -> bool:
     has_more = False
     if not _may_send_retained(recipient, snapshot):
         has_more = _send_missed(recipient, snapshot)  # this may be all that the retained messages wait for
-    return _send_snapshots(recipient) if _may_send_retained(recipient, snapshot) else has_more
+    if _may_send_retained(recipient, snapshot):
+        outlet = Outlet(recipient)
+        has_more = _send_snapshots(outlet)
+        outlet.flush()
+    return has_more
 
 
 # 3. Missed messages.
@@ -144,7 +148,7 @@ def _send_missed(recipient: Recipient, snapshot: RetainedSnapshot | None) -> boo
     """Give the readers that are behind a turn, up to the retained messages that wait; return True if more can be sent."""
     core = recipient.core
     for count, online in enumerate(list(recipient.due)):
-        if recipient.paused:
+        if recipient.paused or not recipient.has_credit():
             return False
         if count and core.clock.monotonic() >= core.deliveries.turn_ends:
             return True
@@ -161,7 +165,7 @@ def _send_missed(recipient: Recipient, snapshot: RetainedSnapshot | None) -> boo
             online.end_turns()
             continue
         has_stopped_for_retained = stop_order <= online.behind.first_order() < NO_BOUND
-        if has_more or has_stopped_for_retained:
+        if (has_more or has_stopped_for_retained) and recipient.has_credit():
             recipient.wake()
     return bool(recipient.due) and not recipient.paused
 
@@ -192,7 +196,7 @@ class Turn:
         self._core = recipient.core
         self._outlet = Outlet(recipient)
         rate = self._core.settings.catchup_bytes
-        self._budget = TURN_BYTES if rate is None else min(TURN_BYTES, rate.amount)
+        self._budget = min(TURN_BYTES, recipient.credit, TURN_BYTES if rate is None else rate.amount)
 
     def run(self, stop_order: int) -> bool:
         """Send the messages whose order is below `stop_order`; return True if more can be sent in the next turn."""
@@ -365,29 +369,34 @@ def _may_send_retained(recipient: Recipient, snapshot: RetainedSnapshot) -> bool
     return snapshot.is_due(recipient.session.subscriptions.ordinary, recipient.stopped_logs)
 
 
-def _send_snapshots(recipient: Recipient) -> bool:
+def _send_snapshots(outlet: Outlet) -> bool:
     """Send the retained messages that are due; return True if more can be sent in the next turn."""
+    recipient = outlet.recipient
     core, subscriptions, left = recipient.core, recipient.session.subscriptions, TURN_RETAINED
     while (snapshot := subscriptions.next_snapshot()) and _may_send_retained(recipient, snapshot):
         # A retained message with QoS 0 would be lost if the connection ended while it waits behind other packets.
         if recipient.paused or not recipient.inflight.has_room or recipient.has_queued_packets:
             return False
+        if not recipient.has_credit():
+            return False
         # A search that finds nothing may take as long as hundreds of messages.
         if not left or (left < TURN_RETAINED and core.clock.monotonic() >= core.deliveries.turn_ends):
             return True
         left -= 1
-        if not _send_retained(recipient, snapshot):
+        if not _send_retained(outlet, snapshot):
             return False
+        outlet.flush_if_due()
     if recipient.due or recipient.stalled:
         recipient.wake()
     return False
 
 
-def _send_retained(recipient: Recipient, snapshot: RetainedSnapshot) -> bool:
+def _send_retained(outlet: Outlet, snapshot: RetainedSnapshot) -> bool:
     """Send the next retained message for a new subscription, with its current value.
 
     Returns False if the decision about the client's right to it is pending.
     """
+    recipient = outlet.recipient
     message = snapshot.next(recipient.core.retained, recipient.session.subscriptions.ordinary)
     if message is None:
         if snapshot.is_complete:
@@ -400,7 +409,7 @@ def _send_retained(recipient: Recipient, snapshot: RetainedSnapshot) -> bool:
         return False
     if recipient.held_answers:
         recipient.release_answers()  # a retained message follows its SUBACK
-    if options.qos >= 0 and not send_message(recipient, message, snapshot.options):
+    if options.qos >= 0 and not outlet.add_message(message, snapshot.options):
         return False
     snapshot.advance()
     return True

@@ -35,7 +35,8 @@ from .packets import Packets, first_bytes_for
 
 logger = logging.getLogger("highway.broker")
 
-_HEADER_BYTES = 32  # of a typical packet, in addition to its payload
+# Retained and resent messages are written in parts of this size. Each write costs a TLS record, and thus 22 bytes or more.
+_PART_BYTES = 4096
 _ACKNOWLEDGING = BridgeKind.ACKNOWLEDGING  # attributes of an enum are slow
 
 
@@ -62,6 +63,18 @@ class Outlet:
         if self._parts:
             data = b"".join(self._parts)
             self.recipient.send(data, self.count, self._payload_bytes, has_qos_2=self.has_qos_2, give_back=give_back)
+
+    def flush_part(self) -> None:
+        """Send the packets so far, and start again with an empty outlet."""
+        self.flush()
+        self._parts.clear()
+        self.count = self.size = self._payload_bytes = 0
+        self.has_qos_2 = False
+
+    def flush_if_due(self) -> None:
+        """Call `flush_part` if the packets are worth a write, use up the credit, or may have to wait for the disk."""
+        if self.has_qos_2 or self.size >= min(_PART_BYTES, self.recipient.credit):
+            self.flush_part()
 
     def add(self, online: OnlineReader, cursor: Cursor, records: Iterable[Record], budget: int = NO_LIMIT) -> int:
         """Send records of a log, skip them for good, or ignore those that don't match; return how many are done.
@@ -167,7 +180,7 @@ class Outlet:
         first, last = bisect_left(offsets, start), bisect_left(offsets, end)
         if packets is not None and first < last:
             inflight = self.recipient.inflight
-            affordable = budget // (packets.payload_bytes // len(packets) + _HEADER_BYTES) + 1
+            affordable = budget // packets.typical_bytes + 1
             chosen = indexes[first : min(last, first + affordable)]
             numbered = packets.numbered(chosen)
             packet_ids: Sequence[int] = inflight.free_ids(min(len(numbered), inflight.quota)) if numbered else ()

@@ -51,6 +51,13 @@ class Packets:
         return len(self._first_bytes)
 
     @property
+    def typical_bytes(self) -> int:
+        """Estimate the size of a packet, from the mean payload and the first packet's topic name and properties."""
+        _, topic_names, blocks, payloads = self._columns
+        header_bytes = _MAX_OVERHEAD_BYTES + len(topic_names[0]) + (len(blocks[0]) if blocks else 0)
+        return header_bytes + self.payload_bytes // len(payloads)
+
+    @property
     def needs_ids(self) -> bool:
         """Return whether any packet has QoS 1 or 2."""
         return self._qos != 0

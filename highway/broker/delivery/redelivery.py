@@ -30,24 +30,27 @@ def resend_unacknowledged(recipient: Recipient) -> bool:
 
     No new message is sent before that. [MQTT-4.4.0-1], [MQTT-4.6.0-1]
     """
-    inflight = recipient.inflight
-    while inflight.resend and inflight.quota > 0 and not recipient.paused:
+    inflight, outlet = recipient.inflight, Outlet(recipient)
+    while inflight.resend and inflight.quota > 0 and not recipient.paused and recipient.has_credit():
         # After a crash, a packet id that is not stored yet could be used for another message.
-        if inflight.unsynced_writes or not _resend_first(recipient, *inflight.first_to_resend()):
-            return False
+        if inflight.unsynced_writes or not _resend_first(outlet, *inflight.first_to_resend()):
+            break
+        outlet.flush_if_due()
+    outlet.flush()
     return not inflight.resend
 
 
-def _resend_first(recipient: Recipient, packet_id: int, entry: Entry) -> bool:
+def _resend_first(outlet: Outlet, packet_id: int, entry: Entry) -> bool:
     """Resend the first message, or remove it from those to resend.
 
     Returns False if it must wait, because it is read from disk, or the decision about the client's right to it is
     pending.
     """
-    cursor, where, state = entry
+    recipient, (cursor, where, state) = outlet.recipient, entry
     inflight, ordinary = recipient.inflight, recipient.session.subscriptions.ordinary
     online = online_part(ordinary)
     if state == RELEASED:
+        outlet.flush_part()
         # The PUBLISH is never resent after PUBREC: 3.1.1 [MQTT-4.3.3-1], 5.0 [MQTT-4.3.3-6].
         recipient.link.write(PubrelPacket([packet_id]).encode(recipient.version))
         inflight.resent(packet_id)
@@ -85,7 +88,7 @@ def _resend_first(recipient: Recipient, packet_id: int, entry: Entry) -> bool:
     if allowed is None:
         return False
     if allowed:
-        _resend(recipient, packet_id, entry, online, options, record)
+        _resend(outlet, packet_id, entry, online, options, record)
     elif isinstance(cursor, GroupCursor) and state == SENT_1:
         _return_first(recipient)  # another member may have the right
     elif (state == SENT_2 and options is DENIED) or len(inflight.withheld) >= MAX_WITHHELD:
@@ -134,21 +137,20 @@ def _retry_stopped_logs(recipient: Recipient) -> None:
 
 
 def _resend(
-    recipient: Recipient, packet_id: int, entry: Entry, online: OnlineReader, options: DeliveryOptions, record: Record
+    outlet: Outlet, packet_id: int, entry: Entry, online: OnlineReader, options: DeliveryOptions, record: Record
 ) -> None:
     """Resend a message; drop it if it has expired, or is larger than this connection accepts. 5.0 [MQTT-3.1.2-25]"""
     _, where, state = entry
     if options.qos < 0 and isinstance(where, int):  # the subscription has ended, but a replay still knows its options
         with_offset = online.reader.replay_options.with_offset
         options = options._replace(with_offset=with_offset, identifiers=_inherited_identifier(online.reader))
-    outlet = Outlet(recipient)
+    recipient = outlet.recipient
     if recipient.session.notices.messages:
         outlet.add_notices()  # about messages before this one
     if reason := outlet.add_again(online, options, record, state, packet_id):
         _skip_first(recipient, reason, record)
     else:
         recipient.inflight.resent(packet_id)
-    outlet.flush()
 
 
 def _inherited_identifier(ended: SessionReader) -> bytes:

@@ -8,6 +8,21 @@ from highway.broker.topic_tables import MAX_NAME_BYTES
 
 # Topic aliases that the broker sets at most for one connection. Each keeps a topic name in memory.
 MAX_TOPIC_ALIASES = 256
+# So much of a backlog is sent before the speed of the link is known. TCP's initial window is about as large: RFC 6928.
+INITIAL_CREDIT_BYTES = 14 * 1024
+# The credit of a link that isn't paced.
+UNLIMITED_CREDIT = 1 << 59
+
+
+class PacedSender(Protocol):
+    """The sender of a backlog, as its link sees it."""
+
+    @property
+    def unwritten_bytes(self) -> int:
+        """Return the size of the packets that have used credit, but wait for the disk before they are written."""
+
+    def credit_granted(self, credit: int) -> None:
+        """Continue the backlog with `credit` bytes, after `Link.request_credit` has returned 0."""
 
 
 class Link(Protocol):
@@ -44,6 +59,12 @@ class Link(Protocol):
         """Return the size of the write buffer without its largest write.
 
         This says whether the client reads. One message may be larger than all limits of the buffer, and take minutes.
+        """
+
+    def request_credit(self, sender: PacedSender) -> int:
+        """Return how many bytes of a backlog may be written now without delaying later packets for long.
+
+        If the result is 0, `sender.credit_granted` is called once the link has capacity, unless it closes first.
         """
 
     def close(self, last: bytes = b"") -> None:

@@ -11,6 +11,7 @@ A `Recipient` begins when a CONNECT is accepted, and ends with the network conne
     ENDED      with an internal error, or with the connection   never
 
 Messages wait in their logs meanwhile. A full window, a rate or a stopped log is no pause: it concerns only some messages.
+Neither is a slow link, which delays only a backlog: see `has_credit`.
 
 A sensor may sleep as soon as it has its PUBACK. So the answers to a returning client wait for its first missed messages:
 see `hold_answers`.
@@ -36,7 +37,7 @@ from highway.mqtt import MAX_PACKET_BYTES, V5, ConnectPacket, ReasonCode
 
 from .history import SKIPPED_BECAUSE
 from .inflight import MAX_PACKET_ID
-from .link import Link, TopicAliases
+from .link import INITIAL_CREDIT_BYTES, UNLIMITED_CREDIT, Link, TopicAliases
 from .notices import NOTICE_TOPICS
 from .outbox import Outbox, QueuedPackets
 from .session import Session
@@ -49,6 +50,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("highway.broker")
 
 MAX_HOLD_S = 0.5  # for answers that wait for missed messages; some firmware gives up after one second
+# A returning session gets this much before it is paced, for sensors that sleep after their first PUBACK.
+RETURN_CREDIT_BYTES = 64 * 1024
 
 _NONE: frozenset = frozenset()  # type: ignore[type-arg]  # of any kind
 
@@ -83,6 +86,7 @@ class Recipient(Consumer):
         "bridge",
         "core",
         "counters",
+        "credit",
         "due",
         "has_receive_maximum",
         "held_answers",
@@ -131,6 +135,7 @@ class Recipient(Consumer):
         self.has_receive_maximum = False  # whether the client has chosen how many messages it takes at a time
         self._full_windows = 0  # see `_share_window`
         self.paused = [ANSWER]
+        self.credit = INITIAL_CREDIT_BYTES  # bytes that may be sent before `has_credit` asks the link again
         self._outbox: Outbox | None = None  # None while it would be empty
         self.held_answers: list[bytes] | None = None  # None while answers are written at once
         self._hold_timer: TimerHandle | None = None
@@ -286,6 +291,24 @@ class Recipient(Consumer):
             self.counters.limited["catchup_bytes"] += 1
         return not wait_s
 
+    def has_credit(self) -> bool:
+        """Return whether the link takes more of a backlog now. If not, a delivery is scheduled when it does."""
+        if self.credit > 0:
+            return True
+        request = getattr(self.link, "request_credit", None)  # a program's own class may lack it
+        self.credit = UNLIMITED_CREDIT if request is None else request(self)
+        if not self.credit and self.held_answers is not None:
+            self.release_answers()  # the client has got all that its link takes
+        return self.credit > 0
+
+    @property
+    def unwritten_bytes(self) -> int:
+        return 0 if self._outbox is None else self._outbox.queued_bytes
+
+    def credit_granted(self, credit: int) -> None:
+        self.credit = credit
+        self.wake()
+
     # Answers that wait for missed messages.
 
     def hold_answers(self) -> None:
@@ -294,6 +317,7 @@ class Recipient(Consumer):
         The client's packets are handled meanwhile, and it has to send nothing to end the wait.
         """
         self.held_answers = []
+        self.credit = RETURN_CREDIT_BYTES
 
     def write_answer(self, data: bytes, *, may_wait: bool = True) -> None:
         """Write an answer, or hold it. Answers keep their order, so one that can't wait takes the held ones along."""
@@ -458,6 +482,7 @@ class Recipient(Consumer):
 
         With `give_back`, they wait for the disk whatever the session is, and it is called if the session ends before.
         """
+        self.credit -= len(data)
         if has_qos_2 or self._outbox is not None:
             self._add_to_outbox(QueuedPackets(data, count, payload_bytes, not has_qos_2, give_back))
             return

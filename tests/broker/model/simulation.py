@@ -270,6 +270,7 @@ class Simulation:
             subscriber.peer.feed(data)
         else:
             subscriber.peer = self.harness.unsettled(subscriber.connect + data)
+            subscriber.peer.link.slow_bytes = self.harness.slow_link_bytes
             self.ledger.apply_denials([subscriber])
 
     def drop(self, name, reads=0):
@@ -290,6 +291,7 @@ class Simulation:
     def read(self, name, count):
         for subscriber in self.ledger.online(name):
             subscriber.read(count)
+            subscriber.peer.link.carry()
 
     def congest(self, name):
         for subscriber in self.ledger.online(name):
@@ -356,7 +358,8 @@ class Simulation:
             self.relieve(subscriber.name)
         for _ in range(MAX_ROUNDS + 10 * len(self.ledger.published)):
             self.settle()
-            if not any(subscriber.unread for subscriber in subscribers):
+            has_carried = [subscriber.peer.link.carry() for subscriber in subscribers]
+            if not any(has_carried) and not any(subscriber.unread for subscriber in subscribers):
                 break
             for subscriber in subscribers:
                 subscriber.read(len(subscriber.unread))

@@ -75,6 +75,7 @@ class SteppedBroker(BrokerHarness):
         max_inflight=100,
         listener_inflight=None,
         share_ahead_ms=None,
+        slow_link_bytes=None,
         **bounds,
     ):
         self.loop_writes, self.slow_logins, self.plugins = loop_writes, slow_logins, plugins
@@ -88,6 +89,9 @@ class SteppedBroker(BrokerHarness):
         for name, value in bounds.items():
             if value is not None:
                 self._patches.setattr(f"{BOUNDS[name][0]}.{name}", value)
+        self.slow_link_bytes = slow_link_bytes
+        for name in ("INITIAL_CREDIT_BYTES", "RETURN_CREDIT_BYTES") if slow_link_bytes else ():
+            self._patches.setattr(f"highway.broker.sessions.recipient.{name}", slow_link_bytes)
         # Operators see only the last gaps, and moves and crashes make more of them between two looks of the ledger.
         self._patches.setattr("highway.broker.sessions.history.MAX_MISSED", 1000)
         for name in ("fsync", "fdatasync"):  # they take a quarter of the time, and the files outlast each crash anyway

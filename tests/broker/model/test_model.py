@@ -70,6 +70,7 @@ SETUPS = st.fixed_dictionaries(
     {
         **{name: one_of(*values, None) for name, (_, values) in BOUNDS.items()},
         "loop_writes": one_of(False, True),
+        "slow_link_bytes": one_of(None, None, 1, 60),
         "slow_logins": one_of(False, False, True),
         "plugins": one_of(False, False, False, True),
         "ticks": one_of(False, False, True),

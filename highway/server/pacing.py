@@ -1,0 +1,124 @@
+"""Pace a client's backlog by the speed of its network link.
+
+A PINGRESP or PUBACK arrives after everything that was written before it, whether those bytes wait in the broker, in the
+kernel or in a modem. So the bytes that TCP has not acknowledged are limited to a window: what the link carries in one
+round trip plus `AHEAD_S`. While the link isn't full, that window grows at least as fast as TCP's congestion window.
+
+MQTT's acknowledgements can't serve instead, because QoS 0 has none, and programs send theirs in batches. Small socket
+buffers can't either: they slow fast links down.
+
+Owner: the event loop.
+"""
+
+from collections.abc import Callable
+
+from highway.broker.sessions.link import INITIAL_CREDIT_BYTES, PacedSender
+
+from .deadlines import Deadlines
+from .tcp_progress import TcpProgress
+
+# A link with a shorter round trip counts as a local network. Pacing would only cost CPU time there.
+LOCAL_ROUND_TRIP_S = 0.02
+AHEAD_S = 1.0
+# As long as each sample of the rate exceeds the last one by this factor, the window looks further ahead.
+_STARTING_GROWTH, _STARTING_AHEAD_S = 1.2, 2.0
+# Added to every window, so that it exceeds two segments. A receiver delays its ACK for a single segment.
+MIN_WINDOW_BYTES = 4 * 1024
+# A large window is granted in parts, so that unused credit can't flood a link that has become slow.
+MAX_GRANT_BYTES = 64 * 1024
+# Each grant costs CPU time, so a full link is left alone until it has carried this much, or for this long.
+_REFILL_BYTES, _MAX_WAIT_S = 10 * 1024, 1.2
+# A client whose PUBACKs cause deliveries anyway gets smaller grants at this interval, which fill its link more evenly.
+_MIN_INTERVAL_S = 0.4
+# A sample of the rate spans at least this time, because a throttled link lets a short burst pass at full speed.
+_MIN_SAMPLE_S = 0.5
+# Samples are averaged until they span this many bytes or seconds, because one that has few packets is noisy.
+_AVERAGED_BYTES, _AVERAGED_S = 48 * 1024, 6.0
+# After this time without a backlog, the measured rate is out of date.
+_IDLE_S = 5.0
+
+
+class LinkWindow:
+    """The measured rate of a link during one backlog, and the window that follows from it. Times are monotonic."""
+
+    __slots__ = ("_empty_at", "_is_starting", "_rate", "_round_trip_s", "_sample_start", "updated_at", "wait_s")
+
+    def __init__(self, progress: TcpProgress, now: float) -> None:
+        self.updated_at = now
+        self._is_starting = True  # the rate is still rising, as in TCP's slow start
+        self.wait_s = 0.0  # how long after `updated_at` the next call of `grant` is due
+        self._empty_at = now  # when the link last ran out of data, which means that it may be faster than measured
+        self._sample_start = now, progress.acknowledged_bytes
+        self._round_trip_s = progress.round_trip_s
+        self._rate = 0.0  # bytes per second, from the complete samples
+
+    def grant(self, progress: TcpProgress, unwritten_bytes: int, now: float) -> int:
+        """Return how many more bytes may be sent now; 0 if the window is nearly full."""
+        acknowledged, outstanding, round_trip_s = progress
+        # During a long backlog, the kernel's minimum would come to include the queue that the backlog itself causes.
+        self._round_trip_s = min(self._round_trip_s, round_trip_s)
+        rate, is_complete = self._measure_rate(acknowledged, now)
+        ahead_s = _STARTING_AHEAD_S if self._is_starting else AHEAD_S
+        window = MIN_WINDOW_BYTES + int(rate * (self._round_trip_s + ahead_s))
+        if self._is_starting and not rate:
+            window = INITIAL_CREDIT_BYTES
+        free_bytes = window - outstanding - unwritten_bytes
+
+        if not outstanding:
+            self._empty_at = now
+        backoff_s = max(now - self._empty_at, self._round_trip_s) / (8 if self._is_starting else 2)
+        self.updated_at = now
+        self.wait_s = 0 if free_bytes > MAX_GRANT_BYTES else min(backoff_s, _REFILL_BYTES / (rate + 1), _MAX_WAIT_S)
+        if free_bytes < MIN_WINDOW_BYTES // 2:
+            return 0
+        # After a lost packet, the ACKs pause and then jump. A sample includes both, because it ends only with a grant.
+        if is_complete:
+            self._is_starting &= rate > _STARTING_GROWTH * self._rate
+            self._rate, self._sample_start = rate, (now, acknowledged)
+        return min(free_bytes, MAX_GRANT_BYTES)
+
+    def _measure_rate(self, acknowledged: int, now: float) -> tuple[float, bool]:
+        """Return the rate in bytes per second, and whether the current sample is complete. Only then can it lower the rate."""
+        began, acknowledged_before = self._sample_start
+        size, elapsed_s = acknowledged - acknowledged_before, now - began
+        sample_s = max(self._round_trip_s, _MIN_SAMPLE_S)
+        self._is_starting &= elapsed_s < 4 * sample_s  # a rising rate would have led to a grant by now
+        is_averaged = self._rate and not self._is_starting
+        weight = min(1, max(size / _AVERAGED_BYTES, elapsed_s / _AVERAGED_S)) if is_averaged else 1
+        rate = self._rate + weight * (size / max(elapsed_s, sample_s) - self._rate)
+        return (rate, True) if elapsed_s >= sample_s else (max(rate, self._rate), False)
+
+
+class Pacer:
+    """Grants credit to one connection. No event reports a TCP acknowledgement, so it polls while the window is full."""
+
+    __slots__ = ("_deadlines", "_monotonic", "_read_progress", "_window")
+
+    def __init__(
+        self, read_progress: Callable[[], TcpProgress | None], deadlines: Deadlines, monotonic: Callable[[], float]
+    ) -> None:
+        """`read_progress` returns None once the connection is closed."""
+        self._read_progress = read_progress
+        self._deadlines = deadlines
+        self._monotonic = monotonic
+        self._window: LinkWindow | None = None
+
+    def request_credit(self, sender: PacedSender) -> int:
+        """See `Link.request_credit`."""
+        now, window = self._monotonic(), self._window
+        if window is None or now - window.updated_at >= min(window.wait_s, _MIN_INTERVAL_S):
+            progress = self._read_progress()
+            if progress is None:
+                return 0
+            if window is None or now - window.updated_at > _IDLE_S:
+                window = self._window = LinkWindow(progress, now)
+            if credit := window.grant(progress, sender.unwritten_bytes, now):
+                self._deadlines.cancel(self)
+                return credit
+        if self not in self._deadlines:
+            self._deadlines.set(self, window.updated_at + window.wait_s, lambda: self._poll(sender))
+        return 0
+
+    def _poll(self, sender: PacedSender) -> None:
+        if credit := self.request_credit(sender):
+            sender.credit_granted(credit)
