@@ -34,7 +34,8 @@ from highway.storage.gaps import CORRUPTION
 from highway.storage.journal.commit import Committer
 from highway.storage.journal.files import JournalFiles
 from highway.storage.journal.format import encode_log, encode_skip
-from highway.storage.journal.journal import Journal
+from highway.storage.journal.journal import MAX_OVERLAP_S, Journal
+from highway.storage.journal.stalls import STALL_S, StallWatch
 from highway.storage.journal.turn_writer import CallSoon, TurnWriter
 from highway.storage.log.cache import BatchCache
 from highway.storage.log.commit_time import CommitTime
@@ -68,7 +69,7 @@ _logger = logging.getLogger(__name__)
 class Storage:
     """An open data directory. `interface.Engine` describes the methods without a docstring."""
 
-    is_shared, node, outage = False, "", ""
+    is_shared, node = False, ""
     cluster = None
     on_changes: Callable[[Sequence[tuple[bytes, bytes | None]]], None] | None = None  # there are no other nodes
 
@@ -127,6 +128,7 @@ class Storage:
             monotonic=clock.monotonic,
         )
         self._committer.writer = self._journal
+        self._stalls = StallWatch(self._journal, layout.directory, clock.monotonic)
         self.sync_seconds = self._journal.sync_seconds
         self.after = self._committer.after
         self.when_caught_up = self._committer.when_caught_up
@@ -155,6 +157,12 @@ class Storage:
         name = "compress the stored sessions"
         packing = self.tasks.every(self._core.scheduler, name, _PACKING_PAUSE_S, step, first_in_s=_PACKING_AFTER_S)
         self._resources.callback(packing.cancel)
+
+    def _watch_for_stalls(self) -> None:
+        if self._threads:
+            scheduler, check = self._core.scheduler, self._stalls.log_changes
+            watching = self.tasks.every(scheduler, "watch the disk", STALL_S, check, is_aligned=True)
+            self._resources.callback(watching.cancel)
 
     def _listen_to_committer(self) -> None:
         self._committer.on_fault = lambda error: self.on_fault(error)  # noqa: PLW0108  the server sets it later
@@ -224,17 +232,22 @@ class Storage:
         if call_soon is not None:
             storage._write_by_turns(call_soon, clock)
         storage._pack_state_later()
+        storage._watch_for_stalls()
         storage.report.seconds = clock.monotonic() - started
-        storage._warn_of_clock()
-        if not storage.report.new:
-            level = logging.ERROR if storage.report.damaged else logging.INFO
-            _logger.log(level, "recovery: %s", storage.report)
-            for line in storage.report.damage_lines():
+        storage._log_findings()
+        return storage
+
+    def _log_findings(self) -> None:
+        """Log what the open has found: a doubtful clock, the result of recovery, and stopped logs."""
+        self._warn_of_clock()
+        if not self.report.new:
+            level = logging.ERROR if self.report.damaged else logging.INFO
+            _logger.log(level, "recovery: %s", self.report)
+            for line in self.report.damage_lines():
                 _logger.error("recovery: %s", line)
-        for log in storage.logs.values():
+        for log in self.logs.values():
             if log.fault is not None:
                 _logger.error("%s", log.fault)
-        return storage
 
     def _write_by_turns(self, call_soon: CallSoon, clock: Clock) -> None:
         committer, journal = self._committer, self._journal
@@ -308,6 +321,15 @@ class Storage:
     @property
     def is_behind(self) -> bool:
         return self._committer.is_behind
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether a write or sync of the journal has been running for a second or more."""
+        return self._stalls.is_stalled
+
+    @property
+    def outage(self) -> str:
+        return self._stalls.outage
 
     @property
     def backlog_bytes(self) -> int:
@@ -510,6 +532,7 @@ class Storage:
         if settings:
             # Records leave the memory only after a sync, so sync before the memory budget is full.
             journal.sync_bytes = min(committer.memory_budget // 4, *(item.sync_bytes for item in settings))
+            journal.overlap_s = min(MAX_OVERLAP_S, *(item.sync_interval_ms / 1000 for item in settings))
             committer.flush_bytes = min(item.flush_bytes for item in settings)
 
     # Internal methods, and those for tests and commands.

@@ -45,6 +45,7 @@ DELETIONS = "tests/storage/test_deletions.py"
 STOPPED = "tests/storage/test_stopped_logs.py"
 JOURNAL = "tests/storage/test_journal.py"
 JOURNAL_FILES = "tests/storage/test_journal_files.py"
+OVERLAP = "tests/storage/test_writing_during_sync.py"
 MANY_LOGS = "tests/storage/test_many_logs.py"
 REWRITING = "tests/storage/test_segment_rewriter.py::test_a_crash_at_any_operation_leaves_the_old_or_the_new_segment"
 MODEL = "tests/broker/model/test_model.py"
@@ -69,9 +70,58 @@ class Mutant(NamedTuple):
 MUTANTS = (
     Mutant(
         "no fdatasync of the journal before the ack",
-        "highway/storage/journal/journal.py",
-        "self._filesystem.fdatasync(self._file.fd)",
+        "highway/storage/journal/sync.py",
+        "filesystem.fdatasync(self.file.fd)",
         "pass",
+    ),
+    Mutant(
+        "a sync counts for the entries written during it",
+        "highway/storage/journal/journal.py",
+        "sync.last_entry, sync.next_frame",
+        "self._written, sync.next_frame",
+        (f"{OVERLAP}::test_a_sync_covers_only_the_frames_before_it",),
+    ),
+    Mutant(
+        "a sync counts for the frames written during it",
+        "highway/storage/journal/journal.py",
+        "sync.last_entry, sync.next_frame",
+        "sync.last_entry, self._frame_sequence",
+        (f"{OVERLAP}::test_a_power_cut_during_or_after_the_sync_is_no_damage",),
+    ),
+    Mutant(
+        "no time limit for writes during a sync",
+        "highway/storage/journal/journal.py",
+        "began + self.overlap_s",
+        "math.inf",
+        (f"{OVERLAP}::test_writing_pauses_when_the_sync_takes_too_long",),
+    ),
+    Mutant(
+        "the running sync doesn't count towards sync_bytes",
+        "highway/storage/journal/journal.py",
+        "and self._syncing_bytes + self._unsynced_bytes <",
+        "and self._unsynced_bytes <",
+        (f"{OVERLAP}::test_writing_pauses_at_sync_bytes",),
+    ),
+    Mutant(
+        "the next journal file begins during a sync",
+        "highway/storage/journal/journal.py",
+        "if self._syncing_bytes:",
+        "if False:",
+        (f"{OVERLAP}::test_the_next_file_waits_for_the_sync",),
+    ),
+    Mutant(
+        "a frame before a sync gets no commit",
+        "highway/storage/journal/journal.py",
+        "if self._written == self._reported:",
+        "if True:",
+        (f"{OVERLAP}::test_each_frame_has_a_commit",),
+    ),
+    Mutant(
+        "a write is acknowledged after its sync has failed",
+        "highway/storage/journal/journal.py",
+        "self._reported or self._failed:",
+        "self._reported:",
+        (f"{OVERLAP}::test_a_write_that_ends_after_the_failed_sync_is_not_acknowledged",),
     ),
     Mutant(
         "SAFE acknowledged before the sync",
@@ -219,8 +269,8 @@ MUTANTS = (
     ),
     Mutant(
         "no read-back of what was synced",
-        "highway/storage/journal/journal.py",
-        "self._read_back()",
+        "highway/storage/journal/sync.py",
+        "self._read_back(filesystem, verify)",
         "pass",
         (f"{JOURNAL}::test_a_frame_that_reads_back_differently_is_never_acknowledged",),
     ),

@@ -81,6 +81,13 @@ class Workload:
             if name != "fast":
                 log.written = max(log.written, real.high_watermark)
 
+    def append_during_sync(self, path):
+        """As the hook `during_sync`: often let messages arrive during a sync of the journal."""
+        while path.parent.name == "journal" and self.rng.random() < 0.5:
+            self.append(self.rng.choice(("fast", "balanced", "balanced", "safe")))
+            self.harness.storage._journal.write_during_sync()
+            self.look()
+
     def step(self):
         rng = self.rng
         action = rng.random()
@@ -170,12 +177,13 @@ def go_on(harness, ledger, *, killed, label):
         )
 
 
-def crashes(seed, steps, states):
+def crashes(seed, steps, states, *, overlaps=False):
     """Yield (label, file system, ledger, killed) for crashes at random operations of a workload."""
     harness = StorageHarness()
     rng = random.Random(seed)
     harness.open(LOGS)
     work = Workload(harness, seed)
+    harness.filesystem.during_sync = work.append_during_sync if overlaps else None
     collected = []
     chance = [0.0]
 

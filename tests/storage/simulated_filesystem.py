@@ -26,6 +26,8 @@ How to use it:
     fs.fail(3, Failure.POWER_CUT)          # it and every one after it raises PowerCut; then use crash()
     fs.on_operation = hook                 # hook(operation) runs before each operation. It can call crash_states()
                                            # to test a power cut at every point of a workload
+    fs.during_sync = hook                  # hook(path) runs between the start and the end of a file's sync, which
+                                           # doesn't cover what is written meanwhile
     fs.read_only = True                    # like a read-only mount: changes fail with EROFS
     fs.lying = True                        # syncs return without doing anything, like some disks
     fs.capacity = 100_000                  # bytes; beyond them writes fail with ENOSPC and free_bytes() is 0
@@ -151,10 +153,10 @@ class _File:
             change.apply(content)
         return content
 
-    def sync(self) -> None:
-        for change in self.pending:
+    def sync(self, count: int | None = None) -> None:
+        for change in self.pending[:count]:
             change.apply(self.durable)
-        self.pending.clear()
+        del self.pending[:count]
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +197,7 @@ class SimulatedFileSystem:
         self.root = root
         self.operations: list[Operation] = []
         self.on_operation: Callable[[Operation], None] | None = None
+        self.during_sync: Callable[[Path], object] | None = None
         self.lying = False
         self.read_only = False
         self.capacity: int | None = None
@@ -483,9 +486,13 @@ class SimulatedFileSystem:
     def _sync(self, kind: str, fd: int) -> None:
         with self._lock:
             opened = self._descriptor(fd)
+            covered = len(opened.node.pending)
+        if self.during_sync is not None:
+            self.during_sync(opened.path)
+        with self._lock:
             self._operation(kind, opened.path, length=len(opened.node.cached), syncing=[opened.node])
             if not self.lying:
-                opened.node.sync()
+                opened.node.sync(covered)
 
     def size(self, fd: int) -> int:
         with self._lock:

@@ -44,6 +44,15 @@ def test_a_crash_at_any_operation_keeps_every_promise(seed):
     assert count > STATES // len(SEEDS) // 2, "too few crashes were tested"
 
 
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_crash_keeps_every_promise_if_writes_overlap_syncs(seed):
+    count = 0
+    for label, filesystem, ledger, killed in crashes(seed, steps=80, states=STATES // len(SEEDS), overlaps=True):
+        go_on(open_crashed(filesystem, 1000.0), ledger, killed=killed, label=label)
+        count += 1
+    assert count > STATES // len(SEEDS) // 2, "too few crashes were tested"
+
+
 @pytest.mark.parametrize("seed", range(10, 12))
 def test_a_crash_during_recovery_does_not_affect_the_next_recovery(seed):
     rng = random.Random(seed)

@@ -15,7 +15,7 @@ from itertools import starmap
 from typing import Protocol
 
 from highway.clock import Clock
-from highway.errors import DiskFailedError, DiskFullError, OutOfResourcesError, StorageError
+from highway.errors import DiskFailedError, DiskFullError, StorageError
 from highway.metrics import Histogram
 from highway.storage.disk.pool import Scheduler
 from highway.storage.recovery.recovery import Recovery
@@ -230,6 +230,11 @@ class Committer:
     def on_commit(self, commit: Commit) -> None:
         """Handle a Commit of the journal."""
         self.commits += 1
+        error = commit.error
+        if isinstance(error, DiskFailedError):
+            self.stalled = True
+            self.fail(error)  # even the frames that this Commit reports as written are not acknowledged
+            return
         now = self._clock.monotonic()
         if commit.written > self.written:
             self._frame_entries.append(commit.written)
@@ -254,14 +259,13 @@ class Committer:
             self.ack_seconds[SAFE].observe(now - unsynced[0][1])
         while unsynced and unsynced[0][0] <= synced:
             unsynced.popleft()
-        error = commit.error
         if error is not None:
             self.stalled = True
             self.report(error)
-        if isinstance(error, DiskFullError):
-            self._fail_waiters(error, written, written)  # written entries may still be synced
-        elif isinstance(error, OutOfResourcesError):
-            self.scheduler.call_later(_RETRY_S, self.journal.retry)
+            if isinstance(error, DiskFullError):
+                self._fail_waiters(error, written, written)  # written entries may still be synced
+            else:  # the process is out of descriptors or memory
+                self.scheduler.call_later(_RETRY_S, self.journal.retry)
         self._advance(written, synced)
         if error is None:
             self.on_committed()

@@ -3,15 +3,19 @@
 The loop thread appends items to `queue`, and calls `want_written` and `want_synced` with the number of the last entry
 that has to be written or synced. The journal thread then calls `run_once`: it drains the queue, writes one frame, syncs
 and reads back if that is wanted, and posts a `Commit` for each stage that the loop thread waits for. It never delays a
-write to collect more: new items gather in the queue while a sync runs.
+write to collect more.
+
+A sync can take tens of milliseconds. Meanwhile a second thread, the stand-in, writes the entries that need no sync: see
+`write_during_sync`. Handing the sync to a second thread instead would cost every SAFE message two more thread switches.
 
 Entries are numbered from 1 over the life of the data directory; "written 7" means that entries 1 to 7 are written.
 
 Threads: the loop thread appends to `queue` and the journal thread removes from it; both operations are atomic. The loop
-thread sets `wanted_written`, `wanted_synced`, `verify` and `sync_bytes`, and the journal thread reads them. The journal
-thread changes the other attributes, which any thread may read.
+thread sets `wanted_written`, `wanted_synced`, `verify`, `sync_bytes` and `overlap_s`. The journal thread changes the other
+attributes, which any thread may read. During a sync, the stand-in takes that role while it holds `_stand_in_lock`.
 """
 
+import math
 import threading
 import time
 from collections import deque
@@ -23,7 +27,7 @@ from typing import NamedTuple, TypeAlias
 from highway.errors import DiskFailedError, DiskFullError, OutOfResourcesError
 from highway.metrics import Histogram
 from highway.metrics.histogram import COMMIT_RECORDS
-from highway.storage.disk.filesystem import DISK_HINT, FileSystem, is_full, is_shortage, storage_error
+from highway.storage.disk.filesystem import FileSystem, is_full, storage_error
 from highway.storage.segment.records import RecordBatch
 from highway.storage.settings import LogSettings
 
@@ -36,16 +40,17 @@ from .format import (
     encode_records_head,
     make_position,
     next_block,
-    parse_frame_header,
 )
-from .sync_mark import SyncMark, SyncMarker
+from .sync import Sync
+from .sync_mark import SyncMarker
 
 # Stop draining the queue at this size: a larger frame would only delay the acknowledgement of its first entries. A
 # single larger batch is still one frame.
 _MAX_FRAME_BYTES = 8 * 1024 * 1024
-# Nothing is written or acknowledged during a sync. To keep it short, each full chunk of the file goes to the disk
-# beforehand. Reading back in chunks also takes a fifth of the time, because it needs no fresh memory.
+# To keep a sync short, each full chunk of the file goes to the disk beforehand.
 _CHUNK_BYTES = 256 * 1024
+# Writing continues for at most this long during a sync, which limits what a power cut takes while the disk is stalled.
+MAX_OVERLAP_S = 1.0
 
 # (log id, batch or None, further encoded entries). One item is always written in one frame.
 Item: TypeAlias = tuple[int, RecordBatch | None, Sequence[bytes]]
@@ -74,7 +79,7 @@ class JournalStart(NamedTuple):
 
 
 class Journal:
-    """The journal that is being written. `post` is called with each Commit, in the journal thread."""
+    """The journal that is being written. `post` is called with each Commit, in their order, by either thread."""
 
     def __init__(
         self,
@@ -90,6 +95,8 @@ class Journal:
         self.wanted_written = self.wanted_synced = start.next_entry - 1
         self.verify = LogSettings("").verify  # the strictest setting of all logs
         self.sync_bytes = LogSettings("").sync_bytes  # the smallest setting of all logs
+        self.overlap_s = MAX_OVERLAP_S  # lowered to the shortest `sync_interval` of all logs
+        self.busy_since: float | None = None  # monotonic time at which the current write or sync began
         self.sync_seconds = Histogram()
         self.commit_records = Histogram(COMMIT_RECORDS)
         self._monotonic = monotonic
@@ -102,16 +109,21 @@ class Journal:
         self._wake: SimpleQueue[bool] = SimpleQueue()
         self._sleeping = False
         self._stopping = False
-        self._thread: threading.Thread | None = None
+        self._threads: list[threading.Thread] = []
+        self._overlap_ends = -math.inf  # monotonic time at which the stand-in stops writing during a sync
+        self._wake_stand_in: SimpleQueue[bool] = SimpleQueue()
+        self._stand_in_lock = threading.Lock()  # held while the stand-in writes
         # `fd` is -1 until there is space for the file.
         self._file = JournalFile(start.file_sequence, journal_path(files.directory, start.file_sequence), -1, 0)
         self._offset = FIRST_FRAME
         self._frame_sequence = start.frame_sequence  # of the next frame
         self._last_frame = (0, 0)  # (position, record bytes)
         self._written = self._synced = start.next_entry - 1
+        self._reported = self._written  # the last entry that a Commit has reported as written
         self._durable_frame = start.frame_sequence  # frames below this number are synced
-        self._unsynced_bytes = 0  # at the end of the current file
-        self._unsynced_crc = 0  # of these bytes
+        self._unsynced_bytes = 0  # written since the last sync began
+        self._syncing_bytes = 0  # covered by the running sync
+        self._unsynced_crc = 0  # the checksum of the `_unsynced_bytes`
         self._writeback_due = _CHUNK_BYTES  # the value of `_unsynced_bytes` at which a further chunk is full
         # After a write has failed for lack of space, descriptors or memory, nothing is written until `retry`.
         self._stalled = False
@@ -148,24 +160,30 @@ class Journal:
         if self._sleeping:
             self._sleeping = False
             self._wake.put(True)
+        elif self._may_write_during_sync():
+            self._wake_stand_in.put(True)
 
     @property
     def would_only_write(self) -> bool:
-        """Whether the journal thread is free, and has entries to write that nobody wants synced yet."""
-        is_free = self._sleeping or self._thread is None
-        return is_free and self.wanted_synced <= self._synced and not self.idle
+        """Whether a thread is free, and has entries to write without syncing them."""
+        if self._sleeping or not self._threads:
+            return self.wanted_synced <= self._synced and not self.idle
+        return self._may_write_during_sync() and not self._stand_in_lock.locked()
 
     def start(self) -> None:
-        """Start the journal thread."""
-        self._thread = threading.Thread(target=self._run, name="highway-journal", daemon=True)
-        self._thread.start()
+        """Start the journal thread and its stand-in."""
+        for name, run in (("highway-journal", self._run), ("highway-stand-in", self._run_stand_in)):
+            thread = threading.Thread(target=run, name=name, daemon=True)
+            thread.start()
+            self._threads.append(thread)
 
     def stop(self) -> None:
-        """Wait for the current round, end the thread and close the files."""
+        """Wait for the current round, end the threads and close the files."""
         self._stopping = True
         self._wake.put(True)
-        if self._thread is not None:
-            self._thread.join()
+        self._wake_stand_in.put(True)
+        for thread in self._threads:
+            thread.join()
         if self._file.fd >= 0:
             self._filesystem.close(self._file.fd)
             self._file = self._file._replace(fd=-1)
@@ -211,6 +229,7 @@ class Journal:
         if self._failed:
             return
         wanted_synced, written = self.wanted_synced, self._written
+        self.busy_since = self._monotonic()
         try:
             if not self._stalled:
                 self._write_queue()
@@ -218,12 +237,13 @@ class Journal:
             if self._written > written and (not is_due or self.wanted_written > written):
                 self._report()
             if is_due:
-                self._sync()
-                self._report()
+                self._sync_and_report()
             elif self._unsynced_bytes >= self._writeback_due:
                 self._write_chunks_back()
         except DiskFailedError as error:
             self._fail(error)
+        finally:
+            self.busy_since = None
 
     def _write_queue(self) -> None:
         """Write the queued items as one frame. After an error that may pass, put them back and report it."""
@@ -269,6 +289,10 @@ class Journal:
         if self._file.fd < 0:
             self._file = self._files.take()
         if self._offset + length > self._files.file_bytes and self._offset > FIRST_FRAME:
+            if self._syncing_bytes:  # the next file has to wait until this one is synced
+                self.queue.extendleft(reversed(items))
+                self._overlap_ends = -math.inf
+                return
             self._roll()
         header = encode_frame_header(
             body, self._frame_sequence, self._written + 1, self._durable_frame, self._file.salt
@@ -295,61 +319,82 @@ class Journal:
 
     def _roll(self) -> None:
         """Continue in the next file. Sync the old one first: no frame may survive a power cut without earlier ones."""
-        self._sync()
+        self._sync(lets_stand_in_write=False)  # its items would overtake those that are being written
         following = self._files.take()
         self._filesystem.close(self._file.fd)
         self._file = following
         self._offset = FIRST_FRAME
         self._request_spare()
 
-    def _sync(self) -> None:
-        """Sync and read back everything written. After a DiskFailedError the journal must not sync this file again."""
-        if self._unsynced_bytes:
-            began = self._monotonic()
-            try:
-                self._filesystem.fdatasync(self._file.fd)
-                if self.verify != "off":
-                    self._read_back()
-                if self._marker is not None:
-                    self._marker.write(SyncMark(self._frame_sequence, make_position(self._file.sequence, self._offset)))
-            except OSError as error:
-                raise DiskFailedError(f"{self._file.path}: sync failed: {error}", DISK_HINT) from error
-            self.sync_seconds.observe(self._monotonic() - began)
+    def _sync_and_report(self) -> None:
+        self._sync(lets_stand_in_write=True)
+        if self._failed:
+            return  # a write of the stand-in has failed
+        self._report()
+        if self._unsynced_bytes >= self.sync_bytes > 0:  # the stand-in has written a large frame
+            self._sync_and_report()
+
+    def _sync(self, *, lets_stand_in_write: bool) -> None:
+        """Sync and read back everything that is written now. Raises DiskFailedError."""
+        length, end = self._unsynced_bytes, self._offset
+        if not length:
+            return
+        began = self.busy_since = self._monotonic()
+        sync = Sync(self._file, end - length, end, self._unsynced_crc, self._written, self._frame_sequence)
         self._offset = next_block(self._offset)  # never write to a block with synced frames again
-        self._synced = self._written
-        self._unsynced_bytes = self._unsynced_crc = 0
+        self._syncing_bytes, self._unsynced_bytes, self._unsynced_crc = length, 0, 0
         self._writeback_due = _CHUNK_BYTES
-        self._durable_frame = self._frame_sequence
+        if lets_stand_in_write:
+            self._overlap_ends = began + self.overlap_s
+            if self.wanted_written > self._reported:
+                self._wake_stand_in.put(True)
+        try:
+            sync.run(self._filesystem, self.verify, self._marker)
+        except BaseException:
+            self._failed = True  # at once, so that the stand-in doesn't report the frame that it is writing
+            raise
+        finally:
+            self._overlap_ends = -math.inf
+            with self._stand_in_lock:  # waits for the stand-in's last write
+                self._syncing_bytes = 0
+        self.sync_seconds.observe(self._monotonic() - began)
+        self._synced, self._durable_frame = sync.last_entry, sync.next_frame
 
-    def _read_back(self) -> None:
-        """Read and check the unsynced frames. Without O_DIRECT this finds faults of memory, but not of the medium."""
-        length, start = self._unsynced_bytes, self._offset - self._unsynced_bytes
-        crc = 0  # of all frames together: thousands of small ones take milliseconds one by one
-        for position in range(start, self._offset, _CHUNK_BYTES):
-            crc = checksum(self._read(min(_CHUNK_BYTES, self._offset - position), position), crc)
-        if crc != self._unsynced_crc:
-            where = f"{self._file.path}: at byte {start + self._first_damaged(self._read(length, start))}"
-            raise DiskFailedError(f"{where}: the disk reads back other bytes than were written", DISK_HINT)
+    # The stand-in, or a simulated disk's sync in tests without threads.
 
-    def _read(self, length: int, position: int) -> bytes:
-        data = None
-        if self.verify == "direct":
+    def _run_stand_in(self) -> None:
+        while self._wake_stand_in.get() and not self._stopping:
+            self.write_during_sync()
+
+    def _may_write_during_sync(self) -> bool:
+        return (
+            self.wanted_written > self._reported
+            and self._monotonic() < self._overlap_ends
+            and self._syncing_bytes + self._unsynced_bytes < self.sync_bytes
+            and not (self._stalled or self._failed)
+        )
+
+    def write_during_sync(self) -> None:
+        """Write what `want_written` asks for, while a sync is running and within `overlap_s` and `sync_bytes`.
+
+        The new frames don't claim that those of the running sync are durable. So if a power cut leaves a hole before
+        them, recovery treats them as a torn tail. Whatever is left in the queue is written after the sync.
+        """
+        with self._stand_in_lock:
             try:
-                data = self._filesystem.read_direct(self._file.path, length, position)
-            except OSError as error:
-                if not is_shortage(error):  # without a free descriptor, read from the page cache instead
-                    raise
-        return self._filesystem.pread(self._file.fd, length, position) if data is None else data
+                while self._may_write_during_sync():
+                    # Checkpoints need a Commit for each frame, and the last frame before the sync may still lack one.
+                    if self._written == self._reported:
+                        self._write_queue()
+                    if self._written == self._reported or self._failed:
+                        break
+                    self._report()
+            except DiskFailedError as error:
+                self._fail(error)
+            except Exception as error:  # noqa: BLE001 - otherwise the drained items would be lost unnoticed
+                self._fail(DiskFailedError(f"the journal's stand-in thread failed: {error!r}"))
 
-    def _first_damaged(self, data: bytes) -> int:
-        """Return the position after the intact frames at the start of `data`."""
-        position = 0
-        while (frame := parse_frame_header(data, position, self._file.salt)) is not None:
-            body = position + FRAME_HEADER_BYTES
-            if not frame.fits(memoryview(data)[body : body + frame.length]):
-                break
-            position = body + frame.length
-        return position
+    # Either thread.
 
     def _fail(self, error: DiskFailedError) -> None:
         self._failed = True
@@ -357,6 +402,7 @@ class Journal:
 
     def _report(self, error: DiskFullError | OutOfResourcesError | DiskFailedError | None = None) -> None:
         position, record_bytes = self._last_frame
+        self._reported = self._written
         commit = Commit(
             self._written,
             self._synced,
@@ -364,7 +410,7 @@ class Journal:
             self._frame_sequence - 1,
             record_bytes,
             make_position(self._file.sequence, self._offset),
-            self._unsynced_bytes,
+            self._unsynced_bytes + self._syncing_bytes,
             error,
         )
         self._post(commit)
