@@ -84,6 +84,13 @@ class Core:
         self.tasks = self.storage.tasks
         self.order = ArrivalOrder(self.time.now_ms)
 
+    @property
+    def is_storage_blocking(self) -> bool:
+        """Whether publishers have to wait for the storage, so that their silence says nothing about them."""
+        storage = self.storage
+        # Only the embedded engine has a disk of its own that can stall.
+        return bool(storage.outage or storage.is_behind or getattr(storage, "is_stalled", False))
+
     def use_settings(self, settings: BrokerSettings) -> None:
         self.settings = settings
 

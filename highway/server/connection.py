@@ -87,6 +87,17 @@ class Connections:
         for connection in list(self.open):
             connection.abort()
 
+    def excuse_waiting_clients(self) -> None:
+        """While the storage blocks, restart the keep alive of the clients that wait for it. Call this once a second.
+
+        Such a client then has nearly its whole keep alive left when it gets its answer.
+        """
+        if self.core.is_storage_blocking:
+            now = self.loop.time()
+            for connection in self.open:
+                if connection.client.awaits_storage:
+                    connection.last_received_at = now
+
     def _handle_more(self, client: Client) -> bool:
         """Handle the next packets of a client. Its connection schedules the rest."""
         connection = cast("Connection", client.link)
@@ -509,7 +520,13 @@ class Connection:
         self.client.end(ReasonCode.KEEP_ALIVE_TIMEOUT)
 
     def _is_excused(self) -> bool:
-        """Whether nothing was received only because reading is paused, and the client still reads its answers."""
+        """Whether the broker causes the client's silence: it holds back an answer, or it has paused reading.
+
+        This departs from 3.1.1 [MQTT-3.1.2-24] and 5.0 [MQTT-3.1.2-22], because many clients send nothing while they wait
+        for an answer. A client that has stopped reading its answers is not excused.
+        """
+        if self.client.awaits_storage:
+            return True
         transport = self._transport
         if not self._paused or transport is None:
             return False

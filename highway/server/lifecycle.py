@@ -191,6 +191,7 @@ async def serving(
     health = Health(reloader, monitor)
     http = _http_server_for(storage)(reloader, health, loop, announce)
     watch = TroubleWatch(reloader, health, troubles or Troubles())
+    excusing = tasks.every(loop, "excuse waiting clients", 1, connections.excuse_waiting_clients, is_aligned=True)
     try:
         await bridges.configure(settings.file.bridges, settings.file.sinks)
         watch.start()
@@ -203,6 +204,7 @@ async def serving(
         await http.start(settings.data_dir / ADMIN_SOCKET, settings.file.http)
         yield reloader, http
     finally:
+        excusing.cancel()
         watch.close()
         health.close()
         await _close(reloader, http, monitor, connections if faults.is_expelled else None)

@@ -363,3 +363,36 @@ def test_unfinished_packets_of_all_clients_have_one_bound(tmp_path: Path, *, in_
     shared.handle_reads()
     assert harness.storage.logs["other"].log_end_offset == 1
     assert len(shared.slots.unfinished) == 2
+
+
+@pytest.mark.parametrize("stall_s", [14, 29, 40])
+@pytest.mark.parametrize(
+    "request_",
+    [packets.publish("t", b"1", qos=1, packet_id=1), packets.subscribe(1, ("t", 1)), packets.unsubscribe(1, "t")],
+    ids=["publish", "subscribe", "unsubscribe"],
+)
+def test_the_keep_alive_does_not_count_the_wait_for_a_stalled_disk(tmp_path, request_, stall_s):
+    harness = BrokerHarness(tmp_path)
+    loop = Loop(harness.clock)
+    shared = Connections(harness.broker, loop)
+    waiting, dead = accepted(shared), accepted(shared)
+    for name, connection in (("waiting", waiting), ("dead", dead)):
+        connection.connection_made(SlowTransport())
+        connection.data_received(packets.connect(name, clean=False, keep_alive=10))
+    harness.settle()
+
+    def pass_time(seconds):
+        for _ in range(seconds):
+            loop.advance(1)
+            shared.excuse_waiting_clients()
+
+    waiting.data_received(request_)
+    shared.handle_reads()
+    harness.storage._journal.busy_since = loop.time()
+    pass_time(stall_s)
+    assert dead.is_closing == (stall_s > 15)
+    harness.settle()
+    pass_time(10)
+    assert not waiting.is_closing
+    pass_time(10)
+    assert waiting.is_closing

@@ -46,6 +46,7 @@ class Client:
     __slots__ = (
         "_clients",
         "_core",
+        "_unsent_unsubacks",
         "client_id",
         "connack_sent",
         "has_will",
@@ -71,6 +72,7 @@ class Client:
         """Create a client before its CONNECT. Its inbox passes each packet to `handle`."""
         self._core = core
         self._clients = clients
+        self._unsent_unsubacks = 0
         self.link = link
         self.identity = identity
         self.inbox = Inbox(self, core, rates, handle)
@@ -86,6 +88,13 @@ class Client:
     @property
     def is_logging_in(self) -> bool:
         return self.recipient is None and self.inbox.is_waiting
+
+    @property
+    def awaits_storage(self) -> bool:
+        """Whether the broker holds back an answer to this client until the storage has written or read something."""
+        if self.publisher is None or self.recipient is None:
+            return False
+        return bool(self.publisher.unsent_answers or self._unsent_unsubacks or ANSWER in self.recipient.paused)
 
     @property
     def rate_key(self) -> str:
@@ -150,6 +159,15 @@ class Client:
             for request, code in zip(packet.subscriptions, suback.reason_codes, strict=True):
                 if code < ReasonCode.UNSPECIFIED_ERROR:
                     observer.subscribed(request.topic_filter, code)
+
+    def expect_unsuback(self) -> None:
+        """Note that the answer to an UNSUBSCRIBE waits for the storage. `send_unsuback` must follow."""
+        self._unsent_unsubacks += 1
+
+    def send_unsuback(self, unsuback: bytes) -> None:
+        self._unsent_unsubacks -= 1
+        self._core.counters.control_sent += 1
+        self.link.write(unsuback)
 
     def write_buffer_filled(self) -> None:
         """Pause deliveries, because the write buffer of the connection is above its high water mark."""

@@ -37,12 +37,12 @@ class UnsubscribeHandler:
             has_ended = error is None or not session.persistent
             answers: list[int] = codes if has_ended else [ReasonCode.UNSPECIFIED_ERROR] * len(codes)
             unsuback = UnsubackPacket(packet.packet_id, answers)
-            core.counters.control_sent += 1
-            client.link.write(encode_within(unsuback, recipient.version, recipient.max_packet_bytes))
+            client.send_unsuback(encode_within(unsuback, recipient.version, recipient.max_packet_bytes))
 
         if session.persistent:
             puts += [session.put(), *session.subscriptions.puts(packet.topic_filters)]
         core.store(puts)
+        client.expect_unsuback()
         core.after(Durability.BALANCED if session.persistent else Durability.FAST, client, answer)
 
     def _end_subscriptions(self, recipient: Recipient, packet: UnsubscribePacket, puts: Puts) -> list[int]:

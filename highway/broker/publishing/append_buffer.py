@@ -12,7 +12,9 @@ The message path continues in `Feed.append` (`logs/feed.py`).
 """
 
 import logging
+from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
 from typing import Protocol, TypeAlias
@@ -23,7 +25,7 @@ from highway.broker.logs.feed import Batch, Feed
 from highway.broker.logs.router import Route
 from highway.broker.turns import Served
 from highway.errors import StorageError
-from highway.storage import FAST, FLAG_RETAIN, Durability
+from highway.storage import FAST, FLAG_RETAIN, SAFE, Durability
 
 from .retained import Retained
 
@@ -44,7 +46,7 @@ class PublishingClient(Served, Protocol):
     """Number of answers that wait for the disk."""
 
     answers_wait_for: Durability
-    """The durability that the client's most recent unsent answer waits for."""
+    """The durability that the client's unsent answers wait for; the highest, if they differ."""
 
     def send_answer(self, data: bytes, pubacks: int) -> None:
         """Send an answer that acknowledges `pubacks` QoS 1 messages."""
@@ -61,6 +63,15 @@ Answer: TypeAlias = "tuple[PublishingClient, bytes, int, int, Durability, int]"
 Outcome: TypeAlias = Durability | StorageError
 
 
+@dataclass(slots=True)
+class _Follower:
+    """An answer that is queued behind an earlier answer to the same client. See `AppendBuffer._follow`."""
+
+    answer: Answer
+    is_due: bool = False
+    error: StorageError | None = None
+
+
 class AppendBuffer:
     """The messages of one turn of the event loop, and the answers that wait until they are stored."""
 
@@ -72,6 +83,7 @@ class AppendBuffer:
         self._core = core
         self._retained = retained
         self._answers: list[Answer] = []
+        self._followers: dict[PublishingClient, deque[_Follower]] = {}
         self._bytes = 0  # total size of the messages from `add` since the last flush
         self._puts: dict[Feed, Puts] = {}  # changes that are stored atomically with the messages
         self._durability: dict[Feed, Durability] = {}  # the highest durability that a message has requested, by log
@@ -202,6 +214,9 @@ class AppendBuffer:
             # Acknowledgements are sent in the order of their messages. One that could be sent at once must not overtake
             # those that wait for the disk. [MQTT-4.6.0-2], [MQTT-4.6.0-3], [MQTT-4.6.0-4]
             if client.unsent_answers:
+                if client.answers_wait_for == SAFE and (durability < SAFE or client in self._followers):
+                    self._follow(client, answer, durability)
+                    continue
                 durability = max(durability, client.answers_wait_for)
             if durability:
                 client.unsent_answers += 1
@@ -214,7 +229,38 @@ class AppendBuffer:
                 client.failed(error)
         # Ascending order keeps each client's answers in order: a later answer never needs a lower durability.
         for durability, answers_due in sorted(waiting.items()):
-            self._core.storage.after(durability, partial(_send_stored, answers_due))
+            send = self._send_synced if durability == SAFE else _send_stored
+            self._core.storage.after(durability, partial(send, answers_due))
+
+    def _follow(self, client: PublishingClient, answer: Answer, durability: Durability) -> None:
+        """Send an answer once it has its own `durability`, and an earlier answer that waits for a sync has been sent.
+
+        Waiting for the next sync would keep the order too. But then a client that always has a message in flight would
+        cause one sync after the other, and wait for each.
+        """
+        follower = _Follower(answer)
+        client.unsent_answers += 1
+        self._followers.setdefault(client, deque()).append(follower)
+
+        def stored(error: StorageError | None) -> None:
+            follower.is_due, follower.error = True, error
+            self._send_followers(client)
+
+        self._core.storage.after(durability, stored)
+
+    def _send_synced(self, answers: list[Answer], error: StorageError | None) -> None:
+        _send_stored(answers, error)
+        if self._followers:
+            for client, *_ in answers:
+                self._send_followers(client)
+
+    def _send_followers(self, client: PublishingClient) -> None:
+        """Send the client's queued answers that are due, unless it still waits for an answer from before the queue."""
+        while (queue := self._followers.get(client)) and len(queue) == client.unsent_answers and queue[0].is_due:
+            follower = queue.popleft()
+            if not queue:
+                del self._followers[client]
+            _send_stored([follower.answer], follower.error)
 
     def _append(self, batch: Batch) -> dict[Feed | None, Outcome]:
         """Begin a new batch, append each message of the old one to its log, and return the outcome for each log."""

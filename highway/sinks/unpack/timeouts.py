@@ -124,7 +124,7 @@ class Timeouts:
     async def _note_ends(self, due: list[Timeout]) -> None:
         """Note how far the sink has to read for each timeout, unless a gateway may still have messages for it."""
         core = self._core
-        if core.storage.outage or core.storage.is_behind:
+        if core.is_storage_blocking:
             return  # publishers have to wait
         origins = {one.topic.encode(): 0 if one.gateway_ms is None else FORWARDED for one in due}
         heard_ms = {} if core.devices.forwarded_until is None else await core.devices.forwarded_until(origins)
