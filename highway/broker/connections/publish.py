@@ -1,16 +1,15 @@
 """Take the messages of one client, and acknowledge them when they are stored. Read this file from top to bottom.
 
-A message comes in one of three ways:
+A message comes in one of two ways:
 
     1. plain       its topic is known or passes `_check_topic`, and it asks for nothing special (`mqtt/plain_messages.py`)
     2. checked     any other PUBLISH. After the checks of its topic, `Router.know_topic` may let it be known
-    3. bundled     a bridge has packed many messages into one PUBLISH (`extensions/bundle.py`)
 
-The other sections serve all three:
+The other sections serve both, and also the bundles in which a bridge packs many messages (`bundles.py`):
 
-    4. limits      `_admit` counts the messages, and closes the connection if they are too many
-    5. answers     `_acknowledge` makes their PUBACKs and PUBRECs
-    6. PUBREL      ends the exchange of a QoS 2 message
+    3. limits      `admit` counts the messages, and closes the connection if they are too many
+    4. answers     `_acknowledge` makes their PUBACKs and PUBRECs
+    5. PUBREL      ends the exchange of a QoS 2 message
 
 The messages and their acknowledgements go to the `AppendBuffer` (`publishing/append_buffer.py`), where the way continues.
 The buffer appends the messages to their logs, and calls `send_answer` when they are durable enough.
@@ -19,21 +18,20 @@ The buffer appends the messages to their logs, and calls `send_answer` when they
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from itertools import compress
-from typing import NamedTuple
 
 from highway.broker.access.authorisation import Right, Undecided, is_brokers_own
 from highway.broker.access.rates import ClientRates
 from highway.broker.core import Core, serve
 from highway.broker.devices import is_sign_of_life
 from highway.broker.extensions.bridge_properties import RESTORING, has_version_3, split_identity
-from highway.broker.extensions.bundle import BUNDLE_TOPIC, Bundle, BundleTooLargeError, decode_bundle, is_bundle
+from highway.broker.extensions.bundle import is_bundle
 from highway.broker.extensions.stamps import SLOT_BYTES, StampReader
 from highway.broker.logs.router import Route, Router
 from highway.broker.memory_budget import why_refused
-from highway.broker.publishing.denials import Denial, note_denied, note_refused_in_bundle
+from highway.broker.publishing.denials import Denial, note_denied
 from highway.broker.publishing.dispatcher import Dispatcher, check_writable
 from highway.broker.publishing.requests import NO_REQUESTS, Requests, requests_of
 from highway.broker.sessions.recipient import Recipient
@@ -41,7 +39,6 @@ from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
 from highway.broker.topic_tables import MAX_NAME_BYTES
 from highway.coroutines import wait_for
 from highway.errors import MqttError, ProtocolError, StorageError, UnknownSequenceError
-from highway.log_lines import about
 from highway.mqtt import (
     PUBACK,
     PUBREC,
@@ -63,7 +60,9 @@ from highway.mqtt.plain_messages import peek_topic
 from highway.mqtt.publish import MAX_ALIASED_TOPIC_BYTES
 from highway.storage import BALANCED, FAST, FLAG_QOS_MASK, FLAG_RETAIN, SAFE, Durability
 
+from .bundles import TURN_NEW_TOPICS, IncomingBundle
 from .client import Client
+from .receive_window import ReceiveWindow
 
 logger = logging.getLogger("highway.broker")
 
@@ -71,7 +70,6 @@ _PUBLISH = Right.PUBLISH  # attributes of an enum are slow
 _ACKNOWLEDGEMENTS: dict[int, type[AckPacket]] = {1: PubackPacket, 2: PubrecPacket}  # by QoS
 _USUAL_ALIAS_BYTES = TOPIC_ALIAS_MAXIMUM * MAX_NAME_BYTES
 _USUAL_STAMP_BYTES = 16 * SLOT_BYTES
-_TURN_NEW_TOPICS = 100  # of a read or a bundle in one turn, 40 us each
 
 
 class Publisher:
@@ -84,6 +82,7 @@ class Publisher:
         "_core",
         "_decoder",
         "_dispatcher",
+        "_exceeds_new_topics",
         "_has_published",
         "_known_topics",
         "_rates",
@@ -119,6 +118,7 @@ class Publisher:
         self._decoder = decoder
         self._known_topics: dict[bytes, Route] | None = None  # that of the decoder, from the first topic on
         self._has_published = False  # since `pause_until_storage_catches_up`
+        self._exceeds_new_topics = False
         self._window: ReceiveWindow | None = None
         self._stamps: StampReader | None = None
         self.acks_offsets = False  # whether PUBACK and PUBREC contain the offset of the message
@@ -176,7 +176,7 @@ class Publisher:
         topic_name, position = peek_topic(data, position)
         if not topic_name or topic_name in self._decoder.known_topics or not self._check_topic(topic_name):
             return False
-        left = _TURN_NEW_TOPICS
+        left = TURN_NEW_TOPICS
         while position < len(data) and (left := left - 1):
             topic_name, position = peek_topic(data, position)
             if topic_name not in self._decoder.known_topics and not self._check_topic(topic_name):
@@ -192,9 +192,7 @@ class Publisher:
         if rights is not None and not rights.verdict(_PUBLISH, topic_name):
             return False
         if route is None:
-            topics_before = router.new_topics
-            route = router.route(topic_name)
-            self._count_new_topics(topics_before)
+            route = self.route(topic_name)
             router.resolve_early(route)
         self._know_topic(route)
         return topic_name in self._decoder.known_topics
@@ -209,7 +207,7 @@ class Publisher:
 
     def _take_single(self, route: Route, packet_id: bytes, payload: bytes) -> None:
         """Take a read that is one plain QoS 1 message, in half the time of `_take_columns`."""
-        if not self._admit(count=1, payload_bytes=len(payload), qos_1_count=1):
+        if not self.admit(count=1, payload_bytes=len(payload), qos_1_count=1):
             return
         puback = PUBACK + packet_id
         if self._window is not None and (reason_code := self._puback_code(route)):  # only MQTT 5 has the two
@@ -236,7 +234,7 @@ class Publisher:
         is_usual = max(flags) <= 1  # no message has QoS 2 or RETAIN
         qos_2_ids = {} if is_usual else self._examine_flags(begin, packet_ids)
         count, payload_bytes, qos_1_count = len(payloads), sum(map(len, payloads)), len(packet_ids) - len(qos_2_ids)
-        if not self._admit(
+        if not self.admit(
             count, payload_bytes, qos_1_count=qos_1_count, qos_2_ids=qos_2_ids.values(), is_plain_run=True
         ):
             return position
@@ -301,8 +299,8 @@ class Publisher:
         inbox = self._client.inbox
         if is_bundle(packet):
             # The packet is in flight. Its messages are admitted part by part, if it can be decoded.
-            if self._admit(count=0, payload_bytes=0, qos_1_count=1):
-                inbox.run(self._take_bundle(packet))
+            if self.admit(count=0, payload_bytes=0, qos_1_count=1):
+                inbox.run(IncomingBundle(packet, self._client, self._router, self._dispatcher, self._rates).take())
             return
 
         if len(packet.topic_name) > MAX_ALIASED_TOPIC_BYTES:  # it may have a topic alias, or set one
@@ -310,7 +308,7 @@ class Publisher:
                 self._client.end_because(why_refused("topic aliases of this length"), ReasonCode.QUOTA_EXCEEDED)
                 return
             if self._core.storage.is_behind:
-                inbox.run(self._try_again(packet, self._wait_for_storage))
+                inbox.run(self._try_again(packet, self.wait_for_storage))
                 return
 
         try:
@@ -319,9 +317,9 @@ class Publisher:
             inbox.run(self._try_again(packet, partial(wait_for, undecided.ask)))
             return
 
-        topics_before = self._router.new_topics
         self._take_checked(packet, is_allowed=is_allowed)
-        if self._router.new_topics != topics_before and self._count_new_topics(topics_before):
+        if self._exceeds_new_topics:
+            self._exceeds_new_topics = False
             inbox.run(inbox.wait_for_rates(is_message=False))  # `new_topics` may be the only rate that is limited
 
     async def _try_again(self, packet: PublishPacket, wait: Callable[[], Awaitable[None]]) -> None:
@@ -348,7 +346,7 @@ class Publisher:
         """Accept or refuse one message, now that nothing has to wait any more."""
         qos_2_ids = [packet.packet_id] if packet.qos == 2 else []
         size, qos_1_count = len(packet.payload), int(packet.qos == 1)
-        if not self._admit(count=1, payload_bytes=size, qos_1_count=qos_1_count, qos_2_ids=qos_2_ids):
+        if not self.admit(count=1, payload_bytes=size, qos_1_count=qos_1_count, qos_2_ids=qos_2_ids):
             return
         try:
             requests = self._requests_of(packet)
@@ -381,7 +379,7 @@ class Publisher:
 
     def _acknowledge_repetition(self, packet: PublishPacket, requests: Requests) -> None:
         """Answer a QoS 2 message that was received before, when the first copy is durable."""
-        route = self._router.route(packet.topic_name)
+        route = self.route(packet.topic_name)
         check_writable(route.feed)
         self._answer_publish(packet, durability=max(_durability_of(route), requests.durability))
 
@@ -395,12 +393,13 @@ class Publisher:
             if packet.payload == (b"" if retained is None else retained.payload):
                 self._answer_publish(packet)
                 return
+        found = self.route(topic_name)
         if packet.retain and not packet.payload and dispatcher.is_stranded(topic_name):
             dispatcher.delete_retained(topic_name)
             self._answer_publish(packet, durability=BALANCED)
             return
 
-        route = dispatcher.route(topic_name, packet.properties)
+        route = dispatcher.writable_route(found, packet.properties)
         if route is not None:
             self._add_to_batch(packet, route, requests.by(self._recipient.session.owner))
         elif not (topic_name.startswith(b"$fetch/") and self._take_fetch(packet)):
@@ -440,7 +439,7 @@ class Publisher:
             if packet.qos == 2 and session.persistent:
                 self._core.store([session.received_put(packet.packet_id)])
                 durability = BALANCED
-        reason_code = self._puback_code(self._router.route(packet.topic_name)) if packet.qos == 1 else 0
+        reason_code = self._puback_code(self.route(packet.topic_name)) if packet.qos == 1 else 0
         self._answer_publish(packet, reason_code, durability)
         return True
 
@@ -489,98 +488,9 @@ class Publisher:
             self._recipient.session.forget_received(packet.packet_id)
         self._answer_publish(packet, reason_code)
 
-    # 3. Bundles.
+    # 3. Limits and counts. Each message, whether plain, checked or bundled, passes `admit` once.
 
-    async def _take_bundle(self, packet: PublishPacket) -> None:
-        """Store the messages of a bundle, in parts if one turn or the rates don't allow all, and acknowledge it."""
-        rest: _BundleRest | None = _BundleRest(0, {})
-        go_on_after: Callable[[Callable[[], None]], object]
-        while rest is not None and self._client.publisher is self:
-            await self._wait_for_storage()
-            await self._client.inbox.wait_for_rates(is_message=True)
-            if self._core.storage.is_behind:
-                continue
-            try:
-                rest = self._take_bundle_part(packet, rest)
-                go_on_after = self._core.scheduler.call_soon
-            except Undecided as undecided:
-                go_on_after = undecided.ask
-            if rest is not None:
-                await wait_for(go_on_after)
-
-    def _take_bundle_part(self, packet: PublishPacket, rest: _BundleRest) -> _BundleRest | None:
-        """Add the next messages of a bundle to the batch; return what is left, or None. Raises Undecided.
-
-        The bundle is decoded for each part, so that it takes no more memory than its packet while it waits.
-        """
-        topics_before = self._router.new_topics
-        try:
-            whole = decode_bundle(packet.payload)
-            requests = requests_of(packet.properties).by(self._recipient.session.owner)
-            if not requests.producer:
-                raise ProtocolError("a bundle needs a producer", ReasonCode.PAYLOAD_FORMAT_INVALID)
-            part = self._next_part(whole, rest.start)
-            stored, _, refused = self._dispatcher.publish_bundle(part, self._recipient, requests)
-        except ProtocolError as error:
-            self._refuse_bundle(packet, error)
-            return None
-        except StorageError as error:
-            self.end_unstored(error)  # a later bundle must not be stored before this one
-            return None
-        finally:
-            self._count_new_topics(topics_before)
-
-        # Only now, because the part is tried again if a plugin has to decide. A refused part is still stored.
-        if not self._admit(count=len(part.payloads), payload_bytes=sum(map(len, part.payloads))):
-            return None
-        end = rest.start + len(part.payloads)
-        is_last = end == len(whole.payloads)
-        if self._core.settings.is_metered:
-            # Repeated messages don't count, or a bundle that is resent after a time-out would never get further.
-            taken = max(is_last, stored + len(refused))
-            taken_bytes = part.size * taken // len(part.payloads)
-            charged_bytes = 0 if rest.start else len(packet.payload)  # by the inbox
-            self._rates.charge(self._client.rate_key, taken, max(0, taken_bytes - charged_bytes))
-        if refused:
-            note_refused_in_bundle(part, refused, self._recipient)
-        if is_last:
-            self._answer_bundle(packet, whole, stored, rest.refused | refused)
-            return None
-        self._buffer.end_unless_stored(self, stored)
-        return _BundleRest(end, rest.refused | refused)
-
-    def _next_part(self, whole: Bundle, start: int) -> Bundle:
-        """Return the messages from the index `start` on that the rates and one turn allow; at least one."""
-        allowed, _ = self._rates.allowance(self._client.rate_key)
-        topic_names = whole.topic_names[start : start + max(1, allowed)]
-        count = self._router.count_with_few_new(topic_names, _TURN_NEW_TOPICS)
-        return whole if count == len(whole.payloads) else whole.select(range(start, start + count))
-
-    def _refuse_bundle(self, packet: PublishPacket, error: ProtocolError) -> None:
-        client = self._client
-        logger.warning("publish refused: %s", error.detail, extra=about(client=client.client_id, topic=BUNDLE_TOPIC))
-        self._core.counters.limited["max_packet"] += isinstance(error, BundleTooLargeError)
-        client.note_refusal(f"publish refused: {error.detail}", BUNDLE_TOPIC)
-        self._rates.charge(client.rate_key, 1, 0)
-        self._answer_publish(packet, error.reason_code)
-
-    def _answer_bundle(self, packet: PublishPacket, bundle: Bundle, stored: int, refused: dict[int, int]) -> None:
-        """Acknowledge a bundle when its last `stored` messages are synced, and name those that are refused."""
-        # One code stands for all. Those after which the bridge tries them again come first.
-        correctable = {ReasonCode.NOT_AUTHORIZED, ReasonCode.QUOTA_EXCEEDED}.intersection(refused.values())
-        code = min(correctable, default=next(iter(refused.values()), 0))
-        answer = PubackPacket([packet.packet_id], code)
-        if refused:
-            sequence, reason_code = next(iter(refused.items()))
-            reason = ReasonCode(reason_code).name.lower().replace("_", " ")
-            topic_name = bundle.topic_names[bundle.sequences.index(sequence)]
-            self._client.note_refusal(f"publish refused: {reason}", topic_name)
-            answer.properties.add_user_property("refused", ",".join(map(str, refused)))
-        self._queue_ack(answer, stored, SAFE)  # also for repetitions, which may not be synced yet
-
-    # 4. Limits and counts. In all three ways, each message passes `_admit` once.
-
-    def _admit(
+    def admit(
         self,
         count: int,
         payload_bytes: int,
@@ -610,12 +520,16 @@ class Publisher:
         self._client.end_because(why, reason_code)
         return False
 
-    def _count_new_topics(self, before: int) -> bool:
-        """Charge the topics that came into use since `Router.new_topics` was `before`; return whether that leaves a debt."""
-        client, count = self._client, self._router.new_topics - before
-        return not client.identity.is_internal and self._rates.charge_topics(client.rate_key, count)
+    def route(self, topic_name: bytes) -> Route:
+        """Return the route of a valid topic name. A topic that is new to the broker counts towards `limits.new_topics`."""
+        router, client = self._router, self._client
+        known_before = router.new_topics
+        route = router.route(topic_name)
+        if router.new_topics != known_before and not client.identity.is_internal:
+            self._exceeds_new_topics = self._rates.charge_topics(client.rate_key, 1)
+        return route
 
-    async def _wait_for_storage(self) -> None:
+    async def wait_for_storage(self) -> None:
         """Wait while storage is behind, before a packet that may expand to many times its size.
 
         Other packets don't wait: their clients are paused after the read, by `pause_until_storage_catches_up`.
@@ -634,7 +548,7 @@ class Publisher:
         if self._client.publisher is self:
             self._client.link.resume_reading()
 
-    # 5. Acknowledgements. They wait in the buffer, and are sent in the order of the client's packets.
+    # 4. Acknowledgements. They wait in the buffer, and are sent in the order of the client's packets.
 
     def _acknowledge(
         self,
@@ -714,9 +628,9 @@ class Publisher:
     def _answer_publish(self, packet: PublishPacket, reason_code: int = 0, durability: Durability = FAST) -> None:
         """Answer a PUBLISH that has added nothing to the batch. One with QoS 0 gets no answer."""
         if packet.qos:
-            self._queue_ack(_ACKNOWLEDGEMENTS[packet.qos]([packet.packet_id], reason_code), 0, durability)
+            self.queue_ack(_ACKNOWLEDGEMENTS[packet.qos]([packet.packet_id], reason_code), 0, durability)
 
-    def _queue_ack(self, ack: AckPacket, stored: int, durability: Durability) -> None:
+    def queue_ack(self, ack: AckPacket, stored: int, durability: Durability) -> None:
         """Send PUBACK or PUBREC when the last `stored` messages of the batch are durable."""
         if ack.reason_code >= ReasonCode.UNSPECIFIED_ERROR and self._window is not None:
             self._window.released(ack.packet_ids)  # no PUBREL follows
@@ -747,7 +661,7 @@ class Publisher:
         """Disconnect the client after an internal error."""
         self._client.failed(error)
 
-    # 6. PUBREL ends the exchange of a QoS 2 message.
+    # 5. PUBREL ends the exchange of a QoS 2 message.
 
     def on_pubrel(self, packet: PubrelPacket) -> None:
         """Forget the packet ids of QoS 2 messages, and answer with PUBCOMP.
@@ -772,39 +686,3 @@ class Publisher:
 def _durability_of(route: Route) -> Durability:
     """Return the durability that the acknowledgement of a repeated message must wait for."""
     return FAST if route.feed is None else route.feed.log.settings.durability
-
-
-class _BundleRest(NamedTuple):
-    """The messages of a bundle from the index `start` on."""
-
-    start: int
-    refused: dict[int, int]  # the reason codes of earlier ones, by sequence
-
-
-class ReceiveWindow:
-    """The Receive Maximum that the broker grants to an MQTT 5 client. 5.0 [MQTT-3.3.4-7]
-
-    A QoS 1 message is in flight until its PUBACK is written, a QoS 2 message until its PUBREL arrives. Each connection
-    starts with the full quota (section 4.9).
-    """
-
-    __slots__ = ("_limit", "_qos_2_ids", "_unacknowledged")
-
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
-        self._qos_2_ids: set[int] = set()  # packet ids of the QoS 2 messages in flight
-        self._unacknowledged = 0  # QoS 1 messages whose PUBACK is not written
-
-    def take(self, count: int, qos_2_ids: Iterable[int]) -> bool:
-        """Count `count` QoS 1 messages, and QoS 2 messages with these packet ids; return False above the limit."""
-        self._unacknowledged += count
-        self._qos_2_ids.update(qos_2_ids)
-        return self._unacknowledged + len(self._qos_2_ids) <= self._limit
-
-    def released(self, packet_ids: Iterable[int]) -> None:
-        """Remove QoS 2 messages that were released or refused."""
-        self._qos_2_ids.difference_update(packet_ids)
-
-    def written(self, count: int) -> None:
-        """Remove `count` QoS 1 messages whose PUBACK was written."""
-        self._unacknowledged -= count

@@ -1,0 +1,133 @@
+"""Store and acknowledge a bundle: one PUBLISH in which a bridge has packed many messages (`extensions/bundle.py`)."""
+
+import logging
+from collections.abc import Callable
+
+from highway.broker.access.authorisation import Undecided
+from highway.broker.access.rates import ClientRates
+from highway.broker.extensions.bundle import BUNDLE_TOPIC, Bundle, BundleTooLargeError, decode_bundle
+from highway.broker.logs.router import Router
+from highway.broker.publishing.denials import note_refused_in_bundle
+from highway.broker.publishing.dispatcher import Dispatcher
+from highway.broker.publishing.requests import requests_of
+from highway.coroutines import wait_for
+from highway.errors import ProtocolError, StorageError
+from highway.log_lines import about
+from highway.mqtt import PubackPacket, PublishPacket, ReasonCode
+from highway.storage import FAST, SAFE
+
+from .client import Client
+
+logger = logging.getLogger("highway.broker")
+
+# The most new topics that a bundle or a read may bring in one turn of the event loop. Routing one takes about 40 us.
+TURN_NEW_TOPICS = 100
+
+
+class IncomingBundle:
+    """One bundle from a connected client, and how much of it has been taken."""
+
+    def __init__(
+        self, packet: PublishPacket, client: Client, router: Router, dispatcher: Dispatcher, rates: ClientRates
+    ) -> None:
+        assert client.publisher is not None
+        assert client.recipient is not None
+        self._packet = packet
+        self._client = client
+        self._publisher = client.publisher
+        self._recipient = client.recipient
+        self._core = client.recipient.core
+        self._router = router
+        self._dispatcher = dispatcher
+        self._rates = rates
+        self._next_index = 0
+        self._refused: dict[int, int] = {}  # the reason code of each refused message, by sequence number
+
+    async def take(self) -> None:
+        """Store the messages, in parts if one turn or the rate limits don't allow all, and acknowledge the bundle."""
+        go_on_after: Callable[[Callable[[], None]], object]
+        while self._client.publisher is self._publisher:
+            await self._publisher.wait_for_storage()
+            await self._client.inbox.wait_for_rates(is_message=True)
+            if self._core.storage.is_behind:
+                continue
+            try:
+                if not self._take_part():
+                    return
+                go_on_after = self._core.scheduler.call_soon
+            except Undecided as undecided:
+                go_on_after = undecided.ask
+            await wait_for(go_on_after)
+
+    def _take_part(self) -> bool:
+        """Add the next messages to the batch; return whether another part follows. Raises Undecided.
+
+        The bundle is decoded for each part, so that it takes no more memory than its packet while it waits.
+        """
+        packet, publisher = self._packet, self._publisher
+        try:
+            whole = decode_bundle(packet.payload)
+            requests = requests_of(packet.properties).by(self._recipient.session.owner)
+            if not requests.producer:
+                raise ProtocolError("a bundle needs a producer", ReasonCode.PAYLOAD_FORMAT_INVALID)
+            part = self._next_part(whole)
+            stored, _, refused = self._dispatcher.publish_bundle(part, self._recipient, requests, publisher.route)
+        except ProtocolError as error:
+            self._refuse(error)
+            return False
+        except StorageError as error:
+            publisher.end_unstored(error)  # a later bundle must not be stored before this one
+            return False
+
+        # Counting any earlier would count a part twice if it is tried again after a plugin's decision.
+        if not publisher.admit(count=len(part.payloads), payload_bytes=sum(map(len, part.payloads))):
+            return False
+        end = self._next_index + len(part.payloads)
+        is_last = end == len(whole.payloads)
+        if self._core.settings.is_metered:
+            # Repeated messages don't count, or a bundle that is resent after a time-out would never get further.
+            taken = max(is_last, stored + len(refused))
+            taken_bytes = part.size * taken // len(part.payloads)
+            charged_by_inbox = 0 if self._next_index else len(packet.payload)
+            self._rates.charge(self._client.rate_key, taken, max(0, taken_bytes - charged_by_inbox))
+        if refused:
+            note_refused_in_bundle(part, refused, self._recipient)
+        self._next_index = end
+        self._refused |= refused
+        if is_last:
+            self._acknowledge(whole, stored)
+        else:
+            self._dispatcher.buffer.end_unless_stored(publisher, stored)
+        return not is_last
+
+    def _next_part(self, whole: Bundle) -> Bundle:
+        """Return as many of the next messages as the rate limits and one turn allow, and at least one."""
+        start = self._next_index
+        allowed, _ = self._rates.allowance(self._client.rate_key)
+        topic_names = whole.topic_names[start : start + max(1, allowed)]
+        count = self._router.count_with_few_new(topic_names, TURN_NEW_TOPICS)
+        return whole if count == len(whole.payloads) else whole.select(range(start, start + count))
+
+    def _refuse(self, error: ProtocolError) -> None:
+        client = self._client
+        logger.warning("publish refused: %s", error.detail, extra=about(client=client.client_id, topic=BUNDLE_TOPIC))
+        self._core.counters.limited["max_packet"] += isinstance(error, BundleTooLargeError)
+        client.note_refusal(f"publish refused: {error.detail}", BUNDLE_TOPIC)
+        self._rates.charge(client.rate_key, 1, 0)
+        self._publisher.queue_ack(PubackPacket([self._packet.packet_id], error.reason_code), 0, FAST)
+
+    def _acknowledge(self, bundle: Bundle, stored: int) -> None:
+        """Send the PUBACK when the last `stored` messages are synced, and list the refused messages in it."""
+        refused = self._refused
+        # A PUBACK has only one reason code. Prefer a code after which the bridge tries the messages again.
+        correctable = {ReasonCode.NOT_AUTHORIZED, ReasonCode.QUOTA_EXCEEDED}.intersection(refused.values())
+        code = min(correctable, default=next(iter(refused.values()), 0))
+        answer = PubackPacket([self._packet.packet_id], code)
+        if refused:
+            sequence, reason_code = next(iter(refused.items()))
+            reason = ReasonCode(reason_code).name.lower().replace("_", " ")
+            topic_name = bundle.topic_names[bundle.sequences.index(sequence)]
+            self._client.note_refusal(f"publish refused: {reason}", topic_name)
+            answer.properties.add_user_property("refused", ",".join(map(str, refused)))
+        # Even a bundle of repetitions waits for a sync, because the first copies may not be synced yet.
+        self._publisher.queue_ack(answer, stored, SAFE)
