@@ -49,10 +49,10 @@ from .replay_end import end_replay, knows_end
 # Bytes that one reader may send in one turn of the event loop. With 64 KiB, a turn with ten busy sessions takes about a
 # millisecond.
 TURN_BYTES = 64 * 1024
-# Retained messages that are examined for one session in one turn. Those that the client can't get take time, but no
-# bytes.
+# Maximum number of retained messages to examine for one session in one turn. A byte limit isn't enough, because skipped
+# messages cost time without sending bytes.
 TURN_RETAINED = 512
-_STEP_RECORDS = 64  # that are examined one by one before the time of the turn is checked again
+_STEP_RECORDS = 64  # records to examine individually before checking the turn's deadline again
 
 
 # 1. Attach.
@@ -62,7 +62,7 @@ def attach(recipient: Recipient, now_ms: int) -> None:
     """Let a connection get the messages of its session, as soon as its pause for the CONNACK has ended."""
     session, subscriptions = recipient.session, recipient.session.subscriptions
     session.connected(recipient, now_ms)
-    subscriptions.enter_logs()  # those that began while it was offline
+    subscriptions.enter_logs()  # add cursors for logs that were created while the client was offline
     for reader in subscriptions.readers:
         attach_reader(reader, recipient)
     for member in subscriptions.groups.values():
@@ -86,9 +86,9 @@ def attach_reader(reader: SessionReader, recipient: Recipient) -> None:
     may_be_live = is_small and not is_replay and not has_waiting
     for cursor in reader.cursors.values():
         if not (may_be_live and go_live_if_nothing_waits(cursor, router)):
-            reader.place(cursor.feed, cursor.next_offset)  # this puts it in CATCHUP, and wakes the recipient
+            reader.place(cursor.feed, cursor.next_offset)  # puts the cursor in CATCHUP, and wakes the recipient
     if reader.paused_subscriptions:
-        recipient.recheck()  # the client may have its rights again
+        recipient.recheck()  # the client may have regained its permissions
 
 
 # 2. Resend, and then the other steps.
@@ -120,7 +120,7 @@ def _deliver_to(recipient: Recipient) -> bool:
     if recipient.inflight.resend:
         if not resend_unacknowledged(recipient):
             return False
-        recipient.wake_all()  # its groups may give it new messages from now on
+        recipient.wake_all()  # the client's groups may send it new messages now
     if session.notices.messages:
         outlet = Outlet(recipient)
         outlet.add_notices()
@@ -133,7 +133,7 @@ def _deliver_to(recipient: Recipient) -> bool:
         return has_more or bool(subscriptions.snapshots and subscriptions.next_snapshot())
     has_more = False
     if not _may_send_retained(recipient, snapshot):
-        has_more = _send_missed(recipient, snapshot)  # this may be all that the retained messages wait for
+        has_more = _send_missed(recipient, snapshot)  # may unblock the retained messages
     if _may_send_retained(recipient, snapshot):
         outlet = Outlet(recipient)
         has_more = _send_snapshots(outlet)
@@ -145,7 +145,10 @@ def _deliver_to(recipient: Recipient) -> bool:
 
 
 def _send_missed(recipient: Recipient, snapshot: RetainedSnapshot | None) -> bool:
-    """Give the readers that are behind a turn, up to the retained messages that wait; return True if more can be sent."""
+    """Give each reader that is behind a turn; return True if more can be sent.
+
+    The ordinary reader sends only the messages that must precede the retained messages of `snapshot`.
+    """
     core = recipient.core
     for count, online in enumerate(list(recipient.due)):
         if recipient.paused or not recipient.has_credit():
@@ -153,8 +156,9 @@ def _send_missed(recipient: Recipient, snapshot: RetainedSnapshot | None) -> boo
         if count and core.clock.monotonic() >= core.deliveries.turn_ends:
             return True
 
-        # The ordinary reader stops at the order of arrival of the SUBSCRIBE whose retained messages wait. If it is there
-        # already and they still wait, it goes on: in a cluster, the commit times of other nodes may be ahead.
+        # The ordinary reader stops at the arrival order of the SUBSCRIBE whose retained messages are waiting. If the
+        # reader has reached that point and the snapshot still isn't due, the reader continues: in a cluster, older
+        # messages can have later commit times, because other nodes' clocks may be ahead.
         stop_order = NO_BOUND
         if snapshot is not None and not online.reader.source and online.behind.first_order() < snapshot.order:
             stop_order = snapshot.order
@@ -171,11 +175,11 @@ def _send_missed(recipient: Recipient, snapshot: RetainedSnapshot | None) -> boo
 
 
 class _Step(enum.Enum):
-    """What follows a step of a cursor."""
+    """What a `Turn` does after one step of a cursor."""
 
     SAME_LOG = enum.auto()
-    OTHER_LOG = enum.auto()  # the cursor is LIVE, has ended, is queued for later, or stays aside
-    WAIT = enum.auto()  # for an acknowledgement, the disk, a decision about rights or a timer, which wakes the session
+    OTHER_LOG = enum.auto()  # the cursor is LIVE, has ended, is queued for later, or stays parked
+    WAIT = enum.auto()  # wait until an acknowledgement, a disk read, a permission decision or a timer wakes the session
 
 
 _SAME_LOG, _OTHER_LOG, _WAIT = _Step  # attributes of an enum are slow
@@ -232,7 +236,7 @@ class Turn:
                 return False
             if behind.is_queued and self._is_over():
                 return True
-        return behind.has_moved and bool(behind)  # a cursor that is set aside may have waited for another one
+        return behind.has_moved and bool(behind)  # a parked cursor may have waited for one that has advanced
 
     def _is_over(self) -> bool:
         core = self._core
@@ -258,7 +262,7 @@ class Turn:
             if step is not _SAME_LOG and isinstance(found, RecordBatch):
                 keep_next(cursor, found)
         elif cursor.next_offset > start:
-            step = _SAME_LOG  # it has crossed a range without messages
+            step = _SAME_LOG  # the cursor has skipped a range without matching messages
         else:
             step = _OTHER_LOG if cursor.loader.has_failed else _WAIT
 
@@ -271,7 +275,7 @@ class Turn:
         return step
 
     def _release(self, cursor: Cursor) -> None:
-        """Step back for the postponed topics that wait neither for a former log nor for a right any more."""
+        """Rewind the cursor for postponed topics that no longer wait for a former log or a permission."""
         reader, session = self._reader, self._recipient.session
         released = MovedTopics(cursor).released()
         due = [topic_filter for topic_filter in released if not self._online.must_postpone(cursor, topic_filter)]
@@ -379,7 +383,7 @@ def _send_snapshots(outlet: Outlet) -> bool:
             return False
         if not recipient.has_credit():
             return False
-        # A search that finds nothing may take as long as hundreds of messages.
+        # Check the deadline as well as the count: a search that finds nothing can cost as much as hundreds of messages.
         if not left or (left < TURN_RETAINED and core.clock.monotonic() >= core.deliveries.turn_ends):
             return True
         left -= 1
@@ -394,7 +398,7 @@ def _send_snapshots(outlet: Outlet) -> bool:
 def _send_retained(outlet: Outlet, snapshot: RetainedSnapshot) -> bool:
     """Send the next retained message for a new subscription, with its current value.
 
-    Returns False if the decision about the client's right to it is pending.
+    Returns False if the message must wait, for a permission decision or for the in-flight window.
     """
     recipient = outlet.recipient
     message = snapshot.next(recipient.core.retained, recipient.session.subscriptions.ordinary)
@@ -402,7 +406,7 @@ def _send_retained(outlet: Outlet, snapshot: RetainedSnapshot) -> bool:
         if snapshot.is_complete:
             _end_snapshot(recipient, snapshot)
         return True
-    # They need the right of an ordinary subscription, even if a replay has replaced that.
+    # Retained messages need the subscribe permission, even if a replay has since replaced their subscription.
     online = online_part(recipient.session.subscriptions.ordinary)
     options = online.decide_options(message.topic_name, [snapshot.subscription])
     if options is UNDECIDED:
@@ -416,7 +420,7 @@ def _send_retained(outlet: Outlet, snapshot: RetainedSnapshot) -> bool:
 
 
 def _end_snapshot(recipient: Recipient, snapshot: RetainedSnapshot) -> None:
-    """Forget a snapshot whose messages were all sent. Those that the client hasn't acknowledged are stored."""
+    """Remove a snapshot whose messages were all sent. A persistent session stores the unacknowledged messages."""
     session, name = recipient.session, snapshot.subscription.name
     session.subscriptions.drop_snapshot(name)
     if session.persistent:

@@ -1,4 +1,4 @@
-"""Encode stored records as packets: one for one reader, or a slice of them for all readers with the same key.
+"""Encode stored records as packets: individually for one reader, or in slices that readers share.
 
 Readers with the same filters and options get the same packets, apart from packet ids. This helps one session that reads
 a million missed messages in windows of a thousand, and a thousand sessions that read the same thousand messages.
@@ -27,10 +27,10 @@ from .packets import Packets, pack, with_prefix
 SLICE_RECORDS = 2048
 # For smaller batches, which are common at the end of a log, slices cost more than they save.
 MIN_RECORDS = 16
-# Kinds of readers for which a batch keeps slices. The cache counts 32 bytes per record for each of them.
+# A batch caches slices for this many different `EncodingKey`s. The cache counts 32 bytes per record for each key.
 MAX_KINDS = 4
 _TOPIC_ALIAS = bytes((PropertyId.TOPIC_ALIAS,))
-# Bytes by which the two lengths in the header of a PUBLISH grow at most if properties are added.
+# Adding properties to a PUBLISH grows its Remaining Length and Property Length fields by at most this many bytes.
 _LONGER_LENGTHS = 6
 
 
@@ -86,7 +86,7 @@ def encode_packet(
     notices = recipient.session.notices
     if not notices.gaps:
         return packet
-    if recipient.rights is not None:  # a client has lost nothing in the log of a topic that it is denied
+    if recipient.rights is not None:  # don't report gaps in the log of a topic that the client may not read
         notices.drop([one for one in notices.gaps if recipient.may_know(one.log.encode()) is False])
     raw += notices.take(reader.source, packet_id, room - _LONGER_LENGTHS, is_repeated=dup and qos == 2)
     notices.drop_if_too_large(reader.source, recipient.max_packet_bytes)
@@ -94,11 +94,11 @@ def encode_packet(
 
 
 class Slice(NamedTuple):
-    """The packets of consecutive records for readers of one kind."""
+    """The packets of consecutive records, shared by all readers that get identical packets."""
 
-    offsets: Sequence[int]  # of the messages
+    offsets: Sequence[int]  # the log offset of each message
     packets: Packets | None  # None if there is no message
-    indexes: Sequence[int]  # of the messages in `packets`, which may have others too
+    indexes: Sequence[int]  # each message's index in `packets`, which may hold other messages too
     denied: Sequence[tuple[int, bytes]] = ()  # (offset, topic) of the records that access rules deny
 
     def fits(self, online: OnlineReader) -> bool:
@@ -128,7 +128,7 @@ def depends_on_publisher(all_options: Iterable[DeliveryOptions], flags: Collecti
 
 
 def make_slice(online: OnlineReader, columns: Columns) -> Slice | None:
-    """Encode records for readers of one kind; return None if they must be examined for each reader."""
+    """Encode records for all readers with this reader's `EncodingKey`; return None if packets can't be shared."""
     names = set(columns.topics)
     found: dict[bytes, DeliveryOptions] = {}
     all_options = set(map(online.options_by_topic.get, names, repeat(UNDECIDED)))

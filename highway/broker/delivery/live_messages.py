@@ -25,9 +25,10 @@ from .encoding import MIN_RECORDS, Slice, depends_on_publisher, make_slice
 from .outlet import Outlet, send_whole
 from .packets import Packets, pack, with_prefix
 
-# Time after which the readers of a batch that need a packet of their own for many messages continue in later turns.
+# Time limit for encoding one batch individually for its readers. After that, each such reader gets only its first
+# MIN_RECORDS messages now, and catches up in later turns.
 EXAMINING_S = 0.02
-# With up to this many deliveries for a filter, a packet for each costs less than encoding them together.
+# Up to this many deliveries (messages times readers) for a filter, individual encoding is cheaper than sharing.
 FEW_DELIVERIES = 3
 
 Matched: TypeAlias = "tuple[Subscribers, ...]"  # the filters of one reader that match messages of a batch
@@ -84,16 +85,17 @@ class _Delivery:
         self._slices: dict[tuple[_Kind, Matched] | EncodingKey, Slice | None] = {}
         self._last_key: tuple[_Kind, Matched] | None = None
         self._last: Slice | None = None
-        self._encoded: dict[_Kind, int] = {}  # messages that were encoded as parts of the batch
+        self._encoded: dict[_Kind, int] = {}  # cost so far, in messages, of encoding parts of the batch
         self._whole: dict[_Kind, Packets | None] = {}
 
     def send(self, reader: Reader, matched: Matched) -> bool:
-        """Send a reader its part of the batch; return False if it gets some of that later."""
+        """Send a reader its messages from the batch; return False if the reader has to catch up later."""
         feed, reached = self._feed, self._batch.base_offset
         cursor = reader.cursors.get(feed)
         if cursor is None:
             return False  # a replay that has ended in this log
-        # A group chooses a member for each message. A reader that is behind in another log gets older messages first.
+        # Two kinds of reader get no live delivery: a group, which must choose a member for each message, and a reader
+        # that is behind in another log, which must get its older messages first.
         online = reader.online
         if (
             isinstance(online, OnlineReader)
@@ -109,7 +111,7 @@ class _Delivery:
         return cursor.live
 
     def _send(self, online: OnlineReader, cursor: Cursor, matched: Matched) -> int:
-        """Return the offset of the first message that the reader can't take now, or the end of the batch."""
+        """Send the matching messages; return the offset of the first one that must wait, or the end of the batch."""
         batch, end = self._batch, self._feed.visible_end
         indexes = self._indexes_of[matched[0]]
         if len(matched) > 1:
@@ -151,7 +153,7 @@ class _Delivery:
         """Return the packets of a reader, encoded once for all that get the same; None if they can't be shared."""
         options = self._common_options(online, matched, indexes)
         if options is not None:
-            # Most readers are like the one before, and comparing takes a fraction of the time of a look-up.
+            # Consecutive readers usually have the same key, and comparing it is much faster than a dict lookup.
             fields = online.recipient.version == V5, online.reader.prefix, options
             if (fields, matched) != self._last_key:
                 kind = _Kind(*fields)
@@ -198,7 +200,8 @@ class _Delivery:
         if not kind.options.takes_shortcuts or depends_on_publisher([kind.options], batch.flags):
             return None
         offsets = pick(range(batch.base_offset, batch.end_offset), indexes)
-        # Once the parts for a kind cost half as much as the whole batch, the others are taken from the whole.
+        # Encode only this reader's messages, until such parts have cost half as much as the whole batch. Then encode
+        # the whole batch once, for all further readers of this kind.
         self._encoded[kind] = self._encoded.get(kind, 0) + len(indexes) + MIN_RECORDS
         if 2 * self._encoded[kind] < len(batch.payloads):
             packets, indexes = _pack(kind, batch.select(indexes)), range(len(indexes))

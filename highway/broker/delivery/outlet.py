@@ -1,11 +1,12 @@
-"""The one way out: every PUBLISH that a client gets passes through this module.
+"""The output path: every PUBLISH that a client gets passes through this module.
 
 Live messages, backlogs, logs, groups, retained messages, resends and replies differ only in where their records come
-from. Here it is decided whether a message is sent, skipped for good, or must wait: by rights, No Local, expiry, the rate
-of a replay, the receive window and the maximum packet size.
+from. This module decides whether a message is sent, skipped permanently, or must wait. It checks permissions, No Local,
+expiry, the rate of a replay, the receive window and the maximum packet size.
 
-Three methods examine each message: `_add_examined` those of a log, `add_message` those that no log holds, and `add_again`
-those that are resent. The others are shortcuts, which only `DeliveryOptions.takes_shortcuts` opens.
+Three methods examine messages individually: `_add_examined` for messages from a log, `add_message` for messages that
+aren't in a log, and `add_again` for resends. The other methods are fast paths, which apply only if
+`DeliveryOptions.takes_shortcuts` is true.
 """
 
 import logging
@@ -47,7 +48,7 @@ class Outlet:
 
     def __init__(self, recipient: Recipient) -> None:
         self.recipient = recipient
-        self.count = self.size = 0  # of all packets; the size is in bytes
+        self.count = self.size = 0  # the number of packets added, and their total bytes
         self.has_qos_2 = False
         self._parts: list[bytes] = []
         self._payload_bytes = 0
@@ -79,14 +80,14 @@ class Outlet:
     def add(self, online: OnlineReader, cursor: Cursor, records: Iterable[Record], budget: int = NO_LIMIT) -> int:
         """Send records of a log, skip them for good, or ignore those that don't match; return how many are done.
 
-        The others must wait. It stops early when the outlet has `budget` bytes.
+        The remaining records must wait. Adding stops early once the outlet holds `budget` bytes.
         """
         recipient, options_by_topic = self.recipient, online.options_by_topic
         inflight, is_mqtt_5 = recipient.inflight, recipient.version == V5
-        # For most readers and messages, the options alone decide about the packet, as for those of a slice.
+        # Fast path: for most readers and messages, the delivery options alone determine the packet.
         is_simple = not online.reader.prefix and online.shares_packets()
         done = qos = packet_id = 0
-        last_options, first_bytes = None, b""  # the table is empty if these options take no shortcut
+        last_options, first_bytes = None, b""  # `first_bytes` stays empty if the options rule out the fast path
         for record in records:
             offset, flags, _, topic_name, properties, payload = record
             options = options_by_topic.get(topic_name) or online.compute_options(topic_name)
@@ -156,7 +157,7 @@ class Outlet:
         return True
 
     def _pass_over(self, online: OnlineReader, cursor: Cursor, record: Record, options: DeliveryOptions) -> bool:
-        """Handle a record that the options don't send; return False if it must wait."""
+        """Handle a record that its options exclude from delivery; return False if it must wait."""
         offset, _, _, topic_name, _, _ = record
         if options is POSTPONED:
             if cursor.live:
@@ -167,14 +168,15 @@ class Outlet:
         return options is not UNDECIDED
 
     def _without_publisher(self, options: DeliveryOptions, record: Record) -> tuple[DeliveryOptions, bytes]:
-        """Return the options for the publisher of a record (5.0 [MQTT-3.8.3-3]), and the properties of its message."""
+        """Apply No Local (5.0 [MQTT-3.8.3-3]); return the options, and the properties without the publisher's id."""
         publisher, properties = split_publisher(record[FLAGS], record[PROPERTIES])
         return options.own if publisher == self.recipient.name else options, properties
 
     def add_slice(self, cursor: Cursor, shared: Slice, start: int, end: int, budget: int = NO_LIMIT) -> int:
         """Send about `budget` bytes of the messages in [start, end); return the offset at which they must wait, or `end`.
 
-        A slice exists only for records for which `add` would decide the same for all its readers, but for their windows.
+        Only the in-flight window is checked here. A slice exists only if all other checks of `add` give the same result
+        for all its readers.
         """
         offsets, packets, indexes, denied = shared
         first, last = bisect_left(offsets, start), bisect_left(offsets, end)
@@ -227,7 +229,8 @@ class Outlet:
     ) -> str:
         """Resend an unacknowledged message, or else return why it is skipped: a key of `SKIPPED_BECAUSE`."""
         options, stored = self._without_publisher(options, record)
-        # A late command does harm, so only a QoS 2 exchange is completed after the expiry: 5.0 [MQTT-4.3.3-7].
+        # An expired command can do harm, so expired messages aren't resent. The exception is a QoS 2 exchange, which
+        # must be completed: 5.0 [MQTT-4.3.3-7].
         properties = self.recipient.core.unexpired(stored, record[COMMIT_MS], must_be_sent=qos == 2)
         if properties is None:
             return "expired"
@@ -258,14 +261,15 @@ class Outlet:
         added = b""
         if options.with_offset and message.stored_ms:  # the broker's own messages have no time
             added = user_property("timestamp", str(recipient.core.time.wall_ms(message.stored_ms)))
-            if message.offset >= 0 and not recipient.bridge:  # an earlier gateway tells a retained message by its lack
+            # Gateways of earlier releases recognise a retained message by its missing offset.
+            if message.offset >= 0 and not recipient.bridge:
                 added = user_property("offset", str(message.offset)) + added
         # The copy for a resend keeps the original expiry interval, which counts from `stored_ms`.
         kept = message._replace(properties=options.identifiers + message.properties + added, retain=retain)
         if qos and recipient.inflight.has_room and not recipient.session.has_room_for(kept):
             subject = about(client=recipient.name, topic=message.topic_name)
             logger.warning("a message is sent with QoS 0: %s", why_refused("its copy"), extra=subject)
-            qos = 0  # if it waited, so would all later messages of the session
+            qos = 0  # waiting for memory would block all later messages of the session
         packet_id = recipient.session.take_message(kept, qos) if qos else 0
         if qos and not packet_id:
             return False
@@ -297,10 +301,10 @@ class Outlet:
             )
 
     def add_notices(self) -> None:
-        """Send the messages on `$gap` and `$end` that wait.
+        """Send the queued notices on `$gap` and `$end`.
 
-        They never hold up other messages, even if the client doesn't acknowledge them: the last place in the window stays
-        free. Only a persistent session can get a notice again.
+        A notice never uses the last slot of the in-flight window, so unacknowledged notices can't block other messages.
+        Only a persistent session gets notices with QoS 1.
         """
         session, inflight = self.recipient.session, self.recipient.inflight
         notices = session.notices

@@ -15,11 +15,11 @@ from highway.storage import FLAG_QOS_MASK, FLAG_RETAIN
 
 # The fixed header, the length of the topic name, the packet id and the length of the properties.
 _MAX_OVERHEAD_BYTES = 5 + 2 + 2 + 4
-_MIXED = -1  # in place of a QoS
+_MIXED = -1  # the value of `Packets._qos` if the packets differ in QoS
 
 
 class Packets:
-    """PUBLISH packets for readers of one kind.
+    """PUBLISH packets that are shared by readers with the same delivery options.
 
     `largest` is an upper bound of their sizes in bytes, for MQTT 5.
     """
@@ -87,7 +87,8 @@ class Packets:
     def encode(self, indexes: Sequence[int], packet_ids: Sequence[int] = ()) -> tuple[bytes, int]:
         """Return (packets, bytes of payload in them) for the messages at `indexes`.
 
-        `packet_ids` are for the packets that `numbered` returns. All packets together, without ids, are encoded once.
+        `packet_ids` are for the packets that `numbered` returns. The result is cached if it covers all packets and
+        needs no ids.
         """
         if packet_ids or len(indexes) < len(self._first_bytes):
             return join_publishes(*self._columns, indexes, packet_ids)
@@ -111,7 +112,7 @@ def pack(
     [MQTT-4.3.3-2]. The publisher's properties are sent unchanged: 5.0 [MQTT-3.3.2-4], [MQTT-3.3.2-15], [MQTT-3.3.2-16],
     [MQTT-3.3.2-17], [MQTT-3.3.2-20].
     """
-    if max(flags) >= FLAG_PUBLISHER:  # it is the highest flag
+    if max(flags) >= FLAG_PUBLISHER:  # works because FLAG_PUBLISHER is the highest flag
         properties = [block for _, block in map(split_publisher, flags, properties)]
     first_bytes: Sequence[int]
     if len(all_options) == 1:

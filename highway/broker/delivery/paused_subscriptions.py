@@ -1,12 +1,12 @@
-"""Pause the subscriptions that a client has lost the right to, and resume those that it has the right to again.
+"""Pause subscriptions when their client loses permission, and resume them when it regains permission.
 
 An access rule may be wrong for a minute, or a plugin may fail. This must not cost a session its messages:
 
     a message is denied    `decide_options` finds that the client may not subscribe to the filter any more. The message
                            waits in the log, and the subscription is added to `Recipient.lost_rights`
-    the next delivery      all subscriptions without a right are paused, with their position in each log. The others
+    the next delivery      all denied subscriptions are paused, with their position in each log. The others
                            continue
-    the rights change      the reader steps back to that position, and sends what it hasn't sent: see `positions`
+    permissions change     the reader steps back to that position, and sends what it hasn't sent: see `positions`
 
 It is a different case if a rule denies only some topics of a subscription: the client may subscribe to `a/#`, but not
 read `a/secret`. Such messages are skipped for good, counted and logged (`Recipient.skip`), unless a paused
@@ -22,7 +22,7 @@ from .redelivery import resend_withheld
 
 
 def change_rights(recipient: Recipient, rights: Rights | None) -> None:
-    """Apply other rights to a connection."""
+    """Apply new permissions to a connection."""
     subscriptions = recipient.session.subscriptions
     recipient.use_rights(rights)
     for reader in (*subscriptions.readers, *subscriptions.groups.values()):
@@ -35,9 +35,9 @@ def change_rights(recipient: Recipient, rights: Rights | None) -> None:
 
 
 def settle_rights(recipient: Recipient) -> None:
-    """Pause the subscriptions without a right if `lost_rights` has any, and resume all that are allowed again.
+    """Pause all denied subscriptions if `lost_rights` names any, and resume all that are allowed again.
 
-    Each kind is changed together, because each change makes the reader examine all its subscriptions.
+    The changes are made together, because each separate change makes the reader examine all its subscriptions.
     """
     lost = recipient.take_lost_rights()
     session = recipient.session

@@ -8,8 +8,7 @@ from typing import Any, TypeAlias
 
 from highway.storage import Gap
 
-# What happened to the sessions of a client, the oldest event first: (commit time of the last repetition, count) by
-# sentence.
+# Maps the text of each event to (commit time of its last occurrence, count), oldest event first.
 Events: TypeAlias = "dict[str, tuple[int, int]]"
 
 # Recent gaps and other events that a session keeps for operators. All of them are also logged.
@@ -31,7 +30,7 @@ class History:
     missed: list[tuple[str, Gap]] = field(default_factory=list)  # the last gaps, each with its log
     # By reason: the number of messages that were skipped for good, and the log and offset of the last one.
     skipped: dict[str, tuple[int, str, int]] = field(default_factory=dict)
-    has_changed: bool = False  # since it was stored
+    has_changed: bool = False  # since the last `to_store`
 
     def add_event(self, sentence: str, now_ms: int) -> None:
         event = sentence[:MAX_EVENT_CHARS]

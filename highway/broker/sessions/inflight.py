@@ -30,8 +30,8 @@ from .stored_format import packet_key
 SENT_1, SENT_2, RELEASED = 1, 2, 3
 
 _STATE_MASK, _SLOT_SHIFT, _SLOT_MASK, _OFFSET_SHIFT = 3, 2, (1 << 18) - 1, 20
-# Slots that may be in use before those of cursors without entries are freed. With two more slots for each packet id,
-# they use half of the range of 18 bits.
+# A slot is the number that stands for a cursor in an entry. Unused slots are freed when there are more than this many,
+# plus two for each message in flight. Even 65,535 messages then use only half of the 18-bit range.
 _MANY_SLOTS = 16
 
 MAX_PACKET_ID = 65_535
@@ -39,8 +39,8 @@ STUCK_CONNECTIONS = 3  # see `stuck_id`
 
 _STORED = struct.Struct(">BQ")
 _MESSAGE = struct.Struct(">HI")  # u32, because subscription identifiers are added to the publisher's properties
-_FLAG_MESSAGE, _FLAG_RETAIN = 0x80, 0x40  # of the stored state byte
-NO_CONTENT = Message(b"", b"", 0, False, b"")  # of a released message that no log holds
+_FLAG_MESSAGE, _FLAG_RETAIN = 0x80, 0x40  # bits in the stored state byte
+NO_CONTENT = Message(b"", b"", 0, False, b"")  # placeholder for a copy that was freed at PUBREC
 
 # An entry for other modules: (cursor, offset, state) for a logged message, (None, message, state) for one that no log
 # holds.
@@ -75,20 +75,21 @@ class Inflight:
         self._client_id = client_id
         self.next_id = next_id  # `free_ids` tries it first. It is stored, so that ids continue after a restart
         self.stored: dict[int, None] = NO_ITEMS  # packet ids of the messages that are stored
-        self.unsynced_writes = 0  # of packet ids and their states; nothing is resent before these are durable
-        # Packet ids of an earlier connection, in the order sent. The messages in `resend` will be sent again; the client
-        # has no right to the ones in `withheld` any more, or their log is stopped.
+        self.unsynced_writes = 0  # pending writes of packet ids or states; nothing is resent until they are durable
+        # Packet ids from an earlier connection, in the order sent. The messages in `resend` will be sent again. Those
+        # in `withheld` can't be resent now, because the client has lost permission or their log is unreadable.
         self.resend: dict[int, None] = NO_ITEMS
         self.withheld: dict[int, None] = NO_ITEMS
-        self.full_since_ms: int | None = None  # commit time; None while the window has room
+        self.full_since_ms: int | None = None  # commit time at which the window filled up; None if it isn't full
         self.limit = 0  # the lower one of the client's Receive Maximum and `max_inflight`
         self.client_limit = 0  # the Receive Maximum of the last CONNECT; 0 if it had none
-        # The oldest sent message at the end of the last connection (see `_identity`), and of how many in a row.
+        # The `_identity` of the oldest unacknowledged message when the last connection ended, and the number of
+        # consecutive connections that ended with that message.
         self._unanswered = 0, 0
         self.failed_connections = 0
         self._entries: dict[int, int] = {}
-        self._messages: dict[int, Message] = NO_ITEMS  # that no log holds
-        self._copy_bytes = 0  # total size of those of them that aren't withheld
+        self._messages: dict[int, Message] = NO_ITEMS  # copies of the messages that aren't in a log, by packet id
+        self._copy_bytes = 0  # total size of `_messages`, excluding withheld messages
         self._cursors: list[Cursor | None] = [None]  # by slot
         self._slots: dict[Cursor, int] = {}
 
@@ -105,15 +106,15 @@ class Inflight:
     def has_room(self) -> bool:
         """Return whether one more message that no log holds may be in flight.
 
-        A copy of it is kept in memory and in storage until it is acknowledged, so their total size is limited too.
-        As in the window, withheld messages don't count: no acknowledgement would make room again.
+        Such a message is copied to memory and storage until it is acknowledged, so the total size of the copies is
+        limited too. Withheld messages don't count, because no acknowledgement would ever free their capacity.
         """
         return self.quota > 0 and self._copy_bytes < self._core.settings.write_buffer_bytes
 
     def excess_bytes(self, further: Message = NO_CONTENT) -> int:
-        """Return what the copies of messages, with a further one, take beyond the usual: see `memory_budget`.
+        """Return the bytes by which the message copies, including `further`, exceed the allowance of `memory_budget`.
 
-        Each is in memory twice: as a message, and in the stored state.
+        Each copy counts twice, because it is in memory both as a message and in the stored state.
         """
         withheld = sum(_size(self._messages.get(packet_id, NO_CONTENT)) for packet_id in self.withheld)
         return 2 * (self._copy_bytes + withheld + _size(further) - USUAL_BYTES)
@@ -273,7 +274,10 @@ class Inflight:
         self.next_id = packet_id % MAX_PACKET_ID + 1
 
     def complete(self, packet_ids: Sequence[int], sent: int = SENT_1) -> bool:
-        """Remove acknowledged messages, and ignore unknown ids. Return False at a message that isn't in the state `sent`."""
+        """Remove acknowledged messages, and ignore unknown ids.
+
+        At the first message whose state isn't `sent`, stop and return False.
+        """
         entries, mask = self._entries, _STATE_MASK
         for packet_id in packet_ids:
             if entries.get(packet_id, sent) & mask != sent:
@@ -329,11 +333,11 @@ class Inflight:
         return lowest
 
     def clear(self) -> list[Entry]:
-        """Remove and return the messages of an ended session, without a change of what is stored."""
+        """Remove and return the messages of an ended session. Storage is left unchanged."""
         entries = [entry for _, entry in self]
         for part in (self._entries, self._messages, self.resend, self.withheld):
             part.clear()
-        self._forget_cursors()  # they refer to the session
+        self._forget_cursors()  # breaks a reference cycle: the cursors refer to the session
         return entries
 
     def holds(self, position: Cursor) -> bool:
@@ -343,7 +347,10 @@ class Inflight:
     # Messages of earlier connections.
 
     def disconnected(self) -> bool:
-        """Resend all unacknowledged messages on the next connection, in their order; return False if nothing is left."""
+        """Queue all unacknowledged messages for resending, in order.
+
+        Returns False if no message or pending write is left, so that the session can discard this object.
+        """
         if not self._entries and not self.stored and not self.unsynced_writes:
             return False
         self._count_failed_connection()
@@ -354,20 +361,20 @@ class Inflight:
 
     def _count_failed_connection(self) -> None:
         oldest = next((packet_id for packet_id in self._entries if packet_id not in self.withheld), 0)
-        if oldest and oldest not in self.resend:  # a connection that ended before the resend is no evidence
+        if oldest and oldest not in self.resend:  # count only a connection on which the message was sent
             before, self._unanswered = self._unanswered, self._identity(oldest)
             self.failed_connections = self.failed_connections + 1 if before == self._unanswered else 1
 
     def _identity(self, packet_id: int) -> tuple[int, int]:
-        """Return a packet id with the offset and state of its message. Its slot changes between connections."""
+        """Return a packet id with its message's offset and state, but without the slot, which a reconnect changes."""
         return packet_id, self._entries.get(packet_id, 0) & ~(_SLOT_MASK << _SLOT_SHIFT)
 
     @property
     def stuck_id(self) -> int:
         """Return the packet id at which the client is stuck, or 0.
 
-        That is a message which was the oldest one, sent and unanswered, at the end of STUCK_CONNECTIONS connections in a
-        row, and is still unanswered.
+        A client is stuck if STUCK_CONNECTIONS consecutive connections ended with the same oldest message sent but
+        unacknowledged, and that message is still unacknowledged.
         """
         packet_id, _ = self._unanswered
         is_stuck = self.failed_connections >= STUCK_CONNECTIONS and self._identity(packet_id) == self._unanswered
@@ -381,7 +388,7 @@ class Inflight:
         del self.resend[packet_id]
 
     def withhold(self, packet_id: int) -> None:
-        """Resend a message only after `resend_withheld`."""
+        """Take a message out of the resend queue until `resend_withheld` is called."""
         self.withheld = self.withheld or {}
         self.withheld[packet_id] = self.resend.pop(packet_id)
         self._copy_bytes -= _size(self._messages.get(packet_id, NO_CONTENT))
@@ -401,13 +408,13 @@ class Inflight:
     # The stored state: `stored_format` describes its format.
 
     def load(self, entries: Sequence[tuple[int, Entry]]) -> None:
-        """Resend stored messages, which are given in the order in which they were sent."""
+        """Load stored messages, given in the order in which they were sent, and queue them for resending."""
         for packet_id, entry in entries:
             self._put(packet_id, entry)
         self.stored = dict.fromkeys(self._entries)
         self.resend = OrderedDict.fromkeys(self._entries)
-        # After a crash, the stored `next_id` may be older than these messages. The next start finds the order of
-        # sending in the packet ids, so new ones must not come before theirs.
+        # After a crash, the stored `next_id` may be older than these messages. At startup, the broker derives the
+        # sending order from the packet ids, so new ids must follow the loaded ids.
         last_id, _ = entries[-1]
         if (last_id - self.next_id) % MAX_PACKET_ID < MAX_PACKET_ID // 2:
             self.skip_id(last_id)
@@ -422,7 +429,7 @@ class Inflight:
             self.failed_connections, self._unanswered = count, (packet_id, entry)
 
     def puts(self, *, with_logged: bool = True) -> Puts:
-        """Return the changes that store all messages that are not stored yet, or only those that no log holds."""
+        """Return the changes that store all unstored messages; without `with_logged`, only those outside the logs."""
         packet_ids = self._entries if with_logged else self._messages
         return [self.put(packet_id) for packet_id in packet_ids if packet_id not in self.stored]
 

@@ -1,4 +1,4 @@
-"""What a session uses of its network connection."""
+"""The interface through which a session uses its network connection."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from highway.broker.topic_tables import MAX_NAME_BYTES
 
 # Topic aliases that the broker sets at most for one connection. Each keeps a topic name in memory.
 MAX_TOPIC_ALIASES = 256
-# So much of a backlog is sent before the speed of the link is known. TCP's initial window is about as large: RFC 6928.
+# Bytes of a backlog that are sent before the link's speed is known: about TCP's initial window (RFC 6928).
 INITIAL_CREDIT_BYTES = 14 * 1024
 # The credit of a link that isn't paced.
 UNLIMITED_CREDIT = 1 << 59
@@ -58,7 +58,8 @@ class Link(Protocol):
     def unsent_bytes(self) -> int:
         """Return the size of the write buffer without its largest write.
 
-        This says whether the client reads. One message may be larger than all limits of the buffer, and take minutes.
+        The result shows whether the client keeps reading. The largest write is excluded because a single message may
+        exceed all buffer limits, and take minutes to send.
         """
 
     def request_credit(self, sender: PacedSender) -> int:

@@ -1,4 +1,4 @@
-"""The order in which a reader that is behind in several logs takes them: that of their next messages."""
+"""Order the cursors of a reader that is behind in several logs, so that the oldest message is sent first."""
 
 from heapq import heapify, heappop, heappush
 from itertools import count
@@ -7,16 +7,16 @@ from highway.broker.arrival_order import NO_BOUND
 from highway.broker.logs.cursor import Cursor
 
 UNKNOWN = 0  # the order of a message that isn't found yet; it may be the oldest one
-INTERRUPTED = -1  # of the cursor that continues first, because a batch from disk is kept for one turn only
+INTERRUPTED = -1  # sorts an interrupted cursor first, because its batch from disk is kept for only one turn
 
 _numbers = count()
 
 
 class CursorQueue(dict[Cursor, int]):
-    """The cursors of one reader that are in CATCHUP, each with the number of its valid item in the heap.
+    """The CATCHUP cursors of one reader. Each maps to the number of its current heap item; other items are stale.
 
-    Each is either queued with a lower bound of the order of its next message, or set aside because it waits for something
-    that must not hold up the other logs.
+    A cursor is either queued, by a lower bound of the arrival order of its next message, or parked in `_aside` because
+    it waits for something that must not delay the other logs.
     """
 
     __slots__ = ("_aside", "_heap", "has_moved")
@@ -44,18 +44,18 @@ class CursorQueue(dict[Cursor, int]):
         self._aside.pop(cursor, None)
 
     def note_move(self) -> None:
-        """Note that a cursor has moved, which those that are set aside may have waited for."""
+        """Record that a cursor has advanced, which may unblock the cursors parked in `_aside`."""
         self.has_moved = True
 
     def retry(self) -> None:
-        """Queue the cursors that were set aside, unless the others have not had their turn since the last time."""
+        """Requeue the parked cursors, if any cursor has advanced since the last retry or the queue is empty."""
         if self.has_moved or not self.is_queued:
             self.has_moved = False
             for cursor in list(self._aside):
                 self.queue(cursor)
 
     def wake(self, cursor: Cursor) -> None:
-        """Queue a cursor if it was set aside."""
+        """Requeue a cursor if it is parked in `_aside`."""
         if cursor in self._aside:
             self.queue(cursor)
 
@@ -69,7 +69,7 @@ class CursorQueue(dict[Cursor, int]):
         return NO_BOUND
 
     def take(self, before: int) -> Cursor | None:
-        """Set the first queued cursor aside and return it; None if there is none with an order below `before`."""
+        """Move the first queued cursor to `_aside` and return it; return None if no order is below `before`."""
         if self.first_order() >= before:
             return None
         _, _, cursor = heappop(self._heap)

@@ -1,14 +1,14 @@
-"""What a client still has to learn about its own subscriptions. It is stored with the session.
+"""Undelivered notices that tell a client about gaps and ended replays. They are stored with the session.
 
 There are two ways. A client that subscribes to `$gap/<log>` or `$end/<log>` gets a message there. An MQTT 5 client also
 gets each gap as user properties of the next message of the same reader. Such a notice is kept until that message is
 acknowledged, and is resent with it.
 
-A message that was sent with QoS 0 has no acknowledgement. It is kept until the client acknowledges a later one, or
-disconnects in order.
+A notice that was sent with QoS 0 is never acknowledged. It is kept until the client acknowledges a later message, or
+disconnects cleanly.
 
-The name of a `per_topic` log has its topic. So the rights of the client are checked whenever such a notice is sent, see
-`Recipient.may_know`.
+The name of a `per_topic` log reveals its topic, so `Recipient.may_know` checks the client's permissions whenever a
+notice about such a log is sent.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ logger = logging.getLogger("highway.broker")
 
 # A subscription to these needs no access rule, because they tell a client only about its other subscriptions.
 NOTICE_TOPICS = (b"$gap/", b"$end/")
-ANY_READER = b"*"  # in place of a source
-# Notices of each kind that wait for one client. Further ones replace older ones, which are counted.
+ANY_READER = b"*"  # the source of a gap notice that may be attached to a message of any reader
+# Maximum number of queued notices of each kind for one client. Beyond that, older notices are dropped and counted.
 MAX_NOTICES = 100
-# Messages without room for a gap notice that may be sent before the notice is dropped. A client may get large and small
-# messages, and only small ones have room.
+# A gap notice is dropped after it has exceeded the client's Maximum Packet Size on this many messages. One attempt
+# isn't enough, because the notice may fit into a later, smaller message.
 MAX_DELIVERIES = 100
 
 
@@ -50,7 +50,7 @@ class GapNotice:
     source: bytes
     log: str
     gap: Gap
-    packet_id: int = 0  # of the unacknowledged message that carries it
+    packet_id: int = 0  # the unacknowledged message that carries this notice; 0 if there is none
 
     def encode(self) -> bytes:
         offsets = f"{self.gap.from_offset}-{self.gap.to_offset - 1}"
@@ -65,11 +65,13 @@ class Notices:
     client_id: str
     messages: list[tuple[str, str, bool]] = field(default_factory=list)  # (topic name, payload, needs no subscription)
     gaps: list[GapNotice] = field(default_factory=list)
-    # Sent with QoS 0 on this connection, each with the number of acknowledgements after which it has arrived.
+    # Notices sent with QoS 0 on this connection, each with the number of further acknowledgements that prove that it
+    # has arrived.
     unconfirmed: list[tuple[tuple[str, str, bool], int]] = field(default_factory=list)
-    withheld: list[tuple[str, str, bool]] = field(default_factory=list)  # until the rights of the client change
-    has_changed: bool = False  # since they were stored
-    _without_room: int = 0  # messages since the last notice that was sent
+    # Held back until the client's permissions are checked again.
+    withheld: list[tuple[str, str, bool]] = field(default_factory=list)
+    has_changed: bool = False  # since the last `to_store`
+    _without_room: int = 0  # consecutive messages into which no waiting gap notice fitted
 
     def add_message(self, topic_name: str, value: dict[str, object], *, unasked: bool = False) -> None:
         message = topic_name, json.dumps(value), unasked
@@ -80,11 +82,11 @@ class Notices:
             self.counters.gap_notices_dropped += 1
 
     def add_again(self, topic_name: str, payload: str) -> None:
-        """Let a message wait again that was in flight, and can't be resent now."""
+        """Requeue a notice that was in flight and can't be resent now."""
         self.messages.append((topic_name, payload, False))
 
     def message_sent(self, confirmed_after: int = 0) -> None:
-        """Remove the first message that waits, and keep it until so many acknowledgements have come."""
+        """Dequeue the first notice, and keep it as unconfirmed for `confirmed_after` acknowledgements."""
         message = self.messages.pop(0)
         if confirmed_after:
             self.unconfirmed.append((message, confirmed_after))
@@ -92,14 +94,14 @@ class Notices:
         self.has_changed = True
 
     def withhold(self) -> None:
-        """Set the first message that waits aside, until `release`."""
+        """Hold back the first queued notice until `release` is called."""
         self.withheld.append(self.messages.pop(0))
         if len(self.withheld) > MAX_NOTICES:
             del self.withheld[0]
             self.counters.gap_notices_dropped += 1
 
     def release(self) -> None:
-        """Let the messages that were set aside wait again."""
+        """Put the withheld notices back at the front of the queue."""
         self.messages[:0] = self.withheld
         self.withheld.clear()
 
@@ -115,7 +117,7 @@ class Notices:
         self.gaps.append(GapNotice(source, log, gap))
         self.has_changed = True
         if len(self.gaps) > MAX_NOTICES:
-            # An unclean stop leaves a gap in each log, mostly without a lost message.
+            # Drop unclean-stop notices first: a crash leaves a gap in every log, usually without losing a message.
             self.gaps.remove(next((one for one in self.gaps if one.gap.reason == UNCLEAN_STOP), self.gaps[0]))
             self.counters.gap_notices_dropped += 1
 
@@ -129,7 +131,8 @@ class Notices:
     def take(self, source: bytes, packet_id: int, room: int, *, is_repeated: bool = False) -> bytes:
         """Return the user properties for a message, as many as fit into `room` bytes; `packet_id` is 0 for QoS 0.
 
-        A message that the client may discard because it `is_repeated` gets only the notices that it had before.
+        `is_repeated` marks a resend that the client may discard as a duplicate. Such a message gets only the notices
+        that it carried the first time.
         """
         carried = self.put_back(packet_id)
         notices = carried if is_repeated else self._unsent(source)
@@ -146,7 +149,7 @@ class Notices:
         return taken
 
     def drop_if_too_large(self, source: bytes, max_packet_bytes: int) -> None:
-        """Drop, count and log the notices of a reader after MAX_DELIVERIES messages without any room."""
+        """Drop, count and log a reader's gap notices once they have failed to fit into MAX_DELIVERIES messages."""
         if self._without_room < MAX_DELIVERIES or not (dropped := self._unsent(source)):
             return
         self.counters.gap_notices_dropped += len(dropped)
@@ -201,7 +204,7 @@ class Notices:
         return {"notices": messages, "gap_notices": gaps}
 
     def load(self, stored: Mapping[str, Any], inflight: Inflight) -> None:
-        """Take the fields of a stored session. A crash may have lost which message carried a notice."""
+        """Load the notices of a stored session. A gap notice is sent again if its carrier message wasn't stored."""
         self.messages = [(topic_name, payload, unasked) for topic_name, payload, unasked in stored.get("notices", ())]
         for source, log, gap, packet_id in stored.get("gap_notices", ()):
             carrier = packet_id if packet_id in inflight.stored else 0

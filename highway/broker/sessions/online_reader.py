@@ -31,11 +31,12 @@ from .recipient import Recipient
 
 logger = logging.getLogger("highway.broker")
 
-# Messages that a replay with a limited rate may send at once after a pause: a number of seconds of the rate, and a
-# minimum number. Without this, delayed timers would lower the rate.
+# The burst size of a rate-limited replay: BURST_S seconds' worth of messages, but at least MIN_BURST. Without a burst,
+# late timers would lower the rate.
 BURST_S = 0.25
 MIN_BURST = 2
-# Denied topics that a cursor postpones one by one. After that, it postpones the whole paused filter that waits for them.
+# A cursor postpones up to this many denied topics individually. Beyond that, it postpones the whole filter of the
+# paused subscription that matches them.
 MAX_DENIED_TOPICS = 100
 
 
@@ -50,7 +51,7 @@ class EncodingKey(NamedTuple):
 
 
 class OnlineReader:
-    """All that one connection knows about a `SessionReader`."""
+    """The state of a `SessionReader` that exists only while its client is connected."""
 
     __slots__ = (
         "_filters",
@@ -68,17 +69,19 @@ class OnlineReader:
         self.reader = reader
         self.recipient = recipient
         self.behind = NOT_BEHIND  # the cursors in CATCHUP
-        self.is_resuming = False  # it gets stored messages, and not only live ones that its client was too slow for
+        # True while catching up on missed or replayed messages, as opposed to live messages that the client was too
+        # slow for.
+        self.is_resuming = False
         self.is_finding_end = False  # the offsets of `replay-until` are being looked up
-        self.pace: TokenBucket | None = None  # of messages, if the client limits the rate of a replay
+        self.pace: TokenBucket | None = None  # limits the message rate of a replay, if the client asked for that
         self.options_by_topic: dict[bytes, DeliveryOptions] = {}  # by topic name
         self._filters: frozenset[bytes] | None = None
-        self.is_examined = False  # each message needs a packet of its own for this reader
+        self.is_examined = False  # True if this reader can't share encoded packets with other readers
         if reader.source or reader.offsets.check_until or recipient.topic_aliases is not None or recipient.bridge:
             self.changed()
 
     def changed(self) -> None:
-        """Compute again what depends on the subscriptions, their options and the rights."""
+        """Recompute the cached values after a change of subscriptions, options or permissions."""
         reader, recipient = self.reader, self.recipient
         self.options_by_topic.clear()
         self._filters = None
@@ -117,7 +120,7 @@ class OnlineReader:
         self.recipient.give_turn(self)
 
     def wake(self, cursor: Cursor) -> None:
-        """Give a cursor a turn, because what it has waited for may be there."""
+        """Schedule a delivery for a waiting cursor, which may be able to continue now."""
         self.behind.wake(cursor)
         self.recipient.wake()
 
@@ -170,7 +173,7 @@ class OnlineReader:
         """Return what the reader's packets depend on; None if it must examine the messages one by one."""
         reader, recipient = self.reader, self.recipient
         if not self.shares_packets() or len(reader.subscriptions) > MANY_SUBSCRIPTIONS:
-            return None  # with many, finding those that match each topic may take too long for one turn
+            return None  # with many subscriptions, matching a whole slice could take longer than one turn
         subscriptions = reader.subscriptions.values()
         return EncodingKey(
             is_mqtt_5=recipient.version == V5,
@@ -207,8 +210,8 @@ class OnlineReader:
     def decide_options(self, topic_name: bytes, granted: Sequence[Subscription]) -> DeliveryOptions:
         """Compute the options for messages on a topic, for the subscriptions that match it.
 
-        UNDECIDED means that the messages must wait: a decision about rights is pending, or a subscription is about to be
-        paused. The next delivery is scheduled when this is settled.
+        UNDECIDED means that the messages must wait: a decision about permissions is pending, or a subscription is about
+        to be paused. The next delivery is scheduled when this is settled.
         """
         recipient, right = self.recipient, self.reader.right
         allowed = recipient.may(right, topic_name)
@@ -216,7 +219,8 @@ class OnlineReader:
             return granted[0].options if len(granted) == 1 else combine_options(granted)
         if allowed is None:
             return UNDECIDED
-        # Retained messages may be left for a subscription that a replay has replaced, and that can't be paused.
+        # `granted` may include a subscription that a replay has replaced, but whose retained messages are still being
+        # sent. Exclude it, because it can't be paused any more.
         own = [s for s in granted if s.name in self.reader.subscriptions]
         verdicts = {s.name: recipient.may(right, s.topic_filter, selects=True) for s in own}
         lost = {name for name, verdict in verdicts.items() if verdict is False}
@@ -233,7 +237,11 @@ class OnlineReader:
         return [one.topic_filter for one in found if one is not None and one.is_paused]
 
     def denied_filter(self, cursor: Cursor, topic_name: bytes) -> bytes:
-        """Return what to postpone for a POSTPONED topic: itself, or a paused filter if that is all denied."""
+        """Return the topic name or filter to postpone for a POSTPONED topic.
+
+        The result is the filter of a paused subscription if all topics of that filter are denied, or if the cursor has
+        reached MAX_DENIED_TOPICS. Otherwise it is the topic name.
+        """
         paused = self._paused_on(topic_name)
         if len(cursor.postponed) >= MAX_DENIED_TOPICS and topic_name not in cursor.postponed:
             return paused[0]
@@ -252,7 +260,7 @@ class OnlineReader:
         return stands_for_more or (bool(paused) and self._is_all_denied(topic))
 
     def options_at(self, options: DeliveryOptions, feed: Feed, record: Record) -> DeliveryOptions:
-        """Return the options for a record that may be done already; `options` are those of its topic.
+        """Adjust a topic's `options` for one record, which may be already delivered or need the replay permission.
 
         Call this only if the log is in `TopicOffsets.check_until`.
         """
@@ -264,7 +272,8 @@ class OnlineReader:
         if options.qos < 0 or not any(map(offsets.history_ms, selecting)):
             return options
 
-        # A subscription has replaced a replay. A message that is older than all subscriptions needs the right to replay.
+        # A subscription has replaced a replay. A message that is older than all subscriptions needs the replay
+        # permission.
         since_ms = min(offsets.history_ms(one) or one.begun_ms for one in selecting)
         if since_ms <= commit_ms + feed.delay_ms:
             return options
@@ -275,6 +284,6 @@ class OnlineReader:
 
 
 def online_part(reader: SessionReader) -> OnlineReader:
-    """Return what the connection knows about a reader, whose client must be online."""
+    """Return the `OnlineReader` of a reader, whose client must be connected."""
     assert reader.online is not None
     return reader.online

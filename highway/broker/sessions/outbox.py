@@ -1,8 +1,8 @@
-"""The PUBLISH packets of a connection that must wait, and all later ones, which may not overtake them.
+"""A queue for outgoing PUBLISH packets that can't be written yet. Later packets queue behind them, to keep the order.
 
-A persistent session gets a QoS 2 message only when its packet id is stored. After a crash the same message must have the
-same id. Otherwise the receiver takes a repetition for a new message. Any member of a stored group gets it only when the
-position after it is stored, because a crash would give it to another member too.
+A persistent session gets a QoS 2 message only once its packet id is stored. If the message had another id after a
+crash, the receiver would mistake the resend for a new message. A member of a stored group gets a QoS 2 message only
+once the group's position has been stored, because otherwise another member would get the message after a crash.
 
 A message that no log holds can't wait in the log for a CONNACK or SUBACK, so it waits here.
 """
@@ -20,7 +20,7 @@ class QueuedPackets:
     count: int
     payload_bytes: int
     is_ready: bool
-    give_back: Callable[[], None] | None = None  # of a group, for the case that they are never written
+    give_back: Callable[[], None] | None = None  # returns the messages to their group if they are never written
 
     def release(self) -> None:
         """Let the packets be written as soon as all earlier ones are."""
@@ -34,7 +34,7 @@ class Outbox:
 
     def __init__(self) -> None:
         self._queue: deque[QueuedPackets] = deque()
-        self._answer: QueuedPackets | None = None  # stands for the CONNACK and SUBACKs that are due
+        self._answer: QueuedPackets | None = None  # empty entry that blocks the queue until CONNACK or SUBACK is sent
         self.queued_bytes = 0
 
     @property

@@ -4,8 +4,8 @@ A message is owed as long as some filter of the reader matches it, paused or not
 matches that is not paused. A reader has one cursor in each log, and mostly all its topics continue there. `TopicOffsets`
 has the three exceptions:
 
-    paused      a subscription has lost its right. Its topics wait at `paused_at`, while the cursor goes on
-    postponed   the cursor passes over some topics from an offset on: they wait for a former log, or for a right
+    paused      a subscription has lost permission. Its topics wait at `paused_at`, while the cursor goes on
+    postponed   the cursor passes over some topics from an offset on: they wait for a former log, or for permission
     marks       some topics are further than the cursor: see `DoneBelow`
 
 One rule, `TopicOffsets.next_offset`, combines them for a topic:
@@ -38,13 +38,14 @@ from highway.storage import Durability
 if TYPE_CHECKING:
     from .reader import SessionReader
 
-# Of one subscription in one log. Without the lowest ones, a client may get messages again.
+# Maximum number of marks for one subscription in one log. Beyond that, the lowest marks are dropped, so the client may
+# get messages again.
 MAX_MARKS = 1000
-# Pairs of overlapping filters: in all marks of a reader, and to compare for one UNSUBSCRIBE. A client can make thousands
-# of filters that all overlap.
+# Limits the pairs of overlapping filters that a reader's marks hold, and that one UNSUBSCRIBE compares. The limit is
+# needed because a client can create thousands of filters that all overlap.
 MAX_OVERLAPS = 50_000
 
-NO_TOPICS: TopicMap[None] = TopicMap()  # nothing may be added
+NO_TOPICS: TopicMap[None] = TopicMap()  # a shared empty set, which must not be modified
 
 
 class DoneBelow(NamedTuple):
@@ -85,7 +86,7 @@ class TopicOffsets:
     __slots__ = ("_history_ms", "_marks", "_paused_at", "check_until", "postponed")
 
     def __init__(self) -> None:
-        # These three are by name of the subscription, and the first two then by name of the log.
+        # These three are keyed by subscription name. The inner dicts are keyed by log name.
         self._marks: dict[bytes, dict[str, Sequence[DoneBelow]]] = {}
         self._paused_at: dict[bytes, dict[str, int]] = {}
         self._history_ms: dict[bytes, int] = {}  # see `history_ms`
@@ -93,7 +94,7 @@ class TopicOffsets:
         # Delivery asks `next_offset` about each message below these offsets. Above them, no mark can exclude one.
         self.check_until: dict[Feed, int] = {}
 
-    # The rule, and what follows from it.
+    # The rule for where a topic continues, and queries derived from it.
 
     def next_offset(self, reader: SessionReader, feed: Feed, topic_name: bytes, cursor_offset: int) -> int:
         """Return the offset from which a topic's messages in a log are owed, if the cursor is at `cursor_offset`."""
@@ -124,7 +125,7 @@ class TopicOffsets:
         return reader.beginning_of(subscription, feed) if offset is None else offset
 
     def _postponed_starts(self, reader: SessionReader, subscription: Subscription, feed: Feed) -> list[int]:
-        """Return where topics of a subscription were postponed, except those that a paused one waits for itself."""
+        """Return the offsets of a subscription's postponed topics, except topics that a paused subscription covers."""
         postponed = self.postponed_for(subscription, feed)
         paused = [split_levels(one.topic_filter) for one in reader.paused_subscriptions] if postponed else []
         return [
@@ -157,7 +158,10 @@ class TopicOffsets:
         return self._marks.get(subscription.name, {})
 
     def history_ms(self, subscription: Subscription) -> int:
-        """Return the commit time at which a subscription replaced a replay, or 0. Older messages need the right to replay."""
+        """Return the commit time at which a subscription replaced a replay, or 0.
+
+        Older messages need the replay permission.
+        """
         return self._history_ms.get(subscription.name, 0)
 
     @property
@@ -167,7 +171,7 @@ class TopicOffsets:
     # Changes. Only this module calls them, on the result of `SessionReader.own_offsets`.
 
     def add_mark(self, subscription: Subscription, feed: Feed, new: DoneBelow) -> bool:
-        """Add a mark to a subscription; return False if it says nothing new."""
+        """Add a mark to a subscription; return False if the mark is redundant."""
         topic_filter, marks = subscription.topic_filter, self.marks_of(subscription, feed)
         if topic_filter in new.unless or any(mark.implies(new, topic_filter) for mark in marks):
             return False
@@ -178,7 +182,7 @@ class TopicOffsets:
         return True
 
     def prune_marks(self, reader: SessionReader, subscription: Subscription) -> None:
-        """Remove the marks of a subscription to which not even a crash can bring the cursors back."""
+        """Remove a subscription's marks that its cursors have passed, and can't fall behind again even in a crash."""
         if subscription.is_paused or subscription.name not in self._marks:
             return
         for log, marks in self._marks.pop(subscription.name).items():
@@ -221,7 +225,7 @@ class TopicOffsets:
         self._history_ms.pop(subscription.name, None)
         self.forget_paused_at(subscription)
 
-    # The reader calls these three, also on `NO_OFFSETS`.
+    # The reader calls the next three methods. They only remove entries, so they are safe on the shared `NO_OFFSETS`.
 
     def passed(self, feed: Feed, offset: int) -> bool:
         """Note that all topics of a log are at `offset` or above; return True if this ends the last check."""
@@ -261,7 +265,7 @@ class TopicOffsets:
         return row
 
     def load(self, subscription: Subscription, row: Mapping[str, Any]) -> None:
-        """Take the fields that `to_store` has returned."""
+        """Load the fields that `to_store` returned."""
         for log, offset, topic_filter, unless in row.get("marks", ()):
             mark = DoneBelow(offset, topic_filter.encode(), topic_set(map(str.encode, unless)))
             by_log = self._marks.setdefault(subscription.name, {})
@@ -279,7 +283,7 @@ NO_OFFSETS = TopicOffsets()  # shared by the readers whose topics all continue a
 
 
 def begin(reader: SessionReader, subscription: Subscription, starts: Mapping[Feed, int]) -> list[bytes]:
-    """Add a subscription whose topics begin at some offsets, unless the reader is owed older messages of them.
+    """Add a subscription whose topics begin at `starts`, except topics that older subscriptions already match.
 
     Raises ProtocolError, before anything has changed, if it overlaps too many others.
     """
@@ -288,7 +292,7 @@ def begin(reader: SessionReader, subscription: Subscription, starts: Mapping[Fee
     if len(older) > MANY_SUBSCRIPTIONS:
         _check_overlaps(reader, len(older))
 
-    # The new filter also gets what overlapping paused ones wait for.
+    # The new subscription also delivers the messages that overlapping paused subscriptions are waiting for.
     owed = dict(starts)
     for other in older:
         reader.router.hand_over(other.topic_filter, subscription.topic_filter)
@@ -297,7 +301,7 @@ def begin(reader: SessionReader, subscription: Subscription, starts: Mapping[Fee
     changed = _step_back(reader, owed)
     reader.add(subscription)
 
-    # Its topics begin at `starts`, except those of the older filters.
+    # Mark the new filter's topics as done below `starts`, except the topics that older filters match.
     levels = split_levels(subscription.topic_filter)
     if not any(levels_cover(split_levels(other.topic_filter), levels) for other in older):
         unless = topic_set(other.topic_filter for other in older)
@@ -318,13 +322,16 @@ def _check_overlaps(reader: SessionReader, count: int) -> None:
 def take_over(
     reader: SessionReader, subscription: Subscription, starts: Mapping[Feed, int], replay: SessionReader, now_ms: int
 ) -> list[bytes]:
-    """Add a subscription that continues the replay with its name; `starts` are for the logs that the replay doesn't read."""
+    """Add a subscription that continues the replay of the same name.
+
+    `starts` gives the offsets in the logs that the replay doesn't read.
+    """
     replaced = replay.subscriptions[subscription.name]
     feeds = replay.logs_of(replaced)
     reached = {feed: replay.position_of(replaced, feed) for feed in feeds}
     changed = begin(reader, subscription, {**starts, **reached})
 
-    # Some topics of the replay may be further than that.
+    # The replay may have delivered some topics beyond `reached`. Copy its marks, so that they aren't sent again.
     _mark_passed(replay, replaced, feeds)
     older = [one.topic_filter for one in reader.overlapping(subscription.topic_filter)]
     for feed in feeds:
@@ -334,12 +341,12 @@ def take_over(
 
     reader.own_offsets().set_history_ms(subscription, subscription.begun_ms or now_ms)
     for feed in starts:
-        _check_until(reader, feed, feed.subscription_start)  # for `history_ms`
+        _check_until(reader, feed, feed.subscription_start)  # messages older than `history_ms` need a permission check
     return changed
 
 
 def end(reader: SessionReader, ended: Iterable[Subscription]) -> list[bytes]:
-    """Remove subscriptions. Their topics keep their offsets as far as other filters match them."""
+    """Remove subscriptions. A topic keeps its offset if a remaining filter matches it."""
     ended = list(ended)
     is_behind = reader.online is None or bool(reader.online.behind)
     if reader.paused_subscriptions:
@@ -366,7 +373,7 @@ def end(reader: SessionReader, ended: Iterable[Subscription]) -> list[bytes]:
 
 
 def _inherit(reader: SessionReader, heir: Subscription, ended: Subscription) -> bool:
-    """Give a subscription the marks and the `history_ms` of an overlapping one that has ended; return whether any matters."""
+    """Copy the marks and `history_ms` of an ended subscription to an overlapping one; return whether `heir` changed."""
     offsets = reader.offsets
     has_changed = not offsets.history_ms(heir) and 0 < offsets.history_ms(ended) <= heir.begun_ms
     if has_changed:
@@ -387,11 +394,11 @@ def start_over(reader: SessionReader) -> None:
         reader.own_offsets().set_paused_at(subscription, cursors)
 
 
-# Topics wait, and go on.
+# Pausing and postponing topics, and resuming them.
 
 
 def pause(reader: SessionReader, subscription: Subscription) -> None:
-    """Pause a subscription that the client has lost the right to."""
+    """Pause a subscription for which the client has lost permission."""
     feeds = reader.logs_of(subscription)
     paused_at = {feed.log.name: reader.position_of(subscription, feed) for feed in feeds}
     reader.own_offsets().set_paused_at(subscription, paused_at)
@@ -420,7 +427,10 @@ def resume(reader: SessionReader, resumed: Collection[Subscription]) -> list[byt
 
 
 def postpone(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int) -> None:
-    """Let the cursor pass over the topics of a filter from an offset on. This is stored before any later position."""
+    """Make the cursor skip a filter's topics from `offset` on, until `release`.
+
+    The postponement is stored immediately, so that it precedes any later position of the cursor.
+    """
     postponed_at = reader.offsets.postponed_in(feed).get(topic_filter)
     if postponed_at is None or offset < postponed_at:
         restore_postponed(reader, feed, topic_filter, offset)
@@ -429,7 +439,7 @@ def postpone(reader: SessionReader, feed: Feed, topic_filter: bytes, offset: int
 
 
 def release(reader: SessionReader, feed: Feed, topic_filters: Sequence[bytes]) -> list[bytes]:
-    """Step back for the messages that the cursor has passed over since `postpone`."""
+    """Rewind the cursor to the messages of these filters that it has skipped since `postpone`."""
     postponed = reader.offsets.postponed_in(feed)
     changed = _step_back(reader, {feed: min(postponed[topic_filter] for topic_filter in topic_filters)})
     reader.offsets.remove_postponed(feed, topic_filters)
@@ -439,7 +449,7 @@ def release(reader: SessionReader, feed: Feed, topic_filters: Sequence[bytes]) -
 def _step_back(reader: SessionReader, offsets: Mapping[Feed, int]) -> list[bytes]:
     """Move the cursors back to some offsets, or create them there. All topics keep their `next_offset`.
 
-    Returns the names of the subscriptions that have got marks for that, and must be stored.
+    Returns the names of the subscriptions that got new marks. The caller must store those subscriptions.
     """
     changed: dict[bytes, None] = {}
     for feed, offset in offsets.items():
@@ -447,7 +457,7 @@ def _step_back(reader: SessionReader, offsets: Mapping[Feed, int]) -> list[bytes
         if cursor is not None and offset >= cursor.next_offset:
             continue
         if cursor is not None:
-            _check_until(reader, feed, cursor.next_offset)  # also for the marks that it has passed
+            _check_until(reader, feed, cursor.next_offset)  # marks that the cursor had passed apply again
             for subscription in reader.reading(feed):
                 if _mark_passed(reader, subscription, [feed]):
                     changed[subscription.name] = None
@@ -459,7 +469,7 @@ def _step_back(reader: SessionReader, offsets: Mapping[Feed, int]) -> list[bytes
 
 
 def mark(reader: SessionReader, subscription: Subscription, feed: Feed, done: DoneBelow) -> bool:
-    """Add a mark to a subscription; return False if it says nothing new."""
+    """Add a mark to a subscription; return False if the mark is redundant."""
     if feed.topic_name:  # the log has one topic, so a simpler mark says the same
         if not done.covers(feed.topic_name):
             return False
@@ -472,9 +482,9 @@ def mark(reader: SessionReader, subscription: Subscription, feed: Feed, done: Do
 
 
 def _mark_passed(reader: SessionReader, subscription: Subscription, feeds: Iterable[Feed]) -> bool:
-    """Mark what the cursors have passed for a subscription; return whether that has changed it."""
+    """Mark a subscription's topics as done up to the cursors; return whether any mark was added."""
     if subscription.is_paused:
-        return False  # the cursors have gone on without it
+        return False  # the cursors have advanced without delivering its messages
     has_changed = False
     for feed in feeds:
         if feed in reader.cursors:
@@ -503,7 +513,7 @@ def _check_until(reader: SessionReader, feed: Feed, end: int) -> None:
 
 
 def restore(reader: SessionReader, subscription: Subscription, row: Mapping[str, Any]) -> None:
-    """Take the offsets that are stored with a subscription, if there are any."""
+    """Load the offsets that are stored with a subscription, if there are any."""
     if subscription.is_paused or row.get("marks") or row.get("history_ms"):
         reader.own_offsets().load(subscription, row)
 

@@ -112,14 +112,14 @@ class SessionReader(Reader):
         self.online: OnlineReader | None = None  # while the client is connected
         self.subscriptions: Mapping[bytes, Subscription] = NO_ITEMS
         self.cursors: Mapping[Feed, SessionCursor] = NO_ITEMS
-        self.offsets = NO_OFFSETS  # of the topics that don't continue at the cursors
+        self.offsets = NO_OFFSETS  # for topics that don't continue at the cursors
         self.paused_subscriptions: dict[Subscription, None] = NO_ITEMS  # see `delivery.paused_subscriptions`
         # The rest is for replays.
         self.prefix = b""  # see `Subscription.topic_prefix`
         self.is_plain = False  # see `plain_replays`
         self.replay_options = NO_OPTIONS
-        self.until: dict[str, int] = NO_ITEMS  # offset by log at which it ends
-        self.until_ms = 0  # wall time at which it ends, until that has come and its offsets are known
+        self.until: dict[str, int] = NO_ITEMS  # the offset at which the replay ends, by log name
+        self.until_ms = 0  # wall time at which the replay ends; 0 once it has been converted to `until`
 
     @property
     def session_or_group(self) -> Session:
@@ -140,7 +140,7 @@ class SessionReader(Reader):
 
     @property
     def right(self) -> Right:
-        """Return the right that the client needs for the messages."""
+        """Return the permission that the client needs for the messages."""
         return _REPLAY if self.source else _SUBSCRIBE
 
     @property
@@ -160,10 +160,10 @@ class SessionReader(Reader):
         self.online = None
 
     def close(self) -> None:
-        """Get no more messages, because the session has ended."""
+        """Remove the reader's subscriptions from the router, because the session has ended."""
         for subscription in self.subscriptions.values():
             self.router.remove(self, subscription)
-        self.cursors = NO_ITEMS  # they refer to the reader
+        self.cursors = NO_ITEMS  # breaks a reference cycle: the cursors refer to the reader
 
     def set_replay_options(self, options: ReplayOptions, until: dict[str, int], until_ms: int = 0) -> None:
         """Set the options that the client requested with user properties on SUBSCRIBE."""
@@ -177,7 +177,7 @@ class SessionReader(Reader):
         return bool(self.until or self.until_ms)
 
     def end_in(self, feed: Feed) -> int:
-        """Return the offset at which a replay ends in a log. A log that came after the end has nothing for it."""
+        """Return the offset at which a replay ends in a log: 0 for a log that was created after the replay's end."""
         return self.until.get(feed.log.name, 0) if self.until else NO_LIMIT
 
     # Subscriptions.
@@ -209,7 +209,7 @@ class SessionReader(Reader):
         if subscription.is_paused:
             self.paused_subscriptions = self.paused_subscriptions or {}
             self.paused_subscriptions[subscription] = None
-        self.router.add(self, subscription)  # first, because this may replace its name by an equal one
+        self.router.add(self, subscription)  # must come first: it may replace the name with a shared, equal object
         self.subscriptions = with_item(self.subscriptions, subscription.name, subscription)
         if subscription.no_local:
             self.session.subscriptions.note_no_local()
@@ -236,7 +236,7 @@ class SessionReader(Reader):
     # Positions. The module `positions` has the rule for each topic.
 
     def own_offsets(self) -> TopicOffsets:
-        """Return `offsets` in a form that may be changed."""
+        """Return `offsets` for modification, replacing the shared empty object if necessary."""
         if self.offsets is NO_OFFSETS:
             self.offsets = TopicOffsets()
         return self.offsets
@@ -306,7 +306,7 @@ class SessionReader(Reader):
         cursor = self.cursors[feed]
         reading = self.reading(feed)
         paused = [subscription for subscription in reading if subscription.is_paused]
-        # The log has one topic, so what any subscription has got is done.
+        # The log has only one topic, so a message is delivered once any subscription has passed it.
         position = max((self.position_of(one, feed) for one in reading), default=cursor.next_offset)
         cursor.report_gap(min([position, *cursor.postponed.values()]), feed.visible_end)
         self.offsets.forget_log(feed, reading)
@@ -366,5 +366,5 @@ class SessionReader(Reader):
         """Return the subscriptions that match a topic, including paused ones."""
         if len(self.subscriptions) <= MANY_SUBSCRIPTIONS:
             return [s for s in self.subscriptions.values() if matches(s.topic_filter, topic_name)]
-        # Only the ordinary reader has many, and the name of each is its filter.
+        # Only the ordinary reader can have this many subscriptions, and their names equal their filters.
         return list(filter(None, map(self.subscriptions.get, self.router.filters.find(topic_name))))

@@ -1,4 +1,4 @@
-"""The sending side of one connection: its options, its rights, and whether it can take a message now.
+"""The sending side of one connection: its options, its permissions, and whether it can take a message now.
 
 A `Recipient` begins when a CONNECT is accepted, and ends with the network connection. Nothing in it is stored.
 
@@ -10,8 +10,8 @@ A `Recipient` begins when a CONNECT is accepted, and ends with the network conne
     OUTBOX     when the outbox holds a write buffer of packets  when the disk has stored their packet ids
     ENDED      with an internal error, or with the connection   never
 
-Messages wait in their logs meanwhile. A full window, a rate or a stopped log is no pause: it concerns only some messages.
-Neither is a slow link, which delays only a backlog: see `has_credit`.
+During a pause, messages wait in their logs. A full window, a rate limit or an unreadable log doesn't pause the
+recipient, because each affects only some messages. A slow link delays only a backlog: see `has_credit`.
 
 A sensor may sleep as soon as it has its PUBACK. So the answers to a returning client wait for its first missed messages:
 see `hold_answers`.
@@ -49,8 +49,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("highway.broker")
 
-MAX_HOLD_S = 0.5  # for answers that wait for missed messages; some firmware gives up after one second
-# A returning session gets this much before it is paced, for sensors that sleep after their first PUBACK.
+MAX_HOLD_S = 0.5  # longest delay of a reply behind missed messages; some firmware gives up after one second
+# Bytes that a reconnecting client gets before pacing starts, because some sensors sleep after their first PUBACK.
 RETURN_CREDIT_BYTES = 64 * 1024
 
 _NONE: frozenset = frozenset()  # type: ignore[type-arg]  # of any kind
@@ -115,7 +115,10 @@ class Recipient(Consumer):
         rights: Rights | None,
         bridge: BridgeKind,
     ) -> None:
-        """Take the options of a CONNECT, and pause until its CONNACK. `end` closes the connection with a reason code."""
+        """Apply the options of a CONNECT, and pause until its CONNACK.
+
+        `end` closes the connection with a reason code.
+        """
         self.session = session
         self.core = core = session.core
         self.counters = core.counters
@@ -139,11 +142,13 @@ class Recipient(Consumer):
         self._outbox: Outbox | None = None  # None while it would be empty
         self.held_answers: list[bytes] | None = None  # None while answers are written at once
         self._hold_timer: TimerHandle | None = None
-        # The readers in CATCHUP: those that get a turn, in their order, and those that had nothing to send in theirs.
+        # The readers that are behind. `due` holds those that wait for a turn, in order. `stalled` holds those that have
+        # had their turn, and wait for the next `wake`.
         self.due: dict[OnlineReader, None] = {}
         self.stalled: dict[OnlineReader, None] = {}
-        self.passed_over: dict[Membership, None] = NO_ITEMS  # in groups that had a message during a pause
-        # Names of subscriptions that the client has no right to any more; None if there is nothing to pause or resume.
+        # Memberships whose groups must be woken when the pause ends.
+        self.passed_over: dict[Membership, None] = NO_ITEMS
+        # Names of subscriptions for which the client has lost permission; None if there is nothing to pause or resume.
         self.lost_rights: set[bytes] | None = None
         self.stopped_logs: frozenset[Feed] = _NONE  # see `delivery.redelivery`
         self.loaded = ()
@@ -192,7 +197,7 @@ class Recipient(Consumer):
     # Pauses and turns.
 
     def pause(self, reason: Pause) -> None:
-        """Take no messages until `resume` is called as often with this reason."""
+        """Stop deliveries. Each call needs one call of `resume` with the same reason."""
         self.paused.append(reason)
 
     def resume(self, reason: Pause) -> None:
@@ -211,7 +216,7 @@ class Recipient(Consumer):
         if self.passed_over:
             members, self.passed_over = self.passed_over, NO_ITEMS
             for member in members:
-                if member.subscriptions:  # it hasn't left the group
+                if member.subscriptions:  # otherwise the member has left the group
                     member.wake_group()
 
     def wake(self) -> None:
@@ -224,7 +229,7 @@ class Recipient(Consumer):
         self._deliveries.schedule(self)
 
     def give_turn(self, online: OnlineReader) -> None:
-        """Schedule a delivery, in which one more reader is behind."""
+        """Queue a reader that has fallen behind, and schedule a delivery."""
         self.wake()
         self.due[online] = None
 
@@ -234,7 +239,7 @@ class Recipient(Consumer):
         self.stalled[online] = None
 
     def pass_over(self, member: Membership) -> None:
-        """Wake the group of a member after the pause, because it has a message that the client can't take now."""
+        """Remember to wake a member's group after the pause, because the client can't accept its message now."""
         self.passed_over = self.passed_over or {}
         self.passed_over[member] = None
 
@@ -243,7 +248,7 @@ class Recipient(Consumer):
         self.stalled.pop(online, None)
 
     def monotonic(self) -> float:
-        """Return the time in seconds by which the timers of the connection go."""
+        """Return the monotonic time in seconds, which the connection's timers use."""
         return self.core.clock.monotonic()
 
     def wake_all(self) -> None:
@@ -253,7 +258,7 @@ class Recipient(Consumer):
             member.wake_group()
 
     def wake_after(self, delay_s: float) -> bool:
-        """Call `wake_all` some time later; return False if that happens earlier anyway."""
+        """Schedule `wake_all` in `delay_s` seconds; return False if an earlier call is already scheduled."""
         self.release_answers()  # the client has got all that its rate allows
         return self._deliveries.call_within(self, delay_s, self.wake_all)
 
@@ -272,7 +277,8 @@ class Recipient(Consumer):
     def _share_window(self, freed: int) -> None:
         """Wake the groups of the client, and its other subscriptions if they wait.
 
-        The first one with a backlog takes all free places. So the order changes whenever the window was full.
+        Whichever is woken first can fill all free slots of the in-flight window. For fairness, the order rotates each
+        time the window was full.
         """
         subscriptions = self.session.subscriptions
         wakes: list[Callable[[], None]] = [member.acknowledged for member in subscriptions.groups.values()]
@@ -292,13 +298,13 @@ class Recipient(Consumer):
         return not wait_s
 
     def has_credit(self) -> bool:
-        """Return whether the link takes more of a backlog now. If not, a delivery is scheduled when it does."""
+        """Return whether the link accepts more backlog now. If not, a delivery is scheduled once it does."""
         if self.credit > 0:
             return True
-        request = getattr(self.link, "request_credit", None)  # a program's own class may lack it
+        request = getattr(self.link, "request_credit", None)  # an embedding program's `Link` may lack this method
         self.credit = UNLIMITED_CREDIT if request is None else request(self)
         if not self.credit and self.held_answers is not None:
-            self.release_answers()  # the client has got all that its link takes
+            self.release_answers()  # the link is saturated, so don't delay the replies for more messages
         return self.credit > 0
 
     @property
@@ -312,15 +318,18 @@ class Recipient(Consumer):
     # Answers that wait for missed messages.
 
     def hold_answers(self) -> None:
-        """Let answers wait until the first missed messages are written, but at most for MAX_HOLD_S.
+        """Delay replies such as PUBACK until the first missed messages are written, but at most for MAX_HOLD_S.
 
-        The client's packets are handled meanwhile, and it has to send nothing to end the wait.
+        The client's packets are still handled. The delay ends without any action by the client.
         """
         self.held_answers = []
         self.credit = RETURN_CREDIT_BYTES
 
     def write_answer(self, data: bytes, *, may_wait: bool = True) -> None:
-        """Write an answer, or hold it. Answers keep their order, so one that can't wait takes the held ones along."""
+        """Write a reply, or delay it (see `hold_answers`).
+
+        To keep the order, a reply that can't wait is written together with the delayed replies.
+        """
         held = self.held_answers
         if held is None:
             self.link.write(data)
@@ -332,7 +341,7 @@ class Recipient(Consumer):
             held.clear()
 
     def release_answers_if_served(self) -> None:
-        """End the wait if the client has got all its missed messages, or as many as it can take now."""
+        """Write the delayed replies if the client has got all its missed messages, or all that it can accept now."""
         if self._outbox is None and (not self._awaits_missed() or self.inflight.quota <= 0 or SOCKET in self.paused):
             self.release_answers()
 
@@ -359,7 +368,7 @@ class Recipient(Consumer):
     def remove_withdrawal(self, withdraw: Withdrawal) -> None:
         self.withdrawals = tuple(other for other in self.withdrawals if other != withdraw)
 
-    # Rights.
+    # Permissions.
 
     def may(self, right: Right, topic: bytes, *, selects: bool = False) -> bool | None:
         """Return whether the client may get messages on a topic, or with `selects`, subscribe to a topic filter.
@@ -378,12 +387,12 @@ class Recipient(Consumer):
         """Return whether the client may get a notice about a log, whose name may hold a topic.
 
         Returns None if the notice must wait for a `recheck`: the decision is pending, or a subscription to the topic is
-        paused, and continues after the gap when the client has its right again.
+        paused, and continues after the gap when the client regains permission.
         """
         _, _, topic_name = log.partition(b"/")
         if self.rights is None or not topic_name:
             return True
-        # Either right will do, because a notice may outlive its subscription, as that of the end of a replay does.
+        # Either permission is enough, because a notice may outlive its subscription, such as an `$end` notice.
         live = self.may(Right.SUBSCRIBE, topic_name)
         stored = live or self.may(Right.REPLAY, topic_name)
         if stored:
@@ -401,7 +410,7 @@ class Recipient(Consumer):
         self.wake_all()
 
     def take_lost_rights(self) -> set[bytes] | None:
-        """Return `lost_rights`, which the caller deals with."""
+        """Return and reset `lost_rights`. The caller must pause or resume the affected subscriptions."""
         lost, self.lost_rights = self.lost_rights, None
         return lost
 
@@ -447,18 +456,20 @@ class Recipient(Consumer):
 
     @property
     def is_backed_up(self) -> bool:
-        """Return whether so many bytes wait for the client that even those which can't wait in a log are refused."""
+        """Return whether the output is so congested that even messages which can't wait in a log are refused."""
         paused = self.paused
         is_full = SOCKET in paused and self.link.unsent_bytes >= self.core.settings.write_buffer_bytes
         return is_full or OUTBOX in paused or ENDED in paused
 
     @property
     def has_queued_packets(self) -> bool:
-        """Return whether packets wait in the outbox. Retained messages that wait for this get a delivery afterwards."""
+        """Return whether packets wait in the outbox. Once it drains, waiting retained messages are scheduled."""
         return self._outbox is not None
 
     def admit_unlogged(self) -> bool:
-        """Return whether a message that no log holds may be sent. It follows a CONNACK or SUBACK that still waits.
+        """Return whether a message that isn't in a log may be sent.
+
+        If a CONNACK or SUBACK is pending, the message is queued behind that reply.
 
         A SUBSCRIBE must not interrupt the flow of messages: 5.0 [MQTT-3.8.4-4].
         """
@@ -480,7 +491,8 @@ class Recipient(Consumer):
     ) -> None:
         """Send `count` PUBLISH packets with `payload_bytes` bytes of payload; `has_qos_2` if any begins an exchange.
 
-        With `give_back`, they wait for the disk whatever the session is, and it is called if the session ends before.
+        With `give_back`, QoS 2 packets wait for a sync even if the session isn't persistent. `give_back` is called if
+        such a session ends before the packets are written.
         """
         self.credit -= len(data)
         if has_qos_2 or self._outbox is not None:
@@ -536,9 +548,9 @@ class Recipient(Consumer):
     def _progress_puts(self) -> Puts:
         session = self.session
         if not session.persistent or session.connection is not self:
-            return []  # a session that has gone offline has stored them, or has ended
+            return []  # the session stored its progress when it went offline, or it has ended
         try:
             return session.progress_puts()
         except Exception as error:  # noqa: BLE001  it is logged, and other sessions wait for the same write
-            self.failed(error)  # so its packets are not sent, whose ids aren't stored
+            self.failed(error)  # prevents sending packets whose ids weren't stored
             return []

@@ -30,7 +30,7 @@ class RetainedSnapshot:
     def __init__(
         self, subscription: Subscription, feeds: Iterable[Feed], order: int, known: Sequence[bytes] = ()
     ) -> None:
-        """`order` is that of the SUBSCRIBE among the messages. The topics of the filters `known` are left out."""
+        """`order` is the arrival order of the SUBSCRIBE. Topics that match a filter in `known` are left out."""
         self.known = known
         self.subscription = subscription
         self.order = order
@@ -38,16 +38,19 @@ class RetainedSnapshot:
         self._starts = {feed.log.name: feed.subscription_start for feed in self._unread}
         # A message sent for the subscription itself keeps RETAIN: 3.1.1 [MQTT-3.3.1-8].
         self.options = subscription.options._replace(retain_as_published=True)
-        self._topic_names: list[bytes] | None = None  # those left, in reverse; None before the first message
-        self._postponed: dict[bytes, FormerLog] = {}  # topics, and what they wait for
+        self._topic_names: list[bytes] | None = None  # unsent topics, in reverse order; None before the first message
+        self._postponed: dict[bytes, FormerLog] = {}  # topics that wait for older messages in a former log
 
     def is_due(self, reader: SessionReader, stopped_logs: Container[Feed]) -> bool:
-        """Return whether the ordinary reader has got all older messages. If not, it is woken when it can get them."""
+        """Return whether the reader has delivered all messages older than the SUBSCRIBE.
+
+        If not, the reader is woken when it can continue.
+        """
         assert reader.online is not None
         behind = reader.online.behind
         if self._topic_names is None:
             if behind.has_moved:
-                behind.retry()  # a cursor that was set aside may have waited for the one that has moved
+                behind.retry()  # a parked cursor may have waited for the cursor that has advanced
             if behind.first_order() < self.order:
                 return False
         while self._unread:
@@ -65,7 +68,10 @@ class RetainedSnapshot:
         return True
 
     def is_postponed(self, reader: SessionReader) -> bool:
-        """Return whether all that is left waits for former logs. Then the reader is woken when these advance."""
+        """Return whether all remaining topics wait for former logs.
+
+        If so, the reader is woken when those logs advance.
+        """
         if self._topic_names or not self._postponed:
             return False
         self._topic_names = [name for name, former in self._postponed.items() if not _wait_for(reader, former, name)]
@@ -99,11 +105,11 @@ class RetainedSnapshot:
 
 
 def _delayed_former(reader: SessionReader, message: Message) -> FormerLog | None:
-    """Return a former log in which older messages than a retained one are still delayed for a reader."""
+    """Return a former log that is still delaying messages older than a retained `message`, or None."""
     for former in reader.logs.former_logs_of(message.topic_name):
         feed = former.feed
         if 0 <= message.offset < former.end or not reader.logs.may_follow(feed, message.topic_name, message.stored_ms):
-            continue  # the offset of a value is unknown after a restart, so its time has to decide
+            continue  # after a restart, a retained message has no offset, so its timestamp is checked too
         is_recent = feed.core.time.age_ms(message.stored_ms) < feed.delay_ms
         if is_recent and _wait_for(reader, former, message.topic_name):
             return former
@@ -111,7 +117,7 @@ def _delayed_former(reader: SessionReader, message: Message) -> FormerLog | None
 
 
 def _wait_for(reader: SessionReader, former: FormerLog, topic_name: bytes) -> bool:
-    """Return whether a reader has yet to read a topic in a former log, and have it woken when that advances."""
+    """Return whether a reader has yet to read a topic in a former log; if so, wake it when that log advances."""
     cursor = reader.cursors.get(former.feed)
     if cursor is None or not cursor.unsent_below(former.end, topic_name):
         return False

@@ -12,7 +12,7 @@
     g/<share name and filter> NUL <log>      position of the group of a shared subscription, like p/, and a u64 for each
                                              offset below it that must be delivered again
     h/<share name and filter> NUL <log>      u64: messages below it were stored before the group began; members need the
-                                             right to replay for them
+                                             replay permission for them
     q/<client id> NUL <packet id, 2 B>       a received QoS 2 message that is not released
     d/<log> NUL <offset u64>                 a message with RETAIN in a delayed log, until subscribers may see it: topic
                                              length u16, topic, then like r/; no payload if it deletes the retained
@@ -59,7 +59,7 @@ from highway.stored_keys import (
 _OFFSET = struct.Struct(">Q")
 _RETAINED = struct.Struct(">BHQ")
 _LENGTH = struct.Struct(">H")
-_HAS_PUBLISHER = 0x80  # of the QoS byte of a retained message
+_HAS_PUBLISHER = 0x80  # a bit in the QoS byte of a stored retained message
 _POSITION_KEY = POSITION + b"%b\0%b\0%b"
 _DELAYED_KEY = DELAYED_RETAINED + b"%b\0%b"
 
@@ -70,7 +70,7 @@ def as_json(value: dict[str, Any]) -> bytes:
 
 
 def parse_row(value: bytes | None) -> dict[str, Any]:
-    """Return a stored session or subscription, which must exist. `json` would take three times as long."""
+    """Parse a stored session or subscription, which must exist. The standard `json` module is three times slower."""
     assert value is not None
     row: dict[str, Any] = from_json(value)
     return row
@@ -198,7 +198,8 @@ def cautious_puts(meta: KeyValues, lost: LostState) -> Puts:
     As a result, some messages are sent or stored again.
     """
     puts: Puts = [(key, None) for key in lost.keys if key.startswith(UNRELEASED)]
-    puts += [(key, None) for key, _ in meta.items(HARMLESS_GAP)]  # the copies that they rely on may be lost
+    # These records rely on message copies that may be lost.
+    puts += [(key, None) for key, _ in meta.items(HARMLESS_GAP)]
     clients = {key[2:-3] for key in lost.keys if key.startswith(IN_FLIGHT)}
     for key, earlier in lost.earlier.items():
         now = meta.get(key)

@@ -1,4 +1,4 @@
-"""The clients that lose connection after connection over the same message. `Inflight.stuck_id` has the rule.
+"""Stuck clients, which repeatedly disconnect without acknowledging the same message: see `Inflight.stuck_id`.
 
 This is a diagnosis for operators. It changes no delivery.
 """
@@ -12,7 +12,7 @@ from .inflight import RELEASED
 from .session import Session
 from .waiting_message import WaitingMessage, describe_all, describe_unacknowledged
 
-MAX_LISTED = 100  # a further client is listed at the end of a later connection, if there is room then
+MAX_LISTED = 100  # a stuck client beyond this limit is listed at a later disconnect, if the list has shrunk
 
 
 class Diagnosis(NamedTuple):
@@ -23,7 +23,7 @@ class Diagnosis(NamedTuple):
     """
 
     oldest: WaitingMessage
-    largest: WaitingMessage | None = None  # of the unacknowledged ones; None if that is the oldest
+    largest: WaitingMessage | None = None  # the largest unacknowledged message; None if that is `oldest`
 
     def remedies(self, session: Session) -> str:
         """Return the sentences that tell an operator how to free the client."""
@@ -70,7 +70,7 @@ class StuckSessions:
             run(self._list(session))
 
     async def _list(self, session: Session) -> None:
-        self._listed.setdefault(session, Diagnosis(WaitingMessage()))  # it takes its place during the read
+        self._listed.setdefault(session, Diagnosis(WaitingMessage()))  # reserves the entry during the read
         self._reading.add(session)
         try:
             diagnosis = await diagnose(session)

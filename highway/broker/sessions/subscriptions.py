@@ -25,24 +25,25 @@ from .stored_format import as_json, subscription_key
 
 # Memory of a subscription, with its stored row and its entry in the index of filters.
 _SUBSCRIPTION_BYTES = 800
-_READER_BYTES = 4000  # in addition, of a group or a replay
+_READER_BYTES = 4000  # extra memory for a shared subscription or a replay
 _COPIES_OF_NAME = 5  # in the index, in the key of the row, and in the row
 _POSITION_BYTES = 500
 
 
 class Membership(SessionReader):
-    """What a session knows of its place in the group of a shared subscription."""
+    """A session's membership in the group of a shared subscription."""
 
     __slots__ = ()
 
     @property
     def newest(self) -> Subscription:
-        """Return the subscription that counts."""
+        """Return the member's most recent subscription, whose options apply."""
         return next(reversed(cast("Reversible[Subscription]", self.subscriptions.values())))
 
     @property
     def topic_prefix(self) -> bytes:
-        # The `prefix` of a member is that of its filter even if it is plain, because its rights depend on it.
+        # Even a plain member keeps the `prefix` of its filter, because its permissions depend on that prefix. The
+        # prefix for delivery therefore comes from the subscription.
         return self.newest.topic_prefix if self.subscriptions else self.prefix
 
     @abstractmethod
@@ -58,12 +59,12 @@ class Membership(SessionReader):
         """Return the positions of the group to store when the member goes offline."""
 
 
-# The ordinary reader of all sessions that have ended. Their own one and they would refer to each other for ever.
+# Replaces the ordinary reader of an ended session, to break the reference cycle between session and reader.
 _ENDED = SessionReader(cast("Any", None), cast("Any", None), ORDINARY)
 
 
 class Subscriptions:
-    """All subscriptions of one session, also shared ones, and its positions in the logs."""
+    """All subscriptions of one session, including shared subscriptions, and its positions in the logs."""
 
     __slots__ = (
         "_logs_seen",
@@ -81,12 +82,13 @@ class Subscriptions:
         self.ordinary = ordinary
         self.replays: dict[bytes, SessionReader] = NO_ITEMS  # one for each $replay and $log, by source
         self.groups: dict[bytes, Membership] = NO_ITEMS  # memberships, by name of the subscription
-        self.snapshots: dict[bytes, RetainedSnapshot] = NO_ITEMS  # to send, by name of the subscription
+        self.snapshots: dict[bytes, RetainedSnapshot] = NO_ITEMS  # unsent retained messages, by subscription name
         self.uses_no_local = False  # whether a subscription that isn't shared has or had No Local
         self.has_postponed = False  # whether a reader has ever postponed topics; if not, storing examines no reader
         self._logs_seen = -1  # value of `Logs.begun` when cursors were last added for new logs
         self._size = 0  # estimated memory
-        self._positions: dict[bytes, int] = NO_ITEMS  # that a group or replay began with, by name of the subscription
+        # Initial cursor count of each group or replay, by subscription name.
+        self._positions: dict[bytes, int] = NO_ITEMS
 
     def __iter__(self) -> Iterator[Subscription]:
         own = (subscription for reader in self.readers for subscription in reader.subscriptions.values())
@@ -115,7 +117,7 @@ class Subscriptions:
         return replay if replay is not None and name in replay.subscriptions else self.groups.get(name)
 
     def has_room(self, name: bytes, positions: int = 0) -> bool:
-        """Return whether `memory_budget` has room for a subscription with this name and number of positions."""
+        """Return whether `memory_budget` has capacity for a subscription with this name and number of positions."""
         size = self._size + (positions - self._positions.get(name, 0)) * _POSITION_BYTES
         if self.reader_of(name) is None:
             size += self._size_of(name)
@@ -123,7 +125,7 @@ class Subscriptions:
         return size <= USUAL_BYTES or session.core.memory_budget.has_room(self, session.owner, size - USUAL_BYTES)
 
     def count_positions(self, name: bytes, positions: int) -> None:
-        """Count the positions with which the group or replay of a subscription has begun, until that is removed."""
+        """Charge the initial positions of a group or replay to `memory_budget`, until its subscription is removed."""
         self._positions = self._positions or {}
         self._grow((positions - self._positions.get(name, 0)) * _POSITION_BYTES)
         self._positions[name] = positions
@@ -182,7 +184,7 @@ class Subscriptions:
     def missing_logs(self, reader: SessionReader) -> list[Feed]:
         """Return the logs in which `enter_logs` would create a cursor of a reader."""
         if not reader.subscriptions:
-            return []  # also after the session has ended, when it has no router
+            return []  # this includes an ended session, which has no router
         return [] if self._logs_seen == self.router.logs.begun else reader.missing_logs(self._begun_for(reader))
 
     def _begun_for(self, reader: SessionReader) -> list[Feed] | None:
@@ -230,7 +232,10 @@ class Subscriptions:
         self.replays = self.snapshots = self.groups = NO_ITEMS
 
     def is_plain(self, name: bytes, *, default: bool) -> bool:
-        """Return whether a replay with this filter is plain. One that replaces another keeps the form of that."""
+        """Return whether a replay is plain (see `plain_replays`).
+
+        A replay that replaces an existing replay inherits its form. Otherwise the result is `default`.
+        """
         member, reader = self.groups.get(name), self.replays.get(source_of(name))
         if member is not None:
             return member.subscriptions[name].is_plain
@@ -243,7 +248,7 @@ class Subscriptions:
         return [(self._key(name), self._row(name)) for name in names]
 
     def postponed_to_store(self) -> dict[str, Any]:
-        """Return the field of the session with the topics that its cursors pass over, if there are any."""
+        """Return the stored session's field that lists its postponed topics, or {} if there are none."""
         rows = [
             (reader.source.decode(), feed.log.name, topic_filter.decode(), offset)
             for reader in self.readers
@@ -289,7 +294,7 @@ class Subscriptions:
             "begun_ms": subscription.begun_ms,
             "retained_owed": name in self.snapshots,
         }
-        # The rows of a fleet leave out what no release requires.
+        # To keep rows small, the remaining fields are stored only where they apply. No release requires them.
         row |= reader.offsets.to_store(reader, subscription)
         if subscription.place:
             row["place"] = subscription.place

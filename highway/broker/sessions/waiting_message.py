@@ -65,7 +65,7 @@ async def content_of(session: Session, entry: Entry) -> tuple[bytes, bytes] | No
     """Return the topic and payload of a message in flight, perhaps from disk; None if they are gone or unreadable."""
     cursor, where, _ = entry
     if isinstance(where, Message):
-        return (where.topic_name, where.payload) if where.topic_name else None  # a PUBREC has freed them
+        return (where.topic_name, where.payload) if where.topic_name else None  # the content is freed at PUBREC
     assert cursor is not None
     log = cursor.feed.log
     record = session.subscriptions.router.copies.record(cursor.feed, where)
