@@ -10,9 +10,9 @@ from collections.abc import Iterable
 
 _MAX_WORD_CHARS = 100
 _MIN_ABBREVIATION_CHARS = 3
-ONE_LETTER_OFF = 0.87  # as `likeness`: `topics` for `topic`, but not `port` for `proxy`
+ONE_LETTER_OFF = 0.87  # a `likeness` threshold that matches `topics` to `topic`, but not `port` to `proxy`
 
-# Our word -> what other programs call it. Similar spelling would find none of these, or a wrong one.
+# Maps Highway's words to other programs' names for the same thing, which a spelling comparison wouldn't find.
 _SYNONYMS = {
     # Options and parameters.
     "from": "since start begin after last",
@@ -90,14 +90,17 @@ SEPARATOR = re.compile(r"[,;|]")
 
 
 def nearest(word: str, known: Iterable[str], *, likeness: float = 0.6) -> str | None:
-    """Return the known word that was probably meant. With a `likeness` of 1, similar spelling doesn't count."""
+    """Return the known word that was probably meant, or None.
+
+    `likeness` is the minimum spelling similarity. With 1, only synonyms and differences in case or dashes match.
+    """
     typed = _folded(word[:_MAX_WORD_CHARS])
     choices = {_folded(choice): choice for choice in sorted(known)}
     if typed in choices:
         return choices[typed]
     found = difflib.get_close_matches(typed, choices, n=1, cutoff=max(likeness, ONE_LETTER_OFF))
     found += [choice for choice in choices if typed in _SYNONYMS.get(choice, "").split()]
-    if likeness < 1:  # our word among others, as in `allow_anonymous`
+    if likeness < 1:  # match a known word inside a compound, such as `anonymous` in `allow_anonymous`
         found += sorted((choice for choice in choices if f"_{choice}_" in f"_{typed}_"), key=len, reverse=True)
     found += difflib.get_close_matches(typed, choices, n=1, cutoff=likeness)
     if likeness < 1:
@@ -115,9 +118,9 @@ def _abbreviates(short: str, long: str) -> bool:
 
 
 def character_mistake(text: str) -> str:
-    """Return which character of a text was probably not meant, or "". The answer doesn't quote the text."""
+    """Return a warning about a stray or look-alike character in `text`, or "". The warning doesn't quote the text."""
     if len(text) <= 1:
-        return ""  # such as the sign for inches
+        return ""  # a single character is intentional, such as " as the unit for inches
     if text[0] in _TYPOGRAPHIC_QUOTES:
         return f'{text[0]} is not a straight quote, so it is part of the text; write " instead'
     if found := _LOOKALIKE.search(text):
@@ -129,12 +132,12 @@ def character_mistake(text: str) -> str:
 
 
 def looks_like_names(name: str) -> bool:
-    """Return whether a user name or client id was probably meant as several."""
+    """Return whether a user name or client id looks like a list of names, such as `anna,ben`."""
     return SEPARATOR.search(name) is not None and "=" not in name  # CN=anna,O=plant is one name
 
 
 def wildcard_remedy(text: str) -> str:
-    """Return the end of the error for an invalid topic filter, or ""."""
+    """Return advice on wildcards to append to the error for an invalid topic filter, or ""."""
     if re.search(r"[#+][,; ]+\S", text):
         return "; give each filter an item of its own"
     return "; write wildcards as in cold/+/temp or cold/#" if re.search(r"[^/][#+]|\+[^/]|#.", text) else ""
@@ -157,13 +160,13 @@ def _is_list(text: str) -> bool:
     parts = SEPARATOR.split(text)
     if len(parts) > 1 and (all("/" in part for part in parts) or parts[1].startswith(" ")):
         return True
-    # Names such as `home/living room/+` are common, so a space counts only after the same first level.
+    # Spaces are common, as in `home/living room/+`, so assume a list only if the first level repeats: `a/x a/y`.
     first_level = text.partition("/")[0]
     return f" {first_level}/" in text
 
 
 def _level_mistake(text: str) -> str:
-    """An empty first level is no mistake, because many devices publish on topics such as `/esp/temp`."""
+    """Return a warning about a filter's levels, or "". A leading '/' is fine: many devices use `/esp/temp`."""
     if text.startswith("$highway/") and not text.startswith(("$highway/alarms/", "$highway/+/", "$highway/#")):
         return f"{text!r} matches none of the broker's alarms; for all of them, write '$highway/alarms/#'"
     if text.endswith("/"):

@@ -21,7 +21,7 @@ from highway.log_lines import counted
 
 _AUTH: KeyPath = ("auth",)
 _FLOAT = re.compile(r"-?[0-9]+\.[0-9]+")
-# Names of options whose values are secrets, and passwords in addresses: neither may be shown.
+# These patterns find secrets that must not be shown: options by their name, and passwords in URLs.
 _SECRET_NAME = re.compile(r"secret|passw|token|private|(^|_)key$", re.IGNORECASE)
 _IN_ADDRESS = re.compile(r"(://[^/@:]*:)[^/@]*@")
 HIDDEN = "(hidden)"
@@ -43,7 +43,7 @@ class PluginSettings:
 
 @dataclass(frozen=True, slots=True)
 class HttpTokens:
-    """The tokens of the HTTP API, as their files had them when the configuration was loaded."""
+    """The HTTP API's tokens, as read from their files when the configuration was loaded."""
 
     full: Secret | None = None
     read_only: Secret | None = None
@@ -61,25 +61,28 @@ class ListenerAccess:
 
     anonymous: bool
     has_passwords: bool
-    login: str = "password"  # as in `tls: login:`
-    names_clients: bool = False  # as `use_username_as_clientid`
+    login: str = "password"  # the value of the listener's `tls.login` key
+    names_clients: bool = False  # whether the user name replaces the client id (`use_username_as_clientid`)
 
 
-_common_access = cache(ListenerAccess)  # each login asks for it
+_common_access = cache(ListenerAccess)  # cached, so that a login doesn't create a new object
 
 
 @dataclass(frozen=True, slots=True)
 class AuthSettings:
-    """Who may connect. It never changes; a reload creates a new one."""
+    """The authentication settings. They are immutable, so a reload creates a new instance."""
 
     anonymous: bool = True
     passwords: Passwords | None = None
     plugins: tuple[PluginSettings, ...] = ()
     plugin_timeout_ms: int = 5000
     plugin_cache_ms: int = 60_000
-    plugin_digests: Mapping[Path, str] = field(default_factory=dict)  # of their secret files; a change restarts them
-    listener_passwords: Mapping[str, Passwords] = field(default_factory=dict)  # of listeners with a file of their own
-    # Only listeners that differ from `auth:`, so that adding an ordinary one doesn't start the plugins again.
+    # Hashes of the plugins' secret files. If a hash changes, a reload restarts the plugins.
+    plugin_digests: Mapping[Path, str] = field(default_factory=dict)
+    # The password files of the listeners that have their own, keyed by listener name.
+    listener_passwords: Mapping[str, Passwords] = field(default_factory=dict)
+    # Contains only the listeners whose access differs from `auth:`, so that adding an ordinary listener leaves these
+    # settings equal and doesn't restart the plugins.
     listeners: Mapping[str, ListenerAccess] = field(default_factory=dict)
 
     def at(self, listener: str) -> ListenerAccess:
@@ -101,7 +104,7 @@ class AuthSettings:
         return self.passwords is None or stored_user in self.passwords.hashes
 
     def hidden_users_warning(self, hidden: Collection[str]) -> str:
-        """Return what to tell the operator about the stored users that these settings hide; "" if there are none."""
+        """Return a warning about the stored users that can't log in with these settings, or "" if there are none."""
         if not hidden:
             return ""
         users = f"{counted(len(hidden), 'stored user')}, such as {next(iter(hidden))!r}"
@@ -119,13 +122,13 @@ class AuthSettings:
 
     @property
     def checks_names(self) -> bool:
-        """Whether any listener finds out user names by passwords or certificates."""
+        """Whether any listener authenticates users by password or certificate."""
         own = self.listeners.values()
         return self.passwords is not None or any(access.has_passwords or access.login != "password" for access in own)
 
 
 def with_listeners(auth: AuthSettings, file: ConfigFile) -> AuthSettings:
-    """Return `auth` with what the listeners of `file` say about access."""
+    """Return a copy of `auth` that includes the per-listener access settings from `file`."""
     is_inherited = any(listener.auth is None for listener in file.listeners.values())
     anonymous = file.auth.anonymous and is_inherited
     common = ListenerAccess(anonymous, auth.passwords is not None)
@@ -148,7 +151,8 @@ def _access_at(listener: ListenerSection, common: ListenerAccess) -> ListenerAcc
 def read_access(document: Document, section: AuthSection) -> AuthSettings:
     """Return the settings of `auth:`, with the contents of the files that it names.
 
-    The files are found in the document, so that a fault elsewhere doesn't hide theirs; `section` is the default then.
+    If validation failed anywhere, `section` has only default values. The file names are therefore taken from
+    `document`, so that errors in those files are still reported.
     """
     given = document.tree.get("auth")
     given = given if isinstance(given, dict) else {}
@@ -196,7 +200,7 @@ def _plugins(document: Document, section: object) -> tuple[PluginSettings, ...]:
 
 
 def _options(document: Document, key: KeyPath, value: Any) -> Any:
-    """Return the options for a plugin: `{file: ...}` becomes a secret, and 1.5 a number."""
+    """Return a plugin's options, converting `{file: ...}` to a `Secret` and an unquoted decimal to a float."""
     if isinstance(value, dict):
         if set(value) == {"file"} and isinstance(value["file"], str):
             try:
@@ -253,9 +257,9 @@ def shown_options(options: Any, name: str = "") -> Any:
 
 
 def acl_rules(document: Document, section: AuthSection) -> tuple[AclRule, ...] | None:
-    """Return the access rules. None, for a missing list, allows everything; an empty list allows nothing.
+    """Return the access rules, with one rule per user where the file lists several users.
 
-    A rule with a list of users becomes one rule for each.
+    If the `acl` key is missing, the result is None, which allows everything. An empty tuple allows nothing.
     """
     if section.acl is None:
         return None
@@ -292,13 +296,13 @@ def warn_of_weak_rules(
     written = file.auth.acl or ()
     numbers = [
         number for number, rule in enumerate(written) for _ in _users_of(rule)
-    ]  # in the file, of each of `rules`
+    ]  # maps an index in `rules` to the rule's index in the file
     warned = set()
     for index, warning in rule_warnings(rules, file.listeners):
         number, user = numbers[index], rules[index].user
         name = f"{user.start}*" if isinstance(user, UserPrefix) else user
         subject = f"user {name!r}: " if isinstance(written[number].user, list) else ""
-        if number not in warned:  # one warning is enough for a list of thousands
+        if number not in warned:  # warn once per written rule, which may list thousands of users
             document.warn((*key, number), subject + warning)
         warned.add(number)
     if auth.anonymous and auth.passwords is not None and all(rule.anonymous is None for rule in rules):

@@ -1,4 +1,4 @@
-"""The key `alarm` of a field."""
+"""The schema of a field's alarm rule (the `alarm` key)."""
 
 from typing import Annotated, Any, Self
 
@@ -8,12 +8,12 @@ from highway.config.sections import Section, Unit, duration
 from highway.durations import SCHEMA_PATTERN, format_duration, parse_duration
 from highway.readings.values import CONVERTERS, to_number
 
-MAX_TEXT_CHARS = 200  # of a value in an alarm
-NEVER_MS = 1 << 53  # as `missing_after`
+MAX_TEXT_CHARS = 200  # maximum length of a text value in an alarm or alarm rule
+NEVER_MS = 1 << 53  # the value that represents `missing_after: never`
 
 
 def _to_limit(written: object) -> int | float:
-    """The loader leaves a number with a fraction as text."""
+    """Convert a configured value to a number. The YAML loader returns decimals such as 0.5 as text."""
     number = to_number(written)
     if number is None:
         shown = "this" if isinstance(written, dict | list) else repr(written)
@@ -84,7 +84,7 @@ class AlarmSection(Section):
         return self
 
     def check_type(self, kind: str) -> None:
-        """Raise ValueError unless the values of a field of this type can be compared with the limits."""
+        """Raise ValueError unless a field of type `kind` can be compared with `above`, `below` and `equals`."""
         if kind in ("boolean", "text") and (self.above is not None or self.below is not None):
             raise ValueError(f"`above` and `below` need a number, but the type is {kind}: use `equals`")
         if self.equals is not None and CONVERTERS[kind](self.equals) is None:

@@ -46,13 +46,13 @@ _DIRECTIONS = ("out", "in", "both")
 _TIME_OF_DAY = "([01][0-9]|2[0-3]):[0-5][0-9]"
 _PERIOD = f"{_TIME_OF_DAY}-{_TIME_OF_DAY}"
 _PROXY_URL = re.compile(r"http://([\w.-]+|\[[0-9a-f:.]+\])(:[1-9][0-9]*)?/?", re.IGNORECASE)
-TOPIC_TAGS = ("[section]", "[line]")  # pydantic puts them into the path of an error
+TOPIC_TAGS = ("[section]", "[line]")  # union tags of `BridgeTopic`, which pydantic inserts into error paths
 
 
 class TopicRule(NamedTuple):
-    """Forward the topics of `topic_filter`, as the sending broker has them: remove a prefix, then add another."""
+    """Forwards the sending broker's topics that match `topic_filter`, replacing the prefix `remove` with `add`."""
 
-    inbound: bool  # from the other broker to this one
+    inbound: bool  # true if messages go from the remote broker to the local one
     topic_filter: bytes
     remove: bytes
     add: bytes
@@ -65,7 +65,7 @@ class TopicRule(NamedTuple):
         return self.add + topic_name[len(self.remove) :]
 
     def without_local(self, local_name: bytes) -> "TopicRule":
-        """Return the rule without the topic that has this name on this broker."""
+        """Return a rule that excludes the topic whose name on the local broker is `local_name`."""
         if self.inbound and not local_name.startswith(self.add):
             return self
         sent_name = self.remove + local_name.removeprefix(self.add) if self.inbound else local_name
@@ -147,7 +147,7 @@ def read_topic_line(line: str) -> list[TopicRule]:
         _check_prefix(prefix)
         _check_filter(prefix + pattern)
     here, there = local.encode(), remote.encode()
-    # A bridge needs no QoS 2: sequences make sure that another Highway stores each message once.
+    # A bridge doesn't need QoS 2: a remote Highway broker discards duplicates by their sequence numbers.
     level = min(int(qos), 1)
     rules = []
     if direction != "in":
@@ -182,7 +182,7 @@ class BridgeTlsSection(Section):
     """TLS 1.2 cipher suites, in the same format as a listener's `ciphers`."""
 
     def context(self, host: str | None = None) -> ssl.SSLContext:
-        """Read the files, for a connection to `host`. Raises CertificateError if one can't be used."""
+        """Return a TLS context for connecting to `host`. Raises CertificateError if a PEM file is unusable."""
         context = client_context(self.cafile, self.certfile, self.keyfile, ciphers=self.ciphers, broker_host=host)
         if self.alpn is not None:
             context.set_alpn_protocols([self.alpn])
@@ -321,7 +321,7 @@ class BridgeSection(Section):
         rules = [rule for topic in self.topics for rule in _rules(topic)]
         if self.local_state_topic is None or self.notifications == "off":
             return rules
-        # The state that either broker has of the link would arrive late at the other one, and replace the right one.
+        # Never forward the state topic: a delayed copy would overwrite the receiving broker's current state.
         return [rule.without_local(self.local_state_topic.encode()) for rule in rules]
 
     def is_scheduled(self, now: str) -> bool:
@@ -355,7 +355,7 @@ def rule_for(rules: Iterable[TopicRule], topic_name: bytes) -> TopicRule | None:
 
 
 def check_bridges(document: Document, bridges: dict[str, BridgeSection]) -> None:
-    """Add to the problems of `document` what is wrong with files, and warn of topics that may surprise."""
+    """Report the bridges' unusable TLS files to `document`, and warn of settings with surprising effects."""
     for name, section in bridges.items():
         path: KeyPath = ("bridges", name)
         if section.tls is not None:
@@ -370,24 +370,24 @@ def check_bridges(document: Document, bridges: dict[str, BridgeSection]) -> None
 
 
 def _keys_without_effect(section: BridgeSection) -> list[str]:
-    """Return the keys for outgoing messages that seem to be meant for incoming ones."""
+    """Return the configured keys that affect only outgoing messages, but seem to be meant for incoming ones."""
     directions = {rule.inbound for rule in section.rules()}
     if directions == {True}:
         given = {"start": section.start != "stored", "live_first": section.live_first, "rate_limit": section.rate_limit}
         return [key for key, is_given in given.items() if is_given]
-    # Next to outgoing topics, only this one promises something that matters for commands.
+    # In a two-way bridge, warn only of `start: latest`: the operator may expect it to skip stale incoming commands.
     return ["start"] if True in directions and section.start == "latest" and not section.clean_session else []
 
 
 def _unknown_ages(section: BridgeSection) -> Iterator[tuple[int, str]]:
-    """Yield (index of a topic, warning) for a `max_age` of incoming messages in MQTT 3.1.1, which carries no time."""
+    """Yield (topic index, warning) for each incoming `max_age` with MQTT 3.1.1, whose messages have no timestamp."""
     for number, topic in enumerate(section.topics if section.protocol != 5 else ()):
         if any(rule.inbound and rule.max_age_ms is not None for rule in _rules(topic)):
             yield number, "max_age has no effect with `direction: in` and `protocol: 3.1.1`, which tells no age"
 
 
 def _alarms(section: BridgeSection) -> Iterator[tuple[int, str]]:
-    """Yield (index of a topic, warning) for alarms that keep their name, on which a Highway takes no messages."""
+    """Yield (topic index, warning) for alarms that are forwarded without a prefix, which Highway brokers refuse."""
     for number, topic in enumerate(section.topics):
         if any(rule.rename(rule.topic_filter).startswith(ALARMS) for rule in _rules(topic)):
             what = f"a Highway refuses messages on {ALARMS.decode()}#, because only the broker itself publishes alarms"
@@ -395,7 +395,10 @@ def _alarms(section: BridgeSection) -> Iterator[tuple[int, str]]:
 
 
 def _stale_lines(section: BridgeSection) -> Iterator[tuple[int, str]]:
-    """Yield (index of a topic, warning) for lines with QoS 0, whose messages mosquitto drops during an outage."""
+    """Yield (topic index, warning) for outgoing mosquitto-style topic lines with QoS 0.
+
+    mosquitto drops such messages during an outage, whereas Highway sends them afterwards.
+    """
     for number, topic in enumerate(section.topics):
         for rule in read_topic_line(topic) if isinstance(topic, str) and section.start != "latest" else ():
             if not rule.inbound and not rule.qos and not is_reserved(rule.topic_filter):
@@ -405,7 +408,7 @@ def _stale_lines(section: BridgeSection) -> Iterator[tuple[int, str]]:
 
 
 def _echoes(section: BridgeSection) -> Iterator[tuple[int, str]]:
-    """Yield (index of a topic, warning) for topics that go both ways in MQTT 3.1.1, which has no No Local."""
+    """Yield (topic index, warning) for two-way topics that may echo, because MQTT 3.1.1 lacks the No Local option."""
     if section.protocol == 5:
         return
     rules = [(number, rule) for number, topic in enumerate(section.topics) for rule in _rules(topic)]

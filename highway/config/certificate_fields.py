@@ -1,7 +1,7 @@
-"""Reads the subject and the end of certificates (RFC 5280, 4.1), only to announce their expiry.
+"""Parses the subject and expiry date of certificates (RFC 5280, 4.1), for expiry warnings only.
 
-The ssl module shows them only for authorities or after a handshake, and the library `cryptography` would take 7 MiB of
-every gateway with TLS. No decision about trust depends on this module.
+The ssl module exposes these fields only for CAs or after a handshake, and the `cryptography` library would use 7 MiB of
+memory on every gateway with TLS. No trust decision depends on this module.
 """
 
 import base64
@@ -11,16 +11,16 @@ from contextlib import suppress
 from typing import NamedTuple
 
 _BLOCK = re.compile(rb"-----BEGIN CERTIFICATE-----([^-]*)-----END CERTIFICATE-----")
-# Tags of DER.
+# Tag bytes in the DER encoding.
 _VERSION, _UTC_TIME, _BMP_STRING = 0xA0, 0x17, 0x1E
-_LONG_LENGTH = 0x80  # the other bits are the number of the bytes of the length
+_LONG_LENGTH = 0x80  # if this bit of a DER length is set, the other bits give the number of length bytes that follow
 
 
 class Certificate(NamedTuple):
-    """What a warning says of one certificate."""
+    """The certificate fields that an expiry warning needs."""
 
-    subject: str  # its values, such as "Example Ltd, Plant CA"
-    end: float  # Unix time
+    subject: str  # the attribute values, such as "Example Ltd, Plant CA"
+    end: float  # expiry date as Unix time
 
 
 class _Element(NamedTuple):
@@ -29,7 +29,7 @@ class _Element(NamedTuple):
 
 
 def read_certificates(pem: bytes) -> tuple[Certificate, ...]:
-    """Return the certificates in the content of a file, without damaged ones."""
+    """Return the certificates in a PEM file's content, skipping damaged ones."""
     found = []
     for block in _BLOCK.findall(pem):
         with suppress(ValueError, IndexError):
@@ -40,7 +40,8 @@ def read_certificates(pem: bytes) -> tuple[Certificate, ...]:
 def _certificate(der: bytes) -> Certificate:
     whole = _elements(der)[0]
     signed_part = _elements(whole.content)[0]
-    fields = [field for field in _elements(signed_part.content) if field.tag != _VERSION]  # version 1 has none
+    # Drop the version field, which X.509 v1 omits, so that the other fields have fixed positions.
+    fields = [field for field in _elements(signed_part.content) if field.tag != _VERSION]
     _serial_number, _algorithm, _issuer, validity, subject = fields[:5]
     _begin, end = _elements(validity.content)
     attributes = [attribute for part in _elements(subject.content) for attribute in _elements(part.content)]
@@ -51,13 +52,13 @@ def _certificate(der: bytes) -> Certificate:
 
 def _seconds(time: _Element) -> float:
     text = time.content.decode()
-    if time.tag == _UTC_TIME:  # it has two digits for the years 1950 to 2049
+    if time.tag == _UTC_TIME:  # UTCTime has a two-digit year, which covers 1950 to 2049
         text = ("20" if text < "50" else "19") + text
     return dt.datetime.strptime(text, "%Y%m%d%H%M%S%z").timestamp()
 
 
 def _elements(data: bytes) -> list[_Element]:
-    """Return the elements that follow each other in `data`. Each has a tag, a length and its content."""
+    """Parse consecutive DER elements, each encoded as a tag, a length and the content."""
     found, position = [], 0
     while position < len(data):
         tag, length = data[position : position + 2]

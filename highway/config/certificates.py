@@ -1,8 +1,8 @@
 """Loads the files of `tls:`, and reports which of them can't be used, and why.
 
-The check is a handshake in memory with a client that trusts only this certificate. So OpenSSL refuses here what it
-would later refuse to each client: a certificate that isn't for servers, or a key that is too short. A certificate that
-has expired can be used: only the clients that check it fail. See `expiry`.
+The check is an in-memory handshake with a client that trusts only this certificate. It finds the errors that real
+clients would meet later, such as a certificate that isn't for servers or a key that is too short. An expired
+certificate passes, because it affects only clients that check the date; `expiry.py` warns of it.
 """
 
 import ssl
@@ -20,11 +20,11 @@ _MAX_FILE_BYTES = 64 * 1024 * 1024  # a cafile may have a self-signed certificat
 
 _NO_CHECK_TIME = 0x200000  # a flag of X509_verify_cert for which the ssl module has no name
 
-# Part of OpenSSL's reason -> error message.
+# Maps a substring of OpenSSL's error reason to our error message.
 _EXPLANATIONS = {
     "KEY_VALUES_MISMATCH": "is not the key of the certificate",
     "KEY_TYPE_MISMATCH": "is not the key of the certificate",
-    "NO_CERTIFICATE_ASSIGNED": "is not the key of the certificate",  # of another kind: RSA, where the other is EC
+    "NO_CERTIFICATE_ASSIGNED": "is not the key of the certificate",  # for example, an RSA key for an EC certificate
     "CA_KEY_TOO_SMALL": "has an issuer whose key is too short for TLS; `ciphers: DEFAULT:@SECLEVEL=1` accepts 1,024 bits",
     "EE_KEY_TOO_SMALL": "holds a key that is too short for TLS; make one of 256 bits (EC) or 2048 (RSA)",
     "DH_KEY_TOO_SMALL": "holds a key that is too short for TLS; make one of 256 bits (EC) or 2048 (RSA)",
@@ -81,7 +81,7 @@ def certificate_end(tls: TlsSection) -> float:
 
 
 def _check_ciphers(server: ssl.SSLContext, certfile: str) -> None:
-    """Raise CertificateError if no client could use TLS 1.2, which the later checks of client certificates need too."""
+    """Raise CertificateError if no cipher works with TLS 1.2, which rechecking client certificates also needs."""
     try:
         _shake_hands(server, probing_context(only_tls_1_2=True))
     except ssl.SSLError as error:
@@ -102,7 +102,7 @@ def _certificate_context(tls: TlsSection) -> ssl.SSLContext:
     context = server_context(tls.ciphers)
 
     def no_password() -> str:
-        # Otherwise OpenSSL would ask on the terminal, which a service doesn't have.
+        # Without this callback, OpenSSL would prompt for the passphrase on a terminal, which a service doesn't have.
         raise CertificateError(key_name, f"the key in {key_file} is encrypted; keep it without a password, mode 0600")
 
     try:
@@ -114,13 +114,14 @@ def _certificate_context(tls: TlsSection) -> ssl.SSLContext:
     if tls.chainfile is not None:
         if tls.cafile is not None:
             raise CertificateError("chainfile", "can't be used with cafile; append its certificates to certfile")
-        # OpenSSL completes a chain from the authorities that it trusts. They sign no clients, because none is asked.
+        # OpenSSL completes the server's chain from its trusted CAs. Trusting these CAs admits no clients, because a
+        # listener without `cafile` doesn't request client certificates.
         _trust(context, "chainfile", tls.chainfile)
     return context
 
 
 def _is_readable(certfile: str) -> bool:
-    """Return whether the certificates in a file are readable, because OpenSSL doesn't say which file has the error."""
+    """Return whether `certfile` parses on its own. OpenSSL's errors don't say if the certificate or key is bad."""
     try:
         server_context().load_verify_locations(certfile)
     except ssl.SSLError:
@@ -134,7 +135,7 @@ def _explain(error: ssl.SSLError) -> str:
 
 
 def _load_authorities(context: ssl.SSLContext, tls: TlsSection) -> None:
-    """Accept client certificates that an authority in `cafile` has signed."""
+    """Make `context` accept client certificates signed by a CA in `cafile`."""
     if tls.cafile is None:
         needs = {
             "require_certificate": tls.require_certificate,
@@ -161,10 +162,10 @@ def _trust(context: ssl.SSLContext, key: str, path: str) -> None:
 
 
 def _load_revocations(context: ssl.SSLContext, crlfile: str) -> None:
-    """Refuse client certificates that their authority has revoked."""
-    from highway.config.revocation import read_lists  # noqa: PLC0415  see there
+    """Make `context` refuse the client certificates that `crlfile` revokes."""
+    from highway.config.revocation import read_lists  # noqa: PLC0415  its library uses much memory
 
-    read_lists(crlfile)  # explains what is wrong with the file
+    read_lists(crlfile)  # raises clearer errors for a bad file than OpenSSL does
     try:
         context.load_verify_locations(crlfile)
     except ssl.SSLError as error:

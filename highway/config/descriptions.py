@@ -1,4 +1,4 @@
-"""The keys of a topic entry that say what its topics send."""
+"""The topic entry keys that describe payloads: fields, timestamps and lists of readings."""
 
 import re
 from contextlib import suppress
@@ -17,8 +17,8 @@ from highway.readings.decoding import COMMIT_TIME, FIELD_PATTERN
 from highway.readings.times import ISO_8601, UNITS_PER_S, zone_named
 from highway.readings.values import to_number
 
-NAME = "[A-Za-z_][A-Za-z0-9_]{0,62}"  # of a column; PostgreSQL cuts off longer ones
-# Columns of a table in PostgreSQL that identify the message. `offset` would need quotes in each query.
+NAME = "[A-Za-z_][A-Za-z0-9_]{0,62}"  # a valid column name; PostgreSQL truncates names after 63 characters
+# The PostgreSQL columns that identify a message. A column named `offset` would need quotes, as it is an SQL keyword.
 LOG_COLUMNS = ("log", "log_offset")
 _TAKEN_NAMES = {*RESERVED_NAMES, *LOG_COLUMNS, "commit_time"}
 _EXAMPLE_TIME = datetime(2031, 11, 23, 17, tzinfo=UTC)
@@ -26,7 +26,7 @@ _JSON_PATH = re.compile(r"^\$\.|\[\d+\]")
 
 PayloadField = Annotated[
     str,
-    BeforeValidator(lambda value: str(value) if type(value) is int else value),  # an index of a list
+    BeforeValidator(lambda value: str(value) if type(value) is int else value),  # YAML reads a list index as an int
     matching(FIELD_PATTERN, "is not a field: write speed_kmh, gps.lat or axles.0"),
 ]
 ValueType: TypeAlias = Literal["float", "integer", "boolean", "text"]
@@ -36,7 +36,7 @@ _PATH_LIST = TypeAdapter(list[PayloadField])
 
 
 def _check_paths(written: object, _union: object) -> str | list[str]:
-    """Validate only the form that was written. The validator of a union reports an error for each of its forms."""
+    """Validate one path or a list of paths. pydantic's union validator would report an error for both forms."""
     if not isinstance(written, list | tuple):
         return _ONE_PATH.validate_python(written)
     if not 1 <= len(written) <= _MAX_PATHS:
@@ -122,18 +122,18 @@ class FieldSection(Section):
 
     @property
     def kind(self) -> str:
-        """The type after `scale`, which may give an integer a fraction."""
+        """The field's type after scaling: an integer with a fractional `scale` becomes a float."""
         has_fraction = self.scale is not None and self.scale % 1 != 0
         return "float" if self.type == "integer" and has_fraction else self.type
 
     def described(self, name: str) -> DescribedField:
-        """Return the keys as the readers of payloads take them."""
+        """Return this field's settings in the form that payload decoders use."""
         valid = None if self.valid is None else (self.valid[0], self.valid[1])
         return DescribedField(name, as_paths(self.path or name), self.kind, self.unit, self.scale, valid)
 
 
 def _allow_names_alone(schema: dict[str, Any]) -> None:
-    """Allow a list of names, and a name without a value, in the JSON schema; `spelling` rewrites both."""
+    """Let the JSON schema accept `fields: [temp]` and a bare `temp:`. `spelling.py` expands both short forms."""
     by_name = {key: schema.pop(key) for key in ("additionalProperties", "type")}
     by_name["additionalProperties"] = {"anyOf": [by_name["additionalProperties"], {"type": "null"}]}
     schema["anyOf"] = [by_name, {"type": "array", "items": {"type": ["string", "object"]}}]
@@ -172,7 +172,7 @@ class DescriptionKeys(Section):
         return {name: field.alarm for name, field in (self.fields or {}).items() if field.alarm is not None}
 
     def description(self) -> Description:
-        """Return the keys as the readers of payloads take them."""
+        """Return this entry's payload description in the form that payload decoders use."""
         fields = tuple(field.described(name) for name, field in (self.fields or {}).items())
         time_keys = self.time_field, self.time_format, self.time_zone
         if self.readings == SENML:
@@ -210,7 +210,7 @@ def check_description(document: Document, path: KeyPath, entry: DescriptionKeys)
 
 
 def _warn_of_idle_keys(document: Document, path: KeyPath, field: FieldSection) -> None:
-    """Warn of the keys of an alarm that can never raise it."""
+    """Warn of alarm conditions that no value in the field's `valid` range can meet."""
     alarm = field.alarm
     if alarm is None:
         return

@@ -1,7 +1,7 @@
-"""Finds what expires in the TLS files of a configuration: certificates, authorities and revocation lists.
+"""Finds the expiry dates of the configured certificates, CAs and certificate revocation lists (CRLs).
 
-Nothing that has expired keeps a broker from starting or reloading: only the connections that depend on it fail. So the
-warnings of the configuration, the list of problems and the metrics announce it, all from here.
+An expired file doesn't prevent a start or reload: only the connections that depend on it fail. Configuration warnings,
+health problems and metrics all use this module to report expiry.
 """
 
 import time
@@ -21,24 +21,25 @@ from highway.errors import CertificateError
 from highway.log_lines import counted, rfc3339
 
 _DAY_S = 86_400
-# Enough to renew a certificate by hand. Automatic renewal happens earlier (Let's Encrypt: 30 days).
+# Two weeks' notice is enough for a manual renewal. Automatic renewal happens earlier (Let's Encrypt: 30 days).
 _WARNING_S = 14 * _DAY_S
-_LEAST_WARNING_S = 3 * _DAY_S  # for revocation lists, which many authorities issue for a week
-# A file with more is a collection of public authorities. One of them is always about to expire, and hardly the used one.
+_LEAST_WARNING_S = 3 * _DAY_S  # minimum notice for a revocation list, which is often valid for only a week
+# A file with more CAs than this counts as a public CA bundle and gets no expiry warnings. Some CA in a bundle is always
+# about to expire, and it is rarely the one in use.
 _MAX_OWN_AUTHORITIES = 20
-_MAX_NAMED = 3  # of one file: a cafile may have a self-signed certificate of each device
+_MAX_NAMED = 3  # maximum warnings per file, because a cafile may have a self-signed certificate for each device
 _MAX_FILE_BYTES = 64 * 1024 * 1024
 
 
 class Expiry(NamedTuple):
-    """One certificate or revocation list."""
+    """The expiry date of one certificate or revocation list."""
 
     what: str  # such as "the authority 'Plant CA'"
     end: float  # Unix time
     warning_s: float = _WARNING_S
 
     def describe(self, now: float, owner: str = "") -> str:
-        """Return a sentence. `owner` follows `what`, such as " of listener secure"."""
+        """Return the expiry warning. `owner`, such as " of listener secure", is inserted after the item's name."""
         day = rfc3339(int(self.end) * 1000).partition("T")[0]
         if self.end < now:
             return f"{self.what}{owner} has expired on {day}; renew it"
@@ -46,25 +47,25 @@ class Expiry(NamedTuple):
 
 
 class ExpiringFile(NamedTuple):
-    """The file that one key names."""
+    """The expiry dates in one TLS file, and the configuration key that names the file."""
 
     key: KeyPath
     expiries: tuple[Expiry, ...]
 
     @property
     def owner(self) -> str:
-        """Such as "bridge central"."""
+        """The component that uses the file, such as "bridge central"."""
         section, name = self.key[:2]
         return "the storage" if section == "storage" else f"{str(section).removesuffix('s')} {name}"
 
     def due(self, now: float) -> list[Expiry]:
-        """Return what to announce. What has expired long ago doesn't hide what expires next."""
+        """Return up to `_MAX_NAMED` items to warn of: first those about to expire, then the most recently expired."""
         found = [expiry for expiry in self.expiries if expiry.end < now + expiry.warning_s]
         return sorted(found, key=lambda expiry: (expiry.end < now, abs(expiry.end - now)))[:_MAX_NAMED]
 
 
 def warn_of_expiry(document: Document, model: ConfigFile) -> None:
-    """Warn of all that has expired in the files of a valid configuration, or soon will."""
+    """Warn of certificates and revocation lists that have expired or will expire soon."""
     now, files = time.time(), list(files_of_clients(model))
     for name, listener in model.listeners.items():
         files += [] if listener.tls is None else files_of_listener(name, listener.tls)
@@ -74,7 +75,7 @@ def warn_of_expiry(document: Document, model: ConfigFile) -> None:
 
 
 def files_of_listener(name: str, tls: TlsSection) -> list[ExpiringFile]:
-    """Read the files of a listener."""
+    """Return the expiry dates in a listener's TLS files."""
     files = {
         "certfile": _chain(tls.certfile),
         "chainfile": _own_authorities(tls.chainfile),
@@ -85,7 +86,7 @@ def files_of_listener(name: str, tls: TlsSection) -> list[ExpiringFile]:
 
 
 def files_of_clients(model: ConfigFile) -> Iterator[ExpiringFile]:
-    """Yield the files of bridges, sinks and the storage as they are now, because each connect reads them again."""
+    """Yield the expiry dates in the TLS files of bridges, sinks and storage, which are reread on each connection."""
     named: list[tuple[KeyPath, str | None, str | None]] = [(("storage",), model.storage.cafile, model.storage.certfile)]
     for name, bridge in model.bridges.items():
         if bridge.tls is not None:
@@ -113,17 +114,17 @@ def _authorities(certificates: Iterable[Certificate]) -> tuple[Expiry, ...]:
 
 
 def _latest(expiries: Iterable[Expiry]) -> tuple[Expiry, ...]:
-    """Leave out what was renewed: the old version often stays in the file."""
+    """Keep only the latest expiry per name, because the old certificate often stays in the file after a renewal."""
     return tuple({expiry.what: expiry for expiry in sorted(expiries, key=lambda expiry: expiry.end)}.values())
 
 
 def _revocation_lists(crlfile: str | None) -> tuple[Expiry, ...]:
     if crlfile is None:
         return ()
-    from highway.config.revocation import period, read_lists  # noqa: PLC0415  see there
+    from highway.config.revocation import period, read_lists  # noqa: PLC0415  its library uses much memory
 
     found = []
-    with suppress(CertificateError):  # the check of the listener reports it
+    with suppress(CertificateError):  # `check_listeners` reports an unusable file
         for one in read_lists(crlfile):
             begin, end = period(one)
             if end is not None:
@@ -133,7 +134,7 @@ def _revocation_lists(crlfile: str | None) -> tuple[Expiry, ...]:
 
 
 def _certificates(path: str | None) -> tuple[Certificate, ...]:
-    """Return the certificates in a file; none if it can't be read, which its user reports."""
+    """Return the certificates in a file, or () if it is unreadable. The code that loads it for TLS reports that."""
     if path is None:
         return ()
     try:
@@ -143,6 +144,6 @@ def _certificates(path: str | None) -> tuple[Certificate, ...]:
         return ()
 
 
-@lru_cache(maxsize=256)  # the dashboard asks every few seconds
+@lru_cache(maxsize=256)  # the dashboard polls the expiry dates every few seconds
 def _read(path: str, _version: object) -> tuple[Certificate, ...]:
     return read_certificates(read_bytes(Path(path), _MAX_FILE_BYTES))

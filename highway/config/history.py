@@ -12,14 +12,14 @@ from highway.config.yaml_loader import Document
 from highway.storage.settings import DAY_MS, KIB, MIB, LogSettings
 
 DEFAULT_HISTORY_BYTES = 10 * 1024 * MIB
-FRAME_BYTES = 16 * KIB  # a chart reads whole frames, and needs one block of each
+FRAME_BYTES = 16 * KIB  # kept small, because a chart must read a whole frame to get the one block that it needs
 _SEGMENT_AGE_MS = 30 * DAY_MS  # with daily segments, reading a year takes four times as long
 _SEGMENT_BYTES = 64 * MIB
-_SEGMENTS_IN_LIMIT = 8  # so that the size limit takes a small part at a time
+_SEGMENTS_IN_LIMIT = 8  # segments are at most 1/8 of `history_bytes`, so that retention deletes little at a time
 
 
 class HistoryLimits(NamedTuple):
-    """The values of `history` and `history_bytes`. None is no limit, as for a history whose entry is gone."""
+    """The values of `history` and `history_bytes`. None means unlimited, as after the topic entry is removed."""
 
     age_ms: int | None = None
     size_bytes: int | None = None
@@ -66,12 +66,12 @@ def _written(limit: int | None, render: Callable[[int], str]) -> str:
 
 
 def history_limits(logs: Iterable[LogSettings]) -> dict[str, HistoryLimits]:
-    """Return the limits of the histories among some logs, by log of messages."""
+    """Return the limits of each history log in `logs`, keyed by the name of its message log."""
     return {message_log_of(log.name): HistoryLimits.of(log) for log in logs if is_history_log(log.name)}
 
 
 def history_settings(entry: TopicSection) -> LogSettings:
-    """Return the settings of the history log of a complete entry that has the key."""
+    """Return the history log's settings for a topic entry that has `history` and has its defaults filled in."""
     log = LogSettings(
         history_log_of(entry.log),
         segment_age_ms=_SEGMENT_AGE_MS,

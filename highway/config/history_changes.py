@@ -1,7 +1,7 @@
 """Compares what two configurations do with histories, for `config diff`, a reload and a start.
 
-A start has no old settings, only what the stored state remembers of them. So both sides are reduced to `HistoryRules`.
-The comparison only warns: `plan.py` decides what a reload refuses, and `server/history_holds.py` what is postponed.
+At startup, the old settings are known only from the stored state, so both sides are reduced to `HistoryRules`. This
+module only warns: `plan.py` decides what a reload refuses, and `server/history_holds.py` postpones deletions.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -19,10 +19,10 @@ from highway.matching import DOLLAR_TOPICS
 
 
 class HistoryRules(NamedTuple):
-    """The settings that decide which readings the histories get, and for how long. Keys are logs of messages."""
+    """The settings that decide which readings each history keeps, and for how long. Keys are message log names."""
 
     routes: Sequence[Route]
-    limits: Mapping[str, HistoryLimits]  # of the entries with `history`
+    limits: Mapping[str, HistoryLimits]  # contains only the logs whose topic entry has `history`
     descriptions: Mapping[str, Description]
     max_bytes: int | None
 
@@ -39,13 +39,16 @@ class HistoryRules(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class StoredHistories:
-    """What the comparison needs to know of the stored data."""
+    """The facts about stored data that `history_warnings` needs."""
 
-    logs: Collection[str]  # those that aren't empty, of messages and of histories
-    routes: Sequence[Sequence[Route]] = ()  # of each earlier configuration, the oldest first
-    descriptions: Mapping[str, Description] = field(default_factory=dict)  # including logs whose entry is gone
-    cut_percents: Mapping[str, int] = field(default_factory=dict)  # what a new `max_bytes` deletes of each history
-    trimmed_percents: Mapping[str, int] = field(default_factory=dict)  # what its own new limits delete at once
+    logs: Collection[str]  # names of the non-empty message logs and history logs
+    routes: Sequence[Sequence[Route]] = ()  # the routes of each earlier configuration, oldest first
+    # The last payload description of each log, even if its topic entry was removed.
+    descriptions: Mapping[str, Description] = field(default_factory=dict)
+    # The percentage of each history that the new `storage.max_bytes` would delete.
+    cut_percents: Mapping[str, int] = field(default_factory=dict)
+    # The percentage of each history that its new `history` or `history_bytes` would delete immediately.
+    trimmed_percents: Mapping[str, int] = field(default_factory=dict)
     space_warnings: Sequence[str] = ()  # how a lack of disk space changes what a new `max_bytes` deletes
 
 
@@ -55,7 +58,10 @@ def routes_of(settings: Settings) -> list[Route]:
 
 
 def history_warnings(old: HistoryRules, new: HistoryRules, stored: StoredHistories | None) -> list[str]:
-    """Return a warning for each edit that costs readings or changes them. Without `stored`, every log may have some."""
+    """Return a warning for each edit that loses or changes readings.
+
+    If `stored` is None, every log of the old configuration is assumed to contain messages.
+    """
     comparison = _Comparison(old, new, stored or StoredHistories(old.descriptions))
     warnings = [
         *comparison.ended_histories(),
@@ -75,20 +81,20 @@ class _Comparison:
         self._moves = self._moves_since(old.routes)
 
     def _moves_since(self, routes: Sequence[Route]) -> list[Move]:
-        """Return the moves out of logs that have a history."""
+        """Return the topics that leave a log with a history when the new routes replace `routes`."""
         logs = {route.log for route in routes if route.log in self._old.limits or self._has_readings(route.log)}
         moves = moved_topics(routes, self._new.routes) if logs else ()
         return [move for move in moves if move.old_log in logs and move.topics.encode() != DOLLAR_TOPICS]
 
     def _has_readings(self, log: str) -> bool:
-        """Return whether the history of a log has readings, or is about to get those of stored messages."""
+        """Return whether a log's history has readings, or will soon be filled from the log's stored messages."""
         return history_log_of(log) in self._stored.logs or (log in self._old.limits and log in self._stored.logs)
 
     def _last_description(self, log: str) -> Description:
         return self._old.descriptions.get(log, self._stored.descriptions.get(log, UNDESCRIBED))
 
     def ended_histories(self) -> Iterator[str]:
-        """Yield the warnings of topics whose new readings get no history."""
+        """Yield a warning for topics whose new readings will no longer be added to a history."""
         old, new = self._old, self._new
         accepted = Coverage()
         for route in new.routes if old.limits else ():
@@ -109,7 +115,7 @@ class _Comparison:
                 )
 
     def readings_left_behind(self) -> Iterator[str]:
-        """Yield the warnings of topics that get their first history, which lacks their messages in another log."""
+        """Yield a warning for topics whose new history omits the earlier messages that they have in another log."""
         old, new = self._old, self._new
         moves = list(moved_topics(old.routes, new.routes)) if new.limits else []
         # The topics may have moved in an earlier edit than the one that adds `history`.
@@ -126,7 +132,7 @@ class _Comparison:
                 )
 
     def lower_limits(self) -> Iterator[str]:
-        """Yield the warnings of readings that are deleted sooner, even if none is due yet."""
+        """Yield a warning for each lowered history limit, even if it deletes no readings yet."""
         old, new = self._old, self._new
         for log, limits in new.limits.items():
             step = limits.lowered_from(old.limits.get(log, HistoryLimits()))
@@ -134,7 +140,7 @@ class _Comparison:
                 yield f"topics.{log}: readings will be deleted sooner ({step})"
         for topics, old_log, new_log in self._moves:
             before, after = old.limits.get(old_log), new.limits.get(new_log)
-            # The size limit of another log is for another number of sensors, so only the ages compare.
+            # Compare only the age limits. The two logs have different sensors, so their sizes aren't comparable.
             if before and after and (step := HistoryLimits(after.age_ms).lowered_from(before)):
                 yield f"topics.{new_log}: {topics} gets a shorter history than in log {old_log} ({step})"
         for log, percent in self._stored.cut_percents.items():
@@ -146,7 +152,7 @@ class _Comparison:
             yield f"storage.max_bytes: {warning}"
 
     def unapplied_fields(self) -> Iterator[str]:
-        """Yield the warnings of `fields` that a topic gets, while its history in another log is read with other ones."""
+        """Yield a warning for moved topics whose new `fields` don't apply to their history in the former log."""
         old, new = self._old, self._new
         moves = list(self._moves)
         edited = {log for log, one in new.descriptions.items() if one.fields != old.description_of(log).fields}
@@ -161,7 +167,7 @@ class _Comparison:
                 )
 
     def changed_timestamps(self) -> Iterator[str]:
-        """Yield the warnings of readings that are dated again, which needs their messages."""
+        """Yield a warning for each log whose new time keys may change the timestamps of stored readings."""
         for log, after in self._new.descriptions.items():
             before = self._last_description(log)
             if log not in self._stored.logs or before.time_keys == after.time_keys:

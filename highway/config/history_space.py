@@ -7,7 +7,10 @@ from highway.storage.log.size_limit import spared_history_bytes
 
 
 def free_history_bytes(history: LogSettings, sizes: Mapping[str, int], max_bytes: int | None) -> int | None:
-    """Return the growth above which a limit may delete readings; None without a limit. `sizes` has all history logs."""
+    """Return how many bytes a history can grow before a size limit may delete readings; None without a limit.
+
+    `sizes` maps the name of every history log to its size in bytes.
+    """
     free = []
     if history.retention_bytes is not None:
         free.append(history.retention_bytes - sizes[history.name])

@@ -35,12 +35,12 @@ LAST_GOOD = "last-good.yaml"
 LOCAL_FILE = Path("highway.yaml")
 
 _MAX_BYTES = 64 * 1024 * 1024
-# A file that is missing or damaged says nothing about the last run.
+# The errors that reading a missing or damaged file can raise. The last run then counts as unknown.
 _UNREADABLE = (TextFileError, ValueError, LookupError, TypeError, AttributeError)
 
 
 class Kept(NamedTuple):
-    """How much a log keeps. The default is everything, as in a log without a topic entry."""
+    """A log's retention settings. The defaults keep everything, as for a log without a topic entry."""
 
     retention_ms: int | None = None
     retention_bytes: int | None = None
@@ -53,17 +53,17 @@ class LastRun:
 
     logs: dict[str, Kept]
     max_bytes: int | None = None
-    file: Path | None = None  # None: built-in, or unknown if there is an outline
-    outline: dict[str, Any] | None = None  # of a run of an earlier release: see `upgrades.py`
+    file: Path | None = None  # None means the built-in configuration or, if `outline` is set, an unknown file
+    outline: dict[str, Any] | None = None  # identifies the settings if an old release ran last; see `upgrades.py`
 
     @classmethod
     def of(cls, settings: Settings) -> "LastRun":
-        """Return what to remember of some settings, apart from their file."""
+        """Return the retention limits of `settings`, leaving `file` unset."""
         logs = {log.name: Kept(log.retention_ms, log.retention_bytes, log.cleanup) for log in settings.logs}
         return cls(logs, settings.storage.max_bytes)
 
     def history_limits(self) -> dict[str, HistoryLimits]:
-        """Return the configured limits of the histories, by log of messages."""
+        """Return the configured history limits, keyed by message log name."""
         return {
             message_log_of(name): HistoryLimits(kept.retention_ms, kept.retention_bytes)
             for name, kept in self.logs.items()
@@ -72,8 +72,9 @@ class LastRun:
 
 
 def record_run(settings: Settings, source: Source) -> None:
-    """Store that these settings are in force. An error of the disk is only logged."""
-    # The keys of a program have no file. Its copy stands for one, so that the built-in retention never replaces them.
+    """Write the settings now in force to the LAST_RUN file. Disk errors are logged, not raised."""
+    # A program that embeds the broker may pass values instead of a file. Record last-good.yaml as their file, so that a
+    # later start doesn't fall back to the built-in retention.
     path = source.path if source.values is None else settings.data_dir / LAST_GOOD
     content = {
         "file": None if path is None else str(path.absolute()),
@@ -84,7 +85,7 @@ def record_run(settings: Settings, source: Source) -> None:
 
 
 def write_if_changed(path: Path, data: bytes) -> None:
-    """Replace a file atomically if it differs. An error of the disk is only logged."""
+    """Replace a file atomically if its content differs from `data`. Disk errors are logged, not raised."""
     try:
         if not path.exists() or path.read_bytes() != data:
             replace_file(DISK, path, data)
@@ -93,7 +94,7 @@ def write_if_changed(path: Path, data: bytes) -> None:
 
 
 def copy_last_run(source: Path, target: Path) -> None:
-    """Give a backup or a restored directory what its source remembers. Raises OSError."""
+    """Copy the record of the last run between data directories, for a backup or restore. Raises OSError."""
     if (source / LAST_RUN).exists():
         replace_file(DISK, target / LAST_RUN, (source / LAST_RUN).read_bytes())
     elif (last := read_last_run(source)) is not None:
@@ -117,7 +118,7 @@ def _decode(content: dict[str, Any]) -> LastRun:
 
 
 def descriptions_of(data_dir: Path, state: KeyValues) -> dict[str, Description]:
-    """Return the description that each log last ran with. `state` is that of the directory, or of a node's cluster."""
+    """Return each log's last payload description. `state` is the stored state of the directory or its cluster."""
     return _descriptions_in_file(data_dir) | read_descriptions(state)
 
 
@@ -130,14 +131,18 @@ def _descriptions_in_file(data_dir: Path) -> dict[str, Description]:
 
 
 def descriptions_after(earlier: dict[str, Description], settings: Settings) -> dict[str, Description]:
-    """Return the description of each log. A log whose entry is gone still has its readings, so it keeps its own."""
+    """Return each log's payload description once `settings` apply.
+
+    A log whose topic entry was removed keeps its `earlier` description, because its readings are still stored.
+    """
     return earlier | {entry.log: settings.broker.description_of(entry.log) for entry in settings.file.topics}
 
 
 def data_dir_in_use(source: Source) -> Path:
     """Return the data directory that a command uses. Raises ConfigError.
 
-    Without a file, it is the usual one. If that doesn't exist, it is the one that last ran with ./highway.yaml.
+    If no configuration file is named and the data directory doesn't exist, use the directory named in ./highway.yaml,
+    provided that it last ran with that file.
     """
     data_dir = find_data_dir(source)
     if source.path is not None or data_dir.exists() or not LOCAL_FILE.is_file():
@@ -147,14 +152,15 @@ def data_dir_in_use(source: Source) -> Path:
 
 
 def find_source(source: Source) -> Source:
-    """Return the configuration to start a broker with: the file of `source`, or else as `choose_source` says."""
+    """Return the configuration to start a broker with: `source` if it names a file, else see `choose_source`."""
     return source if source.path is not None else choose_source(source, data_dir_in_use(source))
 
 
 def source_in_use(source: Source) -> Source:
-    """Return the configuration for a command that starts no broker: like `find_source`, but the file may have any name.
+    """Return the configuration for a command that doesn't start a broker.
 
-    The file must still name the data directory. Otherwise that is a copy, and the file belongs to the original.
+    Unlike `find_source`, this uses the file that the data directory last ran with, wherever that file is. The file must
+    still name this directory; otherwise the directory is a copy, and the file belongs to the original.
     """
     if source.path is not None:
         return source
@@ -202,7 +208,7 @@ def choose_source(source: Source, data_dir: Path) -> Source:
         if (data_dir / LAST_GOOD).exists():
             remedy += f", and {copy} has the last settings"
     elif _is_local(last.file):
-        # Relative paths and conf.d begin at the folder that was named, also if the file is a link.
+        # If the two files are linked across folders, keep the recorded path: conf.d and relative paths depend on it.
         return local if last.file.parent.samefile(".") else replace(source, path=last.file)
     else:
         file, remedy = str(last.file), f"run: highway serve -c {shlex.quote(str(last.file))}"

@@ -1,4 +1,4 @@
-"""Check the listeners: two on one address, wrong certificates, open access from the network."""
+"""Check the listeners for duplicate addresses, unusable certificates and unauthenticated network access."""
 
 import re
 import time
@@ -64,7 +64,7 @@ def _refuse_open_listener(document: Document, path: KeyPath, listener: ListenerS
 
 
 def _check_logins(document: Document, path: KeyPath, listener: ListenerSection) -> None:
-    """Check that the ways to log in at a listener fit together."""
+    """Warn if a listener admits no client, or accepts a certificate alone although passwords are configured."""
     own, tls = listener.auth, listener.tls
     has_passwords = any(document.node_at((*section, "auth", "password_file")) for section in ((), path))
     if tls is not None and tls.require_certificate and has_passwords and tls.login is None:
@@ -88,7 +88,7 @@ def _valid(section: type[S], value: object, document: Document) -> S | None:
 
 
 def _check_http(document: Document, seen: dict[tuple[str, int], KeyPath]) -> None:
-    """Check the address of the HTTP API; `seen` has those of the listeners."""
+    """Check the HTTP API's tokens and address. `seen` contains the addresses of the MQTT listeners."""
     http = _valid(HttpSection, document.tree.get("http"), document)
     if http is None:
         return
@@ -113,7 +113,7 @@ def _check_http(document: Document, seen: dict[tuple[str, int], KeyPath]) -> Non
 def _check_address(
     document: Document, path: KeyPath, host: str, port: int, seen: dict[tuple[str, int], KeyPath]
 ) -> None:
-    """Add a problem if another listener uses the same address. The system finds other conflicts at the start."""
+    """Report an address that is already in `seen`. Other conflicts show up when the sockets are bound."""
     if port and (host, port) in seen:
         first = document.key_mark_of(seen[host, port])
         text = f"{host} port {port} is already taken by the listener at {first}"
@@ -130,19 +130,19 @@ def _check_tls(document: Document, path: KeyPath, tls: TlsSection, *, refuses_ex
     if faults:
         return
     if tls.crlfile is not None and tls.cafile is not None:
-        from highway.config.revocation import revocation_warnings  # noqa: PLC0415  see there
+        from highway.config.revocation import revocation_warnings  # noqa: PLC0415  its library uses much memory
 
         for warning in revocation_warnings(tls.crlfile, tls.cafile):
             document.warn((*path, "crlfile"), warning)
     key, file = ("keyfile", tls.keyfile) if tls.keyfile is not None else ("certfile", tls.certfile)
-    if fault_of_key := secret_file_fault(Path(file)):  # no error, because tools that make keys leave them so
+    if fault_of_key := secret_file_fault(Path(file)):  # only a warning, because tools often create world-readable keys
         document.warn((*path, key), f"{file} holds a private key: {fault_of_key}")
     if not end:
         document.warn((*path, "certfile"), "the certificate is not valid yet: is the clock right?")
 
 
 def _check_auth(document: Document, listeners: dict[str, Any]) -> bool:
-    """Return whether anonymous clients may connect. If `auth` is there but doesn't say so, they may not."""
+    """Return whether anonymous clients may connect, and report an `auth` section that admits no client at all."""
     if "auth" not in document.tree:
         return True
     section = document.tree["auth"]

@@ -15,12 +15,12 @@ from highway.config.schema import check_acl_filter
 from highway.config.sections import valid_filter
 from highway.config.text_files import numbered_lines
 
-Rule: TypeAlias = dict[str, Any]  # as in `auth: acl:`
+Rule: TypeAlias = dict[str, Any]  # one item of the `auth.acl` list
 
-# The keys of `auth:` with which the rules work as in mosquitto.
+# The `auth` settings that make the converted rules behave as they do in mosquitto.
 MOSQUITTO_OPTIONS = {"acl_wide_subscriptions": "filter", "acl_denied_will": "drop"}
 
-# Highway's other rights, replay and fetch, are not granted.
+# Maps mosquitto's access types to Highway's permissions. No type grants replay or fetch.
 _RIGHTS = {
     "read": ("subscribe",),
     "write": ("publish",),
@@ -38,7 +38,7 @@ class ConvertedAcl:
 
     rules: list[Rule] = field(default_factory=list)
     notes: list[tuple[int, str]] = field(default_factory=list)  # where the rules allow less than mosquitto
-    errors: list[tuple[int, str]] = field(default_factory=list)  # with errors, there are no rules
+    errors: list[tuple[int, str]] = field(default_factory=list)  # if there are errors, `rules` is empty
 
 
 def convert_acl(
@@ -46,14 +46,14 @@ def convert_acl(
 ) -> ConvertedAcl:
     """Return the rules for the text of an ACL file, for one `listener` or for all.
 
-    `users` are the names in the password file, if they are known. With `names_are_levels`, %c and %u stand for names only
-    as a whole level, as since mosquitto 2.1.
+    `users` are the names in the password file, if known. With `names_are_levels`, %c and %u are placeholders only if
+    they fill a whole topic level, as in mosquitto 2.1 and later.
     """
     result = ConvertedAcl()
     topics: list[Rule] = []
     patterns: list[Rule] = []
     names = set(users)
-    clients: Rule = {"anonymous": True}  # to which `topic` lines apply
+    clients: Rule = {"anonymous": True}  # the clients that the following `topic` lines apply to
     for number, line in numbered_lines(text):
         content = line.strip(_BLANKS)
         if not content or content.startswith("#"):
@@ -114,7 +114,7 @@ def _rule_of(words: str, *, is_pattern: bool, names_are_levels: bool) -> tuple[R
     rule: Rule = {"deny" if denies else "allow": list(_RIGHTS[access]), "topic": topic}
     is_within_level = any(level not in ("%c", "%u") for level in _LEVEL_WITH_NAME.findall(topic))
     if (not is_pattern and _LEVEL_WITH_NAME.search(topic)) or (names_are_levels and is_within_level):
-        # For mosquitto these are ordinary characters here, which no rule can express.
+        # mosquitto treats %c and %u literally here, but a Highway rule would always substitute them.
         why = f"{topic!r}: %c and %u stand for names only {'as a whole level' if is_pattern else 'in a `pattern`'}"
         if not denies:
             return None, f"{why}; the line is left out"
@@ -130,7 +130,7 @@ def _denials_first(rules: list[Rule]) -> list[Rule]:
 
 
 def _without_patterns(names: set[str], patterns: list[Rule]) -> list[Rule]:
-    """Return rules that take all patterns from users with a wildcard in their name, as mosquitto does."""
+    """Return rules that deny the `pattern` topics to users with `+` or `#` in their name, as mosquitto does."""
     allowed = dict.fromkeys(rule["topic"] for rule in patterns if "allow" in rule and "%u" not in rule["topic"])
     users = sorted(name for name in names if "+" in name or "#" in name)
     return [{"deny": list(_RIGHTS["deny"]), "topic": topic, "user": user} for user in users for topic in allowed]

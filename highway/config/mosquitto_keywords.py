@@ -19,13 +19,13 @@ SYNONYMS = {
     "username": "remote_username",
 }
 
-# They apply to the whole broker, or with `per_listener_settings` to a listener.
+# These keywords apply to the whole broker, or to one listener if `per_listener_settings` is on.
 OF_ACCESS = _words("acl_file allow_anonymous password_file")
 OF_LISTENER = _words("""
     cafile capath certfile ciphers crlfile keyfile listener_allow_anonymous max_connections protocol require_certificate
     socket_domain tls_version use_identity_as_username use_subject_as_username use_username_as_clientid websockets_origin
 """)
-# And all that begin with `bridge_`.
+# The bridge keywords, apart from those that begin with `bridge_`.
 OF_BRIDGE = _words("""
     address cleansession idle_timeout keepalive_interval local_cleansession local_clientid local_password local_username
     notification_topic notifications notifications_local_only remote_clientid remote_password remote_username
@@ -42,10 +42,10 @@ SINCE_2_1 = _words("""
     global_max_connections global_plugin listener_allow_anonymous listener_auto_id_prefix packet_buffer_size plugin_load
 """)
 REPEATABLE = _words("topic websockets_origin")
-# mosquitto refuses a second one. To use only the last one could drop a restriction.
+# mosquitto refuses a repetition of these keywords. Using only the last value could drop a restriction.
 ONLY_ONCE = _words("acl_file password_file cafile capath crlfile address")
 
-# Without these, clients could do what mosquitto didn't let them. Keyword -> what to do.
+# Unsupported keywords that restrict clients, each with a remedy. Ignoring one would allow more than mosquitto did.
 RESTRICTIONS = _by_keyword(
     {
         "psk_file psk_hint bridge_psk bridge_identity": "use certificates or passwords in place of pre-shared keys",
@@ -57,7 +57,7 @@ RESTRICTIONS = _by_keyword(
     }
 )
 
-# These don't decide who may connect, publish or read. Keyword -> what Highway does.
+# Unsupported keywords that are safe to ignore because they grant no access, each with what Highway does instead.
 LEFT_OUT = _by_keyword(
     {
         "log_dest log_facility log_timestamp log_timestamp_format log_type connection_messages websockets_log_level": (

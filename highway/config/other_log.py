@@ -13,25 +13,26 @@ from highway.storage.settings import DAY_MS, MIB
 # `defaults` can only raise these limits. In configurations for earlier releases, lower defaults were not meant for this
 # log, and an upgrade must not delete its messages.
 _LIMITS = {"retention": DAY_MS, "retention_bytes": 256 * MIB}
-# Defaults never change these: the log takes any topic, also those that a `per_topic` entry has no room for.
+# `defaults` can't override these keys: the log must accept every topic, including those beyond an entry's `max_logs`.
 _FIXED = {"topic": OTHER_FILTER, "log": OTHER_LOG, "delay": 0, "cleanup": "delete", "per_topic": False}
-# In earlier releases, `highway config init` spelt out every default, also these, which operators hardly write themselves.
+# These keys identify a file from an old `highway config init`, which wrote every default. Operators rarely set them
+# all.
 _TEMPLATE_KEYS = {*_LIMITS, "flush_bytes", "sync_bytes", "compression_level", "verify", "max_logs"}
 
 
 def other_entry(defaults: LogKeys) -> TopicSection:
-    """Return the topic entry of the log."""
+    """Return the built-in topic entry of the log `other`."""
     chosen = _chosen_limits(defaults)
     if "retention" in chosen and "retention_bytes" not in defaults.model_fields_set:
-        chosen["retention_bytes"] = None  # a size that the operator never wrote would cut the chosen time short
+        chosen["retention_bytes"] = None  # the built-in size limit would cut the configured retention time short
     return TopicSection.model_construct(**{**dict(defaults), **_LIMITS, **chosen, **_FIXED})
 
 
 def dollar_entry(complete: ConfigFile) -> TopicSection | None:
     """Return the entry of a separate log for the topics that begin with `$`; None if they share the log of `#`.
 
-    They are accepted even if other topics without an entry are refused. As `#` doesn't match them, its delay and its
-    compaction are not meant for them.
+    `$` topics are accepted even with `unmatched: reject`. The filter `#` doesn't match them, so they get a separate log
+    if the `#` entry is missing, delayed, compacted or `per_topic`.
     """
     for entry in complete.topics:
         if entry.topic == OTHER_FILTER and not entry.per_topic and not entry.delay and entry.cleanup == "delete":
@@ -40,7 +41,7 @@ def dollar_entry(complete: ConfigFile) -> TopicSection | None:
 
 
 def alarms_entry(complete: ConfigFile) -> TopicSection | None:
-    """Return the entry of the log for alarms; None if no sensor is watched. The logs of clients get only their messages."""
+    """Return the built-in entry that stores alarms apart from client messages; None if no alarms are configured."""
     if not any(entry.silent_after or entry.alarms() for entry in complete.topics):
         return None
     own = {"topic": f"{ALARMS.decode()}#", "log": ALARMS_LOG, "retention": 30 * DAY_MS}
@@ -48,7 +49,7 @@ def alarms_entry(complete: ConfigFile) -> TopicSection | None:
 
 
 def _chosen_limits(defaults: LogKeys) -> dict[str, Any]:
-    """Return the limits in `defaults` that the operator wrote and that apply to the log."""
+    """Return the retention limits that the operator set in `defaults`, unless they are below those of `other`."""
     if _has_limits_of_template(defaults):
         return {}
     written = {key: getattr(defaults, key) for key in _LIMITS if key in defaults.model_fields_set}
@@ -56,31 +57,31 @@ def _chosen_limits(defaults: LogKeys) -> dict[str, Any]:
 
 
 def _has_limits_of_template(defaults: LogKeys) -> bool:
-    """Return whether the limits are as an earlier `highway config init` wrote them, and so not the operator's choice.
+    """Return whether `defaults` has the unedited retention limits that an old `highway config init` wrote.
 
-    Otherwise an upgrade would take the size limit off this log in every such configuration.
+    Treating those limits as the operator's choice would remove the size limit of the log `other` on upgrade.
     """
     is_unchanged = all(getattr(defaults, key) == LogKeys.model_fields[key].default for key in _LIMITS)
     return is_unchanged and defaults.model_fields_set >= _TEMPLATE_KEYS
 
 
 def keys_from_defaults(defaults: LogKeys) -> set[str]:
-    """Return the keys in `defaults` that the operator wrote and that apply to the log."""
+    """Return the keys that the operator set in `defaults` and that apply to the log `other`."""
     return (defaults.model_fields_set - {*_LIMITS, *_FIXED}) | set(_chosen_limits(defaults))
 
 
 def has_built_in_retention(written: ConfigFile) -> bool:
-    """Return whether the log keeps messages for the built-in day, and not for a time that the operator chose."""
+    """Return whether the log `other` has its built-in retention of one day, rather than a configured retention."""
     for entry in written.topics:
         if entry.log == OTHER_LOG:
-            # `config show` and last-good.yaml spell the built-in entry out, with every key.
+            # An entry with all built-in values was written by `config show` or last-good.yaml, not by the operator.
             built_in = {**_LIMITS, **_FIXED}
             return built_in.items() <= {key: getattr(entry, key) for key in entry.model_fields_set}.items()
     return "retention" not in _chosen_limits(written.defaults)
 
 
 def warn_of_unused_limits(document: Document, defaults: LogKeys) -> None:
-    """Warn of limits in `defaults` that are too low to apply to the log."""
+    """Warn of limits in `defaults` that the log `other` ignores because they are below its built-in limits."""
     if _has_limits_of_template(defaults):
         return
     for key, render in ("retention", format_duration), ("retention_bytes", format_size):

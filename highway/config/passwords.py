@@ -33,24 +33,24 @@ from .text_files import decode_text, numbered_lines
 
 # The parameters of mosquitto 2.1: a check takes 46 MiB and about 40 ms.
 _ARGON2_TIME, _ARGON2_KIB, _ARGON2_LANES = 1, 47_104, 1
-# Every login checks a hash, so a typing error in these numbers must not block the broker.
+# Upper bounds on a hash's cost. Every login checks a hash, so a mistyped cost in the file could block the broker.
 _MAX_ARGON2_KIB = 1024 * 1024
 _MAX_ARGON2_TIME = 64
 _MAX_ITERATIONS = 10_000_000
 _SHA512_BYTES = 64
 _MIN_DIGEST_BYTES = 16
 _MAX_FILE_BYTES = 64 * 1024 * 1024
-# The default of mosquitto 2.0. Such a hash takes less time than passing it to a thread.
+# mosquitto 2.0's default iteration count. Checking such a hash is faster than handing it to a thread.
 _FAST_ITERATIONS = 101
 
 _SECRET_LETTERS = 26  # 5 bits each, 130 together; some devices accept no password of 32 characters or more
-# Byte -> one of 32 letters. They need no quotes anywhere, and 0, 1, l and o, which look alike, are left out.
+# Maps a random byte to one of 32 characters that never need quoting. The look-alikes 0, 1, l and o are omitted.
 _LETTER_OF_BYTE = b"abcdefghijkmnpqrstuvwxyz23456789" * 8
 _SECRET = re.compile(f"[{_LETTER_OF_BYTE[:32].decode()}]{{{_SECRET_LETTERS}}}")
 _SALT_BYTES = 12  # mosquitto 2.0 accepts no other length
 GENERATED_PREFIX = "$7$1$"
 
-MAX_STORED_NAMES = 10_000  # in one request
+MAX_STORED_NAMES = 10_000  # maximum number of user names in one API request
 _MAX_STORED_NAME_BYTES = 256
 
 _NOT_IN_NAMES = re.compile(r"[:\x00-\x1f\x7f]")
@@ -67,10 +67,10 @@ class PasswordFileError(HighwayError):
 
 @dataclass(frozen=True, slots=True)
 class Passwords:
-    """The hashes of a password file by user. It never changes; a reload creates a new one."""
+    """The hashes in a password file, keyed by user name. Immutable: a reload creates a new instance."""
 
     path: Path
-    hashes: Mapping[str, str] = field(repr=False)  # so that they are not printed by accident
+    hashes: Mapping[str, str] = field(repr=False)  # omitted from repr, so that hashes aren't printed by accident
 
     def decoy(self) -> str:
         """Return the most expensive hash in the file, "" without users.
@@ -89,7 +89,7 @@ def _cost(stored: str) -> int:
 
 
 def is_fast(stored: str) -> bool:
-    """Return whether the event loop itself can check a hash."""
+    """Return whether a hash is cheap enough to verify on the event loop, without a thread."""
     return _cost(stored) <= _FAST_ITERATIONS
 
 
@@ -104,7 +104,7 @@ def random_secret() -> str:
 
 
 def secret_fault(secret: str) -> str:
-    """Return why `random_secret` can't have made `secret`, or "". The result never contains the secret."""
+    """Return an error unless `secret` has the format of `random_secret`, else "". The error omits the secret."""
     if _SECRET.fullmatch(secret):
         return ""
     return (
@@ -140,7 +140,7 @@ def hash_password(password: bytes) -> str:
 def verify_password(stored: str, password: bytes) -> bool:
     """Return whether `stored` is a hash of `password`. This may be slow, and releases the GIL."""
     if stored.startswith("$argon2id$"):
-        from argon2 import exceptions, low_level  # noqa: PLC0415  see above
+        from argon2 import exceptions, low_level  # noqa: PLC0415  a C library that most commands don't need
 
         try:
             return low_level.verify_secret(stored.encode(), password, low_level.Type.ID)
@@ -180,7 +180,8 @@ def hash_fault(stored: str) -> str:
         salt, digest = (base64.b64decode(field, validate=True) for field in fields[-2:])
     except ValueError:
         return "salt and hash have to be base64; `$6$` of crypt(3) is another kind, and not mosquitto's"
-    shortest = _MIN_DIGEST_BYTES if kind == "PBKDF2" else _SHA512_BYTES  # the plugin has an option for the length
+    # Mosquitto-go-auth, which writes the PBKDF2 format, has a configurable digest length.
+    shortest = _MIN_DIGEST_BYTES if kind == "PBKDF2" else _SHA512_BYTES
     return "" if salt and shortest <= len(digest) <= _SHA512_BYTES else "the hash is cut off, or of another kind"
 
 
@@ -196,7 +197,7 @@ def user_name_fault(name: str) -> str:
 
 
 def stored_name_fault(name: str) -> str:
-    """Return why a stored user can't have `name`, or "". It counts as a user of a password file."""
+    """Return why `name` is invalid for a stored user, or "". The rules for password files apply too."""
     if not name.isprintable() or "\ufffd" in name:
         return "a user name must be UTF-8, without control characters or invisible ones"
     if len(name.encode()) > _MAX_STORED_NAME_BYTES:
@@ -241,15 +242,16 @@ def _decode(data: bytes, path: Path) -> str:
 
 @contextmanager
 def editing(path: Path) -> Iterator[None]:
-    """Let other commands that change the password file wait, so that no change overwrites another one."""
-    # Each change replaces the file, and would lose a lock on it. Its folder may be a data directory, which a broker locks.
+    """Hold an exclusive lock for editing a password file, so that concurrent commands don't lose changes."""
+    # Use a separate lock file. Each edit replaces the password file, which would drop a lock on it, and its folder may
+    # be a data directory that a broker has locked.
     lock = Path(f"{path.resolve()}.lock")
     while True:
         fd = os.open(lock, os.O_RDONLY | os.O_CREAT, 0o644)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX)
             if not os.fstat(fd).st_nlink:
-                continue  # the command before this one has deleted it
+                continue  # the previous holder deleted this lock file while we waited
             try:
                 yield
             finally:
@@ -265,10 +267,10 @@ def change_password_file(path: Path, name: str, stored: str | None) -> None:
 
 
 def change_users(path: Path, changes: Mapping[str, str | None]) -> None:
-    """Store hashes by user; None removes the user. All other lines stay. Raises OSError or SecretError.
+    """Set the given users' hashes, or remove users whose hash is None. Raises OSError or SecretError.
 
-    Other processes see the old or the new file, never a part. Only the owner can read the new one, and its group if
-    that could read the old one.
+    Other lines are kept, and the file is replaced atomically. Only the owner can read the new file, plus the group if
+    the group could read the old file.
     """
     before = path.stat() if path.exists() else None
     text = _decode(path.read_bytes(), path) if before else ""

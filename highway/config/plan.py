@@ -32,8 +32,8 @@ NEW_CONNECTIONS = " for new connections"
 
 _NAMES_SHOWN = 10
 
-# Key -> when a change takes effect; all others take effect immediately. The names of listeners and logs are left out,
-# and the longest matching prefix is used. `in_force` keeps the old value of those with RESTART.
+# When a change to each key takes effect; unlisted keys take effect immediately. The paths omit listener and log names,
+# and the longest matching prefix wins. For RESTART keys, `in_force` keeps the old value.
 _EFFECTS = {
     "data_dir": RESTART,
     "http": RESTART,
@@ -95,9 +95,9 @@ class Change:
     key: str
     text: str
     needs_restart: bool = False
-    needs_consent: bool = False  # messages are lost, or stored less safely
+    needs_consent: bool = False  # whether the change deletes messages or lowers their durability
     deletes: Deletion | None = None  # what retention deletes
-    compacts: bool = False  # compaction begins to delete stored messages
+    compacts: bool = False  # whether the change turns on compaction for a log that has messages
 
     def __str__(self) -> str:
         return f"{self.key}: {self.text}"
@@ -135,7 +135,7 @@ class Plan:
 
 
 def unnamed_logs_warnings(names: Collection[str]) -> list[str]:
-    """Return what to tell the operator about logs that aren't empty, and have no topic entry or no `history`."""
+    """Return warnings for the non-empty logs in `names`, whose topic entry or `history` key is missing."""
     histories = [message_log_of(name) for name in names if is_history_log(name)]
     logs = [name for name in names if not is_history_log(name)]
     warnings = []
@@ -154,7 +154,7 @@ def _some(names: Collection[str]) -> str:
 
 
 def weaker_logs(old: Settings, new: Settings) -> dict[str, LogSettings]:
-    """Return the SAFE logs of which some topics go to another log that isn't SAFE from now on, and that log."""
+    """Find topics that move from a SAFE log to a less durable one. Return {old log's name: new log's settings}."""
     safe_logs = {log.name for log in old.logs if log.durability == Durability.SAFE}
     logs = {log.name: log for log in new.logs}
     found: dict[str, LogSettings] = {}
@@ -178,7 +178,7 @@ def make_plan(
     `deletions` has what retention would delete, by log, and `stored` the names of the logs that hold messages.
     """
     http, tokens = _http_in_force(old, new)
-    # What else differs in `http` needs a restart.
+    # Tokens change immediately and are reported separately. Any remaining difference in `http` needs a restart.
     with_tokens = replace(old, file=old.file.model_copy(update={"http": http}))
     before, after = _by_log(to_tree(with_tokens)), _by_log(to_tree(new))
     changes = [
@@ -196,7 +196,7 @@ def make_plan(
 
 
 def _credential_warnings(settings: Settings) -> Iterator[str]:
-    """Yield a warning for each file whose original a reload can't read."""
+    """Yield a warning for each file that systemd copied at startup, because a reload can't see later edits."""
     for path in filter(is_credential, settings.digests):
         yield (
             f"{path} is the copy that LoadCredential made at the start, so a change of the original needs a restart; "
@@ -205,7 +205,10 @@ def _credential_warnings(settings: Settings) -> Iterator[str]:
 
 
 def _http_in_force(old: Settings, new: Settings) -> tuple[HttpSection | None, HttpTokens]:
-    """Return `http` with the old address and the new tokens. The old address may need a token, so it never loses it."""
+    """Return the `http` section and tokens that apply after a reload: the old address, with the new tokens.
+
+    If `new` has no token, the old tokens stay, because the old address may be open to the network.
+    """
     was, will = old.file.http, new.file.http
     if was is None or will is None or will.token is None:
         return was, old.http_tokens
@@ -220,7 +223,7 @@ def _token_changes(old: HttpTokens, new: HttpTokens) -> Iterator[Change]:
 
 
 def _by_log(tree: dict[str, Any]) -> dict[str, Any]:
-    """Return the written settings with the topic entries by log."""
+    """Return the settings tree with its `topics` list converted to a mapping keyed by log name."""
     return {**tree, "topics": {entry["log"]: entry for entry in tree["topics"]}}
 
 
@@ -231,7 +234,7 @@ def _losses(
     stored: Collection[str],
     percents: Mapping[str, int],
 ) -> Iterator[Change]:
-    """Yield the changes that need consent. `percents` has the deleted share of each history, by log of messages."""
+    """Yield the changes that need --allow-trim. `percents` is the share that each log's history would lose."""
     for name, log in weaker_logs(old, new).items() if stored else ():
         if name in stored:
             text = f"new messages of its topics go to the log {log.name}, which is {log.durability.name} and not SAFE"
@@ -278,8 +281,8 @@ def in_force(old: Settings, new: Settings) -> Settings:
 def exposed_listeners(old: Settings, new: Settings, mixture: Settings) -> list[str]:
     """Return the listeners that only `mixture`, the result of `in_force`, opens to any client on the network.
 
-    Two safe configurations can have an unsafe mixture: the listener moves to the loopback interface only after a
-    restart, while clients need no password from now on.
+    Two safe configurations can mix into an unsafe one. For example, an edit binds a listener to loopback and allows
+    anonymous clients: the new address waits for a restart, but anonymous access applies immediately.
     """
 
     def open_in(settings: Settings) -> set[str]:
@@ -295,7 +298,7 @@ def _keep_socket(old: ListenerSection | None, new: ListenerSection) -> ListenerS
     tls = new.tls if (old.tls is None) == (new.tls is None) else old.tls
     kept = {key: getattr(old, key) for key in ("bind", "port", "socket", "socket_access", "websocket")}
     if old.websocket is None and new.proxy is not None and new.proxy.header == "x-forwarded-for":
-        kept["proxy"] = old.proxy  # the header comes with WebSocket
+        kept["proxy"] = old.proxy  # X-Forwarded-For needs WebSocket, which is enabled only by a restart
     return new.model_copy(update={**kept, "tls": tls})
 
 
@@ -315,7 +318,7 @@ def _change(key: str, before: Any, after: Any) -> Change:
         old, new = (MaskedUrl(parts[2], url).shown for url in (before, after))
         return Change(key, "a hidden part has changed" if old == new else f"{old} -> {new}")
     if parts[0] in ("listeners", "topics"):
-        del parts[1:2]  # the name
+        del parts[1:2]  # drop the listener or log name, which the paths in `_EFFECTS` omit
     if after is None and parts[0] in _REMOVED and len(parts) == 1:
         return Change(key, _REMOVED[parts[0]])
     if before is None and parts == ["topics"] and "expires_after" in after:

@@ -12,7 +12,7 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
 from highway.errors import HighwayError
 
-# These have no effect. The sink's `timeout` detects a dead connection, and one connection needs no load balancing.
+# libpq parameters that the sink ignores: `timeout` detects a dead connection, and one connection needs no balancing.
 _TUNING = {
     "keepalives",
     "keepalives_count",
@@ -28,7 +28,7 @@ _VERIFY_SERVER = (
 NO_CHANNEL_BINDING = (
     f"channel_binding=require is not enforced, and only some connection poolers accept it: {_VERIFY_SERVER}"
 )
-# The parameters that asyncpg lacks, each with the values that permit what asyncpg does anyway, and the remedy for others.
+# libpq parameters that asyncpg lacks: name -> (values compatible with asyncpg's behaviour, remedy for other values).
 _UNSUPPORTED: dict[str, tuple[tuple[str, ...], str]] = {
     "channel_binding": (("disable", "prefer"), _VERIFY_SERVER),
     "gssdelegation": (("0",), "remove it"),
@@ -95,7 +95,8 @@ def failover_dsns(dsn: str) -> list[str]:
         return f"{url.scheme}://{user}{at}{_rotated(hosts, first)}{url.path}?{urlencode(parameters | changes)}"
 
     dsns = [dsn, *map(starting_at, range(1, count))]
-    if count > 1 and parameters.get("target_session_attrs") == "prefer-standby":  # libpq also makes a second pass
+    # Like libpq, make a second pass that accepts any server if no standby answered.
+    if count > 1 and parameters.get("target_session_attrs") == "prefer-standby":
         dsns += [starting_at(first, target_session_attrs="any") for first in range(count)]
     return dsns
 
@@ -134,7 +135,7 @@ def _timeout_s(text: str) -> int | None:
         seconds = int(text)
     except ValueError:
         raise HighwayError(f"connect_timeout={text} is invalid", "write whole seconds, such as 10") from None
-    return seconds if seconds > 0 else None  # as in libpq
+    return seconds if seconds > 0 else None  # as in libpq, zero or less means no timeout
 
 
 def _system_verification(sslmode: str | None) -> dict[str, str]:

@@ -12,15 +12,15 @@ from highway.log_lines import HIDDEN, hide_credentials
 
 KeyPath = tuple[str | int, ...]
 
-# A file with more problems is probably the wrong file. A check may stop when it has found more.
+# A file with more problems than this is probably not a configuration, so checks may stop at this count.
 MAX_PROBLEMS = 50
-# Of a key or a sentence. They may quote a value, which in a wrong file can have megabytes.
+# Maximum length of a problem's key or text. Both may quote the file, where one value can be megabytes long.
 _MAX_CHARACTERS = 800
 
-ENVIRONMENT = "environment "  # the start of a variable's mark
+ENVIRONMENT = "environment "  # prefix of `Mark.file` for a value that comes from an environment variable
 _SECRET_NAME = re.compile(r"secret|passw|passphrase|token|private|credential|(^|_|api)(key|pass|pwd?)$", re.IGNORECASE)
 _NAME_BEFORE_VALUE = re.compile(r"\b(\w+)[ \t=]+(?=\S)")
-# Ends where a web URL's user or path begins, or the first query value of any URL.
+# Matches up to where a secret may begin: the user name or path of an HTTP URL, or the first query value of any URL.
 _BEFORE_URL_SECRET = re.compile(r"https?://(?=[^\s/]*@)|https?:/+[^\s/?]+[/?](?=\S)|[?&][\w.-]+=", re.IGNORECASE)
 
 
@@ -45,7 +45,7 @@ class Mark:
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """An error or a warning: its place, its key (empty if it is about none), and a sentence."""
+    """An error or warning, with its file position, its key path (empty if it concerns no key) and its message."""
 
     mark: Mark
     path: KeyPath
@@ -68,7 +68,7 @@ def is_secret_name(name: str) -> bool:
 
 
 def hide_named_secret(written: str) -> str:
-    """Return a key or value up to the secret in it. YAML reads `password abc` and `token=abc` as one text."""
+    """Hide the rest of a key or value from where a secret may begin, as in `password abc`, `token=abc` or a URL."""
     if url := _BEFORE_URL_SECRET.search(written, endpos=_MAX_CHARACTERS):
         written = written[: url.end()] + HIDDEN
     for match in _NAME_BEFORE_VALUE.finditer(written, endpos=_MAX_CHARACTERS):

@@ -1,9 +1,9 @@
-"""Reads the lists of revoked certificates in the `crlfile` of a listener.
+"""Reads the certificate revocation lists (CRLs) in a listener's `crlfile`.
 
-OpenSSL checks them in each handshake. The broker reads them too, to know when its answers may change, and to
-report a list with which OpenSSL would refuse every client.
+OpenSSL checks the CRLs in each handshake. The broker reads them too, to learn when they become valid or expire, and to
+warn of a CRL that would make OpenSSL refuse every client.
 
-Import this module only when a listener has such a file: its library takes several megabytes.
+Import this module only if a listener has a `crlfile`, because `cryptography` uses several megabytes of memory.
 """
 
 import datetime as dt
@@ -22,27 +22,27 @@ _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICAT
 
 
 def list_dates(crlfile: str) -> list[float]:
-    """Return when the lists in a file begin and end, as sorted Unix times. Raises CertificateError."""
+    """Return the start and expiry dates of all CRLs in a file, as sorted Unix times. Raises CertificateError."""
     dates = [date for one in read_lists(crlfile) for date in period(one)]
     return sorted(date for date in dates if date is not None)
 
 
 def period(revocations: x509.CertificateRevocationList) -> tuple[float, float | None]:
-    """Return when a list begins, and when it ends if it does, as Unix times."""
+    """Return a CRL's start and expiry dates as Unix times. The expiry is None if the CRL has none."""
     if hasattr(revocations, "last_update_utc"):
         begin, end = revocations.last_update_utc, revocations.next_update_utc
-    else:  # the package for i386 uses Debian's cryptography 38; later versions warn of these fields
+    else:  # the i386 package uses Debian's cryptography 38, which has only these now deprecated fields
         begin, end = revocations.last_update, revocations.next_update
     return begin.replace(tzinfo=dt.UTC).timestamp(), None if end is None else end.replace(tzinfo=dt.UTC).timestamp()
 
 
 def read_lists(crlfile: str) -> list[x509.CertificateRevocationList]:
-    """Return the lists in a file. Raises CertificateError."""
+    """Return the certificate revocation lists in a PEM file. Raises CertificateError."""
     try:
         data = read_bytes(Path(crlfile), _MAX_FILE_BYTES)
     except TextFileError as error:
         raise CertificateError("crlfile", str(error)) from error
-    if b"CERTIFICATE-----" in data:  # OpenSSL would trust it as one more authority
+    if b"CERTIFICATE-----" in data:  # OpenSSL would trust a certificate in this file as an additional CA
         raise CertificateError("crlfile", f"{crlfile} holds a certificate; keep only revocation lists in it")
     blocks = _LIST.findall(data)
     if not blocks:
@@ -55,7 +55,7 @@ def read_lists(crlfile: str) -> list[x509.CertificateRevocationList]:
 
 
 def revocation_warnings(crlfile: str, cafile: str) -> list[str]:
-    """Return the reasons for which clients with valid certificates are refused, apart from those in `expiry`."""
+    """Return warnings for missing or not yet valid CRLs, which lock out clients. `expiry.py` covers expired CRLs."""
     lists, now = read_lists(crlfile), time.time()
     warnings = []
     for revocations in lists:
@@ -67,8 +67,8 @@ def revocation_warnings(crlfile: str, cafile: str) -> list[str]:
         blocks = _CERTIFICATE.findall(Path(cafile).read_bytes())
         authorities = [x509.load_pem_x509_certificate(block) for block in blocks]
     except (ValueError, x509.InvalidVersion):
-        return warnings  # only OpenSSL can read them
-    # An authority that signs another authority usually signs no clients.
+        return warnings  # `cryptography` can't parse some CA certificates that OpenSSL accepts
+    # A CA that signs an intermediate CA usually signs no clients, so it needs no CRL.
     parents = {authority.issuer for authority in authorities if authority.issuer != authority.subject}
     issuers = {revocations.issuer for revocations in lists}
     missing = {authority.subject for authority in authorities} - parents - issuers

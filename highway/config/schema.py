@@ -47,10 +47,10 @@ from highway.matching import DOLLAR_TOPICS
 from highway.mqtt import MAX_LEVELS
 from highway.storage.settings import LogSettings, StorageSettings
 
-# Names of logs become folders, names of listeners become parts of environment variables.
+# Names are restricted because log names become directory names, and listener names appear in environment variables.
 NAME_PATTERN = r"^[a-z0-9][a-z0-9_-]{0,63}$"
 
-# Characters that the first line of an HTTP request can contain, without the query.
+# A web origin: scheme, host and optional port, without a path.
 ORIGIN_PATTERN = r"^https?://[^/?#\s]+$"
 _NO_ORIGIN = "is not an origin: write it as in https://dashboard.example.com, with a port but no path"
 WEBSOCKET_PATTERN = r"^(any|/[!$-;=@-Z_a-z~]*)$"
@@ -95,7 +95,7 @@ class TlsSection(Section):
 
     @property
     def files(self) -> list[Path]:
-        """All files that are named."""
+        """The paths of all configured PEM files."""
         named = self.certfile, self.keyfile, self.chainfile, self.cafile, self.crlfile
         return [Path(file) for file in named if file is not None]
 
@@ -110,7 +110,7 @@ class ListenerAuthSection(Section):
     as one user. Users created through the HTTP API can log in only on listeners that use `auth.password_file`."""
 
 
-_network = lru_cache(maxsize=4096)(ip_network)  # each connection of a proxy is compared with all listed networks
+_network = lru_cache(maxsize=4096)(ip_network)  # cached, because each proxied connection checks the trusted networks
 
 
 def _check_network(text: str) -> str:
@@ -178,7 +178,7 @@ class ListenerSection(Section):
 
     @model_validator(mode="after")
     def _keys_fit(self) -> Self:
-        # The defaults are allowed, because `highway config show` writes all keys.
+        # Accept the default `bind` and `port` alongside `socket`, because `highway config show` writes all keys.
         if self.socket is not None and (self.bind, self.port) != ("127.0.0.1", 1883):
             raise ValueError("a listener has a `socket`, or `bind` and `port`; make two listeners for both")
         if self.proxy is not None and self.proxy.header == "x-forwarded-for" and self.websocket is None:
@@ -486,7 +486,7 @@ LONGEST_HISTORY_MS = 36_500 * 86_400_000
 
 
 def _or_a_century(duration_ms: int | None) -> int:
-    """Return the longest duration for `unlimited`, where None means that the key is missing."""
+    """Convert `history: unlimited` (parsed as None) to 100 years, because a `history` of None means no history."""
     return duration_ms or LONGEST_HISTORY_MS
 
 
@@ -602,7 +602,7 @@ class ConfigFile(Section):
 
 
 class _JsonSchema(GenerateJsonSchema):
-    """pydantic's JSON schema with our descriptions, and without titles and `null`: a key can be left out instead."""
+    """Generates the JSON schema with our key descriptions, and without field titles or `null` alternatives."""
 
     def field_title_should_be_set(self, schema: Any) -> bool:  # noqa: ARG002  pydantic's signature
         return False

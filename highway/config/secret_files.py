@@ -22,7 +22,7 @@ class SecretError(HighwayError, ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Secret:
-    """A secret and its file. The text of the object doesn't contain the value, so that it is not printed by accident."""
+    """A secret and its file. The repr omits the value, so that it is not printed by accident."""
 
     path: Path
     value: str = field(repr=False)
@@ -36,7 +36,7 @@ def secret_file_fault(path: Path) -> str:
     if not found.st_mode & (stat.S_IROTH | stat.S_IWOTH):
         return ""
     right = "read" if found.st_mode & stat.S_IROTH else "write"
-    # Only root and the owner may change a mode, and the shell that has called sudo isn't root's.
+    # Suggest sudo if the operator's own shell may lack permission: only root and the file's owner can run chmod.
     needs_sudo = "SUDO_USER" in os.environ or os.geteuid() not in (0, found.st_uid)
     sudo = "sudo " if needs_sudo else ""
     return f"all users of this machine can {right} it; run: {sudo}chmod o-rwx {shlex.quote(str(path))}"
@@ -58,7 +58,7 @@ def is_credential(path: Path) -> bool:
 
 
 def read_private_file(path: Path, max_bytes: int) -> bytes:
-    """Return the contents of a file that only its owner can read. Raises SecretError."""
+    """Return a file's contents. Raises SecretError if it is unreadable, world-readable or world-writable."""
     try:
         if fault := secret_file_fault(path):
             raise SecretError(f"{path}: {fault}")
@@ -73,7 +73,7 @@ def read_secret(path: Path) -> Secret:
     """Return the secret in a file, without the newline at its end. Raises SecretError."""
     try:
         text = decode_text(read_private_file(path, _MAX_BYTES), str(path))
-    except TextFileError as error:  # its message has a byte of the secret
+    except TextFileError as error:  # the original message would reveal a byte of the secret
         raise SecretError(f"{error.mark}: this is not UTF-8; save the file as UTF-8") from None
     value = text.removesuffix("\n").removesuffix("\r")
     if not value:
@@ -82,5 +82,5 @@ def read_secret(path: Path) -> Secret:
 
 
 def read_token(path: Path) -> Secret:
-    """Like `read_secret`, but without white space at either end. A password may have some, and an HTTP header can't."""
+    """Like `read_secret`, but strip surrounding whitespace, which an HTTP header can't carry."""
     return Secret(path, read_secret(path).value.strip())

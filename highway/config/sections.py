@@ -48,7 +48,10 @@ _SIZE_PATTERN = "[0-9]{1,19} ?(B|[kMGT]B|[KMGT]iB)"
 
 @dataclass(frozen=True, slots=True)
 class Unit:
-    """Annotation of a value that is written with a unit: its range as text, and whether `unlimited` (None) is valid."""
+    """A pydantic annotation that parses, range-checks and formats a value with a unit, such as `10s`.
+
+    If `unlimited` is true, the word "unlimited" is accepted and becomes None.
+    """
 
     parse: Callable[[object], Any]
     render: Callable[[Any], str]
@@ -58,7 +61,7 @@ class Unit:
     unlimited: bool = False
 
     def _validate(self, text: object) -> Any:
-        """Return the value of `text`; raises ValueError without a unit and out of range."""
+        """Parse `text`. Raises ValueError if it is malformed, lacks a unit or is out of range."""
         if self.unlimited and str(text).lower() == UNLIMITED:
             return None
         try:
@@ -92,7 +95,7 @@ def _bound(parse: Callable[[object], Any], text: str) -> float:
 
 
 def _measure(value: Any) -> float:
-    """Return the number that values are compared by: of a rate, the amount per second; of a range, the first value."""
+    """Return the number to use in range checks: a rate's amount per second, or a pair's first value."""
     if isinstance(value, Rate):
         return value.amount / value.seconds
     return float(value[0] if isinstance(value, tuple) else value)
@@ -120,7 +123,7 @@ def valid_filter(text: str) -> str:
 
 
 def matching(pattern: str, fault: str) -> AfterValidator:
-    """A text that matches a pattern. `fault` says what is wrong with others."""
+    """Return a validator that requires text to match `pattern`. `fault` follows the text in the error message."""
 
     def check(text: str) -> str:
         if not re.fullmatch(pattern, text):
@@ -196,13 +199,13 @@ class Section(BaseModel):
 
     @classmethod
     def subsections(cls) -> dict[str, type[Section]]:
-        """Return the section of each key that has one; for a list or mapping of sections, that of its items."""
+        """Return the `Section` class of each key that contains a section, or a list or mapping of sections."""
         found = {key: _section_in(field.annotation) for key, field in cls.model_fields.items()}
         return {key: section for key, section in found.items() if section is not None}
 
     @classmethod
     def descriptions(cls) -> dict[str, str]:
-        """Return the text below each field of the section. pydantic can do this, but takes 150 ms of each start for it."""
+        """Return each field's docstring. pydantic can extract these too, but would add 150 ms to every start."""
         found = {}
         for section in reversed(cls.__mro__[: -len(BaseModel.__mro__)]):
             (definition,) = ast.parse(inspect.getsource(section)).body
@@ -213,7 +216,7 @@ class Section(BaseModel):
         return found
 
     def values_for(self, settings: type[Any]) -> dict[str, Any]:
-        """Return the fields of `settings` that are keys of this section."""
+        """Return this section's values as arguments for the dataclass `settings`, with its unit suffixes."""
         names = {field.name for field in fields(settings)}
         return {key + unit: value for key, value in self for unit in ("", "_ms", "_bytes") if key + unit in names}
 
@@ -236,7 +239,7 @@ FilePath = Annotated[str, Field(min_length=1), AfterValidator(_absolute_path)]
 
 
 def _path_of_secret(name: str, info: ValidationInfo) -> str:
-    """Return the absolute path of a file that holds a secret. Raises SecretError if it doesn't."""
+    """Return the absolute path of a secret file. Raises SecretError if the file is unusable."""
     return str(read_secret(find_secret_file(name, info.context or Path())).path.absolute())
 
 
@@ -248,5 +251,5 @@ class SecretFileSection(Section):
     world-writable files are refused."""
 
     def read(self) -> str:
-        """Return the secret as the file has it now. Raises SecretError."""
+        """Read the secret from its file, without caching. Raises SecretError."""
         return read_secret(Path(self.file)).value

@@ -1,4 +1,4 @@
-"""The settings that a valid configuration file results in, in the units of the code."""
+"""Converts a validated configuration into the settings objects that the broker and the storage use."""
 
 import hashlib
 import os
@@ -34,7 +34,7 @@ from highway.config.yaml_loader import Document
 from highway.descriptions import UNDESCRIBED
 from highway.storage.settings import Durability, LogSettings, StorageSettings
 
-# No file of a configuration may be larger. A watched file can be replaced by one that is.
+# No valid configuration uses a larger file. The limit protects memory if a watched file is replaced by a huge one.
 _MAX_DIGESTED_BYTES = 64 * 1024 * 1024
 
 
@@ -46,16 +46,17 @@ class Settings:
     histories follow. `warnings` are about settings that are valid but probably a mistake.
     """
 
-    file: ConfigFile  # with the defaults in each topic entry, and with absolute paths
+    file: ConfigFile  # defaults are filled into each topic entry, and paths are absolute
     data_dir: Path
     logs: tuple[LogSettings, ...]
     broker: BrokerSettings
     storage: StorageSettings
     auth: AuthSettings
     warnings: tuple[str, ...] = ()
-    digests: Mapping[Path, str] = field(default_factory=dict, compare=False)  # of every file that was read
+    digests: Mapping[Path, str] = field(default_factory=dict, compare=False)  # a hash of every file that was read
     http_tokens: HttpTokens = field(default_factory=HttpTokens)
-    entry_marks: Mapping[str, Mark] = field(default_factory=dict, compare=False)  # by the filter of a topic entry
+    # The file position of each topic entry, keyed by its topic filter.
+    entry_marks: Mapping[str, Mark] = field(default_factory=dict, compare=False)
 
 
 def digests_of(paths: Iterable[Path]) -> dict[Path, str]:
@@ -74,7 +75,7 @@ def digests_of(paths: Iterable[Path]) -> dict[Path, str]:
 
 
 def load_settings(model: ConfigFile, document: Document, auth: AuthSettings) -> Settings:
-    """Return the settings of a valid configuration; the files that `auth` names were read before."""
+    """Return the settings of a valid configuration. `auth` is the result of `read_access`."""
     plugin_files = [path for plugin in auth.plugins for path in plugin.secret_files]
     auth = replace(auth, plugin_digests=digests_of(plugin_files))
     file = _completed(model, document.folder, auth)
@@ -105,7 +106,7 @@ def _completed(model: ConfigFile, folder: Path, auth: AuthSettings) -> ConfigFil
             values |= {key: given.get(key) for key in ("retention", "retention_bytes")}
         topics.append(TopicSection.model_construct(**values))
     if model.unmatched == "store" and all(topic.per_topic or topic.topic != OTHER_FILTER for topic in topics):
-        # A `per_topic` entry for "#" has at most `max_logs` topics, so it needs this log too.
+        # A `per_topic` entry for "#" takes at most `max_logs` topics, so the overflow still needs the log `other`.
         topics.append(other_entry(model.defaults))
     shown = {
         "password_file": None if auth.passwords is None else str(auth.passwords.path.absolute()),
@@ -131,7 +132,10 @@ def _completed(model: ConfigFile, folder: Path, auth: AuthSettings) -> ConfigFil
 def to_settings(
     file: ConfigFile, auth: AuthSettings, acl: tuple[AclRule, ...] | None, *, built_in_day: bool = False
 ) -> Settings:
-    """Return the settings for a complete configuration. `built_in_day`: the operator chose no retention for `other`."""
+    """Return the settings for a configuration whose defaults are filled in.
+
+    `built_in_day` is true if the log `other` has its built-in retention of one day.
+    """
     built_in = [entry for entry in (alarms_entry(file), dollar_entry(file)) if entry is not None]
     topics = [*file.topics, *built_in]
     built_in_logs = {topic.log for topic in built_in} | ({OTHER_LOG} if built_in_day else set())

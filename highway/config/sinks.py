@@ -30,8 +30,9 @@ _LIBRARIES = {
     "notify": "apprise",
     "parquet": "pyarrow",
     "postgresql": "asyncpg",
-}  # by target, whose extra has the same name
-_ONE_URL = re.compile(r"[a-zA-Z0-9]{1,32}://(?!.*[\s,]\w+://|.*\s#).*")  # without a second one or a comment
+}  # the library that each sink type needs; its pip extra is named after the sink type
+# Matches a line with exactly one URL and no trailing comment.
+_ONE_URL = re.compile(r"[a-zA-Z0-9]{1,32}://(?!.*[\s,]\w+://|.*\s#).*")
 _TABLE = rf"{NAME}(\.{NAME})?"
 
 
@@ -44,7 +45,7 @@ def _check_column(name: str) -> str:
 
 
 def _url(example: str, *schemes: str) -> AfterValidator:
-    """A URL like `example`, or with another of the schemes. Error messages don't contain it: it may have a password."""
+    """Return a validator for URLs with one of `schemes`. Its errors never quote the URL, which may have a password."""
 
     def check(text: str) -> str:
         try:
@@ -74,7 +75,7 @@ class ColumnSection(Section):
 
     @property
     def kind(self) -> str:
-        """The type, which every column of a valid configuration has."""
+        """The column's type. `with_described_columns` has filled it in if the configuration is valid."""
         assert self.type is not None
         return self.type
 
@@ -110,7 +111,7 @@ class PostedSection(Section):
     """CA certificates (PEM) for verifying the server. Default: the system's CAs."""
 
     def tls_context(self) -> ssl.SSLContext | None:
-        """Return the context for `url`, or None if that has no TLS. Raises CertificateError."""
+        """Return the TLS context for `url`, or None for plain HTTP. Raises CertificateError."""
         return client_context(self.cafile) if urlsplit(self.url).scheme == "https" else None
 
 
@@ -151,7 +152,7 @@ class NotifySection(Section):
     """With `only: urgent`, the sink sends only urgent alarms and urgent health alerts."""
 
     def read_urls(self) -> dict[str, int]:
-        """Return the URLs with the numbers of their lines. Raises SecretError, which quotes nothing of the file."""
+        """Return {URL: line number} from the URL file. Raises SecretError, which never quotes the file's content."""
         urls: dict[str, int] = {}
         for number, line in enumerate(map(str.strip, self.urls.read().splitlines()), 1):
             if not line or line.startswith("#"):
@@ -194,7 +195,7 @@ class SinkSection(Section):
     @model_validator(mode="before")
     @classmethod
     def _spare_people_old_messages(cls, keys: Any) -> Any:
-        """Old readings that are unpacked would raise old alarms."""
+        """Default to `start: latest` for `notify` and `unpack` sinks, so that old messages don't alert anyone."""
         reaches_people = isinstance(keys, dict) and any(keys.get(key) is not None for key in ("notify", "unpack"))
         return {"start": "latest", **keys} if reaches_people else keys
 
@@ -208,7 +209,7 @@ class Entry(NamedTuple):
 
     topic_filter: str
     description: Description
-    takes_all: bool  # no topic that matches goes on to a later entry
+    takes_all: bool  # false for a `per_topic` entry, whose topics beyond `max_logs` overflow to a later entry
 
 
 def with_described_columns(
@@ -237,7 +238,7 @@ def with_described_columns(
 
 
 def _descriptions_for(topic_filters: Sequence[str], entries: Sequence[Entry]) -> list[Description]:
-    """Return the descriptions of the entries that can get a topic of these filters."""
+    """Return the payload descriptions of the entries that have `fields` and store topics matching the filters."""
     found = []
     earlier = Coverage()
     for entry in entries if any(entry.description.fields for entry in entries) else ():
@@ -250,7 +251,7 @@ def _descriptions_for(topic_filters: Sequence[str], entries: Sequence[Entry]) ->
 
 
 def check_sinks(document: Document, sinks: dict[str, SinkSection], bridges: Container[str]) -> None:
-    """Add to the problems of `document` what is wrong with targets and names."""
+    """Report invalid sink targets, name conflicts and ineffective keys to `document`."""
     for name, section in sinks.items():
         path: KeyPath = ("sinks", name)
         targets = [target for target in TARGETS if getattr(section, target) is not None]
@@ -281,7 +282,7 @@ def _check_target(document: Document, path: KeyPath, target: Section) -> None:
     """Check the library and the files that a target needs."""
     kind = str(path[-1])
     if kind in _LIBRARIES and find_spec(_LIBRARIES[kind]) is None:
-        # This is no error, because the broker works without the sink, and the messages wait.
+        # Only warn: the broker works without the sink, and the messages wait in the log.
         what = f"the extra `{kind}` is missing, so this sink can't work; install it with: {install_command(kind)}"
         document.warn(path, what)
     if isinstance(target, PostgresqlSection):
@@ -303,7 +304,7 @@ def _check_target(document: Document, path: KeyPath, target: Section) -> None:
 def _check_postgresql_url(document: Document, path: KeyPath, url: str) -> None:
     try:
         warning = translate_url(url).warning
-    except HighwayError as error:  # the broker must still start, so that the messages wait for the sink
+    except HighwayError as error:  # only warn, so that the broker starts and keeps storing the sink's messages
         warning = f"{error.detail}, so the sink refuses to connect: {error.hint}"
     if warning:
         document.warn(path, warning)

@@ -44,12 +44,12 @@ from highway.config.variables import expand
 from highway.config.yaml_loader import Document, Node, load_yaml, plain_scalar
 from highway.errors import ConfigError
 
-# The name in marks and messages if there is no file.
+# Shown in place of a file name when no configuration file is used.
 BUILT_IN = "built-in configuration"
 _OF_PROGRAM = "configuration of the program"
 _DROP_INS = "conf.d"
 _PREFIX = "HIGHWAY__"
-# Of one file: 40,000 topic entries. A wrong file could otherwise use up the memory of a running broker.
+# Enough for 40,000 topic entries. Without a limit, reloading the wrong file could exhaust the broker's memory.
 _MAX_FILE_BYTES = 4 * 1024 * 1024
 # Reading 4 MiB takes seconds. So the first values of a large file are checked before the rest is read.
 _LARGE_CHARACTERS = 100_000
@@ -73,12 +73,12 @@ class Source:
     http: str | None = None
     environ: Mapping[str, str] = field(default_factory=lambda: os.environ)
     is_isolated: bool = False  # whether the bridges and sinks of the file stay off
-    values: Mapping[str, Any] | None = None  # the keys that a program gives instead of a file
-    allows_trim: bool = False  # whether a start may put topic entries in force that keep less
+    values: Mapping[str, Any] | None = None  # configuration that an embedding program passes instead of a file
+    allows_trim: bool = False  # whether the broker may start with topic entries that delete more stored data
     refuses_expired: bool = False  # whether a listener's expired certificate is an error, and not only a warning
 
     def load(self, instead: Path | None = None) -> Settings:
-        """Return the settings as the files are now, or those in the file `instead`. Raises ConfigError."""
+        """Read the configuration files, using `instead` as the main file if given. Raises ConfigError."""
         return load_document(self if instead is None else replace(self, path=instead))[0]
 
     def __str__(self) -> str:
@@ -100,7 +100,7 @@ def load_document(source: Source) -> tuple[Settings, Document]:
         add_model_problems(document, error)
     if len(document.problems) > MAX_PROBLEMS:
         document.fail_if_wrong()
-    # These check the document and not the model, which doesn't exist if there is an error anywhere.
+    # The next two checks read the raw document, so they work even if validation failed and `model` has only defaults.
     check_listeners(document, refuses_expired=source.refuses_expired)
     check_topic_entries(document)
     for number, entry in enumerate(model.topics):
@@ -124,22 +124,22 @@ def load_document(source: Source) -> tuple[Settings, Document]:
 
 
 def find_data_dir(source: Source) -> Path:
-    """Return the data directory, also if other parts of the configuration are invalid.
+    """Return the data directory, even if other parts of the configuration are invalid.
 
-    Commands for a running broker need it then, too. Raises ConfigError if the files can't be read, or if `data_dir`
-    itself is invalid.
+    Commands must still reach a running broker after a bad edit. Raises ConfigError if the files can't be read, or if an
+    error may affect `data_dir`.
     """
     document = _read_all(source)
     named = document.tree.get("data_dir", ConfigFile().data_dir)
     is_in_doubt = any(problem.path in ((), ("data_dir",)) for problem in document.problems)
     if is_in_doubt or not isinstance(named, str) or not set(document.tree) <= set(ConfigFile.model_fields):
-        # An error may hide the key, so the whole configuration has to be valid.
+        # A syntax error or misspelt key may hide `data_dir`, so require the whole configuration to be valid.
         return source.load().data_dir
     return Path(os.path.normpath(document.folder / named))
 
 
 def named_data_dir(source: Source) -> Path | None:
-    """Return the data directory that a configuration seems to name, whatever is wrong with it; None if it can't be read."""
+    """Return the configured data directory without validating the configuration; None if it can't be determined."""
     try:
         document = _read_all(source)
     except ConfigError:
@@ -149,7 +149,7 @@ def named_data_dir(source: Source) -> Path | None:
 
 
 def find_password_file(path: Path) -> Path | None:
-    """Return the password file that a configuration names, also if other parts of the configuration are invalid."""
+    """Return the password file that a configuration names, even if other parts of the configuration are invalid."""
     document = _read_all(Source(path))
     section = document.tree.get("auth")
     name = section.get("password_file") if isinstance(section, dict) else None
@@ -192,7 +192,7 @@ def _read_all(source: Source) -> Document:
 
 
 def _node_of(value: Any, mark: Mark) -> Node:
-    """Return the values of a program as if a file had them."""
+    """Convert an embedding program's Python values to the nodes that the YAML loader would produce."""
     if isinstance(value, Mapping):
         return Node({str(key): _node_of(item, mark) for key, item in value.items()}, mark, mark)
     if isinstance(value, list | tuple):
@@ -201,7 +201,7 @@ def _node_of(value: Any, mark: Mark) -> Node:
 
 
 def _load_section(path: Path) -> Node:
-    """Return the keys in a file. Without keys, the result has a problem."""
+    """Load a file that must contain a mapping. If it doesn't, the returned node has a problem attached."""
     root = _load_file(path, Mark(str(path)))
     if not isinstance(root.value, dict) and not root.problems:
         fault = "keys such as `listeners:` are expected here, not a list or a single value"
@@ -256,12 +256,12 @@ def _is_clearly_wrong(start: Node, folder: Path) -> bool:
             if kind == "missing":
                 incomplete_entries += detail["loc"][-1] == "topic"
             elif given is None and kind != "extra_forbidden" and isinstance(detail["loc"][-1], str):
-                continue  # `null` in conf.d
+                continue  # `null` is valid in conf.d, where it removes a key
             elif detail["loc"] == ("topics",) and isinstance(given, str):
-                continue  # the name of a file
+                continue  # `topics` may name a file instead of containing a list
             elif kind in _WRONG_STRUCTURE or (kind.endswith("_type") and isinstance(given, dict | list)):
                 return True
-        return incomplete_entries > 1  # the last one may be cut off
+        return incomplete_entries > 1  # the partial read may have cut off the last entry
     return False
 
 
@@ -308,7 +308,7 @@ def _merge(below: Node, above: Node) -> None:
     below.problems += above.problems
     for key, node in above.value.items():
         old = below.value.get(key)
-        if node.raw and node.value is None:  # `null`, and not a value that is missing
+        if node.raw and node.value is None:  # an explicit `null`, rather than an empty value
             if old is None:
                 node.problems = ((node.mark, "null removes a key, but the configuration has none of this name"),)
                 below.value[key] = node
@@ -324,7 +324,7 @@ def _merge(below: Node, above: Node) -> None:
 
 
 def _apply_variable(root: Node, name: str, text: str) -> None:
-    """Set the value that the variable `name` stands for."""
+    """Apply an environment variable such as HIGHWAY__HTTP__PORT to the configuration tree."""
     mark = Mark(ENVIRONMENT + name)
     *sections, last = name.removeprefix(_PREFIX).lower().split("__")
     node = root
@@ -342,7 +342,7 @@ def _apply_variable(root: Node, name: str, text: str) -> None:
 
 
 def _key_in(node: Node, word: str, mark: Mark) -> str | int | None:
-    """Return the key or index that a part of a variable's name stands for; None after a problem."""
+    """Return the key or list index in `node` for one part of a variable's name, or add a problem and return None."""
     if isinstance(node.value, dict) and word:
         return word
     if isinstance(node.value, list) and word.isdecimal() and int(word) < len(node.value):

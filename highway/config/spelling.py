@@ -1,7 +1,7 @@
-"""Rewrites other spellings that have one meaning, such as `durability: safe`, to those of the schema.
+"""Normalises unambiguous alternative spellings, such as `durability: safe` for `durability: SAFE`.
 
-The type of a key decides: `no` is false for a switch, and stays text as a user name. This is done on the document, so
-that all checks see the same values. `units` has the spellings of durations and sizes.
+The key's type decides: `no` is false for a boolean key, but stays text as a user name. The document is rewritten before
+validation, so that all checks see the same values. Durations and sizes have their own parsers (`units.py`).
 """
 
 from functools import cache
@@ -17,12 +17,12 @@ _SWITCH = {"yes": True, "on": True, "true": True, "no": False, "off": False, "fa
 
 
 def respell(node: Node, types: tuple[Any, ...] = (ConfigFile,)) -> None:
-    """Rewrite a value that may have one of `types`, and all values in it. Invalid ones stay as they are."""
+    """Normalise `node` and its children in place, given the `types` that it may have. Invalid values are kept."""
     for kind in types:
         origin = get_origin(kind)
         if origin in (list, dict):
             item_types = _alternatives(get_args(kind)[-1])
-            # A single right needs no list.
+            # A single item may stand in for a list, as in `allow: publish`.
             for item in [node] if isinstance(node.value, str) else [child for _, child in node.children()]:
                 respell(item, item_types)
         elif isinstance(node.value, dict):
@@ -59,14 +59,14 @@ def _alternatives(annotation: Any) -> tuple[Any, ...]:
 
 
 def _scalar(node: Node, kind: Any) -> Any:
-    """Return what a single value means as a `kind`."""
+    """Return a scalar's value, interpreted for a key of type `kind`."""
     word = str(node.value).lower()
-    if kind is bool and (node.raw or node.template):  # otherwise, quotes say that it is text
+    if kind is bool and (node.raw or node.template):  # a quoted literal such as "no" stays text
         return _SWITCH.get(word, node.value)
     if get_origin(kind) is Literal:
         choices = {str(choice).lower(): choice for choice in get_args(kind)}
         return choices.get("off" if _SWITCH.get(word) is False else word, node.value)
-    # A variable has no type of its own. Inside `{...}` it needs quotes even if it is a number.
+    # Variables expand to text, so convert them here. Integer keys ignore quotes, which `${NAME}` needs inside `{...}`.
     if node.template is not None and (kind is int or (kind is Any and node.raw)):
         typed = resolve_plain(str(node.value))
         return node.value if typed is None else typed
@@ -74,7 +74,7 @@ def _scalar(node: Node, kind: Any) -> Any:
 
 
 def _name_fields(fields: Node) -> None:
-    """Turn `fields: [temp]` and a bare `temp:` into `fields: {temp: {}}`. An item of the list may have keys too."""
+    """Turn `fields: [temp]` and a bare `temp:` into `fields: {temp: {}}`. List items may also be mappings."""
     if isinstance(fields.value, list):
         items, fields.value = fields.value, {}
         for item in items:
@@ -103,7 +103,7 @@ def _split_address(section: dict[str, Node]) -> None:
     try:
         bind.value, port = parse_address(bind.value)
     except ValueError as error:
-        if bind.value.count(":") == 1 or "/" in bind.value:  # otherwise it is a host alone, perhaps of IPv6
+        if bind.value.count(":") == 1 or "/" in bind.value:  # anything else is a bare host or IPv6 address
             bind.add(str(error))
         return
     other = section.setdefault("port", Node(port, bind.mark, bind.key_mark))

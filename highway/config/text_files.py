@@ -18,11 +18,11 @@ from highway.config.problems import Mark
 from highway.config.units import format_size
 from highway.errors import HighwayError
 
-# Start of a file -> its encoding. The mark of UTF-32 begins like that of UTF-16, so it comes first.
+# Maps a file's first bytes to its encoding. UTF-32 comes first, because its byte order mark begins like UTF-16's.
 _ENCODINGS = {
     re.compile(codecs.BOM_UTF32_LE): "utf-32-le",
     re.compile(codecs.BOM_UTF32_BE): "utf-32-be",
-    # Without a mark, the zero bytes of two ASCII characters show the encoding.
+    # Without a byte order mark, UTF-16 is recognised by the zero bytes in two leading ASCII characters.
     re.compile(codecs.BOM_UTF16_LE + rb"|([\t-~]\0){2}"): "utf-16-le",
     re.compile(codecs.BOM_UTF16_BE + rb"|(\0[\t-~]){2}"): "utf-16-be",
 }
@@ -47,19 +47,22 @@ def is_special_file(path: Path) -> bool:
 
 
 def why_unreadable(path: Path, error: OSError) -> str:
-    """Return the text of an error. A refusal names the user, because root may see the error of a broker at a reload."""
+    """Return the error message for an unreadable file.
+
+    A permission error names this process's user, because the operator who runs a reload may be a different user.
+    """
     text = f"{path} can't be read: {error.strerror or error}"
     if not isinstance(error, PermissionError):
         return text
     try:
         user = pwd.getpwuid(os.geteuid()).pw_name
-    except KeyError:  # usual in a container
+    except KeyError:  # in a container, the user id often has no name
         user = str(os.geteuid())
     return f"{text} for the user {user}; check the owner, group and mode of the file and its folders"
 
 
 def read_bytes(path: Path, max_bytes: int) -> bytes:
-    """Return the content of a regular file of at most `max_bytes`. Raises TextFileError, with an OSError as its cause."""
+    """Return the content of a regular file of at most `max_bytes`. Raises TextFileError, chained to any OSError."""
     if is_special_file(path):
         raise TextFileError(f"{path} can't be read: it is not a regular file")
     try:
@@ -84,7 +87,7 @@ def encoding_of(data: bytes) -> str:
 
 
 def decode_text(data: bytes, name: str, *, errors: Literal["strict", "replace"] = "strict") -> str:
-    """Return the text in `data` without a byte order mark. `name` says where it is from.
+    """Decode `data` and strip its byte order mark. `name` identifies the source in error messages.
 
     Invalid bytes raise TextFileError. With `errors="replace"` they become U+FFFD, for formats whose comments may have
     any encoding.

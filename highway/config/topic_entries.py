@@ -14,8 +14,8 @@ from highway.config.yaml_loader import Document
 
 OTHER_LOG = "other"
 OTHER_FILTER = "#"
-DOLLAR_LOG, ALARMS_LOG = "_dollar", "_alarms"  # no entry of an operator can have these names
-BUILT_IN_LOGS = frozenset({OTHER_LOG, DOLLAR_LOG, ALARMS_LOG})  # they need no entry
+DOLLAR_LOG, ALARMS_LOG = "_dollar", "_alarms"  # configured log names can't begin with '_', so these never collide
+BUILT_IN_LOGS = frozenset({OTHER_LOG, DOLLAR_LOG, ALARMS_LOG})  # these logs exist without a configured topic entry
 
 _NOT_IN_NAMES = re.compile(r"[^a-z0-9_]+")
 _MAX_NAME = 64
@@ -25,13 +25,13 @@ class Coverage:
     """A set of topic filters that can tell whether one of them matches everything that another filter matches."""
 
     def __init__(self) -> None:
-        self._filters: TopicMap[bytes] = TopicMap()  # thousands of entries must not be compared in pairs
+        self._filters: TopicMap[bytes] = TopicMap()  # a lookup tree avoids comparing thousands of filters pairwise
 
     def add(self, topic_filter: str) -> None:
         self._filters.set(topic_filter.encode(), topic_filter.encode())
 
     def find(self, narrow: str) -> str | None:
-        """Return a filter that, perhaps with another one, matches everything that `narrow` matches, or None."""
+        """Return a filter that covers all topics of `narrow`, alone or together with a second filter; else None."""
         if not narrow.endswith("#"):
             return self._find(narrow)
         # A topic name has at least one level, so "#" and "+/#" match the same.
@@ -40,18 +40,18 @@ class Coverage:
         return self._find(parent, b"#") or (self._find(parent) and self._find(f"{parent}/+", b"#"))
 
     def _find(self, levels: str, end: bytes = b"") -> str | None:
-        """Return a filter with this end that matches `levels`. A `+` in them is like a name that no filter has."""
+        """Return a filter that ends with `end` and matches `levels`. Only a wildcard matches a `+` in `levels`."""
         hits = self._filters.match(levels.encode().replace(b"+", b"\0"))
         return next((topic_filter.decode() for topic_filter in hits if topic_filter.endswith(end)), None)
 
 
 @dataclass(slots=True)
 class _Seen:
-    """What is known about the earlier entries."""
+    """The filters and log names of the topic entries checked so far."""
 
     coverage: Coverage = field(default_factory=Coverage)
     filters: dict[str, KeyPath] = field(default_factory=dict)
-    complete: set[str] = field(default_factory=set)  # filters whose entry takes every topic that matches
+    complete: set[str] = field(default_factory=set)  # filters of entries without `per_topic`, which never overflow
     logs: dict[str, KeyPath] = field(default_factory=dict)
 
 
@@ -85,7 +85,7 @@ def _check_entry(document: Document, path: KeyPath, entry: dict[str, Any], seen:
     seen.filters[topic_filter] = key
     if entry.get("per_topic") is not True:
         seen.complete.add(topic_filter)
-    # After a `per_topic` entry, the same filter gets the topics beyond `max_logs`.
+    # Repeating a `per_topic` entry's filter is valid: the second entry gets the topics beyond `max_logs`.
     if earlier is None or earlier == topic_filter:
         return
     mark = document.mark_of(seen.filters[earlier])

@@ -1,4 +1,4 @@
-"""Finds the topics that other topic entries send to another log."""
+"""Finds the topics that go to a different log after the topic entries are edited."""
 
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
@@ -16,7 +16,7 @@ class Route(NamedTuple):
 
 
 class Move(NamedTuple):
-    """Some or all topics of a filter change their log."""
+    """Some or all topics that match the filter `topics` move from `old_log` to `new_log`."""
 
     topics: str
     old_log: str
@@ -24,10 +24,10 @@ class Move(NamedTuple):
 
 
 def moved_topics(old: Sequence[Route], new: Sequence[Route]) -> Iterator[Move]:
-    """Yield the moves in the order of the new routes."""
+    """Yield the topics whose log differs between the `old` and `new` routes, in the order of the new routes."""
     if old == new:
         return
-    places: TopicMap[int] = TopicMap()  # thousands of entries must not be compared in pairs
+    places: TopicMap[int] = TopicMap()  # a lookup tree avoids comparing thousands of filters pairwise
     for place, route in enumerate(old):
         places.set(route.topic_filter, places.get(route.topic_filter, place))
     taken = Coverage()

@@ -72,7 +72,7 @@ def parse_byte_rate(text: object) -> Rate:
     """Return a rate of bytes. Raises ValueError for other texts."""
     form = "a rate: write a size for each s, m or h, such as 64KiB/s or 1GiB/h"
     amount, seconds = _split_rate(text, form)
-    if amount.endswith("b"):  # the speed of a link in kb/s is in bits
+    if amount.endswith("b"):  # refuse `kb/s`, which usually means bits
         raise form_error(text, form)
     return Rate(parse_size(amount), seconds)
 
@@ -96,7 +96,7 @@ def format_size(size: int) -> str:
 
 
 def is_host(text: str) -> bool:
-    """Return whether a text can be looked up: the parts of a host name have 1 to 63 bytes."""
+    """Return whether `text` can be encoded as a host name, whose labels must have 1 to 63 bytes."""
     try:
         text.encode("idna")
     except UnicodeError:

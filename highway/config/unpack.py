@@ -1,4 +1,4 @@
-"""`unpack:` of a sink, and the template of its topics."""
+"""The schema of a sink's `unpack` section, including its topic template."""
 
 import re
 from typing import Annotated, Literal
@@ -14,7 +14,7 @@ KEY = "$key"
 SOURCE_LEVEL = re.compile(r"\$topic\.([0-9]{1,3})")
 SPARKPLUG_NAMESPACE = "spBv1.0"
 SPARKPLUG_NAMES = GROUP, NODE, DEVICE = "group", "node", "device"
-TIME_FIELD = "time"  # of the readings that the sink makes from Sparkplug and from the line protocol
+TIME_FIELD = "time"  # the timestamp field in readings decoded from Sparkplug or InfluxDB line protocol
 
 _PLACEHOLDER = re.compile(r"\{([^{}]+)\}")
 
@@ -74,8 +74,8 @@ class UnpackSection(Section):
 
     @property
     def topic_filters(self) -> list[bytes]:
-        """Filters that match all topics of the readings."""
+        """Filters that match every topic that this sink can publish on."""
         shapes = [self.to.split("/")]
-        if self.format == "sparkplug" and DEVICE in self.placeholders:  # the topic of a node lacks that level
+        if self.format == "sparkplug" and DEVICE in self.placeholders:  # a node's own topic omits the {device} level
             shapes.append([level for level in shapes[0] if placeholder_in(level) != DEVICE])
         return ["/".join("+" if placeholder_in(level) else level for level in levels).encode() for levels in shapes]

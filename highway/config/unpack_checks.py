@@ -19,7 +19,7 @@ from highway.config.yaml_loader import Document
 from highway.extras import install_command
 from highway.mqtt.topics import intersection, matches
 
-_ANY = "\x01"  # stands for a level that no filter names
+_ANY = "\x01"  # replaces a wildcard in sample topics; no real filter has this level
 
 
 def check_unpacking(document: Document, model: ConfigFile) -> None:
@@ -36,7 +36,7 @@ def check_unpacking(document: Document, model: ConfigFile) -> None:
         if sink.unpack.format != "sparkplug":
             continue
         if not has_protobuf():
-            # This is no error, because the broker works without the sink, and the messages wait.
+            # Only warn: the broker works without the sink, and the messages wait in the log.
             remedy = f"install it with: {install_command('sparkplug')}"
             document.warn((*path, "unpack"), f"the extra `sparkplug` is missing, so this sink can't work; {remedy}")
         if not all(_may_take(kind, sink.topics) for kind in ("NBIRTH", "NDEATH")):
@@ -83,7 +83,10 @@ def _check_targets(document: Document, path: KeyPath, unpack: UnpackSection, mod
 
 
 def _may_take(message_type: str, topic_filters: Sequence[str]) -> bool:
-    """Return whether some filter matches such a message of a node, or doesn't show where Sparkplug's levels begin."""
+    """Return whether a filter may match a node's messages of a type such as NBIRTH.
+
+    A filter without the `spBv1.0` level can't be checked, and counts as a match.
+    """
     for topic_filter in topic_filters:
         prefix, namespace, _ = topic_filter.partition(f"{SPARKPLUG_NAMESPACE}/")
         if not namespace or intersection(topic_filter.encode(), f"{prefix}{namespace}+/{message_type}/+".encode()):
@@ -92,7 +95,10 @@ def _may_take(message_type: str, topic_filters: Sequence[str]) -> bool:
 
 
 def _problem_of_logs(topic_filter: str, model: ConfigFile) -> str:
-    """Return why the logs can't tell which birth came before a message; "" if they can."""
+    """Return an error if a Sparkplug node's messages are compacted or split across logs, or "".
+
+    The sink needs one complete log to find the birth message that precedes each data message.
+    """
     needed = "Sparkplug needs all messages of a node in one log"
     for topic_names in _sample_nodes(topic_filter, model.topics):
         numbers = {_entry_number(topic_name, model.topics) for topic_name in topic_names}
@@ -113,7 +119,7 @@ def _entry_number(topic_name: bytes, entries: Sequence[TopicSection]) -> int | N
 
 
 def _sample_nodes(topic_filter: str, entries: Sequence[TopicSection]) -> Iterator[list[bytes]]:
-    """Yield the topics of a node and a device, for each entry that shares topics with a filter."""
+    """Yield sample BIRTH, DATA and DEATH topics of a node and device for each entry that overlaps the filter."""
     for entry in entries:
         shared = intersection(topic_filter.encode(), entry.topic.encode()) or b""
         levels = [_ANY if level in ("+", "#") else level for level in shared.decode().split("/")]
@@ -121,7 +127,7 @@ def _sample_nodes(topic_filter: str, entries: Sequence[TopicSection]) -> Iterato
             continue
         end = levels.index(SPARKPLUG_NAMESPACE) + 1
         group, kind, node, device, *_ = [*levels[end:], *[_ANY] * 4]
-        if group == "STATE" or kind.endswith("CMD"):  # the sink ignores these
+        if group == "STATE" or kind.endswith("CMD"):  # the sink ignores host state and commands
             continue
         start = "/".join([*levels[:end], group])
         kinds = ("BIRTH", "DATA", "DEATH")

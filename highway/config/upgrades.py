@@ -1,7 +1,7 @@
-"""What only earlier releases need: their last run on a data directory.
+"""Reconstructs the last run of a data directory from a release that wrote no LAST_RUN file.
 
-They wrote no LAST_RUN, only last-good.yaml, which has the settings but not the name of their file. So an `outline` of
-the settings identifies the configuration. A backup of such a directory has a LAST_RUN with this outline.
+Those releases wrote only last-good.yaml, which has the settings but not the name of the configuration file. A summary
+of the settings (`outline`) identifies the configuration instead. A backup of such a directory stores it in LAST_RUN.
 """
 
 from typing import Any
@@ -15,7 +15,7 @@ from highway.config.yaml_output import to_tree
 
 def convert_last_good(text: str, file_name: str) -> dict[str, Any]:
     """Return the content of LAST_RUN for the text of last-good.yaml."""
-    # It isn't validated, because the files that it names may be gone.
+    # Don't validate last-good.yaml, because the files that it names may no longer exist.
     tree = load_yaml(text, file_name).plain()
     logs = {entry["log"]: _kept_by(entry) for entry in tree["topics"]}
     return {"file": None, "max_bytes": _size(tree["storage"]["max_bytes"]), "logs": logs, "outline": _outline(tree)}
@@ -31,7 +31,7 @@ def _size(text: str) -> int | None:
 
 
 def _outline(tree: dict[str, Any]) -> dict[str, Any]:
-    """Return what tells configurations apart, of the settings that all releases write in the same way."""
+    """Return a summary that identifies a configuration, using only settings that all releases write identically."""
     keys = ("topic", "durability", "retention", "retention_bytes", "cleanup", "per_topic")
     return {
         "topics": {entry["log"]: [entry[key] for key in keys] for entry in tree["topics"]},
@@ -46,5 +46,5 @@ def has_outline(settings: Settings, earlier: dict[str, Any]) -> bool:
     outline = _outline(to_tree(settings))
     other = earlier["topics"].get(OTHER_LOG)
     if other == ["#", "BALANCED", "1d", "256MiB", "delete", False]:
-        outline["topics"][OTHER_LOG] = other  # that release didn't apply `defaults` to this log
+        outline["topics"][OTHER_LOG] = other  # old releases didn't apply `defaults` to the log `other`
     return outline == earlier

@@ -13,11 +13,11 @@ from highway.config.yaml_loader import Node
 
 _VARIABLE = re.compile(r"\$\$\{|\$\{(?P<name>[A-Za-z_]\w*)(?::-(?P<default>[^{}]*))?\}", re.ASCII)
 _WITHOUT_BRACES = re.compile(r"\$([A-Za-z_]\w*)", re.ASCII)
-_PATH_KEYS = ("data_dir", "directory", "socket", "topics")  # and those that end with `file`
+_PATH_KEYS = ("data_dir", "directory", "socket", "topics")  # keys that end with `file` are paths too
 
 
 def escape(text: str) -> str:
-    """Return how to write a text in a file so that nothing in it counts as a variable."""
+    """Escape `${` in `text`, so that loading it from a configuration file expands no variables."""
     return text.replace("${", "$${")
 
 
@@ -35,7 +35,7 @@ def expand(node: Node, path: KeyPath, folder: Path, environ: Mapping[str, str]) 
     if not (has_variables or has_home):
         return
     if _is_path(path) and _has_data(folder / written):
-        # Earlier releases took the name literally. With another folder, the messages would seem to be lost.
+        # Earlier releases used this path literally. Expanding it now would make the stored data seem lost.
         literal = (folder / written).absolute()
         node.warn(f"is not expanded, because {literal} has data; stop the broker and move it to the intended place")
         return

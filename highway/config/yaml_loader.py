@@ -25,13 +25,13 @@ from highway.errors import ConfigError
 # libyaml, if PyYAML has it, is ten times faster. This matters when a long list is reloaded while clients publish.
 _LOADER: Any = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
 
-# The deepest valid key is at level 4.
+# The nesting limit, which is well above the depth of any key in the schema.
 MAX_DEPTH = 20
 
-# Of one file. Each takes 300 bytes of memory; 4 MiB of access rules have fewer.
+# Maximum values per file. Each takes 300 bytes of memory. Even 4 MiB of access rules stay below this limit.
 MAX_VALUES = 600_000
 
-# Characters that are read again after syntax errors were corrected, so that a large wrong file is read only once.
+# Maximum total characters to reparse after correcting syntax errors, so that a large invalid file is parsed only once.
 _MAX_REREAD = 500_000
 
 MISSING_VALUE = "the value is missing"
@@ -44,20 +44,20 @@ _COMMENT_ONLY = re.compile(r"[ ]*(#[^\r\n]*)")
 
 @dataclass(slots=True)
 class Node:
-    """A value with its place. A section is a dict of nodes, and a list has nodes as items.
+    """A YAML value with its file position. A mapping is a dict of nodes, and a sequence is a list of nodes.
 
-    `raw` is the spelling of a value without quotes.
+    `raw` is the source text of an unquoted scalar, and None for all other values.
     """
 
     value: Any
     mark: Mark
-    key_mark: Mark | None = None  # of the key, if the value is in a section
+    key_mark: Mark | None = None  # the position of this value's key, if the value is in a mapping
     raw: str | None = None
     problems: tuple[tuple[Mark, str], ...] = ()
     warnings: tuple[str, ...] = ()
     template: str | None = None  # the text before its variables were expanded
-    is_secret: bool = False  # one of these variables holds a secret
-    has_braces: bool = False  # a section that is written as {...}
+    is_secret: bool = False  # whether a variable that was expanded in this value holds a secret
+    has_braces: bool = False  # whether this mapping is written in flow style, as {...}
 
     def warn(self, text: str) -> None:
         self.warnings += (text,)
@@ -69,11 +69,11 @@ class Node:
         return enumerate(self.value) if isinstance(self.value, list) else ()
 
     def add(self, text: str, mark: Mark | None = None) -> None:
-        """Add a problem. It disappears if another value replaces this one."""
+        """Attach a problem to this node. The problem is dropped if a later source overrides the value."""
         self.problems += ((mark or self.mark, text),)
 
     def plain(self) -> Any:
-        """Return the value without places."""
+        """Return the value as ordinary dicts, lists and scalars."""
         if isinstance(self.value, dict):
             return {key: node.plain() for key, node in self.value.items()}
         return [node.plain() for node in self.value] if isinstance(self.value, list) else self.value
@@ -81,12 +81,12 @@ class Node:
 
 @dataclass(slots=True)
 class Document:
-    """A whole configuration: its values, their places, and all problems that were found."""
+    """A whole configuration: its values, their file positions, and all problems that were found."""
 
     root: Node
     folder: Path = field(default_factory=Path)  # where relative paths start
-    files: list[Path] = field(default_factory=list)  # that were read, or looked for
-    tree: Any = field(init=False)  # the values of `root`
+    files: list[Path] = field(default_factory=list)  # the configuration files and folders that were read or looked for
+    tree: Any = field(init=False)  # `root` as ordinary dicts, lists and scalars
     problems: list[Problem] = field(init=False)
     warnings: list[Problem] = field(default_factory=list)
 
@@ -95,7 +95,7 @@ class Document:
         self._collect(self.root, ())
 
     def _collect(self, node: Node, path: KeyPath) -> None:
-        """Take over the problems and warnings of the value at `path`, and of those in it."""
+        """Copy the problems and warnings of `node` and its descendants to the document."""
         for mark, text in node.problems:
             self.add(path, text, mark)
         for text in node.warnings:
@@ -104,7 +104,7 @@ class Document:
             self._collect(child, (*path, key))
 
     def _without_secret(self, path: KeyPath, text: str) -> str:
-        """Return a text about the value at `path`, with the name of a secret variable instead of its content."""
+        """Return `text` with the value at `path` replaced by its `${NAME}` form, if the variable holds a secret."""
         node = self.node_at(path)
         if node is None or not node.is_secret or not node.value:
             return text
@@ -123,17 +123,17 @@ class Document:
         return node
 
     def mark_of(self, path: KeyPath) -> Mark:
-        """Return the place of the value of `path`, or of the nearest section around it."""
+        """Return the file position of the value at `path` or, if it is missing, of the nearest enclosing section."""
         node = self.node_at(path)
         return self.mark_of(path[:-1]) if node is None else node.mark
 
     def key_mark_of(self, path: KeyPath) -> Mark:
-        """Return the place of the key of `path`; in a list, of its value."""
+        """Return the file position of the key at `path`. For a list item, return the position of its value."""
         node = self.node_at(path)
         return (node and node.key_mark) or self.mark_of(path)
 
     def spelling_of(self, path: KeyPath) -> str:
-        """Return how a value without quotes is spelled; "" for all others."""
+        """Return the source text of the unquoted scalar at `path`, or "" for any other value."""
         node = self.node_at(path)
         return (node and node.raw) or ""
 
@@ -149,9 +149,9 @@ class Document:
 
 
 def load_yaml(text: str, file: str, *, only_first: int | None = None) -> Node:
-    """Return the content of `text`. Its problems are in the nodes, and no error is raised.
+    """Parse YAML text. Errors are attached to the returned nodes, not raised.
 
-    `file` is the name in the marks. With `only_first`, the text after this many values is ignored.
+    `file` is the name to show in error positions. With `only_first`, parsing stops after that many values.
     """
     text = text.removeprefix("\ufeff")
     problems: list[tuple[Mark, str]] = []
@@ -195,8 +195,8 @@ class _Reader:
         self._file = file
         self._only_first = only_first
         self._next_event = _LOADER(text).get_event
-        self._anchors: dict[str, Any] = {}  # their places
-        self._count = 0  # of the values so far
+        self._anchors: dict[str, Any] = {}  # the position of each YAML anchor, keyed by name
+        self._count = 0  # number of values read so far
         self._wrong_keys = 0
         self._has_stopped = False
 
@@ -207,7 +207,7 @@ class _Reader:
             return Node(None, Mark(self._file, 1, 1))
         root = self._read(self._next_event(), 0)
         if self._wrong_keys > MAX_PROBLEMS:
-            # The problems of the keys disappear if another file replaces their section, and this one doesn't.
+            # Report this on the root, because the keys' own problems vanish if another file overrides their section.
             root.add(f"more than {MAX_PROBLEMS} keys are wrong, so the rest of the file was not read")
         if not self._has_stopped:
             self._next_event()  # the end of the document
@@ -217,7 +217,7 @@ class _Reader:
         return root
 
     def _read(self, event: Any, depth: int) -> Node:
-        """Return the value that begins with `event`, and is in `depth` other ones."""
+        """Read the value that begins with `event`. `depth` is its nesting level."""
         self._check(event, depth)
         mark = self._mark(event)
         if isinstance(event, yaml.ScalarEvent):
@@ -232,7 +232,7 @@ class _Reader:
         return node
 
     def _check(self, event: Any, depth: int) -> None:
-        """Count a value. Raises YAMLError if it is beyond a limit, or an alias."""
+        """Count a value. Raises YAMLError if there are too many values, or this one is too deep or an alias."""
         self._count += 1
         if self._count == self._only_first:
             self._has_stopped = True
@@ -293,7 +293,7 @@ class _Reader:
                 self._explain_comment(node, found.start_mark.index)
             return node
         node = Node(found.value.replace("\0", ""), mark)
-        if "\0" in found.value:  # no file name, address or topic can contain it
+        if "\0" in found.value:  # no file name, address or topic can contain NUL
             node.add("the control character U+0000 can't be in a value")
         return node
 

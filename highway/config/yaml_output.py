@@ -14,7 +14,7 @@ from highway.config.variables import escape
 from highway.config.yaml_loader import Document
 from highway.log_lines import hide_credentials
 
-# libyaml writes the same text in a fifth of the time. A reload does this while clients publish.
+# Prefer libyaml, which is five times faster, because a reload writes YAML while clients publish.
 _DUMPER: Any = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
 
 
@@ -37,7 +37,7 @@ def _escaped(value: Any) -> Any:
 
 
 def shown_tree(settings: Settings) -> dict[str, Any]:
-    """Return what `to_tree` does, without the credentials in addresses."""
+    """Return the settings as `to_tree` does, but with the credentials in URLs hidden."""
     tree = to_tree(settings)
     for key in ("servers", "monitors"):
         tree["storage"][key] = [hide_credentials(address) for address in tree["storage"][key]]
@@ -57,7 +57,7 @@ def to_tree(settings: Settings) -> dict[str, Any]:
 
 
 def _without_none(value: Any) -> Any:
-    """Return a value without the keys that have none."""
+    """Return a copy of `value` without the keys whose value is None, at any depth."""
     if isinstance(value, dict):
         return {key: _without_none(item) for key, item in value.items() if item is not None}
     return [_without_none(item) for item in value] if isinstance(value, list) else value

@@ -14,18 +14,18 @@ from highway.mqtt.topics import intersection
 from highway.typos import SEPARATOR, character_mistake, filter_mistake, looks_like_names
 
 _CONDITION = re.compile(r"^([=<>^!]|not )|\*", re.IGNORECASE)
-_ALTERNATIVES = re.compile(r"[,;|]| (or|and) |\w\w ?/ ?\w\w", re.IGNORECASE)  # but not n/a
+_ALTERNATIVES = re.compile(r"[,;|]| (or|and) |\w\w ?/ ?\w\w", re.IGNORECASE)  # matches "on/off", but not "n/a"
 _BARE_TIME_LETTERS = re.compile(r"(?<=[ :T])(HH?|MM?|SS?|hh|mm|ss)\b")
 _MONTH_OR_MINUTE = re.compile(r"%[HI]:%m|%d([./-])%M\1%[Yy]|%[Yy]([./-])%M\2%d|%M/%d/%[Yy]")
-# A level as manuals and other brokers write "any device": %u, {username}, <client_id>.
+# Matches a topic level that looks like a placeholder from a manual or another broker: %u, {username}, <client_id>.
 _PLACEHOLDER = re.compile(r"[%$&](u|c|user|username|client_?id)%?|[uc]%|\$?\{[a-z_-]+\}|<[a-z_-]+>", re.IGNORECASE)
 _MISTYPED_HOST = re.compile(r"^$|[,; ]|\.\.|^(\d+\.){4,}\d*$|^(\d+\.){1,2}\d+$")
 _BROKER_PREFIXES = {prefix.decode().partition("/")[0] for prefix in (*RESERVED, ALARMS, sparkplug_births.PREFIX)}
-_MISTAKEN_ENDINGS = (".yaml", ".yml", ".yaml.txt", ".conf")  # in any case; Notepad appends .txt
+_MISTAKEN_ENDINGS = (".yaml", ".yml", ".yaml.txt", ".conf")  # compared ignoring case; Notepad appends .txt
 
 
 def warn_of_likely_mistakes(document: Document, model: ConfigFile) -> None:
-    """Add a warning for each such value of a valid configuration."""
+    """Add warnings to `document` for values that are valid but probably unintended, at most one per key."""
     warned: set[KeyPath] = set()
     for path, mistake in _mistakes(document, model):
         if mistake and path not in warned:
@@ -35,7 +35,7 @@ def warn_of_likely_mistakes(document: Document, model: ConfigFile) -> None:
 
 
 def _mistakes(document: Document, model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
-    """Yield the result of each check, which is "" for a good value. For one value, the likeliest cause comes first."""
+    """Yield (key path, warning or "") for each check. For each key, the likeliest cause comes first."""
     yield from _wrong_characters(document.root)
     for path, topic_filter in _topic_filters(model):
         yield path, filter_mistake(topic_filter) or _placeholder_mistake(topic_filter, is_rule=path[0] == "auth")
@@ -51,10 +51,10 @@ def _mistakes(document: Document, model: ConfigFile) -> Iterator[tuple[KeyPath, 
 
 
 def _warn_of_unread_files(document: Document) -> None:
-    """Warn of files in conf.d that look like a part of the configuration, and whose rules are not in force."""
+    """Warn of files in conf.d that look like configuration, but are ignored because they don't end in .yaml."""
     drop_ins = document.folder / "conf.d"
     if drop_ins not in document.files:
-        return  # the built-in configuration
+        return  # the configuration didn't come from a file, so conf.d doesn't apply
     for path in sorted(drop_ins.glob("[!.]*")):
         if path.name.lower().endswith(_MISTAKEN_ENDINGS) and path not in document.files:
             document.warnings.append(Problem(Mark(str(path)), (), "is not read; let its name end with .yaml"))
@@ -82,7 +82,7 @@ def _topic_filters(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
 def _wrong_characters(node: Node, path: KeyPath = ()) -> Iterator[tuple[KeyPath, str]]:
     if isinstance(node.value, str) and not node.is_secret:
         yield path, character_mistake(node.value) or comment_mistake(node.raw or "")
-    elif path != ("auth", "plugins"):  # their options may be anything
+    elif path != ("auth", "plugins"):  # plugin options may contain any characters
         for key, child in node.children():
             yield from _wrong_characters(child, (*path, key))
 
@@ -140,7 +140,7 @@ def _mistyped_hosts(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
 
 
 def _missed_alarms(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
-    """Yield the filters of `notify` sinks that seem to be meant for the alarms of this broker, and get none."""
+    """Yield (key path, warning) for each `notify` filter that seems meant for alarms, but can't match any."""
     watched = [entry.topic.encode() for entry in model.topics if entry.silent_after or entry.alarms()]
     filters: dict[KeyPath, bytes] = {
         ("sinks", name, "topics", number): text.encode()

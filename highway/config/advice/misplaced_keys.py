@@ -1,4 +1,4 @@
-"""Explains a key or value that the schema doesn't have at its place: it is misspelt, or belongs at another level."""
+"""Explains unknown keys and unexpected values that are caused by a misspelling or by wrong nesting."""
 
 import re
 from collections.abc import Iterator
@@ -14,23 +14,25 @@ from highway.config.spelling import types_by_key
 from highway.config.yaml_loader import Document
 from highway.typos import ONE_LETTER_OFF, character_mistake, nearest
 
-_NAME = "NAME"  # in a place, for a key that the operator chooses
-_CLOSE = 0.7  # a suggestion with less likeness is often wrong
-# In a bridge or sink, these are meant as other programs have them. Moving them to our key of that name would do harm.
+_NAME = "NAME"  # stands for an operator-chosen key in a path, as in listeners.NAME.tls
+_CLOSE = 0.7  # minimum spelling similarity for a suggestion; less similar keys are often wrong guesses
+# Keys that operators copy from other programs into a bridge or sink. Highway has keys with the same names but other
+# meanings elsewhere, so the advice to move them there would do harm.
 _FALSE_FRIENDS = {("bridges", "insecure"), ("sinks", "insecure"), ("sinks", "type")}
-_VAGUE_KEYS = ("file", "path", "type", "format", "user", "topic")  # they say nothing about the section that is meant
+# These keys are too generic to reveal which section the operator meant.
+_VAGUE_KEYS = ("file", "path", "type", "format", "user", "topic")
 _KEY_AND_VALUE = re.compile(r"([a-z_]+)[ =]+\S")
 _NEGATION = re.compile(r"not($|[-_ ]|equal)", re.IGNORECASE)
 _SLIPPED_LETTERS = 2
 _SHOWN_KEYS = 8
-_SHOWN_OPTIONAL_KEYS = 2  # after the required ones
+_SHOWN_OPTIONAL_KEYS = 2  # how many optional keys the advice lists after the required keys
 
 
 class _Level(NamedTuple):
     """What the schema expects at a path."""
 
     section: type[Section]
-    has_names: bool = False  # the keys are the operator's names, each for one `section`
+    has_names: bool = False  # whether this is a mapping from operator-chosen names to sections, like `listeners`
 
     @property
     def known(self) -> list[str]:
@@ -60,7 +62,7 @@ def all_keys() -> frozenset[str]:
 
 
 def _places_of(key: str, start: _Level) -> str:
-    """Return the nearest sections below `start` that have a key, or ""."""
+    """Return the paths of the nearest sections below `start` that accept `key`, joined by "or"; "" if none does."""
     places = [place for place, level in _walk(start) if place and key in level.known]
     depths = {place: len(place) - place.count(_NAME) for place in places}
     nearest_places = [place for place in places if depths[place] == min(depths.values())]
@@ -79,11 +81,11 @@ def explain_unknown_key(document: Document, path: KeyPath) -> str:
     if (path[0], key) in _FALSE_FRIENDS:
         return f"unknown key; {_choices(known)}"
     meant = nearest(key, known, likeness=ONE_LETTER_OFF)
-    # `alarm` is a key of its own, and no abbreviation of `alarm_time`.
+    # A prefix doesn't count as a misspelling: `alarm` is a real key at another level, not a typo for `alarm_time`.
     is_misspelt = meant and not meant.startswith(f"{key}_") and document.node_at((*path[:-1], meant)) is None
     if not is_misspelt and (advice := _key_as_name(path[:-1]) or _other_place(document, path)):
         return f"unknown key here; {advice}"
-    # Single words, such as `user`, are not mosquitto's alone.
+    # Mention mosquitto only for keywords with an underscore. Many programs use single words such as `user`.
     if "_" in key and key in MOSQUITTO_KEYWORDS - all_keys():
         advice = LEFT_OUT.get(key) or _suggestion(path)
         return f"unknown key ({USE_IMPORT}); {advice}"
@@ -91,13 +93,13 @@ def explain_unknown_key(document: Document, path: KeyPath) -> str:
 
 
 def _suggestion(path: KeyPath) -> str:
-    """Return the key that was probably meant, in this section or one directly below; or else all keys of this one."""
+    """Suggest the intended key from this section or a direct subsection, or else list this section's keys."""
     key, level = str(path[-1]), _level_at(path[:-1])
     if meant := nearest(key, level.known, likeness=_CLOSE):
-        if nearest(key, [meant], likeness=1):  # another program's word for it
+        if nearest(key, [meant], likeness=1):  # the typed key is a known synonym, or differs only in case or dashes
             return f"did you mean {meant!r}?{meaning_of((*path[:-1], meant))}"
         return f"did you mean {meant!r}?" if abs(len(key) - len(meant)) <= _SLIPPED_LETTERS else _guess(path, meant)
-    # A key of a distant section may be a coincidence, so the choices come first.
+    # A match in a distant section may be a coincidence, so list the keys that are valid here first.
     other = key if key in all_keys() else key.removesuffix("s")
     if other not in _VAGUE_KEYS and (places := _places_of(other, _Level(ConfigFile))):
         return f"{_choices(level.known)}; `{other}` is a key of {places}"
@@ -108,7 +110,7 @@ def _suggestion(path: KeyPath) -> str:
 
 
 def _guess(path: KeyPath, *meant: str) -> str:
-    """Suggest a key that only shares a word with the typed one, so that the operator can tell a wrong guess."""
+    """Return an uncertain suggestion, with the key's meaning and the alternatives so the operator can check it."""
     choices = _choices(_level_at(path[:-1]).known)
     return f"did you mean {'.'.join(meant)!r}?{meaning_of((*path[:-1], *meant))} Here, {choices}"
 
@@ -118,7 +120,7 @@ def _choices(known: list[str]) -> str:
 
 
 def meaning_of(path: KeyPath) -> str:
-    """Return the first sentence that the reference has for a key, in parentheses after a space; or ""."""
+    """Return " (`key`: first sentence of its description)" to append to an error, or "" without a description."""
     level = _level_at(path[:-1])
     sentence = _first_sentences(level.section).get(str(path[-1])) if path and not level.has_names else None
     return f" (`{path[-1]}`: {sentence})" if sentence else ""
@@ -134,7 +136,7 @@ def _first_sentences(section: type[Section]) -> dict[str, str]:
 
 
 def _punctuation(document: Document, path: KeyPath, known: list[str]) -> str:
-    """Explain a key that YAML has made of other text, as in `{above 7}` and `{equals: open, ajar}`."""
+    """Explain an accidental key caused by wrong punctuation, as in `{above 7}` or `{equals: open, ajar}`."""
     node, section = document.node_at(path), document.node_at(path[:-1])
     if node is None or section is None or node.raw != "":
         return ""
@@ -177,7 +179,7 @@ def _further_out(path: KeyPath, *, is_in_braces: bool = False) -> str:
 
 
 def _misplaced_name(document: Document, path: KeyPath) -> str:
-    """Recognise a field, listener, bridge or sink by its keys, if it is one level too far out or in."""
+    """Return advice if an unknown key names a field, listener, bridge or sink that is indented wrongly, or ""."""
     node, level = document.node_at(path), _level_at(path[:-1])
     if node is None or not isinstance(node.value, dict) or not node.value or nearest(str(path[-1]), level.known):
         return ""
@@ -200,7 +202,7 @@ def _key_as_name(path: KeyPath) -> str:
 
 
 def _missing_parent(level: _Level, item: object) -> str:
-    """Recognise the item of a list by its keys, such as an access rule directly in `auth`."""
+    """Return advice if a list lacks its parent key, such as access rules in `auth` without `acl:`, or ""."""
     if isinstance(item, dict) and not item.keys() <= set(level.known):
         for key in level.section.subsections():
             if item.keys() <= set(level.below(key).known):
@@ -209,7 +211,7 @@ def _missing_parent(level: _Level, item: object) -> str:
 
 
 def section_advice(path: KeyPath, given: object) -> str:
-    """Return what to write where the schema has a section, and the file a list or a single value; or ""."""
+    """Return advice for a list or scalar that was written where the schema expects a section, or ""."""
     level = _level_at(path)
     if _level_at(path[:-1]).has_names and (advice := _key_as_name(path) or _further_out(path)):
         return advice

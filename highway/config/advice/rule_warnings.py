@@ -1,4 +1,4 @@
-"""Finds access rules that never decide, or that protect less than they seem to.
+"""Finds access rules that never take effect, or that protect less than they seem to.
 
 A fleet may have a rule for each device, so rules are looked up by client and topic, and not compared in pairs.
 """
@@ -12,7 +12,7 @@ from highway.broker.access.authorisation import CLIENT_ID, USERNAME, AclRule, Ri
 from highway.broker.topic_tables import TopicMap
 from highway.mqtt.topics import levels_cover, split_levels
 
-# User, client id, listener, and whether clients are anonymous; None stands for all.
+# The clients that a rule applies to: (user, client id, listener, anonymous). None matches any value.
 _Clients: TypeAlias = tuple[object, ...]
 
 
@@ -29,7 +29,7 @@ def rule_warnings(rules: Sequence[AclRule], listeners: Collection[str]) -> Itera
 
 
 class _RuleTable:
-    """The indexes of the rules in one list, by their clients and topics."""
+    """An index of access rules, for finding the rules that overlap in clients and topics."""
 
     def __init__(self, rules: Sequence[AclRule]) -> None:
         self._rules = rules
@@ -42,7 +42,7 @@ class _RuleTable:
                 _add(self._allow_replay, _for_all_names(rule.topic_filter), number)
 
     def _first_covering(self, rule: AclRule) -> dict[Right, int]:
-        """Return for each right the first rule that applies to all clients and all topics of `rule`."""
+        """Return, for each permission, the index of the first rule that covers all clients and topics of `rule`."""
         levels = split_levels(rule.topic_filter)
         names = (rule.client, CLIENT_ID), (rule.user, USERNAME)
         placeholders = {name.encode(): mark for name, mark in names if isinstance(name, str)}
@@ -62,7 +62,7 @@ class _RuleTable:
         return first
 
     def hidden(self, number: int) -> str:
-        """Return a warning if earlier rules always decide instead of a rule, or ""."""
+        """Return a warning if earlier rules shadow the rule at index `number`, or ""."""
         rule = self._rules[number]
         first = self._first_covering(rule)
         earlier = {right: self._rules[first[right]] for right in sorted(rule.rights) if first[right] < number}
@@ -77,7 +77,7 @@ class _RuleTable:
         return ""
 
     def open_to_replays(self, number: int) -> str:
-        """Return a warning if a replay gets the new messages that a rule denies to subscriptions, or ""."""
+        """Return a warning if clients can bypass this rule's `deny: subscribe` by requesting a replay, or ""."""
         rule = self._rules[number]
         if rule.allow or Right.SUBSCRIBE not in rule.rights or Right.REPLAY in rule.rights:
             return ""
@@ -115,7 +115,7 @@ def _share_clients(one: AclRule, other: AclRule) -> bool:
 
 
 def _includes(wide: User, narrow: User) -> bool:
-    """Return whether a rule for `wide` applies to all users of one for `narrow`."""
+    """Return whether every user that `narrow` matches is also matched by `wide`."""
     if not isinstance(wide, UserPrefix) or narrow is None:
         return wide in (None, narrow)
     return (narrow if isinstance(narrow, str) else narrow.start).startswith(wide.start)

@@ -13,14 +13,14 @@ from highway.config.yaml_loader import MISSING_VALUE, Document
 from highway.log_lines import HIDDEN, hide_credentials
 from highway.typos import character_mistake
 
-_SHOWN_LENGTH = 80  # of a value
-_MAX_EXPLAINED = 20_000  # the details of an error take a kilobyte
+_SHOWN_LENGTH = 80  # maximum characters of a value to quote in an error
+_MAX_EXPLAINED = 20_000  # above this many errors, report only their count: each one's details take 1 KB of memory
 _KEY_WITHOUT_SPACE = re.compile(r"([a-z_]+):(?!//)\S")
 _NUMBER_WITH_COMMA = re.compile(r"-?\d+,\d+ ?\w*")
 
 _SECTION = "a section with keys of its own is expected here, not {!r}"
 
-# Type of a pydantic error -> message, with the value and pydantic's details.
+# Message templates by pydantic error type. They are formatted with the invalid value and the error's context.
 _TEXTS = {
     "missing": "this key is missing, and has no default",
     "string_pattern_mismatch": "{!r} is not a valid name: up to 64 of a-z, 0-9, '-' and '_', the first a letter or digit",
@@ -57,7 +57,7 @@ def add_model_problems(document: Document, error: ValidationError) -> None:
             return
         added += 1
         if is_unknown:
-            # What isn't a key needs no value.
+            # The key is unknown, so an additional error about its missing value would only distract.
             document.problems = [one for one in document.problems if (one.path, one.text) != (path, MISSING_VALUE)]
         text = explain_unknown_key(document, path) if is_unknown else _wrong_value(document, path, detail)
         document.add(path, text, mark)
@@ -85,7 +85,7 @@ def _wrong_value(document: Document, path: KeyPath, detail: ErrorDetails) -> str
     elif detail["type"] == "string_type" and isinstance(given, dict):
         text = "text is expected here, not {}; put a text with braces or ': ' in quotes"
     node = document.node_at(path)
-    if isinstance(given, dict | list) and ":" in str(given):  # any key or address in it may have a secret
+    if isinstance(given, dict | list) and ":" in str(given):  # don't quote mappings or URLs, which may contain a secret
         value = "{...}" if isinstance(given, dict) else "[...]"
     elif path[:2] == ("auth", "plugins") or (text == _SECTION and path == ("auth",) and ":" in str(given)):
         value = HIDDEN
@@ -94,7 +94,7 @@ def _wrong_value(document: Document, path: KeyPath, detail: ErrorDetails) -> str
     else:
         value = hide_credentials(document.spelling_of(path) or str(given))[:_SHOWN_LENGTH]
     fault = text.format(hide_named_secret(value), **detail.get("ctx", {}))
-    # A switch in place of a text shows that the key is misunderstood.
+    # Explain the key if it is missing, or if a boolean in place of text suggests that the operator misunderstood it.
     if detail["type"] == "missing" or (detail["type"] == "string_type" and isinstance(given, bool)):
         fault += meaning_of(path)
     advice = _advice(path, detail)

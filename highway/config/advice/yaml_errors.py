@@ -1,8 +1,8 @@
 """Explains syntax errors in YAML.
 
-PyYAML stops at the first one. For the most common ones (a tab, a value that begins with a reserved character, a `#` that
-hides the rest of a line) there is also a corrected text, so that the rest of the file can be checked. The corrected text
-is never used as a configuration, because there is a problem by then.
+PyYAML stops at the first error. The most common errors (a tab, a value that begins with a reserved character, a `#`
+that hides the rest of a line) are also corrected in memory, so that the rest of the file can be checked. The corrected
+text never takes effect, because the original error is still reported.
 """
 
 import re
@@ -16,14 +16,14 @@ MISSING_COLON = "a ':' is missing after `{0}`; write `{0}: ...`"
 MISSING_TOPIC = "a topic filter needs a key before it; a topic entry begins like `- topic: cold/+`"
 NO_COMMA = "a number can't have a comma: write 7.5 for a fraction, and 1000 for a thousand"
 
-# Characters before an error in which its cause is looked for. A wrong file may be one line of megabytes.
+# How many characters before an error to search for its cause. An unrelated file may have megabytes on one line.
 _NEARBY = 4000
 _KEY_WITHOUT_SPACE = re.compile(r"^[ -]*([a-z_]+):(?=[^\s])(?!//)", re.MULTILINE)
 _NO_BREAK_SPACE = re.compile(r"^[ -]*(?:\w+:)?\xa0", re.MULTILINE)
 _KEY = re.compile(r"(\w{1,64})[\"']?:")
 _SHOWN_LENGTH = 40
 
-# The value before it is missing: `key: # ...`, or a list that begins with a comment.
+# Matches a `#` where a value should begin, as in `key: #` or `[#`. YAML reads the rest of the line as a comment.
 _SWALLOWING_COMMENT = re.compile(r"(?::[ ]+|\[[ ]*)(#)")
 
 _VALUE_END = re.compile(r"[\t\r\n,\]}]| +#| *$", re.MULTILINE)
@@ -33,7 +33,7 @@ _KEY_BEFORE_BRACE = re.compile(r"[- ]*(\w+) *[{\[]")
 _SECOND_KEY = re.compile(r": (.*[ ,])?\(?[a-z_]{2,}$")
 _FOREIGN_COMMENT = re.compile(r" (//|;)|\w# ")
 
-# A line that YAML joins to the next one, so that it reports the error there -> explanation.
+# Patterns of malformed lines, with their explanations. YAML joins such a line to the next, and reports the error there.
 _WRONG_LINES = {
     re.compile(r"-[a-z_]+:"): "a space is missing after the '-'",
     re.compile(r"[\u2010-\u2015\u2022\u2212]"): "a list item begins with a plain '-', and this is another character",
@@ -41,7 +41,7 @@ _WRONG_LINES = {
     re.compile(r"[- ]*\w+\uff1a"): "this line has a full-width colon (U+FF1A); write ': '",
     re.compile(r"(?!.*:(\s|$))[- ]*\w"): "a key without a ':' after it; write `KEY: VALUE`",
 }
-# A list item that is only a topic filter, up to a key that is aligned with it in the next line.
+# Matches a list item that lacks `topic:` before its filter, such as `- cold/+`, followed by a key on the next line.
 _FILTER_ABOVE_KEY = re.compile(r"^( *)- [^\s:/]*/[^\s:]*(?: +#.*| *\r?)\n\1  \w*\Z", re.MULTILINE)
 _OPEN_QUOTE = re.compile(r"""^[^#"'\n]*[:,\[-] *(["'])(?:(?!\1).)*\n""", re.MULTILINE)
 
@@ -51,7 +51,7 @@ _TOO_DEEP = (
 )
 _BACKSLASH = "a backslash begins an escape inside double quotes; use single quotes"
 
-# Part of PyYAML's or libyaml's message -> explanation.
+# Maps a substring of PyYAML's or libyaml's error message to our explanation.
 _EXPLANATIONS = {
     "mapping values are not allowed": "there is a ':' where none can be: check the indentation of this line and the "
     "line above, or put the value in quotes",
@@ -113,7 +113,7 @@ def diagnose(text: str, error: yaml.YAMLError) -> tuple[int, str, str | None]:
             explanation = "this is a no-break space (U+00A0), as web pages have them; replace each by an ordinary space"
             return space.end() - 1, explanation, text.replace("\xa0", " ")
         for key in _KEY_WITHOUT_SPACE.finditer(text, start, at):
-            # In a list, `- host:1883` is a valid item, unless the error is in the next line.
+            # `- host:1883` is a valid list item, so blame a list item only if the error is on the next line.
             if "-" not in key[0] or text.count("\n", key.end(), at) == 1:
                 return key.start(1), MISSING_SPACE.format(key[1]), f"{text[: key.end()]} {text[key.end() :]}"
     item = _FILTER_ABOVE_KEY.search(text, start, at)
@@ -122,7 +122,7 @@ def diagnose(text: str, error: yaml.YAMLError) -> tuple[int, str, str | None]:
 
 
 def _find_cause(text: str, at: int, error: yaml.MarkedYAMLError) -> tuple[int, str]:
-    """Return the place and explanation of an error that YAML has noticed at index `at`, often lines after its cause."""
+    """Return (index, explanation) of an error's cause, which may be lines before `at`, where YAML noticed it."""
     problem, context = error.problem or "", error.context or ""
     said = f"{context} {problem}"
     explanation = next((ours for theirs, ours in _EXPLANATIONS.items() if theirs in said), problem or context)
@@ -157,7 +157,7 @@ def _find_cause(text: str, at: int, error: yaml.MarkedYAMLError) -> tuple[int, s
 
 
 def _line_above(text: str, at: int) -> int:
-    """Return the index of the first character in the last line before that of `at` which isn't empty."""
+    """Return the index of the first non-blank character of the nearest non-empty line above index `at`."""
     above = text[: text.rfind("\n", 0, at) + 1].rstrip()
     return len(above) - len(above.rpartition("\n")[2].lstrip())
 
@@ -178,7 +178,7 @@ def is_after_secret_key(before: str) -> bool:
 
 
 def _without_tab(text: str, at: int) -> str:
-    """Return `text` with spaces instead of the tabs at index `at`, as many as the line probably should have."""
+    """Return `text` with the tabs at index `at` replaced by spaces, guessing the indentation from the line above."""
     before, rest = text[:at].rstrip(" \t"), text[at:].lstrip(" \t")
     for line in reversed(before[-_NEARBY:].splitlines()):
         content = line.split(" #")[0].rstrip()
