@@ -26,27 +26,27 @@ from typing import Any, TextIO
 
 # The same message about the same client is written once in this time.
 REPEAT_S = 60.0
-# The limit of different lines about clients in that time, because an attacker can use any number of client ids. Above
-# the limit, lines with the same message count as repeated even if their clients differ.
+# Maximum distinct lines about clients per REPEAT_S, because an attacker can use any number of client ids. Above the
+# limit, lines with the same message count as repeats even if their clients differ.
 MAX_LINES = 600
 MAX_WAITING = 10_000  # lines that may wait to be written
-REPEATED_INTERVAL_S = 10.0  # how often to look for repeated lines to write, while there are no others
-# How long the process waits for its lines when it ends.
+REPEATED_INTERVAL_S = 10.0  # how often an idle writer thread checks for repeat counts to report
+# How long the exiting process waits for queued lines to be written.
 FLUSH_S = 1.0
-# Characters of one field, and of one value in a message. MQTT allows names of 64 KiB; real ones have a few dozen
-# characters.
+# Length limits for a log line's fields and message arguments. MQTT allows names of 64 KiB, but real ones are short.
 MAX_FIELD_CHARS, MAX_VALUE_CHARS = 200, 1000
 MAX_TRACEBACK_CHARS = 20_000
 
 _PLACEHOLDER = re.compile(r"%(?:\(\w+\))?[-+#\d.*]*[a-zA-Z%]")
 
 HIDDEN = "(hidden)"
-# What follows the first group is secret. The lengths are bounded, because the text may come from a large wrong file.
+# In each pattern, the text after group 1 is the secret. Match lengths are bounded, because the input may be huge.
 _CREDENTIALS = (
-    re.compile(r"(://[^\s:/]{0,200}:)\S{1,2000}(?=@)"),  # a password; the user may be a mail address
-    re.compile(r"(^\w{1,20}://[^\s:/]{0,200}:).{1,2000}(?=@\S{1,300}$)"),  # one with spaces, in an address alone
+    re.compile(r"(://[^\s:/]{0,200}:)\S{1,2000}(?=@)"),  # a password in a URL, whose user may be an email address
+    # A password that contains spaces, if the whole text is one URL.
+    re.compile(r"(^\w{1,20}://[^\s:/]{0,200}:).{1,2000}(?=@\S{1,300}$)"),
     re.compile(r"(^)[^\s:@]{1,2000}(?=@[\w.-]{1,255}:\d{1,5}$)"),  # a token in an address without a scheme
-    re.compile(r"((?:nats|tls|wss?)://)[^\s:@]{1,2000}(?=@)", re.IGNORECASE),  # a token
+    re.compile(r"((?:nats|tls|wss?)://)[^\s:@]{1,2000}(?=@)", re.IGNORECASE),  # a token in place of a URL's user
     re.compile(r"((?:^|['\"])[\w.-]{1,200}:)(?!//)\S{1,2000}(?=@)"),  # a password in an address without a scheme
     re.compile(r"([?&](?:p|\w{0,20}(?:password|token|secret|api_?key))=)[^\s&']+"),
 )
@@ -71,7 +71,7 @@ def counted(number: int, noun: str) -> str:
 
 def rfc3339(milliseconds: int) -> str:
     """Return a Unix time as text in UTC, such as 2026-01-31T12:00:00.000Z."""
-    # On 32 bits, `fromtimestamp` ends in 2038.
+    # Avoid `fromtimestamp`, which fails for dates after January 2038 on 32-bit systems.
     moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=milliseconds)
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
@@ -106,7 +106,7 @@ class _Formatter(logging.Formatter):
 
 
 class _TextFormatter(_Formatter):
-    """`WARNING highway.server: closed: packet id 0 client=sensor-7 peer=10.0.0.7:51234`."""
+    """Formats lines like `WARNING highway.server: closed: packet id 0 client=sensor-7 peer=10.0.0.7:51234`."""
 
     def __init__(self, *, with_time: bool) -> None:
         super().__init__("%(levelname)s %(name)s: %(message)s")
@@ -151,7 +151,7 @@ class LogHandler(logging.Handler):
         self._clock = clock
         self._guard = threading.Lock()
         self._lines: queue.Queue[str] = queue.Queue(MAX_WAITING)
-        self._dropped = 0  # lines, since the last one that was written
+        self._dropped = 0  # number of lines dropped since the last successful write
         # Lines about clients that were written since `_began`, and how often each was repeated.
         self._seen: dict[tuple[str, ...], logging.LogRecord] = {}
         self._repeated: Counter[tuple[str, ...]] = Counter()
@@ -167,7 +167,7 @@ class LogHandler(logging.Handler):
         root.addHandler(self)
 
     def configure(self, form: str = "text", level: str = "info") -> None:
-        """Write lines as `text` or `json` from now on, those with `level` or a higher one."""
+        """Set the output format (`text` or `json`) and the minimum log level."""
         self._is_json = form == "json"
         self.setFormatter(_JsonFormatter() if self._is_json else _TextFormatter(with_time=self._with_time))
         lowest = logging.getLevelNamesMapping()[level.upper()]
@@ -189,7 +189,7 @@ class LogHandler(logging.Handler):
     def handle(self, record: logging.LogRecord) -> bool:
         """Write the line, unless the same message about the same client was already written in this minute."""
         if record.levelno < logging.INFO and not record.name.startswith("highway"):
-            return False  # at this level, libraries log the requests and queries that they send, with their secrets
+            return False  # libraries' debug lines contain their requests and queries, including secrets
         _shorten(record)
         self.flush_repeated()
         key = _key(record)
@@ -208,7 +208,7 @@ class LogHandler(logging.Handler):
         return bool(super().handle(record))
 
     def flush_repeated(self, *, everything: bool = False) -> None:
-        """Write how often lines were repeated, if the minute is over or with `everything`."""
+        """Log the counts of suppressed repeats once REPEAT_S has passed, or immediately if `everything` is true."""
         with self._guard:
             if self._clock() - self._began < REPEAT_S and not everything:
                 return
@@ -274,7 +274,7 @@ class LogHandler(logging.Handler):
 
 def _without_values(record: logging.LogRecord) -> str:
     """Return the message of a line with `...` for each of its values."""
-    if not record.args:  # then it is no template
+    if not record.args:  # without arguments, a '%' in the message is literal
         return str(record.msg)
     return _PLACEHOLDER.sub(lambda found: "%" if found[0] == "%%" else "...", str(record.msg))
 
@@ -296,9 +296,9 @@ def _shortened(value: Any, max_chars: int) -> Any:
 
 
 def _key(record: logging.LogRecord) -> tuple[str, ...] | None:
-    """Return a key that is equal for repetitions of a line, or None if each of them is written.
+    """Return a key that identifies repeats of a line, or None if its repeats must not be suppressed.
 
-    This is so for lines that are not about a client, and at the level `debug`, to show each connection.
+    Lines that aren't about a client are never suppressed. Nor are debug lines, which must show every connection.
     """
     fields = _fields_of(record) if record.levelno > logging.DEBUG else {}
     client = fields.get("client") or fields.get("peer", "").rpartition(":")[0]

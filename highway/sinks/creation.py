@@ -22,5 +22,5 @@ def new_data_sink(broker: Broker, name: str, section: SinkSection, client_id: st
         return DatabaseSink(broker, name, section, client_id, HttpTarget(section))
     if section.influxdb is not None:
         return DatabaseSink(broker, name, section, client_id, InfluxdbTarget(section))
-    assert section.postgresql is not None  # the configuration was checked
+    assert section.postgresql is not None  # `check_sinks` ensures that each sink has exactly one target
     return DatabaseSink(broker, name, section, client_id, PostgresqlTarget(section))

@@ -1,11 +1,11 @@
 """Write the messages of some topics to a database or a web server, continuously.
 
-The sink reads all logs in turns, and writes what it finds as one batch. When it has caught up, it waits for a second.
-So a few messages take one write per second, and many take large ones. After a write has failed, the batches are half
-as large, and then grow again.
+The sink reads its logs in turn, and writes their messages as one batch. Once it has caught up, it waits for a second.
+Light traffic therefore causes one write per second, and heavy traffic causes large batches. A failed write halves the
+batch size, which then grows again.
 
-If the database refuses a batch, the sink writes its halves, and so on, until the refused messages are alone. For them,
-`highway.forwarding.policy` decides. No halves are needed if the answer shows which rows are unfit.
+If the database rejects a batch, the sink bisects it to isolate the rejected messages, unless the response already
+identifies them. `highway.forwarding.policy` decides whether they are retried or become dead letters.
 
 Owner: the event loop.
 """
@@ -29,18 +29,18 @@ from .written_offsets import Progress, Target
 
 logger = logging.getLogger("highway.bridge")
 
-# A batch ends at the first of these limits. They shrink together.
+# A batch ends when it reaches either limit. After a failed write, both limits are scaled down by the same factor.
 MAX_RECORDS = 10_000
 MAX_BYTES = 8 * 1024 * 1024
 
 
 class DatabaseSink(Sink):
-    """Writes to a database."""
+    """A sink that writes batches of rows to PostgreSQL, InfluxDB or a web server."""
 
     def __init__(self, broker: Broker, name: str, section: SinkSection, client_id: str, target: Target) -> None:
         super().__init__(broker, name, section, client_id, target.address)
         self._target = target
-        self._tracks: dict[str, SourceTrack] = {}  # by name: the logs whose positions the database knows
+        self._tracks: dict[str, SourceTrack] = {}  # the logs whose positions were matched with the database, by name
         self._window = Window(MAX_RECORDS)
 
     def _sought(self, logs: list[str]) -> None:
@@ -54,7 +54,9 @@ class DatabaseSink(Sink):
             await self._target.connect()
             await self._find_positions(progress, is_restored=await progress.is_restored())
             while self._is_wanted():
-                self.state = "connected"  # only now, because before, no message would count as waiting
+                # Report "connected" only once the positions are known, because until then the backlog would appear
+                # empty.
+                self.state = "connected"
                 batch, weight = await self._read()
                 is_full = weight >= self._window.size
                 try:
@@ -74,7 +76,7 @@ class DatabaseSink(Sink):
             await self._target.close()
 
     async def _find_positions(self, progress: Progress, *, is_restored: bool = False) -> None:
-        """Begin to read new logs, at the positions that the database has."""
+        """Find the logs that this connection doesn't read yet, and resume each at its position in the database."""
         positions, memory = self.positions, self.positions.memory
         await positions.look_for_logs()
         tracks = {track.source.name: track for track in positions.logs.values()}
@@ -90,7 +92,7 @@ class DatabaseSink(Sink):
             progress.accept_restore()
         if memory.sought_logs or is_restored:
             memory.sought_logs = []
-            # Otherwise, a crash would move the database's positions again, or hide the restore.
+            # Store this now. Otherwise, after a crash the sink would repeat the seek or overlook the restore.
             await positions.store_durably(positions.logs)
 
     async def _lost_in_removed_logs(self, progress: Progress, existing: Container[str]) -> int:
@@ -105,20 +107,26 @@ class DatabaseSink(Sink):
     @staticmethod
     def _continue_at(reader: RangeReader, offset: int, *, is_restored: bool) -> None:
         track = reader.track
-        reader.returns_waiting = True  # the database must get a mark for each of them
-        counted = min(reader.position, track.source.start)  # what is deleted below this was written, or is in `lost`
+        # Also read the messages that wait for a retry, because the database must record each of them as rejected.
+        reader.returns_waiting = True
+        # Deleted messages below this offset were already written or counted as lost, so they must not be counted again.
+        counted = min(reader.position, track.source.start)
         reader.skip_to(offset if is_restored else max(offset, counted))
         track.count_deleted()
         if is_restored and track.refusals.late:
             track.refusals.late.remove_range(reader.position, NO_END)
-            track.refusals.late.move_to(track.refusals.waiting)  # their marks decide
+            # The restore may have undone successful retries. Queue those messages again; the sink skips any that the
+            # database still records as written.
+            track.refusals.late.move_to(track.refusals.waiting)
             track.retry.send_everything()
 
     async def _read(self) -> tuple[dict[Reader, list[Record]], int]:
-        """Return the next messages of all logs, and their weight: their number, or more if they are large."""
+        """Return the next batch and its weight, which is the message count, scaled up for large payloads."""
         ready, most = self.positions.ready, self._window.size
         batch: dict[Reader, list[Record]] = defaultdict(list)
-        ends: dict[Reader, int] = {}  # fixed for the batch, because it is written log by log
+        # The offset at which each reader must stop to keep topics in order. It stays fixed for the whole batch, because
+        # the batch is written one log at a time.
+        ends: dict[Reader, int] = {}
         postponed = []
         count = size = weight = 0
         while weight < most:
@@ -126,14 +134,15 @@ class DatabaseSink(Sink):
             if reader is None:
                 break
             if reader is reader.track.retry:
-                reader.track.ranges[0].reclaim_waiting()  # a batch must not get a message from both readers
+                # Keep the main reader and the retry reader from both adding the same message to the batch.
+                reader.track.ranges[0].reclaim_waiting()
             if not (records := await self.positions.read(reader, most - weight)):
                 continue
             if reader not in ends:
                 ends[reader] = self.positions.ordered_end(reader)
             if records := reader.keep_below(ends[reader], records):
                 reader.hold(self, records[0][OFFSET])
-                self.positions.notify(reader)  # the other logs come first
+                self.positions.notify(reader)  # requeue this reader, so that the other logs get their turn first
                 batch[reader] += records
                 count += len(records)
                 size += sum(len(record[PAYLOAD]) for record in records)
@@ -175,9 +184,10 @@ class DatabaseSink(Sink):
             yield portion
 
     async def _set_aside(self, incomplete: Sequence[tuple[str, int]]) -> None:
-        """Set messages without a required value aside, durably, before the position in the database passes them.
+        """Durably record messages that lack a required value as dead letters, before the database's position advances.
 
-        They get no marks there: most messages of a topic may be like this, and marks stay for ever.
+        The database gets no per-message marks for them: most of a topic's messages may be incomplete, and marks are
+        never deleted.
         """
         if not incomplete:
             return
@@ -190,14 +200,17 @@ class DatabaseSink(Sink):
 
     @staticmethod
     def _forget_rowless(batch: dict[Reader, list[Record]], tried: set[tuple[str, int]]) -> None:
-        """Stop waiting for messages that the database already has, or that the sink no longer wants."""
+        """Remove messages from the retry queue if they produced no row, as when they are already written."""
         for reader, records in batch.items():
             for record in records if reader is reader.track.retry else ():
                 if (reader.track.source.name, record[OFFSET]) not in tried:
                     reader.track.refusals.done(record[OFFSET], record[TOPIC])
 
     async def _put(self, progress: Progress, messages: Sequence[list[Row]]) -> None:
-        """Write the rows of messages, except for those that the database refuses, and those that must wait behind them."""
+        """Write the messages' rows, bisecting the batch to isolate rejected messages.
+
+        Messages on blocked topics wait.
+        """
         troubled = {log for log in {rows[0].log for rows in messages} if self._tracks[log].refusals}
         if troubled:
             messages = [rows for rows in messages if not self._holds_back(progress, rows[0])]
@@ -225,7 +238,7 @@ class DatabaseSink(Sink):
             self._count_rejected(refusals.refuse(row.record[OFFSET], row.record[TOPIC], refusal.failure, str(refusal)))
 
     def _set_unfit_aside(self, progress: Progress, refusal: RefusedError) -> Container[tuple[str, int]]:
-        """Set the messages of the unfit rows aside, with one line in the broker's log. Return their places."""
+        """Turn the messages in `refusal.unfit` into dead letters, log one warning, and return their (log, offset)."""
         unfit = {row.place: row for row in refusal.unfit}
         for (log, offset), row in unfit.items():
             progress.refuse(row)
@@ -239,11 +252,11 @@ class DatabaseSink(Sink):
         try:
             await progress.write(rows)
         except RefusedError as error:
-            return error.with_traceback(None)  # which would keep the rows in a cycle
+            return error.with_traceback(None)  # the traceback would keep the rows alive in a reference cycle
         return None
 
     def _holds_back(self, progress: Progress, row: Row) -> bool:
-        """Let a row wait if it is behind the first one of a blocked topic; return whether it is."""
+        """Queue a row for retry if an earlier rejected message blocks its topic. Return whether the row must wait."""
         refusals, offset, topic_name = self._tracks[row.log].refusals, row.record[OFFSET], row.record[TOPIC]
         if offset <= refusals.blocked.get(topic_name, NO_END):
             return False

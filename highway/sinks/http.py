@@ -14,7 +14,8 @@ from .posting import Answer, PostingTarget
 from .rows import Row
 from .sink import RefusedError, TargetError
 
-# Any other error concerns all rows. Servers answer 400 to one bad row, but also to a request of another form.
+# The statuses that may be caused by individual rows; any other error applies to the whole batch. 400 is ambiguous,
+# because servers use it both for one bad row and for an unsupported request format.
 _FAILURES: dict[int, Failure] = {
     HTTPStatus.BAD_REQUEST: Failure.UNEXPLAINED,
     HTTPStatus.REQUEST_ENTITY_TOO_LARGE: Failure.UNFIT,
@@ -23,7 +24,7 @@ _FAILURES: dict[int, Failure] = {
 
 
 class HttpTarget(PostingTarget):
-    """A web server."""
+    """Posts each batch of rows to a webhook as a JSON array."""
 
     kind = "http"
     content_type = "application/json"
@@ -36,7 +37,7 @@ class HttpTarget(PostingTarget):
         return f"Bearer {token}"
 
     def _encode(self, rows: Sequence[Row]) -> bytes:
-        # One call for all rows would keep the event loop from running.
+        # Encode row by row: one large `json.dumps` call would hold the GIL and stall the event loop.
         items = (json.dumps(self._item(row), ensure_ascii=False) for row in rows)
         return f"[{','.join(items)}]".encode(errors="replace")
 

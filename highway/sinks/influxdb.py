@@ -1,9 +1,9 @@
 """Write to InfluxDB with its line protocol over HTTP.
 
-A point with the time, measurement and tags of an earlier one replaces it. So writing a message again changes nothing.
-For this, the time must be the same each time, and different for each message. Commit times have milliseconds, so the
-last six digits of the time in nanoseconds are those of the offset. Further readings of a message with the same time add
-a large step to them.
+InfluxDB overwrites a point that has the same timestamp, measurement and tags, so a retry creates no duplicate. This
+requires timestamps that are repeatable, and that differ between messages. Highway's times have only milliseconds, so
+the last six digits of the nanosecond timestamp are taken from the offset. If several readings of a message have the
+same time, each further reading adds `_READING_STEP_NS` to those digits.
 """
 
 import re
@@ -27,15 +27,16 @@ from .sink import RefusedError, TargetError
 _ABOUT_POINTS = re.compile("partial write|unable to parse|line protocol|parsing failed|points? ", re.IGNORECASE)
 _ABOUT_REQUEST = re.compile(r"database|bucket|\borg|\bdb\b|precision|header|https|<html", re.IGNORECASE)
 _CORRECTABLE = re.compile("type conflict|schema conflict|invalid column type|limit exceeded|exceed limit")
-# InfluxDB 1 and 2 count the points that are too old. The cloud editions of InfluxDB 3 name the oldest time that they take.
+# For points that are too old, InfluxDB 1 and 2 report a count, and InfluxDB 3 Cloud reports the oldest accepted time.
 _OLD_COUNT = re.compile(r"(?:beyond retention policy dropped=|dropped (?=\d+ points outside retention policy))(\d+)")
 _OLDEST_TIME = re.compile(
     r"(?:minimum acceptable timestamp is|Write Window Lower Bound at) (\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d))"
 )
 _MAX_REASON = 200
-# Its multiples modulo a million are all different, and the first ones are far apart, so they avoid neighbouring offsets.
+# Separates the readings of one message that have the same millisecond. The step's multiples modulo 1,000,000 are all
+# different, and the first few are far apart, so they don't collide with the points of neighbouring messages.
 _READING_STEP_NS = 618_033
-# InfluxDB quotes lines that it can't parse, and the broker logs no payloads.
+# Matches the input lines that InfluxDB quotes in its errors. They are removed, because the broker never logs payloads.
 _QUOTED = re.compile(r"""'[^']*'?|(?<="original_line":) *"(\\.|[^"\\])*"?""")
 
 
@@ -48,7 +49,7 @@ class InfluxdbTarget(PostingTarget):
     def __init__(self, section: SinkSection) -> None:
         assert section.influxdb is not None
         url = urlsplit(section.influxdb.url)
-        # The times are in nanoseconds, which is the default. URLs that are copied from examples often say seconds.
+        # Drop `precision`: the sink sends nanoseconds (InfluxDB's default), but copied URLs often specify seconds.
         parameters = [each for each in url.query.split("&") if not each.startswith("precision=")]
         super().__init__(section, section.influxdb, url._replace(query="&".join(parameters)).geturl())
         self._path = url.path
@@ -64,7 +65,7 @@ class InfluxdbTarget(PostingTarget):
     def _check(self, answer: Answer, rows: Sequence[Row]) -> None:
         if answer.status == HTTPStatus.NO_CONTENT:
             return
-        if answer.status < HTTPStatus.BAD_REQUEST:  # from a web page or a proxy, which has written nothing
+        if answer.status < HTTPStatus.BAD_REQUEST:  # another 2xx or 3xx comes from a web page or proxy, not a write
             hint = "`url` needs the path for writes, such as /api/v2/write, and must not be redirected"
             raise TargetError(f"the answer is {answer.status}, and InfluxDB answers a write with 204", hint)
         reason = _QUOTED.sub("'...'", answer.text)
@@ -76,7 +77,7 @@ class InfluxdbTarget(PostingTarget):
 
 
 def too_old(rows: Sequence[Row], reason: str) -> list[Row]:
-    """Return the rows that an error calls too old."""
+    """Return the rows that are too old according to InfluxDB's error message `reason`."""
     if (found := _OLD_COUNT.search(reason)) and (count := int(found[1])):
         return sorted(rows, key=lambda row: row.record[COMMIT_MS])[:count]
     if found := _OLDEST_TIME.search(reason):
@@ -86,7 +87,7 @@ def too_old(rows: Sequence[Row], reason: str) -> list[Row]:
 
 
 def failure_of(status: int, reason: str) -> Failure:
-    """Return what an error means for the points. One that concerns all points makes the database unavailable."""
+    """Classify an InfluxDB error. An error that isn't caused by individual points gives UNAVAILABLE."""
     if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
         return Failure.UNFIT
     if status not in (HTTPStatus.BAD_REQUEST, HTTPStatus.UNPROCESSABLE_ENTITY):
@@ -103,7 +104,7 @@ def encode_lines(rows: Sequence[Row], section: SinkSection) -> bytes:
     tags = {number for number, name in enumerate(section.columns) if name in section.influxdb.tags}
     names = list(section.columns)
     lines = []
-    earlier: dict[tuple[str, int, int], int] = {}  # readings by log, offset and time
+    earlier: dict[tuple[str, int, int], int] = {}  # counts the readings that share a (log, offset, time)
     for log, record, values, _ in rows:
         offset, _, time_ms, topic, _, payload = record
         series = [_measurement(section.influxdb.measurement or log), f"topic={_escape(topic.decode(errors='replace'))}"]
@@ -123,7 +124,7 @@ def encode_lines(rows: Sequence[Row], section: SinkSection) -> bytes:
 
 
 def _payload(payload: bytes) -> str:
-    """Return the field with the payload. The line protocol has no type for bytes."""
+    """Return the payload as a text field, or in Base64 if it isn't UTF-8: the line protocol has no binary type."""
     try:
         return f"payload={_field(payload.decode())}"
     except UnicodeDecodeError:
@@ -131,13 +132,13 @@ def _payload(payload: bytes) -> str:
 
 
 def _measurement(name: str) -> str:
-    """Return a measurement. Unlike in a tag, '=' has no meaning there."""
+    """Escape a measurement name. Unlike in a tag, '=' is not escaped."""
     return _escape(name).replace("\\=", "=")
 
 
 @lru_cache(65_536)
 def _escape(text: str) -> str:
-    r"""Return the value of a tag. A final backslash would escape what follows, so it becomes '/'."""
+    r"""Escape a tag value. A trailing backslash would escape the next separator, so it becomes '/'."""
     text = text[:-1] + "/" if text.endswith("\\") else text
     return re.sub(r"([,= ])", r"\\\1", text.replace("\n", " ").replace("\r", " "))
 

@@ -1,17 +1,17 @@
 """Write Parquet files, one for each log and hour or day.
 
 The log is the buffer: a file is written when its period is over, or when MAX_RECORDS messages wait. No message is
-missing and none is in two files, also after a crash or a power cut, because of the order of these steps:
+missing and none is in two files, even after a crash or a power cut, because of the order of these steps:
 
 1. Write `.LOG.partial`, sync it, and rename it to the final name with a dot in front.
-2. Store the position behind it, and wait until that is durable.
+2. Store the position that follows the file's last message, and wait until the position is durable.
 3. Remove the dot.
 
-At the next start, a file with a dot is completed if the stored position is behind it, and deleted otherwise.
+At the next start, a file with a dot is published if the stored position is past its end, and deleted otherwise.
 
 After a restore of the broker, the directory may have files beyond the position. The footer of each file says which
 messages it covers: `highway` has the name of the sink, and the first and the last offset of each generation. The sink
-leaves these out. New messages may have the same offsets, and their file then gets a number behind its period.
+leaves these out. New messages may have the same offsets, and their file then gets a number after the period in its name.
 
 Owner: the event loop. One thread reads and writes the files.
 """
@@ -52,14 +52,14 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
-MAX_RECORDS = 1_000_000  # of one file
-# To convert at once.
+MAX_RECORDS = 1_000_000  # maximum messages per file
+# Limits on how many messages are read and converted to rows at a time.
 CHUNK_RECORDS = 10_000
 CHUNK_BYTES = 1024 * 1024
 _FILE_NAME = re.compile(r"(?P<dot>\.?)(?P<prefix>.+)_[0-9T.-]+_[0-9]+-(?P<last>[0-9]+)\.parquet")
 _PERIODS = {"hour": (3_600_000, "%Y-%m-%dT%H"), "day": (86_400_000, "%Y-%m-%d")}
-_GRACE_MS = 2000  # messages become visible a moment after their commit time
-_MAX_NAME = 150  # characters of a log's name in the name of a file
+_GRACE_MS = 2000  # wait this long after a period ends, because messages become visible shortly after their commit time
+_MAX_NAME = 150  # maximum characters of a log's name to use in a file name
 
 
 class ParquetSink(Sink):
@@ -71,9 +71,10 @@ class ParquetSink(Sink):
         self._directory = Path(section.parquet.directory)
         self._period_ms, self._time_format = _PERIODS[section.parquet.period]
         self.period_s = self._period_ms / 1000
-        # Always the same thread, because each one would keep the memory of a row group for itself.
+        # Use a single thread, because every thread that writes would retain a row group's worth of memory.
         self._thread = ThreadPoolExecutor(1, f"sink {name}")
-        self._covered: dict[tuple[str, str], list[range]] = {}  # offsets in existing files, by prefix and generation
+        # The offset ranges that existing files already contain, keyed by (file name prefix, generation).
+        self._covered: dict[tuple[str, str], list[range]] = {}
 
     async def close(self) -> None:
         await super().close()
@@ -94,7 +95,9 @@ class ParquetSink(Sink):
                     while feed in logs and await self._write_next(feed, logs[feed].ranges[0]):
                         pass
                 if self.counters.acknowledged > written:
-                    self._end_rejections()  # the files cover the same period, so their order means nothing
+                    # A write to any file ends the run of rejections: the files cover the same period, so their order is
+                    # arbitrary.
+                    self._end_rejections()
                 await self._sleep(TICK_S)
         except ImportError as error:
             install = install_command("parquet")
@@ -104,14 +107,17 @@ class ParquetSink(Sink):
 
     @staticmethod
     def _prefix(feed: Feed) -> str:
-        """Return how the names of a log's files begin. The logs of single topics may have long names."""
+        """Return the file name prefix for a log. Long names, as of `per_topic` logs, are shortened with a hash."""
         name = quote(feed.log.name, safe="")
         if len(name) > _MAX_NAME:
             name = f"{name[:_MAX_NAME]}+{sha256(name.encode()).hexdigest()[:8]}"
         return name
 
     def _recover(self, positions: dict[str, int]) -> None:
-        """Complete or delete the files that were being written at a kill, and note those beyond the positions."""
+        """Publish or delete the files that a crash left unfinished.
+
+        Also record the offsets beyond `positions` that files already contain, as happens after a restore.
+        """
         create_directory(self._directory, parents=True)
         self._covered = defaultdict(list)
         for prefix in positions:
@@ -120,7 +126,7 @@ class ParquetSink(Sink):
             name = _FILE_NAME.fullmatch(path.name)
             if name is None:
                 continue
-            # Retention may have emptied and removed the log since. Then the file is all that is left of it.
+            # If retention has since removed the log, keep the file, which is the only remaining copy of its messages.
             is_passed = name["prefix"] not in positions or int(name["last"]) < positions[name["prefix"]]
             if name["dot"] and is_passed:
                 self._publish(path)
@@ -137,7 +143,7 @@ class ParquetSink(Sink):
         try:
             footer = (pq.read_metadata(path).metadata or {}).get(b"highway")
             if footer is None:
-                return {}  # an earlier release has written it
+                return {}  # earlier releases wrote files without this footer
             found = json.loads(footer)
         except ValueError:  # this includes the error for a file that isn't Parquet
             return None
@@ -156,7 +162,7 @@ class ParquetSink(Sink):
         DISK.sync_dir(self._directory)
 
     async def _is_over(self, feed: Feed, end_ms: int) -> bool:
-        """Return whether all messages before a time of the wall clock are visible."""
+        """Return whether the period ending at wall-clock time `end_ms` is over, and its messages are readable."""
         times = self._broker.core.storage.time
         if times.wall_ms(times.now_ms()) < end_ms + _GRACE_MS:
             return False
@@ -167,14 +173,15 @@ class ParquetSink(Sink):
         """Write the next file of a log if it is due; return whether the position has moved."""
         oldest_ms = await reader.track.oldest_ms()
         if oldest_ms is None:
-            # The waiting messages may all be erased. A read passes their offsets, which would count as lag for ever.
+            # The remaining messages may all be erased. Read past their offsets, which would otherwise stay in the lag.
             if records := await reader.read(1):
                 reader.unread(records[0][OFFSET])
             return False
         times = self._broker.core.storage.time
         begin_ms = times.wall_ms(oldest_ms) // self._period_ms * self._period_ms
         end_ms = begin_ms + self._period_ms
-        is_ahead = begin_ms > times.wall_ms(times.now_ms())  # a wrong clock must not hold up the later messages
+        # Write messages with a future time immediately, so that a wrong clock doesn't hold up the later messages.
+        is_ahead = begin_ms > times.wall_ms(times.now_ms())
         if reader.lag < MAX_RECORDS and not is_ahead and not await self._is_over(feed, end_ms):
             return False
         start, prefix = reader.position, self._prefix(feed)
@@ -205,7 +212,8 @@ class ParquetSink(Sink):
             records = await self._in_thread(self._uncovered, prefix, chunk, offsets)
             portions = self._rows.portions({reader.track.source.name: records})
             while (portion := await self._in_thread(next, portions, None)) is not None:
-                self._report_incomplete(portion.incomplete, "skipped")  # a complete file can't take them later
+                # Skip incomplete messages, because a retry couldn't add them to a finished file.
+                self._report_incomplete(portion.incomplete, "skipped")
                 self._report_unconverted()
                 if portion.rows:
                     await self._in_thread(self._write, file, portion.rows)
@@ -229,7 +237,7 @@ class ParquetSink(Sink):
         return chunk
 
     def _uncovered(self, prefix: str, chunk: Sequence[Record], offsets: dict[str, list[int]]) -> list[Record]:
-        """Return the records that no file has yet, and extend the first and last `offsets` of their generations."""
+        """Return the records that no file contains yet, and update each generation's [first, last] in `offsets`."""
         uncovered = []
         for generation, group in itertools.groupby(chunk, lambda record: self._generations.name_at(record[COMMIT_MS])):
             records = list(group)
@@ -244,7 +252,7 @@ class ParquetSink(Sink):
     def _write(self, file: DurableFile, rows: Sequence[Row]) -> None:
         import pyarrow as pa  # noqa: PLC0415  optional, and slow to import
 
-        from highway.exporting.parquet import ARROW_TYPES, record_table  # noqa: PLC0415  see above
+        from highway.exporting.parquet import ARROW_TYPES, record_table  # noqa: PLC0415  imports pyarrow
 
         columns = {
             name: pa.array([row.values[number] for row in rows], ARROW_TYPES[column.kind])
@@ -253,7 +261,7 @@ class ParquetSink(Sink):
         file.write(record_table([row.record for row in rows], columns, payload=self.section.has_payload))
 
     async def _in_thread(self, function: Callable[..., _T], *arguments: Any) -> _T:
-        """Run a function in the thread. If the caller is cancelled, wait for the end, so that nothing else uses its files."""
+        """Run a function in the sink's thread. If cancelled, wait for it to finish, because it may still use files."""
         running = asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
         try:
             return await asyncio.shield(running)

@@ -1,13 +1,13 @@
 """Write to PostgreSQL with COPY, each message exactly once.
 
-The rows and the positions behind them are in one transaction, so the database has both or none. The positions are in
-the table `highway_positions`, next to the table of the sink; `written_offsets` describes its rows.
+Rows and the sink's new positions are committed in one transaction. The positions are in the table `highway_positions`,
+in the same schema as the sink's table; `written_offsets.py` describes its rows.
 
-After a lost connection, the old transaction may still be running, and may commit later. So a transaction moves only the
-positions that it began at, and fails otherwise.
+After a lost connection, the old transaction may still commit. Each transaction therefore checks that the positions
+still have the values that it expects, and fails otherwise.
 
-PgBouncer may give each transaction another session, which other programs use too. So all statements run in
-transactions, and all settings are local to them.
+PgBouncer may run each transaction in a different session, shared with other programs. All statements therefore run in
+transactions, and all settings use SET LOCAL.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ from .sink import RefusedError, TargetError
 from .timeouts import Patience
 from .written_offsets import Change, Key
 
-# Ends the session of a broker that is gone, so that its transaction doesn't keep the positions locked.
+# The timeouts end the session of a broker that has disappeared, so that its transaction releases the position locks.
 _BEGIN = """
     BEGIN; SET LOCAL synchronous_commit = on;
     SET LOCAL idle_in_transaction_session_timeout = '{0}s'; SET LOCAL tcp_keepalives_idle = {0}
@@ -43,7 +43,7 @@ _NO_PRIVILEGE = "42501"
 
 _TYPES = {"float": "double precision", "integer": "bigint", "boolean": "boolean", "text": "text"}
 _INTEGERS = ("bigint", "integer", "smallint")
-# Types of existing columns that fit. Any type may be used for text, such as jsonb.
+# The existing column types that are acceptable for each type that the sink writes. Text fits any type, such as jsonb.
 _FITTING = {
     "double precision": ("double precision", "real", "numeric"),
     "bigint": (*_INTEGERS, "double precision", "real", "numeric"),
@@ -59,7 +59,7 @@ _COLUMNS_OF = """
 _CREATE_POSITIONS = """
     CREATE TABLE {} (sink text, log text, next_offset bigint NOT NULL, PRIMARY KEY (sink, log))
 """
-# Naming the key makes this fail during a restore, which adds the key after all rows.
+# ON CONFLICT names the primary key so that this statement fails during a restore, which adds the key after the rows.
 _ADD_POSITIONS = """
     INSERT INTO {} SELECT sink, log, 0 FROM unnest($1::text[], $2::text[]) AS added (sink, log)
     ON CONFLICT (sink, log) DO NOTHING
@@ -112,7 +112,7 @@ class PostgresqlTarget:
 
     @asynccontextmanager
     async def _transaction(self, *, is_write: bool = False) -> AsyncIterator[None]:
-        """Run statements in a transaction. Raises RefusedError, and TargetError, after which the caller must close."""
+        """Run statements in a transaction. Raises RefusedError or TargetError; after a TargetError, call `close`."""
         async with self._patience.watch(is_write=is_write):
             try:
                 with _translated():
@@ -158,7 +158,7 @@ class PostgresqlTarget:
                 await self._connection.copy_to_table(
                     self._table, schema_name=self._schema, columns=list(self._columns), source=pieces
                 )
-            # This comes last, so that the positions are locked only for a moment.
+            # Update the positions last, so that their rows are locked only briefly.
             if changes:
                 await self._change(changes)
 
@@ -174,7 +174,7 @@ class PostgresqlTarget:
         if connection is None:
             return
         try:
-            # This cancels a statement that has timed out, which would otherwise go on beside its repetition.
+            # A graceful close cancels a timed-out statement, which would otherwise keep running during the retry.
             with suppress(TargetError, RefusedError), _translated():
                 await asyncio.wait_for(connection.close(), CLOSE_TIMEOUT_S)
         finally:
@@ -186,7 +186,7 @@ def _quoted(schema: str | None, table: str) -> str:
 
 
 def _failure_of(error: Any) -> Failure:
-    """Return what an error of the server means for the rows. One that concerns all rows makes the table unavailable."""
+    """Classify a PostgreSQL error. An error that isn't caused by individual rows gives UNAVAILABLE."""
     sqlstate = error.sqlstate or ""
     is_about_a_row = getattr(error, "context", None) is not None
     lacks_partition = getattr(error, "server_source_function", None) == "ExecFindPartition"
@@ -229,7 +229,7 @@ def encode_rows(rows: Sequence[Row], *, has_payload: bool) -> bytes:
     return "\n".join(lines).encode()
 
 
-_time = lru_cache(4096)(rfc3339)  # many messages have the same
+_time = lru_cache(4096)(rfc3339)  # cached, because many messages share a timestamp
 
 
 @lru_cache(65_536)
@@ -243,7 +243,7 @@ def _cell(value: Any) -> str:
     if not isinstance(value, str):
         return str(value)
     text: str = value.replace("\\", "\\\\").replace("\t", "\\t").replace("\n", "\\n").replace("\r", "\\r")
-    return text.replace("\0", "\ufffd")  # PostgreSQL has no text with NUL
+    return text.replace("\0", "\ufffd")  # PostgreSQL text can't contain NUL
 
 
 def _payload(payload: bytes) -> tuple[str, str]:

@@ -23,7 +23,7 @@ async def open_connection(url: str, password: str | None, patience: Patience) ->
                 with _without_closed_home(), _explained(MaskedUrl("postgresql", url)):
                     return await _connect(remaining.pop(0), password, timeout_s)
         except TargetError as error:
-            # After any other failure, asyncpg has already tried the other hosts if that makes sense.
+            # Try the next host only after a timeout. For other errors, asyncpg does its own failover.
             if not (remaining and isinstance(error.__cause__, TimeoutError)):
                 raise
 
@@ -47,7 +47,8 @@ def _explained(url: MaskedUrl) -> Iterator[None]:
         raise TargetError(f"PostgreSQL: {text}", NO_CHANNEL_BINDING if "channel_binding" in text else "") from error
     except (asyncpg.InterfaceError, asyncpg.InternalClientError, OSError) as error:
         raise TargetError(f"PostgreSQL: {url.hide_in(str(error)) or 'no answer'}") from error
-    except (ValueError, IndexError, OverflowError) as error:  # from asyncpg's URL parser, which may quote a password
+    except (ValueError, IndexError, OverflowError) as error:
+        # asyncpg's URL parser raises these errors, whose text may quote a password.
         raise TargetError("a host or port in `url` is invalid", "write postgresql://USER@HOST:PORT/DATABASE") from error
 
 

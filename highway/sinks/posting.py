@@ -1,4 +1,4 @@
-"""What the targets that get their rows by HTTP have in common. Owner: the event loop."""
+"""The base class of the sink targets that post rows over HTTP. Owner: the event loop."""
 
 import asyncio
 import re
@@ -23,16 +23,16 @@ _MAX_ANSWER_BYTES = 4096
 
 
 class Answer(NamedTuple):
-    """What the server says to a request."""
+    """An HTTP response."""
 
     status: int
     phrase: str  # such as "Not Found"
-    text: str  # the beginning of the body; only after an error
+    text: str  # the start of the body for an error status, otherwise empty
     retry_after_s: float
 
 
 class PostingTarget(ABC):
-    """A server that takes rows in POST requests. It keeps no marks, so it gets each message at least once."""
+    """A server that receives rows in POST requests. It stores no sink positions, so delivery is at least once."""
 
     has_marks = False
     kind: str  # the target's key in the configuration
@@ -60,7 +60,7 @@ class PostingTarget(ABC):
         """Raise TargetError or RefusedError unless the server has taken the rows."""
 
     async def connect(self) -> None:
-        """Read the token and the certificates. The server is asked at the first write."""
+        """Read the token and certificates, and create the HTTP session. The server is contacted at the first write."""
         import aiohttp  # noqa: PLC0415  takes memory that a broker without sinks doesn't need
 
         headers = {"Content-Type": self.content_type}
@@ -74,10 +74,10 @@ class PostingTarget(ABC):
             timeout=aiohttp.ClientTimeout(total=None),
         )
 
-    async def marks(self, sinks: Collection[str], logs: Collection[str]) -> dict[Key, int]:  # noqa: ARG002  it keeps none
+    async def marks(self, sinks: Collection[str], logs: Collection[str]) -> dict[Key, int]:  # noqa: ARG002  no marks
         return {}
 
-    async def write(self, rows: Sequence[Row], changes: Mapping[Key, Change]) -> None:  # noqa: ARG002  see above
+    async def write(self, rows: Sequence[Row], changes: Mapping[Key, Change]) -> None:  # noqa: ARG002  no marks
         if rows:
             await self.post(rows)
 
@@ -98,7 +98,7 @@ class PostingTarget(ABC):
         try:
             async with (
                 self._patience.watch(is_write=True),
-                # A redirect would take the token elsewhere, or lead to a login page that answers 200.
+                # Don't follow redirects, which could leak the token or lead to a login page that answers 200.
                 self._session.post(self._url, data=pieces, headers=length, allow_redirects=False) as response,
             ):
                 while not response.ok and (part := await response.content.read(_MAX_ANSWER_BYTES - len(body))):
@@ -114,10 +114,10 @@ class PostingTarget(ABC):
 
 
 def _describe(error: Exception) -> str:
-    """Return why a request has failed. aiohttp's own messages quote the URL, or an answer that may repeat the URL."""
+    """Describe a failed request without revealing the URL, which aiohttp's own messages may quote."""
     import aiohttp  # noqa: PLC0415  see `PostingTarget.connect`
 
-    # Only a TLS handshake ends with a reset while the connection is being made.
+    # A reset while connecting means that the TLS handshake failed; plain TCP would report a refusal.
     is_connecting = isinstance(error, aiohttp.ClientConnectorError)
     if is_connecting and isinstance(cause := error.__cause__, ssl.SSLError | ConnectionResetError):
         return f"TLS failed: {explain(cause, '`cafile`')}"
@@ -131,11 +131,11 @@ def _describe(error: Exception) -> str:
 
 
 def retry_after_s(headers: Mapping[str, str]) -> float:
-    """Return the pause that a server asks for, in seconds or as a date (RFC 9110, 10.2.3); 0 if there is none."""
+    """Return the Retry-After delay in seconds, or 0. The header may have seconds or a date (RFC 9110, 10.2.3)."""
     value = headers.get("Retry-After", "").strip()
     if value.isdecimal():
         return min(float(value), MAX_RETRY_AFTER_S)
-    # The server's own date makes the pause independent of the clock here.
+    # Measure from the server's Date header, so that a wrong local clock doesn't change the delay.
     now = _seconds_of(headers.get("Date", "")) or time()
     return min(max(_seconds_of(value) - now, 0), MAX_RETRY_AFTER_S)
 

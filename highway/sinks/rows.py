@@ -13,9 +13,10 @@ from highway.readings.decoding import COMMIT_TIME, Column, Decoder, as_columns, 
 from highway.record_fields import COMMIT_MS, OFFSET, TOPIC
 from highway.storage import Columns, Record
 
-MAX_TOPICS = 65_536  # topics that are remembered as wanted or not
-_STEP_RECORDS = 500  # decoded at once; the event loop gets no turn in the meantime
-# A batch of messages with one reading each is within these limits. Others may have millions of readings.
+MAX_TOPICS = 65_536  # size of the cache that records whether a topic matches the sink's filters
+_STEP_RECORDS = 500  # messages decoded per step; kept small, because the event loop can't run during a step
+# Limits on the rows held in memory at once. A batch with one reading per message fits, but a batch of messages that
+# contain lists may have millions of readings.
 PORTION_ROWS = 50_000
 _PORTION_BYTES = 32 * 1024 * 1024
 
@@ -24,7 +25,7 @@ class Row(NamedTuple):
     """A reading, and the values of the configured columns; None for missing ones."""
 
     log: str
-    record: Record  # with the time of the reading
+    record: Record  # carries the reading's timestamp in place of the commit time
     values: list[Any]
     commit_ms: int = 0
 
@@ -35,14 +36,14 @@ class Row(NamedTuple):
 
 
 class Portion(NamedTuple):
-    """The rows of some whole messages, and (log, offset) of those that lack a required value."""
+    """Part of a batch: all rows of some messages, and the (log, offset) of messages that lack a required value."""
 
     rows: list[Row]
     incomplete: list[tuple[str, int]]
 
 
 def by_message(rows: Iterable[Row]) -> list[list[Row]]:
-    """Return the rows of each message. A position has only an offset, so they are written or refused together."""
+    """Group rows by message. A message's rows share one offset, so they must be written or rejected together."""
     return [list(group) for _, group in groupby(rows, lambda row: (row.log, row.record[OFFSET]))]
 
 
@@ -55,9 +56,9 @@ class RowMaker:
         dated: Callable[[Record], Record],
         description_of: Callable[[str], Description] = lambda _: UNDESCRIBED,
     ) -> None:
-        """`dated` returns a record with the time of the wall clock instead of its commit time.
+        """`dated` converts a record's commit time to wall-clock time.
 
-        `description_of` returns the description of a log, which a reload may change.
+        `description_of` returns a log's current payload description, which a reload may change.
         """
         filters = [topic_filter.encode() for topic_filter in section.topics]
         self._is_wanted = lru_cache(MAX_TOPICS)(lambda topic: any(matches(each, topic) for each in filters))
@@ -71,7 +72,8 @@ class RowMaker:
         # InfluxDB can't store a point without fields.
         tags = section.influxdb.tags if section.influxdb is not None and not section.has_payload else section.columns
         self._fields = [number for number, name in enumerate(section.columns) if name not in tags]
-        # The columns of which a useful row has at least one; none if the payload is written too.
+        # Indexes of the columns to check when detecting messages without any value. Empty if the payload is written
+        # too.
         self._measured = [
             number
             for number in self._fields or range(len(section.columns))
@@ -82,14 +84,14 @@ class RowMaker:
         self._valueless = 0
 
     def take_valueless(self) -> tuple[bool, int]:
-        """Return whether a reading since the last call had a value for a column, and else how many messages came."""
+        """Return and reset (whether any reading had a column value, the number of messages if none had)."""
         result = self._has_values, 0 if self._has_values else self._valueless
         self._has_values = False
         self._valueless = 0
         return result
 
     def portions(self, records: Mapping[str, Iterable[Record]]) -> Iterator[Portion]:
-        """Yield the rows of the records, by log, in at least one portion."""
+        """Yield the rows for `records`, which is keyed by log, in portions of bounded size. The last may be empty."""
         portion, size = Portion([], []), 0
         for log, part in records.items():
             wanted = [record for record in part if self._is_wanted(record[TOPIC])]
@@ -123,13 +125,13 @@ class RowMaker:
                 rows.append(
                     Row(log, (offset, flags, time_ms, topic, properties, payload), values, commit_times[offset])
                 )
-        # The decoder finds no fault in a reading that has only tags, or only values outside their `valid` range.
+        # Also count the skipped readings that the decoder didn't: those with only tags or only out-of-range values.
         decoder.empty += max(0, without_fields - faults)
         if any(columns[number].count(None) < len(times) for number in self._measured):
             self._has_values = True
         elif self._measured:
             self._valueless += len(set(readings.offsets) - lacking)
-        if lacking and self._can_retry:  # a retry writes all readings of a message
+        if lacking and self._can_retry:  # drop the whole message, or its retry would duplicate the other readings
             rows = [row for row in rows if row.record[OFFSET] not in lacking]
         portion.rows.extend(rows)
         portion.incomplete.extend((log, offset) for offset in sorted(lacking))

@@ -26,9 +26,9 @@ class TargetError(HighwayError):
 
 
 class RefusedError(HighwayError):
-    """The database refused some of the rows, so it wrote none of them, or not all.
+    """The database rejected some rows, so the batch was written only in part or not at all.
 
-    `unfit` has the rows that it can never take, if its answer shows which these are.
+    `unfit` lists the permanently rejected rows, if the database's response identifies them.
     """
 
     def __init__(self, detail: str, failure: Failure, unfit: Sequence[Row] = ()) -> None:
@@ -43,7 +43,7 @@ class Rejections(NamedTuple):
     messages: int = 0
     first_ms: int = 0
     last_ms: int = 0
-    has_written: bool = False  # any message before them; releases up to 0.5.0 did not store this
+    has_written: bool = False  # whether the sink has ever written a message; releases up to 0.5.0 did not store this
 
     def plus(self, count: int, now_ms: int) -> "Rejections":
         return self._replace(messages=self.messages + count, first_ms=self.first_ms or now_ms, last_ms=now_ms)
@@ -53,7 +53,7 @@ _NO_REJECTIONS = Rejections(has_written=True)
 
 
 class Sink(Forwarder):
-    """Writes the messages of some topics somewhere else."""
+    """The base class of sinks, which write the messages of some topics to a target such as a database."""
 
     kind = "sink"
     section: SinkSection
@@ -63,7 +63,7 @@ class Sink(Forwarder):
         super().__init__(broker, name, section, client_id, [address], selectors)
         self._rows = RowMaker(section, broker.core.storage.time.dated, broker.core.description_of)
         self._generations = broker.core.generations
-        # The last messages, if none had a value for any column. They are no loss, so this isn't stored.
+        # The current run of messages that had no value for any column. No data is lost, so this count isn't persisted.
         self.valueless = Rejections(has_written=self.rejections.has_written)
 
     @property
@@ -83,7 +83,7 @@ class Sink(Forwarder):
             self.positions.memory.rejections = self.rejections.plus(count, self._broker.core.time.now_ms())
 
     def _report_unconverted(self) -> None:
-        """Count and log the values that the last rows lack."""
+        """Count and log the values that were missing or couldn't be converted since the previous call."""
         has_values, valueless = self._rows.take_valueless()
         if has_values:
             self.valueless = _NO_REJECTIONS
@@ -93,7 +93,7 @@ class Sink(Forwarder):
         count, _ = self._rows.decoder.take_faults()
         if count:
             self.counters.unconverted += count
-            # Without the number, equal lines are joined.
+            # The message omits the count, so that repeated warnings have identical text.
             logger.warning("sink %s: messages have no valid value for %s; check `field` and `type`", self.name, names)
 
     def _report_incomplete(self, places: Sequence[tuple[str, int]], outcome: str) -> None:

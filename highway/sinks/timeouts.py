@@ -6,12 +6,12 @@ from contextlib import asynccontextmanager
 
 from .sink import TargetError
 
-MAX_FACTOR = 16  # of the configured time; with more, a dead connection would be noticed too late
+MAX_FACTOR = 16  # maximum multiple of the configured timeout; with more, a dead connection would be noticed too late
 _PIECE_BYTES = 64 * 1024
 
 
 class Patience:
-    """A time limit that begins anew when the database takes data. It doubles when it is exceeded, and shrinks again."""
+    """An adaptive timeout that restarts whenever data is sent. It doubles on expiry, and halves after a fast write."""
 
     def __init__(self, timeout_ms: int) -> None:
         self.seconds = self._least_s = timeout_ms / 1000
@@ -19,7 +19,7 @@ class Patience:
 
     @asynccontextmanager
     async def watch(self, *, is_write: bool = False) -> AsyncIterator[None]:
-        """Limit one request. Raises TargetError. Only a quick write shows that less time is enough."""
+        """Apply the timeout to one request, raising TargetError on expiry. Only a fast write lowers the timeout."""
         clock = asyncio.get_running_loop().time
         began = clock()
         try:
@@ -35,7 +35,7 @@ class Patience:
             self.seconds = max(self.seconds / 2, self._least_s)
 
     async def pieces(self, data: bytes) -> AsyncIterator[bytes]:
-        """Yield the data of the watched request. The next piece is wanted when the network has taken the last one."""
+        """Yield a request's data in chunks, and restart the timeout each time the caller has consumed a chunk."""
         for start in range(0, len(data), _PIECE_BYTES):
             yield data[start : start + _PIECE_BYTES]
             if self._deadline is not None and not self._deadline.expired():

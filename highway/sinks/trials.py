@@ -1,4 +1,4 @@
-"""Send a trial to the target of a sink, without a broker."""
+"""Send a test message to a sink's target, without a running broker."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from .notify.services import Service
 
 
 def try_sink(name: str, section: SinkSection) -> list[tuple[str, str]]:
-    """Return each target of a `notify` or `http` sink, and why its trial has failed, or ""."""
+    """Test a `notify` or `http` sink. Return (target, error message or "") for each of its targets."""
     return asyncio.run(_post(section) if section.http else _notify(name, section))
 
 

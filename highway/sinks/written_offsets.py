@@ -7,7 +7,8 @@
 
 Offsets repeat after a restore of the broker, but not within a generation, see `highway.broker.extensions.generations`. The sink
 continues at its own position or at the first message that no mark covers, whichever is lower, and leaves out what is
-written. So either of them may be restored. A database without a mark for a log has none of its messages.
+written. So either the broker or the database may be restored from a backup. A database without a mark for a log has
+none of its messages.
 
 The broker remembers the last receipt. A lower one in the database shows a restore, which may also have undone messages
 below the positions: those that were written late, after a refusal.
@@ -27,21 +28,27 @@ from highway.storage import Record
 from .rows import Row
 from .sink import TargetError
 
-Key: TypeAlias = tuple[str, str]  # the first two columns
+Key: TypeAlias = tuple[str, str]  # identifies a mark by the `sink` and `log` columns of `highway_positions`
 
 _REFUSED, _WRITTEN = 0, 1
-_RECEIPT = ""  # in place of a log
+_RECEIPT = ""  # the `log` column of the row that counts writes (the receipt)
 
 
 class Change(NamedTuple):
-    """A new value for a mark. The transaction fails unless the mark is `before`; a missing one is 0, and None is any."""
+    """A compare-and-set on a row of `highway_positions`.
+
+    The transaction fails unless the current value is `before`. A missing row counts as 0, and None skips the check.
+    """
 
     before: int | None
     after: int
 
 
 class Target(Protocol):
-    """A connection to the database at `address`. One that keeps no marks gets each message at least once."""
+    """A connection to the database at `address`.
+
+    Unless it stores positions (`has_marks`), delivery is at least once.
+    """
 
     address: str
     has_marks: bool
@@ -50,7 +57,7 @@ class Target(Protocol):
         """Connect, and check that the database can take the rows. Raises TargetError."""
 
     async def marks(self, sinks: Collection[str], logs: Collection[str]) -> dict[Key, int]:
-        """Return the marks with any of these values in the first two columns. Raises TargetError."""
+        """Return the stored marks whose key combines one of `sinks` with one of `logs`. Raises TargetError."""
 
     async def write(self, rows: Sequence[Row], changes: Mapping[Key, Change]) -> None:
         """Write rows and marks durably. Raises TargetError and RefusedError."""
@@ -60,7 +67,7 @@ class Target(Protocol):
 
 
 class Progress:
-    """The marks of one sink, during one connection."""
+    """Tracks which messages the database has, during one connection. The module docstring explains the marks."""
 
     def __init__(self, target: Target, sink: str, known: generations.Generations, memory: Memory) -> None:
         self._target = target
@@ -68,14 +75,14 @@ class Progress:
         self._memory = memory
         self._sinks = {name: f"{sink}/{name}" for name in known.names}
         self._first, self._current = self._sinks[known.names[0]], self._sinks[known.names[-1]]
-        self._receipts: dict[Key, int] = {}  # as the database has them
-        self._tracks: dict[str, SourceTrack] = {}  # by log
+        self._receipts: dict[Key, int] = {}  # the write counters as stored in the database
+        self._tracks: dict[str, SourceTrack] = {}  # keyed by log name
         self._ranks = {name: rank for rank, name in enumerate(self._sinks.values())}
-        self._positions: dict[Key, int] = {}  # as the database has them
-        self._newest: dict[str, str] = {}  # by log: the first column of its position in the newest generation
-        self._repeated: set[tuple[str, int]] = set()  # log and offset of refused messages that are tried again
-        self._aside: set[tuple[str, int]] = set()  # the same for those that are read again while they are set aside
-        self._refusals: dict[Key, Change] = {}  # for the next transaction
+        self._positions: dict[Key, int] = {}  # the positions as stored in the database
+        self._newest: dict[str, str] = {}  # for each log, the `sink` column of the newest generation with a position
+        self._repeated: set[tuple[str, int]] = set()  # (log, offset) of rejected messages that are being retried
+        self._aside: set[tuple[str, int]] = set()  # (log, offset) of dead letters that are being read again
+        self._refusals: dict[Key, Change] = {}  # rejection marks to write with the next transaction
 
     async def is_restored(self) -> bool:
         """Return whether the database lacks the last write that the broker remembers."""
@@ -84,12 +91,12 @@ class Progress:
         return self._receipts.get((sink, _RECEIPT), 0) < count
 
     async def check(self) -> None:
-        """Raise TargetError if the database was restored during this connection. A write notices that by itself."""
+        """Raise TargetError if the database was restored. Only an idle sink needs this, because writes check too."""
         if self._target.has_marks and await self.is_restored():
             raise TargetError("the database has lost rows, which the sink writes again")
 
     def accept_restore(self) -> None:
-        """Record that the positions allow for the restore."""
+        """Adopt the restored database's write counter. Call this after rewinding the positions."""
         sink, _ = self._memory.receipt
         self._memory.receipt = sink, self._receipts.get((sink, _RECEIPT), 0)
 
@@ -98,17 +105,18 @@ class Progress:
         marks: dict[str, int] = {}
         for (_, log), offset in (await self._target.marks(self._ranks, {one.log for one in removed})).items():
             marks[log] = max(offset, marks.get(log, 0))
-        # The reader of a log that was created again counts all from its mark on.
+        # Skip recreated logs that have a mark: their readers already count the messages lost since that mark.
         unread = (one for one in removed if one.log not in marks or one.log not in existing)
         return sum(max(0, one.end - max(one.origin, marks.get(one.log, 0))) for one in unread)
 
     async def open(self, readers: Mapping[str, RangeReader], last_ms: Mapping[str, int]) -> dict[str, int]:
-        """Return where to continue in some logs. `last_ms` has the commit time of the newest message of each."""
+        """Return the offset at which to resume each log. `last_ms` has each log's newest commit time."""
         memory = self._memory
         self._tracks |= {log: reader.track for log, reader in readers.items()}
         found = await self._target.marks(self._ranks, readers)
         self._remember(found)
-        # A broker gets another name when it moves to a cluster. Then only it knows what the database has.
+        # Migration to a cluster changes the name under which marks are stored. Missing marks then don't mean an empty
+        # database, so the broker's own positions are used.
         is_known = self._target.has_marks and (bool(found) or memory.marked_as == self._first)
         sought = set(memory.sought_logs)
         moved = {key: readers[key[1]].position for key in found if key[1] in sought}
@@ -120,7 +128,7 @@ class Progress:
         await self._commit([], moved)
         memory.marked_as = self._first
         starts = {log: await self._first_unmarked(reader, last_ms[log]) for log, reader in readers.items()}
-        # The broker forgets old generations, and with them their marks.
+        # The broker forgets old generations and can't find their marks, so copy ageing positions to the current one.
         oldest_kept = len(self._ranks) - generations.MAX_GENERATIONS // 2
         fading = [log for log in readers if self._ranks[self._newest[log]] < oldest_kept]
         await self._commit([], {(self._current, log): starts[log] for log in fading})
@@ -137,7 +145,7 @@ class Progress:
 
         # After a restore of the broker, a later generation may have messages below the mark.
         low = max(source.start, reader.start) if is_later(last_ms) else high
-        middle = high - 1  # mostly, this settles it
+        middle = high - 1  # probe the last offset first, which usually ends the binary search
         while low < high:
             if is_later(await source.time_at(middle)):
                 high = middle
@@ -166,12 +174,15 @@ class Progress:
         return written
 
     def refuse(self, row: Row) -> None:
-        """Mark a row as refused, at the latest when a position passes it."""
+        """Queue a rejection mark for the row's message. The next transaction writes it, along with any new position."""
         if (row.log, row.record[OFFSET]) not in self._repeated:
             self._refusals[self._key_of(row.log, row.record[OFFSET], row.commit_ms)] = Change(None, _REFUSED)
 
     def note_aside(self, rows: Iterable[Row]) -> None:
-        """Give these rows a mark when they are written. After a crash or a restore, they may be set aside again."""
+        """Note that these rows are dead letters, so that writing them also marks each one as written.
+
+        The mark prevents a duplicate if a crash or restore makes the message a dead letter again.
+        """
         self._aside.update((row.log, row.record[OFFSET]) for row in rows)
 
     async def write(self, rows: Sequence[Row]) -> None:
@@ -179,21 +190,21 @@ class Progress:
         await self._commit(rows, self._behind((row.log, row.record[OFFSET], row.commit_ms) for row in rows))
 
     async def finish(self, records: Mapping[str, Sequence[Record]]) -> None:
-        """Move the positions behind the records of a batch, also behind those without a row."""
+        """Advance the positions past a batch's records, including records that produced no row."""
         ends = ((log, part[-1][OFFSET], part[-1][COMMIT_MS]) for log, part in records.items() if part)
         await self._commit([], self._behind(ends))
         self._repeated.clear()
         self._aside.clear()
 
     def _behind(self, messages: Iterable[tuple[str, int, int]]) -> dict[Key, int]:
-        """Return the positions that must move to be behind some messages: their logs, offsets and commit times."""
+        """Return the position updates needed to advance past `messages`, given as (log, offset, commit time)."""
         moved = {
             (self._sink_at(commit_ms), log): offset + 1
             for log, offset, commit_ms in messages
             if (log, offset) not in self._repeated
         }
         for (sink, log), offset in list(moved.items()):
-            # The newest position says where to continue, so it also moves with the messages of older generations.
+            # The sink resumes at the newest generation's position, so messages of older generations advance it too.
             newest = self._newest[log]
             if self._ranks[newest] > self._ranks[sink]:
                 moved[newest, log] = max(offset, moved.get((newest, log), 0))
@@ -221,7 +232,7 @@ class Progress:
                 self._tracks[log].refusals.late.add(offset, "")
 
     def _next_receipts(self) -> dict[Key, Change]:
-        """Return the changes that count a write, and that let it fail if a restore has undone the last one."""
+        """Return the changes that increment the write counter. They fail if a restore has rolled the counter back."""
         unchanged = {key: Change(count, count) for key, count in self._receipts.items()}
         count = self._receipts.get((self._current, _RECEIPT), 0)
         return unchanged | {(self._current, _RECEIPT): Change(count, count + 1)}
