@@ -102,6 +102,7 @@ export class HistoryCard {
   constructor(topic, onSeries) {
     this.topic = this.pageTopic = topic;
     this.onSeries = onSeries;
+    this.historyFilters = []; // See `showHistory`.
     this.refresher = new Refresher((signal) => this.load(signal), () => (this.view.until ? null : IDLE_MS), CHART);
     this.closing = new AbortController();
     const fail = (text) => put(this.problem, text);
@@ -133,7 +134,9 @@ export class HistoryCard {
 
   followAddress() {
     const view = withTimes(currentView());
-    const series = view.series.length ? view.series : [{ topic: "", field: "" }];
+    const isOfHistory = this.historyFilters.length > 0;
+    if (isOfHistory) view.from ||= "earliest";
+    const series = view.series.length ? view.series : (isOfHistory ? this.historyFilters : [""]).map((topic) => ({ topic, field: "" }));
     this.setView({ ...view, series: series.slice(0, MAX_SERIES).map(({ topic, field }) => ({ topic: topic || this.topic, field })) });
   }
 
@@ -181,6 +184,14 @@ export class HistoryCard {
   reset() {
     if (this.pageTopic) return;
     this.topic = "";
+    this.historyFilters = [];
+    this.followAddress();
+  }
+
+  // For a page without messages: charts these topic filters over all time, unless the address says otherwise.
+  showHistory(filters) {
+    if (this.historyFilters.length) return;
+    this.historyFilters = this.pageTopic ? [this.pageTopic] : filters;
     this.followAddress();
   }
 

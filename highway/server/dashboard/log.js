@@ -174,20 +174,29 @@ export class LogPage {
       if (!connected) return;
       put(this.problem, "");
       // Only now, so that no message falls between the stored and the live ones.
-      const loading = hasWildcard(this.filter.topic ?? "#") ? this.chartNewest(signal) : this.addStored(signal);
-      loading.catch((failure) => this.fail(failure));
+      this.showStored(signal).catch((failure) => this.fail(failure));
     });
   }
 
   // The chart of a log doesn't wait for the next message, which a meter may send in an hour.
-  async chartNewest(signal) {
-    for await (const record of records(this.name, { from: -1, limit: 1, ...this.filter }, signal)) this.history.see([record], false);
+  async showStored(signal) {
+    const isOneTopic = !hasWildcard(this.filter.topic ?? "#");
+    const range = isOneTopic ? { from: -STORED_FIRST } : { from: -1, limit: 1 };
+    const stored = [];
+    for await (const record of records(this.name, { ...range, ...this.filter }, signal)) stored.push(record);
+    if (signal.aborted) return;
+    if (!stored.length) await this.chartHistory(signal);
+    else if (isOneTopic) this.addStored(stored);
+    else this.history.see(stored, false);
   }
 
-  async addStored(signal) {
-    const stored = [];
-    for await (const record of records(this.name, { from: -STORED_FIRST, ...this.filter }, signal)) stored.push(record);
-    if (signal.aborted || !stored.length) return;
+  // A history may have readings without messages: imported ones, and those that have outlived the retention.
+  async chartHistory(signal) {
+    const log = await get(`logs/${encodeURIComponent(this.name)}`);
+    if (log.history_bytes && !signal.aborted) this.history.showHistory(this.filter.topic ? [this.filter.topic] : log.topics);
+  }
+
+  addStored(stored) {
     const all = [...this.found, ...stored.filter((record) => !this.rows.has(record.offset))];
     this.found = [];
     this.rows.clear();

@@ -106,7 +106,7 @@ export class SensorsPage {
   whyEmpty() {
     const { search, alarms } = this.asked();
     if (search) return `No topic ${alarms ? "with an alarm " : ""}matches the search.`;
-    return alarms ? "No sensor has an alarm on a value." : "No sensor has sent a message yet.";
+    return alarms ? "No sensor has an alarm on a value." : "No sensor has sent a message yet. To see imported readings, open their log on the Overview.";
   }
 
   async load(signal) {

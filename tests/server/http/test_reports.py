@@ -11,6 +11,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.harness.broker_process import BrokerProcess
+from tests.harness.commands import highway
 from tests.harness.publisher import publish_all
 from tests.harness.timing import PATIENCE_S
 
@@ -21,6 +22,7 @@ TODAY = datetime(2025, 11, 2, 12, tzinfo=BERLIN)  # a Sunday; summer time ended 
 OUTAGE = "2025-10-10"
 TOPICS = [
     {"topic": "meter/+", "log": "meters", "time_field": "ts", "fields": {"energy": {"unit": "kWh"}}},
+    {"topic": "gas/+", "log": "gas", "history": "100y", "fields": ["m3"]},
     {"topic": "#", "log": "other", "time_field": "ts"},
 ]
 FORMULA = '=1;"2"'
@@ -174,13 +176,33 @@ def test_a_report_includes_the_consumption_of_an_outage_before_its_first_day(get
 
 
 def test_a_day_without_readings_has_a_consumption_but_no_increase(page):
-    report = "/#/log/meters?topic=meter/%2B&step=1d&from=@2025-10-09T22:00:00Z"
+    report = "/#/log/meters?topic=meter/%2B&field=energy&step=1d&from=@2025-10-09T22:00:00Z"
     page.goto(f"{report}&until=@2025-10-10T22:00:00Z&aggregate=consumption")
     header, row = table_of(page, ";")
     assert (header[1], row) == ("meter/a energy consumption (kWh)", [OUTAGE, "12,0", "48,0"])
     page.goto(f"{report}&until=@2025-10-11T22:00:00Z&aggregate=increase")
     expect(page.locator("#aggregate")).to_have_value("increase")
     assert table_of(page, ";")[1:] == [[OUTAGE, "", ""], ["2025-10-11", "24,0", "96,0"]]
+
+
+def test_imported_readings_are_charted_before_any_sensor_has_published(broker, page, tmp_path):
+    for name, last in ("hall", 1700), ("shop", 1200):
+        file = tmp_path / f"{name}.csv"
+        file.write_text(f"time,m3\n2024-01-01 00:00,100\n2024-02-01 00:00,1000\n2024-03-01 00:00,{last}\n")
+        options = "--topic", f"gas/{name}", "--time-zone", BERLIN.key, "--data-dir", broker.data
+        ran = highway("import", "readings", file, *options, "--apply")
+        assert ran.code == 0, ran.err
+    page.goto("/#/")
+    page.get_by_role("link", name="gas").click()
+    expect(page.locator("#plot-title")).to_have_text("2 sensors: gas/+")
+    expect_days(page, "2024-01-01", "2024-03-01")
+    page.select_option("#step", label="calendar month")
+    page.select_option("#aggregate", "consumption")
+    rows = [(day, *(float(cell.replace(",", ".")) for cell in cells)) for day, *cells in table_of(page, ";")[1:]]
+    assert rows == [("2024-01-01", 900, 900), ("2024-02-01", 700, 200)]
+    page.goto("/#/log/gas/gas%2Fshop")
+    expect(page.locator("#plot-topic")).to_have_value("gas/shop")
+    expect_days(page, "2024-01-01", "2024-03-01")
 
 
 def test_periods_follow_the_calendar_and_turn_as_a_whole(page):

@@ -212,7 +212,7 @@ def test_the_page_updates_by_itself_and_says_when_it_cannot(tmp_path, show):
     port = free_port()
     with BrokerProcess(tmp_path, topics=TOPICS, http={"port": port}) as broker:
         page = show(port=port)
-        expect(page.locator(".empty")).to_have_text("No sensor has sent a message yet.")
+        expect(page.locator(".empty")).to_contain_text("No sensor has sent a message yet.")
         old = json.dumps({"ts": int(time.time()) - 7200, "leak": 1}).encode()
         publish_all(broker.port, "hall/south", [old, b'{"temp": 5}'])
         expect(page.locator("[data-field]")).to_have_text(["temp5 °C", "leak · 2.0 h ago1 A"])
