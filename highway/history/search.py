@@ -259,8 +259,11 @@ class RunSearch:
         first_ms, last_ms = wall_ms(batch.base_ms), wall_ms(batch.last_ms)
         if selection.may_be_dated(batch):
             first_ms, last_ms = 0, last_ms + MAX_LEAD_MS
-        topics = {topic for topic in set(messages.topics) if margins.wanted(topic).overlaps(first_ms, last_ms)}
-        return [record for record in messages.records() if record[TOPIC] in topics] if topics else []
+        topics = set(messages.topics)
+        wanted = {topic for topic in topics if margins.wanted(topic).overlaps(first_ms, last_ms)}
+        if wanted == topics:
+            return messages.records()
+        return [record for record in messages.records() if record[TOPIC] in wanted] if wanted else []
 
     async def newest_in_blocks(self, topics: Collection[bytes]) -> dict[bytes, Recent]:
         """Return the newest readings of some topics in the histories that were searched, if they have numbers."""

@@ -20,7 +20,7 @@ _PACKED_PER_INTERVAL = 12  # so many readings in arrays take the memory of one i
 _WEEKS = Steps(7 * 86_400_000)
 
 
-class CounterReadings:
+class _CounterReadings:
     """The readings of a counter within a range, and the nearest one on each side.
 
     A late reading can reveal a reset between any two others, so all readings are kept until the end, in arrays. They are
@@ -55,7 +55,7 @@ class CounterReadings:
             self._found[start_ms].add(times[rows], values[rows])
 
 
-class Increase(CounterReadings):
+class Increase(_CounterReadings):
     """The growth between two readings belongs to the step of the later one. The groups are the steps."""
 
     def points(self) -> Iterator[Point]:
@@ -69,7 +69,7 @@ class Increase(CounterReadings):
             previous = values[-1:]
 
 
-class Consumption(CounterReadings):
+class Consumption(_CounterReadings):
     """The growth between two readings is shared among the steps in proportion to time. Nothing is extrapolated."""
 
     def __init__(self, steps: Steps, period: Period) -> None:

@@ -13,7 +13,7 @@ from highway.descriptions import SENML, UNDESCRIBED, Description
 
 from .adjusting import adjusted
 from .blocks import Block
-from .counters import Consumption, CounterReadings, Increase
+from .counters import Consumption, Increase
 from .decoding import (
     MAX_FIELDS,
     Column,
@@ -124,7 +124,7 @@ class Series:
 
     def add_outside(self, run: Run, description: Description, *, is_earlier: bool) -> None:
         """Add readings from before or after the range. They only tell where a counter stood."""
-        assert isinstance(self.reduced, CounterReadings)
+        assert isinstance(self.reduced, Increase | Consumption)
         times, numbers, _ = self._numbers_in(run, description)
         if not numbers:
             return
