@@ -1,1 +1,1 @@
-"""The process: listeners, connections, signals. asyncio lives here and nowhere below."""
+"""The server process: listeners, connections and signals, on an asyncio event loop."""

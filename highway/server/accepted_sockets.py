@@ -32,7 +32,7 @@ logger = logging.getLogger("highway.server")
 
 
 class Listener(Protocol):
-    """What an arrival uses of its listener. A reload may change it between two steps."""
+    """What an `Arrival` needs from its listener. A reload may change these values while a socket is being set up."""
 
     name: str
     tls: tuple[ssl.SSLContext, float] | None
@@ -86,7 +86,7 @@ class Arrival:
         """Do nothing."""
 
     def connection_lost(self, error: OSError | None) -> None:
-        # Before the handshake, this is often the health check of a proxy, which must not fill the log.
+        # Log only failed handshakes. An earlier disconnect is often a proxy's health check, which would flood the log.
         if self._handshake is not None:
             self._refuse_handshake(explain_failure(error))
         self._connections.deadlines.cancel(self)
@@ -96,7 +96,7 @@ class Arrival:
     # 1. The PROXY header.
 
     def expect_header(self) -> None:
-        """Begin with step 1."""
+        """Wait for the PROXY header, and close the socket if it doesn't arrive within the login timeout."""
         timeout_s = self._connections.slots.login_timeout_s
         self._connections.deadlines.set_in(self, timeout_s, partial(self._refuse_header, "no PROXY header in time"))
 
@@ -122,7 +122,7 @@ class Arrival:
     # 2. The rate of connections.
 
     def admit(self) -> None:
-        """Begin with step 2."""
+        """Delay the socket if its address exceeds `connect_rate_per_address`, then continue with TLS, if any."""
         slots = self._connections.slots
         delay_s = slots.connect_delay_s(self._slot, self._accepted_at)
         if delay_s:

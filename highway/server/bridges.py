@@ -22,12 +22,13 @@ logger = logging.getLogger("highway.bridge")
 class Bridges:
     """The bridges and sinks of the configuration, by name."""
 
-    monitor: Monitor  # for the open alarms; set it before `configure`
+    monitor: Monitor  # provides the open alarms; must be set before `configure`
 
     def __init__(self, broker: Broker, data_name: str, *, is_isolated: bool = False) -> None:
-        """`data_name` is a short name for the stored data of the broker. An isolated broker starts none of them."""
+        """`data_name` is a short name for the broker's stored data. With `is_isolated`, no bridge or sink starts."""
         self.by_name: dict[str, Forwarder] = {}
-        # Of all `notify` sinks, also of those that another node runs: each node tells its own troubles.
+        # The URLs of all `notify` sinks, by sink name. Sinks that another node runs are included, because each node
+        # reports its own health problems.
         self.urls: dict[str, Urls] = {}
         self._broker = broker
         self._tasks = broker.core.tasks
@@ -36,7 +37,7 @@ class Bridges:
         self._changing = asyncio.Lock()
         self._ticker: asyncio.Task[None] | None = None
         self._examinations: set[asyncio.Task[None]] = set()
-        self._examining = asyncio.Lock()  # thousands of logs may be announced at once
+        self._examining = asyncio.Lock()  # one examination at a time: retention may affect thousands of logs at once
         broker.dispatcher.watch_own_values(self._take_own_value)
         storage = broker.core.storage
         storage.before_retention = RetentionHooks(self._before_retention, storage.before_retention)
@@ -59,7 +60,7 @@ class Bridges:
             await asyncio.gather(*(urls.close() for urls in replaced))
 
     def _open_urls(self, sinks: Mapping[str, SinkSection]) -> list[Urls]:
-        """Give each new or changed `notify` sink its URLs, and return those that are no longer wanted."""
+        """Create the `Urls` of new and changed `notify` sinks; return the obsolete `Urls`, for the caller to close."""
         changed = [name for name, urls in self.urls.items() if sinks.get(name) != urls.section]
         replaced = [self.urls.pop(name) for name in changed]
         for name, section in sinks.items():
@@ -92,7 +93,7 @@ class Bridges:
         client_id = self.client_id_of(name)
         if isinstance(section, BridgeSection):
             return Bridge(self._broker, name, section, client_id, self._is_sent_out, self.monitor)
-        # A small gateway has no sinks, and saves the memory of their modules.
+        # Imported lazily, to save memory on a small gateway without sinks.
         from highway.sinks.creation import new_data_sink  # noqa: PLC0415
         from highway.sinks.notify.sink import NotifySink  # noqa: PLC0415
 

@@ -31,9 +31,9 @@ from .transport import Transport
 
 logger = logging.getLogger("highway.server")
 
-# The log is the queue. When this much waits for a client in the kernel, and as much in the write buffer, further messages
-# wait in their logs. A PINGRESP follows all that was written, and a client gives up if it comes late. Bytes that are on
-# their way don't count, so a fast link stays full.
+# Limit on the unsent bytes for one client, in the kernel and again in the write buffer. Further messages wait in their
+# logs. The limit is low because a PINGRESP queues behind all written data, and a client disconnects if it is late.
+# Bytes in transit don't count, so a fast link stays saturated.
 MAX_WAITING_BYTES = 16 * 1024
 # Answers can't wait in a log. If a client doesn't read them, and its write buffer grows to this many times
 # `limits.write_buffer`, the broker stops reading from it. Blocking clients that send for a while before they read stay
@@ -42,11 +42,12 @@ UNREAD_FACTOR = 4
 # After the process was suspended (by a debugger, or in a paused virtual machine), timers are due while received bytes
 # are still unread. The keep alive waits this long for them.
 KEEP_ALIVE_GRACE_S = 0.1
-# When more than this was received in one turn, it is handled at once. So much data is a batch by itself, and the
-# reads of all clients together could fill the memory.
+# Once more than this many bytes were received in one turn, they are handled immediately. That is already an efficient
+# batch, and queueing the reads of all clients could exhaust memory.
 MAX_QUEUED_BYTES = 64 * 1024
-# The packets of one TLS record, unless a single one is larger. Microcontrollers have 2 to 5 KiB for a record, and don't
-# negotiate that. Some also hang on a packet that is split between two records.
+# Maximum size of the MQTT packets that are grouped into one TLS record; a larger packet is sent alone. Microcontrollers
+# have a record buffer of 2 to 5 KiB, and don't negotiate that limit. Some also hang on a packet that is split between
+# two records.
 TLS_GROUP_BYTES = 1400
 
 # Reasons not to read from the client, as bits of `_paused`: the broker asked for it; the client doesn't read its
@@ -78,7 +79,7 @@ class Connections:
         core.peers.watch(self.abort_all)
 
     def max_read_delay_ms(self) -> int:
-        """Return the setting of that name, which a reload may change."""
+        """Return the current `limits.max_read_delay`, which a reload may change."""
         return self.core.settings.max_read_delay_ms
 
     def abort_all(self) -> None:
@@ -122,7 +123,7 @@ class Connections:
             for connection, data in reads:
                 connection.last_received_at = now
                 try:
-                    # PUBLISH and PUBACK begin with at most 0x40 ("@"), all later packets with a higher byte.
+                    # Only PUBLISH (0x3X) and PUBACK (0x40) can take the fast path. b"A" is 0x41.
                     if may_take_plain and connection.can_take_plain and data < b"A":
                         position = connection.client.inbox.take_plain(data)
                         if position == len(data):
@@ -176,12 +177,12 @@ class Connection:
         self._throttle_timer: asyncio.TimerHandle | None = None  # ends _THROTTLED
         self._core = shared.core
         self._counters = shared.core.counters
-        self._deadlines = shared.deadlines  # has the end of the login timeout, or the next check of the keep alive
+        self._deadlines = shared.deadlines  # holds the login timeout, and later the next keep-alive check
         self._accepted_at = accepted_at
         self.client = shared.broker.connect(self, anonymous_at(listener))
         self.peer = slot.peer
         self._transport: Transport | None = None
-        self._open_transport: Transport | None = None  # the same, but None once the broker closes it
+        self._open_transport: Transport | None = None  # like `_transport`, but None as soon as closing starts
         self.last_received_at = 0.0
         self._keep_alive_s = 0.0
         self._is_overdue = False  # the keep alive had passed at the last check
@@ -189,7 +190,7 @@ class Connection:
         self._unread_bytes = 0  # size of the write buffer at the last check
         self._pacer: Pacer | None = None  # created for the first large backlog, unless the network is local
         self.congested = False
-        self._largest_write = 0  # in bytes, while it is congested
+        self._largest_write = 0  # size in bytes of the largest write since the congestion began
         self.can_take_plain = False  # the next read begins with a whole packet and may be handled by `take_plain`
 
     @property
@@ -226,7 +227,7 @@ class Connection:
         self._counters.bytes_received += len(data)
         # If this client takes over a session, handle what the old connection has already sent first.
         self._shared.handle_reads()
-        if self._open_transport is not None:  # `handle_reads` closes all connections after a pause
+        if self._open_transport is not None:  # `handle_reads` closes all connections if a cluster node has stalled
             self.handle(data)
 
     def eof_received(self) -> None:
@@ -264,7 +265,7 @@ class Connection:
 
     def _count_unfinished(self) -> None:
         inbox = self.client.inbox
-        # Whole packets that wait are no more than one read, and it is the broker that lets them wait.
+        # Don't count the bytes while the broker itself delays their handling. They are bounded by the size of one read.
         size = 0 if inbox.is_waiting or inbox.has_more else inbox.protocol.undecoded_bytes
         self._shared.slots.set_unfinished_bytes(self._slot, size)
 
@@ -315,7 +316,7 @@ class Connection:
             return
         client.connection_lost()
         if not inbox.is_waiting:
-            # Not before, so that `max_connections` also bounds the lost connections whose packets wait.
+            # Release the slot only now, so that `max_connections` also limits lost connections with unhandled packets.
             self._shared.slots.release(self._slot)
             # Connection and client refer to each other. The garbage collector hardly ever looks at old objects, so
             # break the cycle here.
@@ -347,7 +348,7 @@ class Connection:
 
     @property
     def size_limit_key(self) -> str:
-        """The key in `limits:` that bounds the next packet. For CONNECT, it is the lower one of two."""
+        """The key in `limits:` that bounds the next packet. For CONNECT, that is the lower of the two size limits."""
         settings = self._shared.core.settings
         is_connect_lower = settings.max_connect_packet_bytes <= settings.max_packet_bytes
         return "max_connect_packet" if is_connect_lower and not self.connect_received else "max_packet"
@@ -381,7 +382,7 @@ class Connection:
             self._transport.abort()
 
     def fail(self, fault: str, last: bytes = b"") -> None:
-        """Close the connection because the client broke the rules of MQTT or of WebSocket; send it `last` before."""
+        """Send `last` and close the connection, because the client violated the MQTT or WebSocket protocol."""
         self._shared.handle_reads()  # the packets before the fault are valid
         if not self.is_closing:
             logger.warning("closed: %s", fault, extra=self._about())
@@ -408,7 +409,8 @@ class Connection:
         self.last_received_at = self._shared.loop.time()  # the keep alive doesn't count the time of the login
         self._shared.slots.logged_in(self._slot)
         self._keep_alive_s = keep_alive_s * 1.5
-        # The deadline of the login serves as the first check of a longer keep alive. Most wakes end before it.
+        # For a long keep alive, the pending login deadline serves as the first check. That saves setting a deadline,
+        # and most sensors disconnect before then.
         is_short = 0 < self._keep_alive_s * 1000 < self._core.settings.connect_timeout_ms
         if is_short and self._transport is not None:
             self._deadlines.set_in(self, self._keep_alive_s, self._check_keep_alive)
@@ -449,7 +451,7 @@ class Connection:
         self.can_take_plain = False
         transport = self._transport
         if transport is None:
-            self._shared.slots.release(self._slot)  # its packets that wait are dropped
+            self._shared.slots.release(self._slot)  # the connection is already lost; unhandled packets are dropped
             return
         if last:
             self.write(last)
@@ -488,13 +490,13 @@ class Connection:
         is_queued = login is not None and login.is_queued
         timeout_s = self._core.settings.connect_timeout_ms / 1000
         if is_queued or was_queued:
-            # The client waits for the broker, and would lose its place in the queue. After the check of its password
-            # it has one more period for the rest of the login.
+            # The password check is queued, so the delay isn't the client's fault, and closing would cost the client its
+            # place in the queue. After the check, it gets one more timeout period to finish the login.
             self._deadlines.set_in(self, timeout_s, partial(self._login_timed_out, was_queued=is_queued))
             return
         due = self._accepted_at + timeout_s
         if self.connect_received and self._shared.loop.time() < due:
-            # The short timeout of a crowded address is only for the CONNECT. This client waits for the broker.
+            # A reload has raised `connect_timeout` since the deadline was set, so wait for the rest of the new timeout.
             self._deadlines.set(self, due, self._login_timed_out)
             return
         self._counters.limited["connect_timeout"] += 1

@@ -42,10 +42,10 @@ _JOIN_AGAIN = -1  # instead of an exit code: the node starts again in the same p
 # How long a thread may wait for the interpreter. The journal thread needs it briefly after each system call of a
 # commit. With the default of 5 ms, publishers would wait several times that long for their acknowledgements.
 SWITCH_INTERVAL_S = 0.0001
-# The tables of a large fleet are rebuilt now and then, which leaves holes of megabytes.
+# How often free memory is returned to the system. Rebuilding the tables of a large fleet leaves megabytes unused.
 RELEASE_INTERVAL_S = 15.0
 
-# How long systemd waits for the broker. Recovery may have to read much from a slow disk, and the end to write much.
+# How long systemd waits for startup and shutdown. Both may have to transfer much data on a slow disk.
 MAX_START_S = 3600
 MAX_STOP_S = 300
 
@@ -64,7 +64,7 @@ def run(settings: Settings, source: Source) -> int:
     _raise_open_file_limit(settings.broker.max_connections)
     troubles = Troubles()
     while True:
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the broker can reload its files, which it has just read
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # ignore SIGHUP until the reload handler is installed
         wait_for_addresses(settings, SystemdNotifier(os.environ))
         gc.disable()  # until the broker is ready: loading many sessions makes many objects, and hardly any garbage
         try:
@@ -74,7 +74,7 @@ def run(settings: Settings, source: Source) -> int:
             gc.enable()
         if code != _JOIN_AGAIN:
             return code
-        source = replace(source, allows_trim=False)  # the cluster may have got other entries meanwhile
+        source = replace(source, allows_trim=False)  # the cluster's topic entries may have changed meanwhile
         # Until the new broker handles them, these signals end the process, as at the first start.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -119,7 +119,7 @@ def _status_line(broker: Broker) -> str:
 
 
 class _Stop:
-    """The request to stop. The first exit code counts, also if the node was about to join its cluster again."""
+    """A request to stop. The first real exit code wins, and overrides a pending request to rejoin the cluster."""
 
     def __init__(self) -> None:
         self.code = _JOIN_AGAIN

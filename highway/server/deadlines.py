@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable
 
 logger = logging.getLogger("highway.server")
 
-# A deadline is late by at most this. The shortest `connect_timeout` is twice as long.
+# A deadline fires at most this late. The shortest allowed `connect_timeout` is two ticks.
 TICK_S = 0.05
 
 
@@ -21,7 +21,7 @@ class Deadlines:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._ticks: dict[Hashable, int] = {}  # by owner
+        self._ticks: dict[Hashable, int] = {}  # the tick of each owner's deadline
         self._callbacks: dict[int, dict[Hashable, Callable[[], None]]] = {}  # by tick, then by owner
         self._timers: dict[int, asyncio.TimerHandle] = {}  # by tick
         self._next_tick = 0  # the earliest tick that a new deadline may join
@@ -30,7 +30,7 @@ class Deadlines:
         return owner in self._ticks
 
     def set_in(self, owner: Hashable, delay_s: float, callback: Callable[[], None]) -> None:
-        """Do what `set` does, for the time `delay_s` from now."""
+        """Call `callback` soon after `delay_s` seconds. This replaces the owner's earlier deadline."""
         self.set(owner, self._loop.time() + delay_s, callback)
 
     def set(self, owner: Hashable, when: float, callback: Callable[[], None]) -> None:
@@ -52,7 +52,8 @@ class Deadlines:
         callbacks = self._callbacks[tick]
         del callbacks[owner]
         if not callbacks:
-            # Clients choose their keep alive, and could otherwise leave a timer for each tick of a day.
+            # Cancel the unused timer. Clients choose their keep alive, so they could otherwise leave a timer behind for
+            # every tick of the next day.
             del self._callbacks[tick]
             self._timers.pop(tick).cancel()
 

@@ -39,7 +39,7 @@ async def open_engine(
     to other brokers.
     """
     if settings.storage.engine == "jetstream":
-        settings.data_dir.mkdir(parents=True, exist_ok=True)  # for the socket of the commands
+        settings.data_dir.mkdir(parents=True, exist_ok=True)  # the admin socket is created there
     storage = await open_storage(settings, loop, clock, topics, tasks)
     try:
         check_migration(storage)
@@ -49,7 +49,7 @@ async def open_engine(
         await close_storage(storage)
         raise
     if storage.meta.get(MIGRATION) is not None:
-        storage.put([(MIGRATION, None)])  # from now on the data differs from that of the source
+        storage.put([(MIGRATION, None)])  # the data now diverges from the migration's source
     logger.info("data in %s", location_of(settings))
     name = name_of(settings, storage)
     if storage.cluster is None:
@@ -109,14 +109,14 @@ async def close_storage(storage: Engine) -> None:
 
 
 def location_of(settings: Settings) -> str:
-    """Return where a configuration has its data, for messages."""
+    """Return the data directory or the NATS server URLs, for log lines and errors."""
     if settings.storage.engine == "jetstream":
         return ", ".join(map(hide_credentials, settings.storage.servers))
     return str(settings.data_dir)
 
 
 def name_of(settings: Settings, storage: Engine) -> str:
-    """Return a short name for the stored data, which a backup and a copy of a data directory keep."""
+    """Return a short identifier of the stored data. Backups and copies of a data directory have the same identifier."""
     if settings.storage.engine == "jetstream":
         return str(storage.generation)  # type: ignore[attr-defined]
     return str(json.loads((settings.data_dir / "FORMAT").read_text())["uuid"])[:8]

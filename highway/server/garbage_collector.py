@@ -30,18 +30,20 @@ YOUNG_OBJECTS = 2000
 # Python subtracts freed objects from the new ones. While clients replace old objects by new ones, the count stays low
 # and the young generation grows to the size of the fleet. So young collections also run at this interval.
 YOUNG_INTERVAL_S = 0.1
-# Replacing objects takes CPU time. A broker that uses less than this share of a core replaces no more of them in the
-# longer interval than a busy one in the shorter, and its wake-ups would be a large part of its work.
+# The interval of young collections while the broker uses less than _QUIET_SHARE of a core. Such a broker creates no
+# more objects in this interval than a busy broker does in YOUNG_INTERVAL_S, and frequent wake-ups would be a large part
+# of its CPU time.
 QUIET_INTERVAL_S = 1.0
 _QUIET_SHARE = YOUNG_INTERVAL_S / QUIET_INTERVAL_S
 # How often all objects are counted, which takes a millisecond for each gigabyte.
 COUNT_INTERVAL_S = 5.0
-# The objects that a session or a connection explains. A sensor with its topics and missed messages has about half.
+# Objects allowed for each session or connection before a full collection runs. A sensor with its topics and missed
+# messages needs about half as many.
 OBJECTS_PER_CLIENT = 100
-# The objects that need no clients to explain them: the tables of topics, and retained messages. They take 150 MB.
+# A fixed allowance of objects in addition, for topic tables and retained messages. This many take 150 MB.
 SPARE_OBJECTS = 2_000_000
-# The same in bytes, because a cycle of a few objects may hold a large buffer: that of a failed TLS connection of a
-# bridge, or the body of an interrupted HTTP request.
+# Allowances in bytes, because a cycle of a few objects may hold a large buffer, such as that of a bridge's failed TLS
+# connection, or the body of an interrupted HTTP request.
 BYTES_PER_CLIENT = 16 * 1024
 SPARE_BYTES = 256 * 1024 * 1024
 
@@ -52,18 +54,19 @@ _NEVER = 2**31 - 1
 class Collector:
     """The schedule of collections for one run of a broker."""
 
-    _young: Regular  # from `start` on
+    _young: Regular  # set by `start`
 
     def __init__(self, loop: asyncio.AbstractEventLoop, tasks: Tasks, count_clients: Callable[[], int]) -> None:
         """`count_clients` returns the number of sessions plus that of connections."""
         self._every = partial(tasks.every, loop, "garbage collection", is_aligned=True)
         self._count_clients = count_clients
-        self._most_clients = 0  # Python keeps the memory of a fleet that has shrunk, so garbage may as well use it
+        # The peak client count sets the allowance, because Python keeps the memory after a fleet has shrunk.
+        self._most_clients = 0
         self._objects_at_start = sys.getallocatedblocks()
         self._bytes_at_start = resident_bytes()
-        self._survivors = 0  # of the last full collection
+        self._survivors = 0  # objects left after the last full collection
         self._surviving_bytes = 0
-        self._cpu_s = 0.0  # of the process, at the last young collection
+        self._cpu_s = 0.0  # the process's CPU time at the last young collection
 
     def start(self) -> None:
         """Turn the garbage collector on, until the event loop ends."""
@@ -91,7 +94,7 @@ class Collector:
         has_many_objects = sys.getallocatedblocks() > max(explained, 2 * self._survivors)
         if has_many_objects or resident_bytes() > max(explained_bytes, 2 * self._surviving_bytes):
             found = gc.collect()
-            release_free_memory()  # or the freed memory would count as surviving
+            release_free_memory()  # otherwise the freed memory would count as surviving
             self._survivors = sys.getallocatedblocks()
             self._surviving_bytes = resident_bytes()
             logger.debug("full garbage collection: %d objects freed", found)

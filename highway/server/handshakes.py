@@ -16,10 +16,10 @@ from collections.abc import Callable
 from functools import partial
 from queue import SimpleQueue
 
-# The event loop can't serve the clients of more threads.
+# More threads would complete handshakes faster than the event loop can serve the new clients.
 MAX_THREADS = 4
-# While more steps wait, listeners with TLS leave new connections in the kernel, where their `connect_timeout` hasn't
-# begun. Otherwise the handshakes of a large fleet would all start, and time out together.
+# While more handshake steps than this are queued, listeners with TLS leave new connections in the kernel, where their
+# `connect_timeout` hasn't begun. Otherwise the handshakes of a large fleet would all start, and time out together.
 MAX_WAITING_STEPS = 64
 
 
@@ -45,7 +45,7 @@ class Handshake:
         except ssl.SSLWantReadError:
             return
         except Exception as error:  # noqa: BLE001  the event loop logs it
-            self.failure = error.with_traceback(None)  # the traceback refers to this object
+            self.failure = error.with_traceback(None)  # the traceback would form a reference cycle
         else:
             self.is_complete = True
 
@@ -74,7 +74,7 @@ class HandshakeThreads:
         self._jobs.put(partial(self._loop.call_soon_threadsafe, callback))
 
     def close(self) -> None:
-        """End the threads. Abandon all handshakes before, so that this blocks for one step at most."""
+        """Stop the threads. Abandon all handshakes first, so that this call blocks for at most one step."""
         for _ in self._threads:
             self._jobs.put(None)
         for thread in self._threads:

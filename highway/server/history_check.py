@@ -1,4 +1,4 @@
-"""Gives the comparison of configurations (`config/history_changes.py`) its stored facts, and runs it at a start."""
+"""Collect stored data for the configuration comparison in `config/history_changes.py`, and run it at startup."""
 
 import logging
 from collections.abc import Mapping
@@ -34,10 +34,10 @@ async def stored_histories(
     *,
     new_max_bytes: int | None,
 ) -> StoredHistories:
-    """Return what the storage knows. `descriptions` are those that the logs last ran with.
+    """Return the stored facts about histories. `descriptions` are those that the logs last ran with.
 
-    `deletions` has what the new topic entries delete at once.
-    `new_max_bytes` is `storage.max_bytes` if it changes. Planning its deletions costs a read of every index.
+    `deletions` is what the new topic entries delete immediately. Pass `new_max_bytes` only if `storage.max_bytes`
+    changes, because planning its deletions reads every index.
     """
     epochs = stored_epochs(storage.meta)
     routes = [[Route(rule.topic_filter, rule.log) for rule in epoch.entries] for epoch in epochs]
@@ -49,7 +49,7 @@ async def stored_histories(
 
 
 async def _deleted_by_total(storage: Engine, max_bytes: int) -> dict[str, Deletion]:
-    """Return what a limit for all logs deletes, by log."""
+    """Return what a `storage.max_bytes` of `max_bytes` would delete, by log name."""
     preview = partial(storage.plan_retention, [], only_new=True, max_bytes=max_bytes)
     try:
         deletions: dict[str, Deletion] = await result_of(preview)
@@ -70,13 +70,13 @@ async def _percents(storage: Engine, deletions: Mapping[str, Deletion]) -> dict[
 async def check_histories(
     storage: Engine, settings: Settings, source: Source, topics: SharedTopics | None
 ) -> HistoryHolds:
-    """Warn of what the settings of a start do to the histories, and put their limits in force or on hold.
+    """At startup, warn about the settings' effects on histories, and apply their limits or put them on hold.
 
     Call it before the broker is created, which replaces the stored routes and descriptions.
     """
     last = read_last_run(settings.data_dir) or LastRun({})
     allows_trim = source.allows_trim
-    # A restore or a migration brings neither the last good copy nor the topic entries of a cluster.
+    # Restored or migrated data is recognised by what it lacks: `last-good.yaml`, or the cluster's topic entries.
     if topics is None:
         is_restored = not (settings.data_dir / LAST_GOOD).exists()
     else:
@@ -87,7 +87,7 @@ async def check_histories(
 
     holds = HistoryHolds(storage)
     last_limits = holds.resume(last.history_limits(), is_restored=is_restored)
-    holds.change_logs(settings.logs)  # the accepted limits, with which `decide` compares the new ones
+    holds.change_logs(settings.logs)  # first apply the accepted limits, which `decide` uses as its baseline
     holds.store(await holds.decide(settings.logs, allows_trim=allows_trim))
     holds.change_logs(settings.logs)
 

@@ -1,7 +1,7 @@
 """The limits that apply to each history: those of its entry, unless they are on hold.
 
-A history is the only copy of its readings, and a start can't ask for consent. So a lower limit that would delete readings
-within seven days is put on hold: the accepted limit applies for seven more days, and a finding says so.
+A history is the only copy of its readings, and the broker can't ask for consent at startup. So a lower limit that would
+delete readings within seven days is put on hold: the accepted limit applies for seven more days, and a finding says so.
 
 The invariant: a history log never has a lower limit than the accepted one. An engine is opened `without_history_limits`,
 and only `HistoryHolds.change_logs` sets them. The accepted limits are in the stored state, so that backups, migrations and
@@ -44,8 +44,9 @@ class Hold(NamedTuple):
     """Configured limits that don't apply yet."""
 
     limits: HistoryLimits
-    percent: int  # of the history that they delete, as estimated when the hold began
-    since_ms: int | None = None  # a commit time; None until a broker serves, because a failed start notifies nobody
+    percent: int  # the share of the history that these limits delete, as estimated when the hold began
+    # Commit time at which the hold began. None until the broker is serving, because a failed start notifies nobody.
+    since_ms: int | None = None
 
 
 class Decision(NamedTuple):
@@ -65,13 +66,13 @@ class Decision(NamedTuple):
 
 
 def read_decisions(state: KeyValues) -> dict[str, Decision]:
-    """Return the stored decisions, by log of messages."""
+    """Return the stored decisions, keyed by the name of each history's message log."""
     stored = state.items(HISTORY_LIMITS)
     return {key.removeprefix(HISTORY_LIMITS).decode(): Decision.decode(value) for key, value in stored}
 
 
 def last_decisions(state: KeyValues, last_run: Mapping[str, HistoryLimits]) -> dict[str, Decision]:
-    """Return the decisions of the last run. `last_run` counts for data of 0.5.0, whose state has no limits."""
+    """Return the decisions of the last run. Release 0.5.0 stored none, so `last_run` is the fallback."""
     return read_decisions(state) or {log: Decision(limits) for log, limits in last_run.items()}
 
 
@@ -81,17 +82,23 @@ def decision_put(log: str, decision: Decision) -> tuple[bytes, bytes]:
 
 
 def without_history_limits(logs: Iterable[LogSettings]) -> tuple[LogSettings, ...]:
-    """Return the settings with which to open an engine, which may delete before its state can be read."""
+    """Return the settings without history limits, for opening an engine.
+
+    An engine may start deleting before the accepted limits can be read from its state.
+    """
     return tuple(HistoryLimits().applied_to(log) if is_history_log(log.name) else log for log in logs)
 
 
 def waiting_for_writers(logs: Iterable[LogSettings], names: Container[str]) -> tuple[LogSettings, ...]:
-    """Return settings in which retention waits for the writers of some logs, even if their `history` is removed."""
+    """Return settings in which retention of the logs in `names` waits for their history writers.
+
+    That applies even if `history` was removed from a log's entry.
+    """
     return tuple(replace(log, is_held=True) if log.name in names and not log.per_topic else log for log in logs)
 
 
 def has_records(log: Log) -> bool:
-    """Return whether a log has messages, or a history has blocks. Even an empty history has a mark."""
+    """Return whether a log has messages, or a history has blocks. Even an empty history holds one marker record."""
     least = 2 if is_history_log(log.name) else 1
     return messages_between(log, log.log_start_offset, log.log_end_offset) >= least
 
@@ -103,7 +110,10 @@ async def measured_bytes(log: Log) -> int:
 
 
 async def percent_of(history: Log, deletion: Deletion) -> int:
-    """Return the share of a history that a deletion takes, rounded up. It goes by bytes, because blocks differ in size."""
+    """Return the percentage of a history that a deletion removes, rounded up.
+
+    It is measured in bytes, because blocks differ in size.
+    """
     if deletion.to_offset >= history.high_watermark:
         return 100
     remaining_bytes = await measured_bytes(history) - await asyncio.to_thread(history.unfreed_bytes)
@@ -116,15 +126,15 @@ class HistoryHolds:
 
     def __init__(self, storage: Engine) -> None:
         self._storage = storage
-        self._configured: list[LogSettings] = []  # of the history logs
+        self._configured: list[LogSettings] = []  # the configured settings of the history logs
         self._applied: dict[str, Decision] = {}
         self._has_changed = asyncio.Event()
 
     def resume(self, last_run: Mapping[str, HistoryLimits], *, is_restored: bool) -> dict[str, HistoryLimits]:
         """Prepare the state at a start, and return the limits that were last configured.
 
-        The holds of restored data begin again: the operator may have restored it to get back what the end of a hold has
-        deleted.
+        After a restore, each hold starts again, because the operator may have restored the data to recover readings
+        that an expired hold deleted.
         """
         decisions = last_decisions(self._storage.meta, last_run)
         for log, (accepted, hold) in decisions.items():
@@ -150,7 +160,7 @@ class HistoryHolds:
         percent = 0 if accepted == limits else await self._deleted_percent(log, limits.below(accepted))
         if not percent:
             return Decision(limits)
-        # A limit that deletes more than was announced gets seven days of its own.
+        # If the new limit deletes more than the pending hold announced, the seven-day hold starts again.
         if last.hold is None or await self._deleted_percent(log, limits.below(last.hold.limits)):
             return Decision(accepted, Hold(limits, percent))
         return Decision(accepted, Hold(limits, percent, last.hold.since_ms))
@@ -170,7 +180,10 @@ class HistoryHolds:
         return await percent_of(history, deletions[history.name]) if deletions else 0
 
     def needing_consent(self, logs: Iterable[LogSettings]) -> list[LogSettings]:
-        """Return new settings without the history limits that are configured already: a reload leaves those on hold."""
+        """Return the settings with only the newly lowered history limits.
+
+        Limits that are already configured need no consent, because a reload leaves them on hold.
+        """
         last = read_decisions(self._storage.meta)
 
         def newly_lowered(log: LogSettings) -> LogSettings:
@@ -182,7 +195,7 @@ class HistoryHolds:
     # Applying.
 
     def store(self, decisions: Mapping[str, Decision]) -> None:
-        """Replace all stored decisions. A history that has none any more ends after the messages stored so far."""
+        """Replace all stored decisions. A history that is missing from `decisions` ends at its log's current end."""
         last = read_decisions(self._storage.meta)
         puts: list[tuple[bytes, bytes | None]] = [
             decision_put(log, decisions[log]) if log in decisions else (HISTORY_LIMITS + log.encode(), None)
@@ -244,7 +257,7 @@ class HistoryHolds:
         return {history_log_of(log) for log, decision in self._applied.items() if decision.hold is not None}
 
     def accepted_by(self, decisions: Mapping[str, Decision]) -> list[str]:
-        """Return the logs of messages whose limits on hold some new decisions put in force."""
+        """Return the names of the message logs whose held limits `decisions` would put in force."""
         return [log for log, (_, hold) in self._applied.items() if hold and decisions.get(log) == Decision(hold.limits)]
 
     def held_edit(self, log: str) -> str:
@@ -253,7 +266,7 @@ class HistoryHolds:
         return decision.configured.lowered_from(decision.accepted)
 
     def warnings(self, decisions: Mapping[str, Decision] | None = None) -> dict[str, str]:
-        """Return a sentence for each hold, by log of messages. The default is the decisions in force."""
+        """Return a warning for each hold, by message log. `decisions` defaults to the decisions in force."""
         chosen = self._applied if decisions is None else decisions
         return {
             log: self._describe(log, accepted, hold) for log, (accepted, hold) in chosen.items() if hold is not None

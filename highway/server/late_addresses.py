@@ -16,13 +16,14 @@ from .systemd import SystemdNotifier
 logger = logging.getLogger("highway.server")
 
 _RETRY_S = 1.0
-_EXTENSION_S = 300  # of the start timeout, after each attempt; a name server that is down makes an attempt slow
+# Seconds by which each attempt extends systemd's start timeout. An attempt is slow if the name server is down.
+_EXTENSION_S = 300
 
 
 def wait_for_addresses(settings: Settings, systemd: SystemdNotifier) -> None:
     """Block until the machine has the addresses of all listeners and of the HTTP port."""
     if not systemd.is_supervised:
-        return  # a person or a script is better served by the listener's error
+        return  # without systemd, fail immediately with the listener's error
     hosts = {f"listeners.{name}.bind": one.bind for name, one in settings.file.listeners.items() if one.socket is None}
     if settings.file.http is not None:
         hosts["http.bind"] = settings.file.http.bind
@@ -44,7 +45,7 @@ def _is_missing(host: str) -> bool:
             with socket.socket(family, kind) as probe:
                 probe.bind(address)
     except socket.gaierror:
-        return True  # the name server, or the interface of a link-local address, may come with the network
+        return True  # DNS, or the interface of a link-local address, may not be up yet
     except OSError as error:
         return error.errno == errno.EADDRNOTAVAIL
     return False

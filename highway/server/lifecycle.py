@@ -53,8 +53,8 @@ def _warn_of_unnamed_logs(storage: Engine, settings: Settings) -> None:
 async def _open_checked(
     settings: Settings, source: Source, clock: SystemClock, tasks: Tasks, topics: SharedTopics | None
 ) -> tuple[Engine, str, str, HistoryHolds]:
-    """Do what `open_engine` does, warn of what the settings delete, and protect the histories from them."""
-    check = RetentionCheck(settings, source) if topics is None else None  # in a cluster, `topics` guard the messages
+    """Call `open_engine`, warn about what the settings delete, and put lowered history limits on hold."""
+    check = RetentionCheck(settings, source) if topics is None else None  # in a cluster, `SharedTopics` checks this
     careful = settings if check is None else check.careful_settings
     storage, name, generation = await open_engine(careful, asyncio.get_running_loop(), clock, tasks, topics)
     try:
@@ -111,12 +111,12 @@ class _Faults:
 
     def __call__(self, error: StorageError) -> None:
         logger.error("%s", error)
-        # Otherwise only one log has failed, and it recovers.
+        # Stop only if the whole storage has failed. A single failed log recovers by itself.
         if isinstance(error, DiskFailedError) and self.storage.fault is error:
             self.on_failure(error)
         elif isinstance(error, NodeExpelledError):
             self.is_expelled = True
-            # Otherwise it couldn't start again yet, and /readyz says why.
+            # While `topics.is_stopped`, the node couldn't rejoin yet. It keeps running, and /readyz reports the reason.
             if self.topics is None or not self.topics.is_stopped:
                 self.on_failure(error)
 
@@ -133,9 +133,9 @@ async def _close(reloader: Reloader, http: HttpServer, monitor: Monitor, to_abor
         cluster.begin_leaving()
     reloader.broker.close()
     if to_abort is not None:
-        to_abort.abort_all()  # also those that wait for their CONNACK
+        to_abort.abort_all()  # including clients that wait for their CONNACK
     await asyncio.to_thread(reloader.authenticator.close)
-    reloader.listeners.shut_down()  # the process may live on
+    reloader.listeners.shut_down()  # an embedding or rejoining process keeps running
     await close_storage(reloader.broker.core.storage)
 
 
@@ -151,8 +151,8 @@ async def serving(
     """Serve clients during the block. Raises HighwayError if the broker can't start.
 
     `on_failure` is called when the broker must stop: its disk has failed, or its cluster has expelled it. `on_open` is
-    called when the storage is open, so that from then on only an orderly end closes it. `troubles` are those of the
-    broker that this one replaces in the same process.
+    called once the storage is open and therefore needs an orderly shutdown. `troubles` carries over the health problems
+    of the previous broker in the same process.
     """
     loop, clock, plugin_seconds = asyncio.get_running_loop(), SystemClock(), Histogram()
     announce = logger.info if log_handler is None else log_handler.announce
@@ -200,7 +200,7 @@ async def serving(
         reloader.start()
         monitor.start()
         reloader.histories.use_entries()
-        await reloader.record_run()  # not earlier, so that a start after a failed one repeats the warnings
+        await reloader.record_run()  # only now, so that the next start repeats the warnings if this one fails
         await http.start(settings.data_dir / ADMIN_SOCKET, settings.file.http)
         yield reloader, http
     finally:

@@ -23,13 +23,13 @@ from highway.process import open_file_limit
 
 logger = logging.getLogger("highway.server")
 
-# Incomplete packets of all half-open connections together. Most CONNECTs arrive complete and don't count.
+# Limit on the bytes buffered for all connections that haven't logged in. Most CONNECTs arrive whole, and don't count.
 MAX_HALF_OPEN_BYTES = 64 * 1024 * 1024
-# An incomplete packet of another connection counts above this size, so that those of sensors never do.
+# After the login, an incomplete packet counts towards `max_held_bytes` only above this size, which exempts sensors.
 USUAL_UNFINISHED_BYTES = 4096
 
 MAX_HTTP_CONNECTIONS = 256  # a dashboard uses one or two, and a scraper one
-_MAX_SEGMENT_FILES = 512  # those with unsynced messages stay open
+_MAX_SEGMENT_FILES = 512  # file descriptors reserved for segments, which stay open while they have unsynced messages
 _OTHER_FILES = 64  # journal, listeners, event loop, interpreter, and connections that are about to be refused
 
 
@@ -54,10 +54,10 @@ class ConnectionSlot:
 
     host: str
     peer: str  # address and port, for logs
-    is_proxy: bool = False  # the address is that of a proxy, to which the limits of one address don't apply
-    opened_at: float = 0.0  # by `Clock.monotonic`; the time of the event loop is the same for a whole turn
+    is_proxy: bool = False  # a proxy's address is exempt from the per-address limits
+    opened_at: float = 0.0  # from `Clock.monotonic`, because the event loop's time doesn't advance within a turn
     evict: Callable[[], object] = _do_nothing  # closes the connection when its slot is needed for another one
-    frame_bytes: int = 0  # of an incomplete WebSocket frame after the login
+    frame_bytes: int = 0  # size of the incomplete WebSocket frame, after the login
 
 
 @dataclass(slots=True)
@@ -79,7 +79,8 @@ class ConnectionSlots:
         self._half_open: dict[ConnectionSlot, None] = {}  # oldest first
         self._hosts: dict[str, _Host] = {}
         self._buffered: dict[ConnectionSlot, int] = {}  # bytes of incomplete packets, of half-open connections
-        self.unfinished: dict[ConnectionSlot, int] = {}  # the same of the others; the last to get bytes comes last
+        # Bytes of incomplete packets of logged-in connections, least recently active connection first.
+        self.unfinished: dict[ConnectionSlot, int] = {}
         self._unfinished_bytes = 0
         self._connect_rates = TokenBuckets()  # by host
         self.buffered_bytes = 0  # sum of `_buffered`
@@ -105,7 +106,7 @@ class ConnectionSlots:
         return slot
 
     def move(self, slot: ConnectionSlot, address: tuple[str, int]) -> bool:
-        """Count the half-open connection of a proxy for the address of its client. Return False to refuse it."""
+        """Reassign a half-open connection from its proxy's address to its client's. Return False to refuse it."""
         moved = ConnectionSlot(host_of(address), format_address(*address))
         if slot not in self._half_open or not self._has_room_at_host(moved):
             return False
@@ -165,7 +166,7 @@ class ConnectionSlots:
     def set_buffered_bytes(self, slot: ConnectionSlot, size: int) -> None:
         """Record how many bytes the broker buffers for a half-open connection.
 
-        Above MAX_HALF_OPEN_BYTES for all of them, this closes the connections that started to buffer first.
+        If the total exceeds MAX_HALF_OPEN_BYTES, this closes the least recently active of these connections.
         """
         if not size and slot not in self._buffered:
             return

@@ -46,18 +46,19 @@ logger = logging.getLogger("highway.server")
 
 # Connections that wait in the kernel to be accepted. A fleet reconnects all at once.
 BACKLOG = 4096
-# Pythons that are built for old systems, such as conda's, lack the name.
+# Python builds for old systems, such as conda's, lack this constant.
 _TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else 0)
 # Connections accepted in one turn. Their CONNECTs arrive together, and all other clients wait for these logins.
 ACCEPT_BATCH = 32
 # Delay before the next attempt when no file descriptors or memory are left; asyncio uses the same.
 ACCEPT_RETRY_S = 1.0
-# Connections whose certificates a reload looks at in one turn, which takes a few milliseconds.
+# Number of client certificates that a reload checks in one turn. That takes a few milliseconds.
 CHECKED_AT_ONCE = 50
 
 # Wildcard address -> address to connect to.
 _CONNECT_TO = {"0.0.0.0": "127.0.0.1", "::": "::1"}
-# User, topic and filter of the commands to try. Access rules often let a device publish and read only below its own name.
+# The user, topic and filter for the example commands that are printed at startup. The second variant is for access
+# rules that let a device publish and read only below its own name.
 _TRIALS = (None, "highway/A1/telemetry", "highway/#"), ("NAME", "highway/NAME/telemetry", "highway/NAME/#")
 
 
@@ -109,7 +110,7 @@ class OpenListener:
 
     @property
     def client_options(self) -> str:
-        """The options of mosquitto's clients on this machine; "" unless they need only TCP or TLS."""
+        """The connection options for `mosquitto_pub` on this machine; "" if it needs more than plain TCP or TLS."""
         settings = self.settings
         if not settings.is_direct_tcp or (settings.tls is not None and settings.tls.require_certificate):
             return ""
@@ -119,7 +120,7 @@ class OpenListener:
 
     @property
     def port(self) -> int:
-        """The port, also where the configuration has port 0 and the system chose one."""
+        """The actual port, which the system chooses if the configuration has port 0."""
         port: int = self._sockets[0].getsockname()[1]
         return port
 
@@ -168,7 +169,7 @@ class OpenListener:
                 self._poller.forget(opened.fileno())
                 opened.close()
                 if self.settings.socket is not None:
-                    with contextlib.suppress(OSError):  # the next start replaces it
+                    with contextlib.suppress(OSError):  # the next start replaces a leftover socket file
                         Path(self.settings.socket).unlink()
 
     def _watch(self, listening: socket.socket) -> None:
@@ -182,7 +183,7 @@ class OpenListener:
             self._accept(listening)
 
     def _accept_again(self, listening: socket.socket) -> None:
-        """Accept one batch even if the handshakes are behind again, so that clients can't keep all new ones out."""
+        """Resume accepting. One batch is accepted even if handshakes are backed up, so new clients can't starve."""
         if listening.fileno() >= 0:
             self._watch(listening)
             self._accept(listening)
@@ -190,7 +191,7 @@ class OpenListener:
     def _accept(self, listening: socket.socket) -> None:
         for _ in range(ACCEPT_BATCH):
             try:
-                # `accept` calls this too, and then takes longer than the system call to make a socket object.
+                # The public `accept` also creates a socket object, which takes longer than the system call itself.
                 fd, address = listening._accept()  # type: ignore[attr-defined]  # noqa: SLF001
             except (BlockingIOError, ConnectionAbortedError):
                 return
@@ -203,7 +204,7 @@ class OpenListener:
             self._receive(fd, address if self.settings.socket is None else (UNIX_PEER, 0))
 
     def _receive(self, fd: int, address: tuple[Any, ...]) -> None:
-        """Start an accepted socket on its way to a connection, or close it."""
+        """Create the `Arrival` that sets up an accepted socket, or close the socket if it is refused."""
         proxy = self.settings.proxy
         if proxy is not None and not proxy.trusts(address[0]):
             extra = about(peer=format_address(*address[:2]))
@@ -247,7 +248,7 @@ def _allows(settings: Settings, listener: str, user: str | None, topic: bytes, r
     if settings.broker.acl is None:
         return True
     if settings.auth.checks_names and not (access.has_passwords or settings.auth.plugins):
-        user = None  # a name that this listener doesn't check gives no rights
+        user = None  # a name that this listener doesn't check gives no permissions
     rights = settings.broker.rules.rights_of(user, (access.names_clients and user) or "", listener)
     needed = (Right.PUBLISH, topic), (Right.REPLAY, readable), (Right.REPLAY, topic)
     return all(rights.may(right, name) for right, name in needed)
@@ -258,13 +259,13 @@ class Listeners:
 
     def __init__(self, connections: Connections, report: Callable[[str], None]) -> None:
         """`report` gets a line for each listener that opens."""
-        self.expiring_files: list[ExpiringFile] = []  # as they were loaded
+        self.expiring_files: list[ExpiringFile] = []  # the listeners' TLS files, as last loaded
         self._connections = connections
         self._report = report
         self._poller = Poller(connections.loop, connections.handle_reads, connections.max_read_delay_ms)
         self._handshakes = HandshakeThreads(connections.loop)
         self._open: dict[str, OpenListener] = {}
-        self._earlier_trusts: Mapping[str, Trust] = {}  # before the last change
+        self._earlier_trusts: Mapping[str, Trust] = {}  # each listener's `Trust` before the last reload
 
     def __iter__(self) -> Iterator[OpenListener]:
         return iter(self._open.values())
@@ -382,6 +383,6 @@ _HINTS = {
 
 
 def _reason(error: OSError) -> str:
-    if error.errno and error.errno > 0:  # those of `getaddrinfo` are negative
+    if error.errno and error.errno > 0:  # the error numbers of `getaddrinfo` are negative
         return os.strerror(error.errno)
     return error.strerror or str(error)

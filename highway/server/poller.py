@@ -83,7 +83,7 @@ class Poller:
         self._deferred: list[Callable[[], None]] = []
         self._will_run_deferred = False
         self._activity = Activity()
-        self._next_turn: asyncio.TimerHandle | None = None  # while the broker gathers
+        self._next_turn: asyncio.TimerHandle | None = None  # set while the broker reads at intervals
         loop.add_reader(self._queue.fileno(), self._turn)
 
     def watch(self, fd: int, events: int, handler: Callable[[int], None]) -> None:
@@ -110,7 +110,7 @@ class Poller:
             self._loop.call_soon(self._run_deferred)
 
     def close(self) -> None:
-        """Make the deferred calls, and stop. Close all sockets before."""
+        """Run the deferred calls, and stop polling. Close all sockets first."""
         self._run_deferred()
         if self._next_turn is not None:
             self._next_turn.cancel()

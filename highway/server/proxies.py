@@ -1,6 +1,6 @@
 """Finds the address of a client that connects through a proxy: in a PROXY header, or in `X-Forwarded-For`.
 
-A PROXY header (doc/proxy-protocol.txt of HAProxy) comes before all other bytes, also before those of TLS:
+A PROXY header (doc/proxy-protocol.txt of HAProxy) comes before all other bytes, including those of TLS:
 
     version 1   PROXY TCP4|TCP6 <source> <destination> <source port> <destination port> CRLF, or PROXY UNKNOWN ... CRLF
     version 2   signature 12 B, version and command u8, family and transport u8, length of the rest u16,
@@ -25,11 +25,11 @@ _V2_HEAD = struct.Struct(">12xBBH")
 _V2_LOCAL, _V2_PROXY = 0x20, 0x21
 _V2_TCP = {0x11: struct.Struct(">4s4xH2x"), 0x21: struct.Struct(">16s16xH2x")}  # source and its port, by family
 _V2_OTHER = (0x00, 0x12, 0x22, 0x31, 0x32)  # unspecified, UDP, Unix sockets
-# Enough for further fields that contain the certificate of a client.
+# Large enough for a version 2 header whose extra fields contain a client certificate.
 MAX_HEADER_BYTES = 16 * 1024
 _MAX_PORT = 65_535
 
-# Some proxies, such as Azure's, add the port.
+# Some proxies, such as Azure's, append the port to an address in `X-Forwarded-For`.
 _WITH_PORT = re.compile(r"\[(.+)\](?::[0-9]+)?|([^:]+):[0-9]+")
 
 
@@ -45,7 +45,7 @@ class ProxyHeader(NamedTuple):
 
 
 def parse_header(data: bytes) -> ProxyHeader | None:
-    """Return the header at the start of `data`, or None if all of `data` is a part of one. Raises ProxyHeaderError."""
+    """Return the header at the start of `data`, or None if it is still incomplete. Raises ProxyHeaderError."""
     if data.startswith(_V1_START):
         return _parse_text(data)
     if data.startswith(_V2_START):
@@ -104,8 +104,8 @@ def _plain(address: IPv4Address | IPv6Address) -> str:
 def forwarded_client(values: Iterable[str], is_trusted: Callable[[str], bool]) -> Address | None:
     """Return the client that the `X-Forwarded-For` headers name, with port 0; None without any.
 
-    Each proxy appends the address of its peer. So the client is the last one that is no trusted proxy, and it may have
-    invented all before that. Raises ProxyHeaderError.
+    Each proxy appends the address of its peer, so the client is the last address that isn't a trusted proxy. The client
+    may have forged all earlier addresses. Raises ProxyHeaderError.
     """
     client = None
     for entry in reversed([entry.strip() for value in values for entry in value.split(",")]):

@@ -9,12 +9,12 @@ Owner: the event loop.
 
 from operator import itemgetter
 
-# What the sockets did in one window decides about the next one.
+# Socket activity is measured in windows of this length. Each window decides whether the next one counts as busy.
 WINDOW_S = 0.05
-# With fewer active sockets in a window, the broker is mostly idle. It has processor time to spare, so it reads at once.
+# With fewer active sockets in a window, the broker is mostly idle. It has CPU time to spare, so it reads at once.
 MIN_SOCKETS = 128
-# Sockets that are ready more often in a window, on average, belong to clients that wait for each answer. A wake, from
-# CONNECT to DISCONNECT, makes its socket ready four times.
+# A higher average of events per socket in one window indicates clients that wait for each reply, which read intervals
+# would slow down. For comparison, a sensor causes four events from CONNECT to DISCONNECT.
 MAX_EVENTS_PER_SOCKET = 5
 
 _DESCRIPTOR = itemgetter(0)

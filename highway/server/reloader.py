@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("highway.server")
 
-# Log lines about one reload. Thousands of changed entries would block the event loop.
+# Maximum number of changes that one reload logs. Logging thousands would block the event loop.
 MAX_LOGGED_CHANGES = 100
 CLUSTER_INTERVAL_S = 0.5  # how often a node asks for the topic entries of its cluster
 STORED_S = 5.0  # how long a reload waits for the storage; the outage of a cluster may last for hours
@@ -76,9 +76,9 @@ class _Prepared(NamedTuple):
     """A reload that is planned."""
 
     plan: Plan
-    settings: Settings  # to put in force
-    exposed: list[str]  # the listeners that these would open to all clients
-    decisions: dict[str, Decision]  # on the limits of the histories
+    settings: Settings  # the settings to apply
+    exposed: list[str]  # the listeners that the new settings would open to all clients
+    decisions: dict[str, Decision]  # which limits apply to each history
 
 
 class ReloadFailure(NamedTuple):
@@ -102,11 +102,11 @@ class Reloader:
     histories: Histories
     holds: HistoryHolds
     log_handler: LogHandler | None  # None in a program that does its own logging
-    failure: ReloadFailure | None = None  # of the last reload
+    failure: ReloadFailure | None = None  # set if the last reload failed
     needs_restart: list[str] = field(default_factory=list)  # keys whose new value takes effect after a restart
-    on_new_tokens: Callable[[], None] | None = None  # of the HTTP API
+    on_new_tokens: Callable[[], None] | None = None  # called when the tokens of the HTTP API change
     on_new_entries: Callable[[], None] | None = None  # called before a message is stored under the new topic entries
-    shared_topics: SharedTopics | None = None  # of a cluster
+    shared_topics: SharedTopics | None = None  # the cluster's topic entries; None for a single broker
     hidden_users: HiddenUsers = field(init=False)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     _has_reloaded: asyncio.Event = field(default_factory=asyncio.Event)
@@ -153,7 +153,7 @@ class Reloader:
 
         new, changed = await asyncio.to_thread(read)
         deletions: dict[str, Deletion] = {}
-        if changed:  # raises StorageError if the disk can't tell; then there is no reload
+        if changed:  # a StorageError from this preview aborts the reload
             applied = changed if allow_trim else self.holds.needing_consent(changed)
             deletions = await result_of(partial(core.storage.plan_retention, applied, only_new=True))
         decisions = await self.holds.decide(new.logs, allows_trim=allow_trim)
@@ -217,7 +217,8 @@ class Reloader:
         """Wait until commands and the next start can see which settings are in force."""
         with suppress(StorageError, TimeoutError):  # the engine reports a fault or an outage
             async with asyncio.timeout(STORED_S):
-                await result_of(partial(self.broker.core.storage.after, SAFE))  # the descriptions
+                # Wait until the descriptions are durable.
+                await result_of(partial(self.broker.core.storage.after, SAFE))
         await asyncio.to_thread(record_run, self.settings, self.source)
 
     async def _apply(self, settings: Settings, decisions: dict[str, Decision]) -> None:
@@ -235,7 +236,8 @@ class Reloader:
             raise
         # Nothing below can fail.
         if self.shared_topics is not None:
-            # Before a new log gets messages, so that the other nodes read it even if this one dies.
+            # Share the entries before a new log gets messages, so that the other nodes read that log even if this node
+            # dies.
             with suppress(StorageError):  # `_agree_with_cluster` tries again
                 await self.shared_topics.reloaded(settings)
         complete_listeners()  # first, because logins and rules depend on the names of listeners
@@ -252,7 +254,7 @@ class Reloader:
         self._reconfigure_broker(settings)
         if authenticator.plugins is not None:
             authenticator.plugins.forget_logins()
-        has_plugins = authenticator.plugins is not None or old.plugins is not None  # they are asked again
+        has_plugins = authenticator.plugins is not None or old.plugins is not None  # a reload asks the plugins again
         if has_plugins or _reading_of_rules(settings) != _reading_of_rules(self.settings):
             admission.refresh_rights()
         if authenticator is not old:
@@ -285,7 +287,10 @@ class Reloader:
             self.on_new_entries()
 
     def _warn_of_removed_backlogs(self, settings: Settings) -> None:
-        """Positions belong to a name, so a renamed bridge doesn't send the backlog of its old one."""
+        """Warn about removed bridges and sinks that have unsent messages.
+
+        Positions are stored by name, so a renamed bridge doesn't send the backlog of its old name.
+        """
         for name, bridge in self.bridges.by_name.items():
             unsent = bridge.lag_records + bridge.set_aside
             if unsent and name not in settings.file.bridges and name not in settings.file.sinks:
@@ -313,7 +318,7 @@ class Reloader:
         self._reconfigure_broker(self.settings)
         self._announce_entries()
         logger.info("reload: the topic entries of another node are in force")
-        if self.shared_topics.is_author:  # its start has waited for the other nodes
+        if self.shared_topics.is_author:  # this node's own entries, delayed at startup by the other nodes
             self.holds.store(await self.holds.decide(self.settings.logs, allows_trim=self.source.allows_trim))
         await self.record_run()
 
@@ -373,7 +378,7 @@ class Reloader:
             await asyncio.sleep(settings.file.reload.watch / 1000)
             now = await asyncio.to_thread(digests_of, settings.digests)
             in_force = self.settings.digests
-            has_changed = now != in_force or self.failure is not None  # a good file ends the failure
+            has_changed = now != in_force or self.failure is not None  # restoring the old file must clear the failure
             if has_changed and now == before and (now, in_force) != tried:
                 tried = now, in_force
                 self.schedule()
@@ -386,7 +391,7 @@ class Reloader:
 
 
 def _reading_of_rules(settings: Settings) -> tuple[object, ...]:
-    """Return the settings that change the rights of clients although the rules stay the same."""
+    """Return the settings that can change clients' permissions even if the access rules stay the same."""
     listeners = set(settings.file.listeners) if settings.broker.rules_name_listeners else None
     return settings.broker.acl_grants_wide, settings.auth.checks_names, listeners
 

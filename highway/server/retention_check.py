@@ -35,7 +35,8 @@ class RetentionCheck:
         self._last = read_last_run(settings.data_dir)
         self._may_delete = True
         if self._last is None and (settings.data_dir / "FORMAT").exists():
-            # The directory was migrated or copied, and may have kept everything so far.
+            # No record of the last run: the directory was migrated or copied, so assume that it had no retention
+            # limits.
             self._last = LastRun({})
             self._may_delete = source.path is not None
         had_history = {} if self._last is None else self._last.history_limits()
@@ -55,7 +56,8 @@ class RetentionCheck:
     async def apply(self, storage: Engine) -> None:
         """Warn of what the settings delete, and put them in force.
 
-        Raises ConfigError if the built-in configuration would delete messages that an unknown one has kept.
+        Raises ConfigError if the broker runs without a configuration file, the last run's settings are unknown, and the
+        built-in retention would delete messages.
         """
         pairs = zip(self._logs, self.careful_settings.logs, strict=True)
         shortened = [log for log, careful in pairs if log != careful]
@@ -102,7 +104,7 @@ async def _losses(storage: Engine, shortened: list[LogSettings], max_bytes: int 
     warnings: set[str] = set()
     for name, deletion in deletions.items():
         if is_history_log(name):
-            continue  # `history_check.py` announces their readings
+            continue  # `history_check.py` warns about deleted readings
         entry = name.partition("/")[0]  # a `per_topic` entry may have thousands of logs
         counts[entry] = counts.get(entry, 0) + deletion.records
         if deletion.warning and max_bytes is None:  # `history_check.py` has the warnings about `max_bytes`
@@ -115,7 +117,7 @@ def _by_log(counts: dict[str, int]) -> str:
 
 
 def size_limit_of(settings: Settings) -> int:
-    """Return the bytes that the size limits together allow. Without `max_bytes`, logs without a limit don't count."""
+    """Return the total bytes that the size limits allow. Without `max_bytes`, unlimited logs are left out."""
     # The default limit of a history says nothing about the size that the operator expects.
     unchosen = {history_log_of(entry.log) for entry in settings.file.topics if entry.history_bytes is None}
     logs = [replace(log, retention_bytes=None) if log.name in unchosen else log for log in settings.logs]

@@ -22,9 +22,10 @@ class SystemdNotifier:
     def __init__(self, environment: Mapping[str, str]) -> None:
         address = environment.get("NOTIFY_SOCKET", "")
         self._address = "\0" + address[1:] if address.startswith("@") else address
-        is_watched = environment.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())  # and no other process
+        # Ignore the watchdog settings if they are meant for another process.
+        is_watched = environment.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
         self._watchdog_s = int(environment.get("WATCHDOG_USEC") or 0) / 1e6 if is_watched else 0.0
-        self._last_pulse = -1  # when the watchdog was last fed
+        self._last_pulse = -1  # the value of `pulse` when the watchdog was last fed
 
     @property
     def is_supervised(self) -> bool:

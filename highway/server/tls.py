@@ -32,7 +32,10 @@ class TlsTransport:
     def __init__(
         self, loop: asyncio.AbstractEventLoop, below: SocketTransport, handshake: Handshake, receiver: Receiver
     ) -> None:
-        """Continue after a complete `handshake`. Call `data_received(b"")` for the records that came with its end."""
+        """Take over from a completed `handshake`.
+
+        Call `data_received(b"")` next, to handle records that arrived together with the end of the handshake.
+        """
         self._loop = loop
         self._below = below
         self._receiver = receiver
@@ -98,7 +101,7 @@ class TlsTransport:
 
     def connection_lost(self, error: OSError | None) -> None:
         receiver = self._receiver
-        del self._receiver  # it may refer to this transport
+        del self._receiver  # breaks the reference cycle with the receiver
         receiver.connection_lost(error)
 
     # Called by the receiver.
@@ -115,9 +118,10 @@ class TlsTransport:
             self.abort()  # OpenSSL sends nothing after an invalid record
 
     def close(self) -> None:
-        """Send close_notify, and wait for that of the client.
+        """Send close_notify, and wait for the client's close_notify.
 
-        A socket that is closed while the client still sends answers with a reset, which may destroy the last packets.
+        Closing the socket while the client is still sending would cause a TCP reset, which may discard the broker's
+        last packets.
         """
         if self._is_closing or self._below.is_closing():
             return

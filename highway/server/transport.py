@@ -52,7 +52,7 @@ class Receiver(Protocol):
 
 
 class Transport(Protocol):
-    """The layer below a receiver. No method blocks or fails, also after the connection has ended."""
+    """The layer below a receiver. No method blocks or fails, even after the connection has ended."""
 
     def write(self, data: bytes) -> None:
         """Send `data` at the end of the turn."""
@@ -64,7 +64,7 @@ class Transport(Protocol):
         """Close the socket at once."""
 
     def limit_closing(self) -> None:
-        """Abort after CLOSE_TIMEOUT_S. This is for a layer that waits for the client's goodbye before it calls `close`."""
+        """Abort after CLOSE_TIMEOUT_S. This bounds the wait for the client's TLS or WebSocket close message."""
 
     def pause_reading(self) -> None: ...
 
@@ -105,24 +105,24 @@ class SocketTransport:
         # The write buffer has two parts, so that a large message to many clients isn't copied for each of them.
         self._sending: bytes | memoryview = b""  # what the socket didn't take at the last attempt
         self._queued: list[bytes] = []  # what was written since
-        self._unsent_bytes = 0  # of both
+        self._unsent_bytes = 0  # total size of `_sending` and `_queued`
         self._high_bytes = _WRITE_BUFFER_BYTES
         self._is_full = False
-        self._is_paused = False  # also while it closes
+        self._is_paused = False  # whether reading is paused; always True while closing
         self._is_closing = False
-        self._events = READABLE  # that the poller watches for
+        self._events = READABLE  # the events that the poller watches for
         os.set_blocking(fd, False)
         poller.watch(fd, READABLE, self._ready)
 
     # Reading.
 
     def _ready(self, events: int) -> None:
-        """Read once, and send more if the socket has room again."""
+        """Read once, and send more if the socket is writable again."""
         try:
             if events != READABLE and self._sending:
                 self._drain()
             if self._is_paused:
-                self._update_events()  # only now, because most pauses end before the client sends anything
+                self._update_events()  # deferred until now, because most pauses end before more data arrives
                 return
             try:
                 data = os.read(self._fd, READ_BYTES)
@@ -140,13 +140,13 @@ class SocketTransport:
             self._fail(error)
 
     def _read_last(self) -> None:
-        """Read once more from a client that has left, because it may have sent a message and DISCONNECT before."""
+        """Read once more after a failed write: the client may have sent a message and DISCONNECT before it left."""
         with suppress(OSError):
             if not self._is_paused and (data := os.read(self._fd, READ_BYTES)):
                 self._poller.defer(lambda: self.receiver.data_received(data))
 
     def pass_on(self, data: bytes) -> None:
-        """Give a new receiver the bytes that the one before has left."""
+        """Pass a new receiver the bytes that the previous receiver didn't consume."""
         try:
             if not self._is_closing:
                 self.receiver.data_received(data)
@@ -176,7 +176,7 @@ class SocketTransport:
         if events:
             self._poller.watch(self._fd, events, self._ready)
         else:
-            self._poller.forget(self._fd)  # epoll reports a reset even without events, in every turn
+            self._poller.forget(self._fd)  # otherwise epoll reports a reset in every turn, even with an empty mask
 
     # Writing.
 
@@ -194,7 +194,7 @@ class SocketTransport:
                 self.receiver.pause_writing()
 
     def flush(self) -> None:
-        """Send what was written now. The rest follows when the socket has room for it."""
+        """Send the buffered data now. What the socket doesn't accept is sent once it is writable again."""
         if self._queued and not self._sending:
             data = b"".join(self._queued)
             self._queued = []
@@ -216,7 +216,7 @@ class SocketTransport:
             self._update_events()
 
     def _drain(self) -> None:
-        """Continue to send, because the socket has room again."""
+        """Continue to send, because the socket is writable again."""
         data, self._sending = self._sending, b""
         self._send(data)
         self.flush()
@@ -270,7 +270,7 @@ class SocketTransport:
             self._queued = []
             self._unsent_bytes = 0
         if error is not None:
-            error.__traceback__ = None  # its frames will refer to the deferred call
+            error.__traceback__ = None  # the traceback would form a reference cycle with the deferred call
         self._deadlines.cancel(self)
         self._poller.forget(fd)
         self._poller.defer(partial(self._report_loss, error))
@@ -281,5 +281,5 @@ class SocketTransport:
 
     def _report_loss(self, error: OSError | None) -> None:
         receiver = self.receiver
-        del self.receiver  # it refers to this transport
+        del self.receiver  # breaks the reference cycle with the receiver
         receiver.connection_lost(error)

@@ -38,12 +38,12 @@ from .transport import Transport
 
 logger = logging.getLogger("highway.server")
 
-_SITE = re.compile(r"null|[a-z-]{1,20}://[\w.:\[\]-]{1,260}")  # the only value of a header that is logged
+_SITE = re.compile(r"null|[a-z-]{1,20}://[\w.:\[\]-]{1,260}")  # an Origin is logged only if it has this form
 
 # [MQTT-6.0.0-3] A client must offer one of these. [MQTT-6.0.0-4] The broker selects `mqtt` if it is offered. Some
 # clients for MQTT 3.1 offer only the other one.
 SUBPROTOCOLS = [Subprotocol("mqtt"), Subprotocol("mqttv3.1")]
-# Other packets that a client may send in one WebSocket message with a packet of maximum size.
+# A WebSocket message may exceed `max_packet` by this much, because it can contain several MQTT packets.
 EXTRA_MESSAGE_BYTES = 1024 * 1024
 # Bytes that may arrive in addition to a CONNECT of maximum size: the HTTP handshake and the frame headers.
 HANDSHAKE_BYTES = 64 * 1024
@@ -118,7 +118,7 @@ class WebSocketTransport:
 
     def connection_lost(self, error: OSError | None) -> None:
         self._closing = True
-        # The parser, and the tracebacks of its errors, refer to the object that holds them.
+        # Break the reference cycles through the parser, and through the tracebacks of its errors.
         self._websocket.parser.close()
         self._websocket.parser_exc = self._websocket.handshake_exc = None
         self._connection.connection_lost(error)
@@ -215,7 +215,7 @@ class WebSocketTransport:
 
 
 def _without_headers(error: Exception) -> str:
-    """Return an error of `websockets` for the log. Most of those about a handshake quote its headers or its query."""
+    """Describe a `websockets` error for the log, without the request headers or query that many of them quote."""
     if isinstance(error, InvalidHeader):
         return f"the header {error.name} is missing or invalid"
     if isinstance(error, NegotiationError | FrameError | PayloadTooBig | SecurityError | EOFError | UnicodeDecodeError):

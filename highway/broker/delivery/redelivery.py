@@ -20,8 +20,8 @@ from .groups.group import Group, Member, OnlineMember
 from .groups.registry import return_to_group
 from .outlet import Outlet
 
-# Denied messages that a session keeps until it has the right to them again. Each needs its packet id, and the others
-# must have enough of those for a window of the default size.
+# Maximum number of denied messages that a session keeps until it regains permission. Each occupies a packet id, and
+# enough ids must remain for an in-flight window of the default size.
 MAX_WITHHELD = MAX_PACKET_ID - 1000
 
 
@@ -43,8 +43,7 @@ def resend_unacknowledged(recipient: Recipient) -> bool:
 def _resend_first(outlet: Outlet, packet_id: int, entry: Entry) -> bool:
     """Resend the first message, or remove it from those to resend.
 
-    Returns False if it must wait, because it is read from disk, or the decision about the client's right to it is
-    pending.
+    Returns False if the message must wait for a disk read or a permission decision.
     """
     recipient, (cursor, where, state) = outlet.recipient, entry
     inflight, ordinary = recipient.inflight, recipient.session.subscriptions.ordinary
@@ -55,9 +54,9 @@ def _resend_first(outlet: Outlet, packet_id: int, entry: Entry) -> bool:
         recipient.link.write(PubrelPacket([packet_id]).encode(recipient.version))
         inflight.resent(packet_id)
         return True
-    if isinstance(where, Message):  # it was kept as it was sent
+    if isinstance(where, Message):  # not in a log: the session has kept a copy
         if where.topic_name.startswith(NOTICE_TOPICS) and not recipient.may_know(log_of_notice(where.topic_name)):
-            # It waits again with the unsent notices, where `Outlet.add_notices` withholds or drops it.
+            # Requeue the notice as unsent. `Outlet.add_notices` then withholds or drops it.
             recipient.session.own_notices().add_again(where.topic_name.decode(), where.payload.decode())
             give_up(recipient.session, [packet_id])
             return True
@@ -90,22 +89,26 @@ def _resend_first(outlet: Outlet, packet_id: int, entry: Entry) -> bool:
     if allowed:
         _resend(outlet, packet_id, entry, online, options, record)
     elif isinstance(cursor, GroupCursor) and state == SENT_1:
-        _return_first(recipient)  # another member may have the right
+        _return_first(recipient)  # another member may have permission
     elif (state == SENT_2 and options is DENIED) or len(inflight.withheld) >= MAX_WITHHELD:
-        _skip_first(recipient, "denied", record)  # like new messages on this topic; an exchange must not stay open
-    else:  # the client had the right on its previous connection
+        # Skip it, like new messages on this topic. A QoS 2 exchange must not stay open.
+        _skip_first(recipient, "denied", record)
+    else:  # the permission was lost since the first send, and may be restored
         _withhold(recipient, packet_id)
     return True
 
 
 def _withhold(recipient: Recipient, packet_id: int) -> None:
-    """Keep a message for later. It takes no room meanwhile, and other messages carry its notices."""
+    """Withhold a message from resending. Its window slot is freed, and its gap notices move to other messages."""
     recipient.inflight.withhold(packet_id)
     recipient.session.notices.put_back(packet_id)
 
 
 def _sender(recipient: Recipient, cursor: Cursor) -> OnlineReader | None:
-    """Return the reader that has sent a message, also if its subscription has ended; None if it has left its group."""
+    """Return the reader that sent a message, even if its subscription has ended.
+
+    Returns None if the message came from a group that the client has left.
+    """
     reader = cursor.reader.members.get(recipient.session) if isinstance(cursor.reader, Group) else cursor.reader
     if not isinstance(reader, SessionReader):
         return None
@@ -115,7 +118,7 @@ def _sender(recipient: Recipient, cursor: Cursor) -> OnlineReader | None:
 
 
 def resend_withheld(recipient: Recipient) -> None:
-    """Try the messages again that couldn't be resent. Newer ones wait for them."""
+    """Retry the withheld messages. Live delivery stops until they are resent, to keep the order."""
     if recipient.inflight.withheld:
         for cursor in recipient.session.subscriptions.cursors():
             cursor.fall_back(cursor.next_offset)
@@ -146,7 +149,7 @@ def _resend(
         options = options._replace(with_offset=with_offset, identifiers=_inherited_identifier(online.reader))
     recipient = outlet.recipient
     if recipient.session.notices.messages:
-        outlet.add_notices()  # about messages before this one
+        outlet.add_notices()  # these notices concern earlier messages, so they go first
     if reason := outlet.add_again(online, options, record, state, packet_id):
         _skip_first(recipient, reason, record)
     else:
@@ -171,8 +174,8 @@ def _report_deleted(recipient: Recipient, cursor: Cursor, offset: int) -> None:
     inflight = recipient.inflight
     copies = recipient.session.subscriptions.router.copies
     next_copy = copies.offsets(cursor.feed, cursor.reader.filters, offset + 1, most=1)
-    start = min([cursor.feed.log.log_start_offset, *next_copy])  # of the messages that can still be read
-    end = offset  # of those that are gone
+    start = min([cursor.feed.log.log_start_offset, *next_copy])  # the first offset that is still readable
+    end = offset  # the end of the deleted range
     gone: list[int] = []
     for packet_id in inflight.resend:
         other, where, state = inflight.get(packet_id) or (None, 0, RELEASED)
@@ -185,7 +188,7 @@ def _report_deleted(recipient: Recipient, cursor: Cursor, offset: int) -> None:
         end = where + 1
     is_read = isinstance(cursor, SessionCursor) and cursor.reader.cursors.get(cursor.feed) is cursor
     if is_read and not cursor.live and end == cursor.next_offset < start <= cursor.feed.visible_end:
-        cursor.report_gap(offset, start)  # these messages and the rest of the gap as one
+        cursor.report_gap(offset, start)  # one notice covers these messages and the unsent deleted messages after them
         cursor.handed_over(start)
     else:
         cursor.report_gap(offset, end)
@@ -197,7 +200,7 @@ def _return_first(recipient: Recipient) -> None:
     packet_id, entry = recipient.inflight.first_to_resend()
     return_to_group(entry)
     cursor, _, _ = entry
-    if isinstance(cursor, GroupCursor):  # its position is stored first, so that a crash loses no message
+    if isinstance(cursor, GroupCursor):  # store the group's position first, so that a crash loses no message
         recipient.core.store(cursor.reader.puts([cursor]), Durability.FAST)
     give_up(recipient.session, [packet_id])
 
@@ -205,8 +208,8 @@ def _return_first(recipient: Recipient) -> None:
 def give_up(session: Session, packet_ids: list[int]) -> None:
     """End the exchanges of messages that can't be resent.
 
-    The client may have got a QoS 2 message, and then keeps its packet id until the PUBREL. Without one, it would take the
-    next message with this id for a repetition.
+    A QoS 2 exchange is ended with PUBREL, because the client may have received the message. Without the PUBREL, the
+    client would discard the next message with this packet id as a duplicate.
     """
     inflight = session.inflight
     for packet_id in packet_ids:

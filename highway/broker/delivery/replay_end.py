@@ -1,7 +1,7 @@
 """The end of a replay with `replay-until`.
 
-An end in the past is a known offset in each log. So is an offset in the future. For a time in the future, the replay
-gets all messages until that time has come, and then the offsets are looked up.
+An end given as an offset, or as a past time, is known in each log from the start. If the end is a future time, the
+replay gets all messages until that time, and the end offsets are looked up then.
 """
 
 from collections.abc import Collection
@@ -16,12 +16,16 @@ from highway.broker.sessions.session import Session
 from highway.coroutines import answer_to
 from highway.errors import StorageError
 
-# The wall clock may be set meanwhile.
+# A future end time is rechecked at least this often, because the wall clock may be adjusted meanwhile.
 MAX_WAIT_S = 60.0
 
 
 def knows_end(online: OnlineReader, feeds: Collection[Feed]) -> bool:
-    """Return whether `reader.until` says which visible messages the reader gets. If not, the session is woken later."""
+    """Return whether a reader may continue without overrunning the end of its replay.
+
+    Once the end time has come, this starts a lookup of the end offsets and returns False. The session is woken when the
+    lookup finishes.
+    """
     reader = online.reader
     if not reader.until_ms:
         return True
@@ -68,6 +72,6 @@ def end_replay(session: Session, reader: SessionReader, feed: Feed) -> None:
         names = list(reader.subscriptions)
         puts += [*session.subscriptions.end(reader), *session.subscriptions.puts(names)]
     if session.persistent:
-        # Without a position, only their stored packet ids refer to the messages that are not acknowledged.
+        # The position is deleted, so the unacknowledged messages must be stored individually to survive a restart.
         progress = session.progress_puts() if session.inflight else []
         session.core.store([*puts, *progress, session.put()])
