@@ -71,7 +71,7 @@ def test(user: str, action: str, topic: str, config_file: Path | None, client: s
 
 
 def _listener_of(settings: Settings, name: str | None) -> str:
-    """Return the listener to test. Raises UsageError if it doesn't exist, or if the rules depend on a missing name."""
+    """Return the listener to test. Raises UsageError if `name` is unknown, or is needed by the rules but missing."""
     names = list(settings.file.listeners)
     if name is None and (len(names) == 1 or not settings.broker.rules_name_listeners):
         return names[0]

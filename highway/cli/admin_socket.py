@@ -24,12 +24,12 @@ from highway.mqtt.topics import validate_topic_filter, validate_topic_name
 from highway.process import socket_address
 from highway.typos import character_mistake, filter_mistake, wildcard_remedy
 
-# The same as in `highway.server.http`. Importing that would load the whole broker.
+# Duplicated from `highway.server.http`, because importing that package would load the whole broker.
 ADMIN_SOCKET = "admin.sock"
 ANSWER_TIMEOUT_S = 30.0
 _NAMES_SHOWN = 10
 WHERE = "name its configuration with -c FILE, or its data directory with --data-dir"
-# What a shell leaves of "$SYS/#", "$highway/alarms/#", "$replay/2h/..." and "$fetch/12/...".
+# Matches what remains of a filter such as "$SYS/#" or "$replay/2h/a" after a shell expands its prefix as a variable.
 _AFTER_A_PREFIX = re.compile(r"/(#|broker|alarms|earliest|latest|@[^/]+|-?\d+|(\d+[smhdwy]o?)+|\d{4}-\d\d-[^/]+)(/|$)")
 
 _EXITS = {400: Exit.NOT_FOUND, 403: Exit.REFUSED, 404: Exit.NOT_FOUND, 409: Exit.REFUSED}
@@ -63,7 +63,10 @@ def warn_of_filter(text: str) -> None:
 
 
 def explain_silent_filter(text: str) -> None:
-    """Warn of a filter that got no message. Until then, the rest of "$share/group/a" looks like any `/esp/temp`."""
+    """Warn that a filter that got no message may have lost its `$` prefix to the shell.
+
+    The warning can't come earlier: "$share/group/a" becomes `/group/a`, which looks like a normal topic.
+    """
     if text.startswith("/") and not _AFTER_A_PREFIX.match(text):
         say(f"highway: {_lost_prefix(text)}", err=True)
 
@@ -87,7 +90,7 @@ def _check_topic(text: str, validate: Callable[[bytes], None]) -> None:
 
 
 def in_path(name: str) -> str:
-    """Return a name as a part of the path that `ask` takes. Raises UsageError if it is empty."""
+    """Percent-encode a name for use in an API path. Raises UsageError if the name is empty."""
     if not name:
         raise click.UsageError("the name is empty")
     return quote(name, safe="")
@@ -113,7 +116,7 @@ def ask(data_dir: Path, method: str, path: str, *, body: object = None, **query:
 
 
 def _sentence(problem: dict[str, Any], log: str) -> str:
-    """Return the text of a problem detail, and what exists instead of a missing log, bridge or session."""
+    """Return an API error's message, plus the existing choices if a log, bridge or session wasn't found."""
     detail, logs = str(problem.get("detail", problem)), problem.get("logs")
     if "bridges" in problem:
         return f"{detail}; existing bridges: {listed(problem['bridges'])}"
@@ -123,25 +126,25 @@ def _sentence(problem: dict[str, Any], log: str) -> str:
 
 
 def looks_like_topic(name: str) -> bool:
-    """Return whether a name that is no log was probably meant as a topic or a topic filter."""
+    """Return whether an unknown log name was probably meant as a topic or topic filter."""
     return not set(name).isdisjoint("/+#")
 
 
 def missing_log_hint(names: Collection[str], logs: Collection[str]) -> str:
-    """Return the end of an error about missing logs if one of the names is an entry or looks like a topic, or ""."""
+    """Return a hint to append to a missing-log error if a name is really a topic or `per_topic` entry, or ""."""
     if any(map(looks_like_topic, names)):
         return "; name a log, not a topic: `highway config show` has the log of each topic under `topics`"
     return next(filter(None, (entry_hint(name, logs) for name in names)), "")
 
 
 def entry_hint(name: str, logs: Collection[str]) -> str:
-    """Return the end of an error about a missing log if `name` is that of an entry with `per_topic`, or ""."""
+    """Return a hint to append to a missing-log error if `name` is a `per_topic` entry, or ""."""
     own = min((log for log in logs if log.partition("/")[0] == name), default=None)
     return f"; {name!r} is an entry with per_topic: name one of its logs, such as {shlex.quote(own)}" if own else ""
 
 
 def listed(names: Collection[str]) -> str:
-    """Return the first of these names for a message, and how many more there are."""
+    """Join sorted names with commas. A long list is cut off with "and N more"."""
     more = f" and {len(names) - _NAMES_SHOWN:,} more" if len(names) > _NAMES_SHOWN else ""
     return (", ".join(sorted(names)[:_NAMES_SHOWN]) or "none") + more
 
@@ -156,7 +159,7 @@ def has_broker(data_dir: Path) -> bool:
 
 
 def _how_to_start(data_dir: Path) -> str:
-    has_systemd = os.path.isdir(install_root() / "run/systemd/system")  # noqa: PTH112  it never raises an error
+    has_systemd = os.path.isdir(install_root() / "run/systemd/system")  # noqa: PTH112  Path.is_dir can raise
     for broker in installed_brokers() if has_systemd else ():
         if broker.data_dir == data_dir:
             why = f"if it has failed, `sudo journalctl -e -u {broker.unit}` says why"
@@ -165,7 +168,10 @@ def _how_to_start(data_dir: Path) -> str:
 
 
 def _request(data_dir: Path, method: str, url: str, content: bytes | None = None) -> tuple[int, Any]:
-    """Return the status and the body of the answer, and print its warning. Raises CommandError if the connection fails."""
+    """Return the response's status and parsed body. Raises CommandError if the connection fails.
+
+    If the response has a Warning header, print its text.
+    """
     connection = HTTPConnection("localhost")
     try:
         with socket_address(data_dir / ADMIN_SOCKET) as address, closing(connection):

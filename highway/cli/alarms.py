@@ -1,4 +1,4 @@
-"""`highway alarms`: which alarms are open and which have ended, and quieting their notifications."""
+"""`highway alarms`: list open and past alarms, and acknowledge or mute them."""
 
 import json
 import time
@@ -86,7 +86,7 @@ def list_(
 
 
 def _open_alarms(data_dir: Path, topic_filter: str, limit: int) -> tuple[list[Row], list[str]]:
-    """Return the open alarms, and what is to say of those that are left out."""
+    """Return up to `limit` open alarms, and notes to print if the list is incomplete."""
     rows: list[Row] = []
     while True:
         place = {"skip": str(len(rows)), "limit": str(limit - len(rows))}

@@ -1,4 +1,4 @@
-"""`highway backup`: copies of a data directory, also while the broker runs."""
+"""`highway backup`: create, verify and restore backups of a data directory."""
 
 import os
 import signal
@@ -125,7 +125,7 @@ def _check_source(data_dir: Path) -> None:
 
 
 def _make_backup(data_dir: Path, destination: Path, *, link: bool, series: Series | None = None) -> Backup:
-    """Make a backup if it fits, for which `series` may delete older ones. Raises DiskFullError if it doesn't."""
+    """Create a backup, deleting older backups of `series` to free space. Raises DiskFullError if it can't fit."""
     check_target(DISK, destination, data_dir)
     room = Room(data_dir, destination)
     show = partial(_progress_within, room)
@@ -140,20 +140,24 @@ def _make_backup(data_dir: Path, destination: Path, *, link: bool, series: Serie
         with show("backed up", directory_bytes(directory)) as advance:
             add_files = partial(_add_files, data_dir, directory)
             made = create_backup(directory, destination, link=link, on_bytes=advance, add_files=add_files)
-    # The units of earlier releases call `create` with such a name.
+    # Recognise a scheduled backup by its dated name, because earlier releases' systemd units call `create`, not
+    # `rotate`.
     if is_dated(destination) and os.path.realpath(data_dir) == os.path.realpath(installed_broker().data_dir):
         write_if_changed(data_dir / LAST_BACKUP, os.fsencode(destination.absolute()) + b"\n")
     return made
 
 
 def _add_files(data_dir: Path, directory: Path, target: Path) -> None:
-    """Copy what a broker stores outside its engine. For a node, `directory` is the copy of its cluster."""
+    """Copy the last-run record and device list to `target`. For a cluster, `directory` is its temporary copy."""
     copy_last_run(data_dir, target)
     copy_devices(directory, target)
 
 
 def _what_stays(series: Series) -> str:
-    """Say which backups no rotation deletes. Those of a data directory that was made anew may take all the room."""
+    """Describe the backups that rotation never deletes, to explain why it can't free enough disk space.
+
+    These include the backups of a previous data directory, which may fill the disk.
+    """
     protected = "the newest backup and the newest intact one are never deleted"
     names = [folder.name for folder in series.strangers()]
     if not names:
@@ -163,7 +167,7 @@ def _what_stays(series: Series) -> str:
 
 @contextmanager
 def _progress_within(room: Room, what: str, total: int) -> Iterator[Callable[[int], None]]:
-    """Do what `progress` does, and end the work with DiskFullError when the broker needs the room."""
+    """Show a progress bar, and raise DiskFullError if the broker is about to run out of free space."""
     with progress(what, total) as advance:
 
         def advance_within(count: int) -> None:
@@ -175,9 +179,9 @@ def _progress_within(room: Room, what: str, total: int) -> Iterator[Callable[[in
 
 @contextmanager
 def _interrupted_by_sigterm() -> Iterator[None]:
-    """Treat SIGTERM like Ctrl-C, so that a backup deletes its files also when systemd stops it."""
+    """Treat SIGTERM like Ctrl-C, so that an unfinished backup is cleaned up when systemd stops the command."""
     if threading.current_thread() is not threading.main_thread():
-        yield  # only that thread may handle signals
+        yield  # only the main thread may set signal handlers
         return
     earlier = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
@@ -272,15 +276,15 @@ def restore(
 
 
 def _choose_target(config_file: Path | None, data_dir: Path | None) -> Path:
-    """Return where a restore without TARGET goes. Only -c or --data-dir leads to the installed broker."""
+    """Return the restore directory if TARGET is omitted. The installed broker's must be named explicitly."""
     if data_dir or "HIGHWAY__DATA_DIR" in os.environ:
         return choose_data_directory(config_file, data_dir)
     if config_file is None:
-        chosen = DEFAULT_DATA_DIR  # a directory that is in use isn't empty
+        chosen = DEFAULT_DATA_DIR  # safe as a default, because a restore refuses a non-empty directory
         warn_of_other_directory()
     else:
         chosen = find_data_directory(config_file)
-    # Its file is the only sign of an installed broker whose data was moved away for the restore.
+    # Detect the installed broker by its configuration file: its data directory may have been moved for the restore.
     installed = installed_broker() if config_file is None else installed_with(config_file)
     if installed is not None and os.path.lexists(installed.file) and chosen != installed.data_dir:
         say(f"highway: restoring to {chosen}; for the installed broker, add: --data-dir {installed.data_dir}", err=True)

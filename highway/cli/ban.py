@@ -32,7 +32,7 @@ def _add(data_dir: Path, kind: str, name: str, reason: str | None) -> None:
 
 
 def _doubt_about(kind: str, name: str) -> str:
-    """Return what to check after a ban that has closed no connection."""
+    """Return a hint that the name may be wrong, for a ban that closed no connection."""
     try:
         ip_network(name, strict=False)
     except ValueError:

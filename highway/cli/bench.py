@@ -25,9 +25,9 @@ from highway.cli.nouns import Noun
 from highway.cli.output import json_option, print_object
 from highway.cli.positions import POSITION
 
-# Faster than any medium can sync. The data goes to memory, to a cache with a battery, or the disk ignores syncs.
+# No real disk syncs this fast: the data goes to memory or a battery-backed cache, or the disk ignores syncs.
 _IMPLAUSIBLE_MS = 0.05
-_SLOW_P99 = 10  # times the median
+_SLOW_P99 = 10  # warn of pauses if the p99 sync time exceeds this multiple of the median
 
 
 @click.group(cls=Noun, listing=None)
@@ -197,7 +197,8 @@ def disk(directory: Path | None, config_file: Path | None, seconds: float) -> No
         if directory is not None:
             raise click.UsageError("DIRECTORY excludes -c, which names the data directory")
         data_dir = find_data_directory(config_file).absolute()
-        directory = next(path for path in (data_dir, *data_dir.parents) if path.is_dir())  # it may not exist yet
+        # The data directory may not exist yet, so fall back to its nearest existing parent.
+        directory = next(path for path in (data_dir, *data_dir.parents) if path.is_dir())
     directory = directory or Path()
     found = measure_disk(directory, seconds)
     fields = {

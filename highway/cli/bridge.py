@@ -32,20 +32,20 @@ def list_(data_dir: Path) -> None:
 
 
 def _noun() -> str:
-    """Return "bridge" or "sink": both have these commands."""
+    """Return the invoked command group, "bridge" or "sink". The two groups share their subcommands."""
     parent = click.get_current_context().parent
     assert parent is not None
     return str(parent.command.name)
 
 
 def _all(data_dir: Path) -> list[dict[str, Any]]:
-    """Return what the noun stands for. A broker of an earlier release doesn't say which ones are sinks."""
+    """Return the bridges and sinks, or only the sinks for `highway sink`. Older brokers don't report `kind`."""
     found = ask(data_dir, "GET", "bridges")
     return [one for one in found if _noun() == "bridge" or one.get("kind", "sink") == "sink"]
 
 
 def _path(data_dir: Path, name: str) -> str:
-    """Return the path of a bridge or sink. Raises CommandError if `highway sink` is given another name than a sink's."""
+    """Return the API path of a bridge or sink. For `highway sink`, raise CommandError unless `name` is a sink."""
     path = f"bridges/{in_path(name)}"
     if _noun() == "sink" and name not in (sinks := [one["bridge"] for one in _all(data_dir)]):
         raise CommandError(f"there is no sink {name!r}; existing sinks: {listed(sinks)}", Exit.NOT_FOUND)

@@ -28,13 +28,17 @@ def cluster_of(data_dir: Path) -> Settings | None:
 
 
 def settings_of(data_dir: Path) -> Settings | None:
-    """Return the settings of the broker that -c or --data-dir names; None if a single broker's can't be read."""
+    """Return the settings of the broker that -c or --data-dir names.
+
+    If the configuration can't be loaded, return None for a single broker, and raise ConfigError for a cluster node.
+    """
     given = click.get_current_context().params
     file = given["config_file"] if given["config_file"] and not given["data_dir"] else data_dir / LAST_GOOD
     try:
         return Source(file).load()
     except ConfigError:
-        # A single broker needs only its directory. That of a node may have old data from before a migration.
+        # Commands can read a single broker's directory without its settings. For a cluster node they must fail, because
+        # its directory may hold stale data from before a migration.
         with suppress(OSError):
             if re.search(rb"""(?m)^[^#\n]*engine["']?:\s*["']?jetstream""", file.read_bytes()):
                 raise
@@ -43,7 +47,7 @@ def settings_of(data_dir: Path) -> Settings | None:
 
 @contextmanager
 def scratch_directory(parent: Path) -> Iterator[Path]:
-    """Yield the path for a data directory that is deleted afterwards. The system's folder for that may be in memory."""
+    """Yield a path for a temporary data directory in `parent`. /tmp is avoided because it may be in memory."""
     parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="highway-copy-", dir=parent) as folder:
         yield Path(folder) / "data"
@@ -53,7 +57,10 @@ def scratch_directory(parent: Path) -> Iterator[Path]:
 def readable_directory(
     data_dir: Path, parent: Path, starts: Mapping[str, int] | None = None, show: Show = progress
 ) -> Iterator[Path]:
-    """Yield `data_dir`, or for a node a copy of its cluster below `parent`; see `migration.snapshot` for the rest."""
+    """Yield `data_dir` or, for a cluster node, a temporary copy of the cluster's data in `parent`.
+
+    `starts` and `show` are passed to `migration.snapshot`.
+    """
     settings = cluster_of(data_dir)
     if settings is None:
         yield data_dir
@@ -66,7 +73,7 @@ def readable_directory(
 
 
 def move_to_cluster(directory: Path, settings: Settings) -> None:
-    """Copy a data directory to NATS servers without data. Raises StorageError."""
+    """Copy a data directory to an empty cluster. Raises StorageError."""
     from highway.migration import in_directory, migrate  # noqa: PLC0415  slow to import
 
     asyncio.run(migrate(in_directory(settings, directory), settings, progress))

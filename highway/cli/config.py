@@ -47,7 +47,7 @@ def config() -> None:
 
 
 def _find(file: Path | None, config_file: Path | None) -> Source:
-    """Return the configuration that FILE or -c names, or else the one that is in use here."""
+    """Return the configuration that FILE or -c names, or the default that `find_configuration` chooses."""
     if file is not None and config_file not in (None, file):
         raise click.UsageError(f"{file} and {config_file} are two configurations; give FILE or -c, not both")
     return find_configuration(file or config_file)
@@ -143,7 +143,7 @@ def diff(file: Path | None, against: Path | None, config_file: Path | None, data
         print_plan(make_plan(Source(against).load(), new).to_json(), nothing="nothing would change")
         return
     if file is not None and not (data_dir or config_file):
-        # A draft for the installed broker names no data directory that exists.
+        # If FILE's data directory doesn't exist, treat FILE as a draft configuration for the installed broker.
         is_draft = (
             find_installed(None) and not find_installed(file) and not os.path.lexists(find_data_dir(Source(file)))
         )

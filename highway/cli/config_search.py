@@ -1,9 +1,9 @@
 """How every command finds its configuration and its data directory.
 
-`highway.config.last_run` has the rule for the broker of a folder, which is all that `highway serve` knows. The other
-commands turn to the installed broker where that rule finds none.
+`highway.config.last_run` finds the broker that belongs to the current directory, and `highway serve` looks no further.
+The other commands fall back to the installed broker (the system service).
 
-Importing pydantic takes longer than most commands, so the configuration is only read where it can change the result.
+Importing pydantic takes longer than most commands, so the configuration is read only if it can change the result.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from highway.installed import Installed, installed_broker, installed_brokers, in
 if TYPE_CHECKING:
     from highway.config import Source
 
-# The same as in `highway.config`.
+# Duplicated from `highway.config`, which is slow to import.
 DEFAULT_DATA_DIR = Path("highway-data")
 _LOCAL_FILE = Path("highway.yaml")
 _LAST_RUN = "LAST_RUN"
@@ -52,7 +52,7 @@ def _say_unused(context: click.Context, _: click.Parameter, file: str | None) ->
         say(f"highway: -c has no effect, because `{context.command_path}` reads no configuration", err=True)
 
 
-# For commands that need no configuration, so that a script can pass the same option to all.
+# Commands that need no configuration accept and ignore -c, so that a script can pass it to every command.
 UNUSED_OPTION = click.Option(
     ["-c", "--config"],
     metavar="PATH",
@@ -63,7 +63,7 @@ UNUSED_OPTION = click.Option(
 
 
 def find_installed(config_file: Path | None) -> Installed | None:
-    """Return the installed broker if a command with this -c means it, because no other broker is in the way."""
+    """Return the installed broker that a command should use; None if there is none or another takes precedence."""
     if "HIGHWAY__DATA_DIR" in os.environ:
         return None
     if config_file is not None:
@@ -83,7 +83,7 @@ def find_installed(config_file: Path | None) -> Installed | None:
 
 
 def _installed_reader_of(file: Path) -> Installed | None:
-    """Return the installed broker that reads `file`, unless the directory that the file names is another one that exists."""
+    """Return the installed broker that reads `file`, unless the file names a different, existing data directory."""
     installed = installed_with(file)
     if installed is None or not installed.exists():
         return None
@@ -99,7 +99,7 @@ def _is_same(one: Path, other: Path) -> bool:
 
 
 def find_configuration(config_file: Path | None, *, is_quiet: bool = False) -> Source:
-    """Return the configuration that -c names, or else the one that is in use here. Raises ConfigError."""
+    """Return the configuration that -c names, or else the local or installed broker's. Raises ConfigError."""
     from highway.config import Source, last_run  # noqa: PLC0415  slow to import
 
     if config_file is None and (installed := find_installed(None)):
@@ -111,7 +111,7 @@ def find_configuration(config_file: Path | None, *, is_quiet: bool = False) -> S
 
 
 def find_data_directory(config_file: Path | None) -> Path:
-    """Return the data directory of the broker that -c names, or else of the one that is in use here. Raises ConfigError."""
+    """Return the data directory for -c, or else the local or installed broker's. Raises ConfigError."""
     if installed := find_installed(config_file):
         say(f"highway: using the installed broker in {installed.data_dir}", err=True)
         return installed.data_dir
@@ -124,7 +124,7 @@ def find_data_directory(config_file: Path | None) -> Path:
 
 
 def may_find_file() -> bool:
-    """Return False if the configuration that is in use here is certainly the built-in one."""
+    """Return whether `find_configuration(None)` might find a file, without importing the configuration code."""
     with suppress(*_UNREADABLE):
         return _last_file(DEFAULT_DATA_DIR) is not None
     return _has_local_file() or installed_broker().exists()
@@ -137,7 +137,7 @@ def _last_file(data_dir: Path) -> Path | None:
 
 
 def _has_local_file() -> bool:
-    return os.path.isfile(_LOCAL_FILE)  # noqa: PTH113  unlike that of Path, it never raises an error
+    return os.path.isfile(_LOCAL_FILE)  # noqa: PTH113  Path.is_file can raise
 
 
 def other_data_directory() -> Path | None:
@@ -151,8 +151,8 @@ def other_data_directory() -> Path | None:
 
 
 def warn_of_other_directory() -> None:
-    """Warn a command that uses ./highway-data by default if that may be an old copy, which no broker will open."""
-    from highway.cli.admin_socket import has_broker  # noqa: PLC0415  Windows can't import it, and `main` must say so
+    """Warn if ./highway-data may be a stale copy: no broker runs on it, and ./highway.yaml names another one."""
+    from highway.cli.admin_socket import has_broker  # noqa: PLC0415  Unix only; `main` must load on Windows
 
     if not has_broker(DEFAULT_DATA_DIR) and (other := other_data_directory()):
         advice = f"to use that, add: -c {_LOCAL_FILE}"
@@ -161,7 +161,7 @@ def warn_of_other_directory() -> None:
 
 def _warn_of_installed(config_file: Path | None, chosen: Path) -> None:
     """Name the installed brokers that the user may mean, if no broker runs on the `chosen` directory."""
-    from highway.cli.admin_socket import has_broker  # noqa: PLC0415  Windows can't import it, and `main` must say so
+    from highway.cli.admin_socket import has_broker  # noqa: PLC0415  Unix only; `main` must load on Windows
 
     if "HIGHWAY__DATA_DIR" in os.environ:
         return
@@ -173,7 +173,7 @@ def _warn_of_installed(config_file: Path | None, chosen: Path) -> None:
 
 
 def warn_of_other_file(data_dir: Path) -> None:
-    """Warn if -c isn't the file of the broker. It only leads to the broker, which then reads its own file."""
+    """Warn if the broker runs with a different file than -c, which is used only to locate the broker."""
     given: Path | None = click.get_current_context().params["config_file"]
     if given is None:
         return
@@ -190,7 +190,7 @@ def unused_file_hint(source: Source) -> str:
     return f"using the built-in configuration; to use {_LOCAL_FILE}, add: -c {_LOCAL_FILE}" if is_unused else ""
 
 
-# Click's own error for a directory that can't be read wouldn't say what to do.
+# Skip click's readability check, so that `main` can report the PermissionError with advice.
 DATA_DIR = click.Path(path_type=Path, readable=False)
 
 data_dir_option = click.option(
@@ -203,7 +203,7 @@ data_dir_option = click.option(
 def choose_data_directory(config_file: Path | None, data_dir: Path | None) -> Path:
     """Return the data directory for the values of -c and --data-dir. Raises ConfigError."""
     chosen = data_dir or find_data_directory(config_file)
-    if data_dir and config_file and not os.path.exists(config_file):  # noqa: PTH110  it never raises an error
+    if data_dir and config_file and not os.path.exists(config_file):  # noqa: PTH110  Path.exists can raise
         say(f"highway: -c names {config_file}, which doesn't exist; using the data directory {data_dir}", err=True)
     if config_file is None and data_dir is None and chosen == DEFAULT_DATA_DIR:
         warn_of_other_directory()
@@ -215,7 +215,8 @@ def choose_data_directory(config_file: Path | None, data_dir: Path | None) -> Pa
 def broker_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options -c and --data-dir to `command`, which gets the broker's data directory as `data_dir`.
 
-    `--apply` deletes or rewrites messages without a question. In a wrong folder, that must not hit the installed broker.
+    With `--apply`, the installed broker must be named explicitly. Otherwise, running a command in the wrong folder
+    could delete or rewrite that broker's messages without confirmation.
     """
 
     @config_option()

@@ -28,7 +28,7 @@ from highway.stored_keys import describe
 
 
 def check_readable(directory: Path) -> None:
-    """Raise PermissionError, for which `main` has advice, if the directory exists and this user may not read it."""
+    """Raise PermissionError if the directory exists but is unreadable. `main` then suggests sudo."""
     with suppress(FileNotFoundError, NotADirectoryError):
         os.scandir(directory).close()
 
@@ -61,14 +61,15 @@ def check_logs(place: str, stored: Collection[str], wanted: Sequence[str]) -> No
 
 
 def choose_log(view: DirectoryView, name: str, topic_filter: str | None) -> tuple[str, str | None]:
-    """Return the log and the topic filter that LOG|TOPIC and --topic mean. Raises ClickException without one log."""
-    # A history has the same topics as its log, but no messages.
+    """Resolve LOG|TOPIC and --topic to (log, topic filter). Raises ClickException unless exactly one log fits."""
+    # Skip history logs unless named: they have the same topics as their message logs, but contain no messages.
     logs = {log: stored for log, stored in view.logs.items() if log == name or not is_history_log(log)}
     if not is_topic(name, logs, topic_filter):
         return name, topic_filter
     lost: dict[str, list[Lost]] = {log: [] for log in logs}
     holding = [log for log, stored in logs.items() if _has_topic(stored, name, lost[log].append)]
-    holding = holding or [log for log in logs if lost[log]]  # reading it reports the damage
+    # The topic may be in a damaged range. Choose that log, so that reading it reports the damage.
+    holding = holding or [log for log in logs if lost[log]]
     if not holding:
         warn_of_filter(name)
         raise nothing_found(name, logs, has_history=any(map(is_history_log, view.logs)))
@@ -92,7 +93,7 @@ def _has_topic(log: RecoveredLog, topic_filter: str, on_lost: Callable[[Lost], N
 
 
 def finding_lines(findings: Sequence[Finding]) -> Iterator[str]:
-    """Yield one line per finding, and those of `stale_lines`."""
+    """Yield one line per finding, each followed by the state that its damage may have left outdated."""
     for finding in findings:
         level = "unreadable" if finding.kind == "unreadable" else "damaged" if finding.damaged else "note"
         yield f"{level}: {finding}"
@@ -100,7 +101,7 @@ def finding_lines(findings: Sequence[Finding]) -> Iterator[str]:
 
 
 def stale_lines(finding: Finding) -> list[str]:
-    """Return what may be old because of a damaged range, one per line."""
+    """Return a line for each session, retained message or other state that the damage may have left outdated."""
     return [f"may be old: {name}" for name in _stale(finding)]
 
 
@@ -149,14 +150,14 @@ def topic_test(topic_filter: str | None) -> Callable[[Record], bool]:
 
 
 def topic_names(topic_filter: str | None) -> frozenset[bytes]:
-    """Return the filter in the form with which a read skips other topics; empty for all topics."""
+    """Return the filter as the set that log readers take to skip other topics. An empty set means all topics."""
     return frozenset() if topic_filter is None else frozenset([topic_filter.encode()])
 
 
 def warn_of_missing_offsets(ends: Iterable[int], start: From, until: From) -> None:
     """Warn if --from or --until is an offset beyond the ends of all logs: it may be a time, such as 20261225.
 
-    This is no error, because the memory of a running broker may have that offset.
+    This is only a warning, because a running broker may have newer offsets in memory.
     """
     end = max(ends, default=0)
     for option, position in ("--from", start), ("--until", until):

@@ -48,7 +48,7 @@ def devices(search: str | None, limit: int | None, forget: str | None, data_dir:
         rows += page["devices"]
         if len(rows) >= min(limit, page["total"]):
             break
-    has_alarms = any(row.get("alarms") for row in rows)  # the running broker may be of an earlier release
+    has_alarms = any(row.get("alarms") for row in rows)  # older brokers don't report `alarms`
     print_objects(rows, partial(_row, has_alarms=has_alarms), _nothing_found(search, silent=silent))
     if len(rows) < page["total"]:
         say(f"highway: these are {len(rows):,} of {page['total']:,}; --limit shows more", err=True)

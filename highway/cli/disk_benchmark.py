@@ -17,15 +17,15 @@ from .load_generator import quantile
 _FILE_BYTES = 64 << 20  # the size of a journal file
 _WRITE_BYTES = 4096  # a commit of a few dozen readings
 _BLOCK_BYTES = 1 << 20
-_MAX_ACKS_PER_SECOND = 100_000  # what the broker can acknowledge at window 1 with any disk
+_MAX_ACKS_PER_SECOND = 100_000  # the broker's limit on any disk, with one message in flight per publisher
 
 
 @dataclass(frozen=True, slots=True)
 class Disk:
-    """The result. `sync_ms` has the sorted times of 4 KiB writes with fdatasync."""
+    """The result of a disk benchmark. `sync_ms` has the sorted durations of 4 KiB writes with fdatasync."""
 
     sync_ms: list[float]
-    stream_bytes_per_second: float = 0.0  # of large writes with one sync at the end
+    stream_bytes_per_second: float = 0.0  # throughput of large writes with one sync at the end
     file_system: str = "unknown"
 
     @property
@@ -37,7 +37,7 @@ class Disk:
         return quantile(self.sync_ms, 0.99)
 
     def acks_per_second(self, publishers: int) -> float:
-        """Estimate the acknowledgements with SAFE at window 1, when each sync covers one message of every publisher."""
+        """Estimate SAFE acknowledgements per second, if each sync covers one message from every publisher."""
         return min(publishers * 1000 / self.p50_ms, _MAX_ACKS_PER_SECOND)
 
 
@@ -53,7 +53,7 @@ def measure_disk(directory: Path, seconds: float) -> Disk:
 
 
 def _file_system_of(directory: Path) -> str:
-    """Return the type of the file system, such as "ext4". Only Linux tells it."""
+    """Return the file system type, such as "ext4". Outside Linux, the result is "unknown"."""
     kinds = {}
     with suppress(OSError):
         for line in Path("/proc/self/mounts").read_bytes().splitlines():

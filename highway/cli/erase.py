@@ -60,7 +60,7 @@ def erase(topic_filter: str, data_dir: Path, *, apply_it: bool) -> int:
     else:
         found = directory.plan(data_dir, topic_filter.encode(), fetching, progress)
     _print(found, list(_out_of_reach(settings)), is_applied=apply_it)
-    if not found.topics:  # no similar topic is suggested, because it may be the neighbour's
+    if not found.topics:  # don't suggest a similar topic: it may belong to someone else, and erasure is permanent
         warn_of_filter(topic_filter)
         below = "" if topic_filter.endswith("#") else f"{below_advice(topic_filter)}; "
         remark(f"highway: the filter is {topic_filter!r}; {below}{TOPIC_ADVICE}")
@@ -68,7 +68,10 @@ def erase(topic_filter: str, data_dir: Path, *, apply_it: bool) -> int:
 
 
 def _out_of_reach(settings: Settings | None) -> Iterator[str]:
-    """Yield the places outside the command's reach. Sinks and bridges may have been removed since they got the topics."""
+    """Yield the places where copies may survive an erasure.
+
+    Sinks and bridges are mentioned even if none is configured, because removed ones may have received the topics.
+    """
     sinks = {} if settings is None else settings.file.sinks
     bridges = {} if settings is None else settings.file.bridges
     writing = [name for name, sink in sinks.items() if sink.unpack is None]

@@ -35,7 +35,8 @@ class CommandError(click.ClickException):
     """Ends the command with a message on standard error and an exit code."""
 
     def __init__(self, message: str, exit_code: Exit = Exit.FAILURE) -> None:
-        super().__init__("\n".join(map(printable, message.split("\n"))))  # click prints it
+        # Escape control characters here, because click prints the message without going through `say`.
+        super().__init__("\n".join(map(printable, message.split("\n"))))
         self.exit_code = exit_code  # type: ignore[misc]  # click reads it from the instance as well as from the class
 
 

@@ -174,7 +174,7 @@ def export(
             text = f"Parquet needs pyarrow: {install_command('parquet')} ({error})"
             raise CommandError(text) from error
         writer = ParquetOutput(partial, **selected)
-    # Defaults are left out, so that an export that an earlier version has begun can continue.
+    # `described` must match to resume an export. Omit default options, so that earlier releases' exports still match.
     described = [form, [column[:2] if column.kind == "json" else column for column in columns], payload]
     if verbatim or decoder.time_field:
         described.append([verbatim, decoder.time_field])
@@ -184,7 +184,7 @@ def export(
 
 
 def _view_of_any_engine(data_dir: Path, name: str, start: str) -> DirectoryView:
-    """Return the view of a data directory, or of a copy of a cluster: of the log `name`, or else of all logs."""
+    """Return a view of the data directory. For a cluster, copy the log `name` first, or all logs for a topic."""
     first, context = parse_position(start), click.get_current_context()
     starts = {name: first.value if first.kind is FromKind.OFFSET else 0}
     directory = context.with_resource(readable_directory(data_dir, data_dir, starts))
@@ -216,9 +216,10 @@ def export_records(
     restart: bool = False,
     overwrite: bool = False,
 ) -> int:
-    """Write the records of a log to `output`. To continue an export, `form` and the range must be the same.
+    """Write a log's records to `output`, and return the exit code.
 
-    `decoder` is that of the output. Without it, times are commit times.
+    An interrupted export resumes only if `form` (its format options) and the range are unchanged. `decoder` must be the
+    decoder that `output` uses; without one, records are selected by commit time.
     """
     decoder = decoder or Decoder(time_field=COMMIT_TIME)
     if target is not None and target.exists() and not overwrite:
@@ -261,7 +262,8 @@ def _range(log: RecoveredLog, start: str, until: str | None, topic: str | None, 
     warn_of_missing_offsets([log.end], first, last)
     committed = search = offsets_between(DirectoryLog(log), first, last, topic)
     period = Period.between(first, last)
-    if period != Period() and first.kind is not FromKind.LAST:  # the last n records are counted from the end
+    # `--from -n` selects by count, so its offset range isn't widened to search for timestamps.
+    if period != Period() and first.kind is not FromKind.LAST:
         search = offsets_between(DirectoryLog(log), *searched(first, last, time_field), topic)
     return Progress(
         committed.start,
@@ -274,7 +276,10 @@ def _range(log: RecoveredLog, start: str, until: str | None, topic: str | None, 
 
 
 def _unknown_fields(decoder: Decoder, records: int) -> list[str]:
-    """Return the columns that may be misspelt. One empty field of the topic entry, among others, is only rare."""
+    """Return the columns that had no value in any record, and so may be misspelt.
+
+    A field declared in the topic entry may simply be rare, so it is reported only if all columns were empty.
+    """
     if 0 < records <= decoder.empty:
         return [column.name for column in decoder.columns]
     undescribed = [column.name for column in decoder.columns if decoder.description.field(column.field) is None]
@@ -307,7 +312,7 @@ def _print_result(
         }
         print_object(fields, [])
         later = done.until_offset if done.until_ms == NO_END else f"@{done.until_ms}"
-        # Readings that are selected by their time may be anywhere in the log.
+        # Print an offset range only without a time filter, because readings of a period may be anywhere in the log.
         is_range = done.records and Period(done.from_ms, done.until_ms) == Period()
         offsets = f": offsets {done.from_offset} to {done.until_offset - 1}" if is_range else ""
         remark(

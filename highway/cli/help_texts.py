@@ -1,4 +1,4 @@
-"""What the help of every command has: a whole summary, the forms of FROM, exit codes and examples."""
+"""The shared parts of the commands' help: summaries, the syntax of FROM, exit codes and examples."""
 
 import re
 
@@ -11,8 +11,8 @@ EXIT_CODES = (
     "5 damaged, 6 refused."
 )
 
-# What `highway --help` lists. Each summary repeats the first sentence of the command's help, because importing all
-# commands takes several times as long as the rest. A test compares them.
+# The command list of `highway --help`. Each summary duplicates the first sentence of the command's help, because
+# importing all commands would make --help several times slower. A test keeps the two in sync.
 SECTIONS = {
     "Run the broker": {
         "serve": "Run the broker until SIGTERM or SIGINT.",
@@ -58,7 +58,7 @@ SECTIONS = {
     },
 }
 
-# A line is shown in the help of the command that it calls.
+# Each line appears as an example in the help of the command that it calls.
 _EXAMPLES = r"""
 highway acl import /etc/mosquitto/acl > auth.yaml
 highway acl test -c highway.yaml alice subscribe 'highway/#'
@@ -180,7 +180,7 @@ cat secrets.csv | highway users set --stored
 
 
 def complete_help(command: click.Command, name: str) -> None:
-    """Give a command its summary, which is the first sentence of its help, and the end of its help."""
+    """Set a command's summary to the first sentence of its help, and add exit codes and examples as its epilog."""
     command.short_help = " ".join(re.split(r"(?<=\.)\s", command.help or "", maxsplit=1)[0].split())
     types = [parameter.type for parameter in command.params]
     forms = "".join(f"{text}\n\n" for kind, text in ((POSITION, FORMS), (TIME, TIME_FORMS)) if kind in types)
@@ -193,5 +193,5 @@ def examples_of(name: str) -> list[str]:
 
 
 def commands_with_verb(word: str) -> list[str]:
-    """Return the commands that end with a word. Each has an example, so none has to be imported."""
+    """Return the commands whose last word is `word`. Searching the examples avoids importing every command."""
     return sorted(set(re.findall(rf"\bhighway (?:[a-z]+ )?{re.escape(word)}(?!\S)", _EXAMPLES)))

@@ -14,7 +14,7 @@ from highway.history.writer import longest_wait_ms
 from highway.storage.checking.directory_view import is_data_directory, look_at
 from highway.storage.recovery.log_recovery import RecoveredLog
 
-_READING_BYTES = 4  # with five decimal numbers: see docs/history.md
+_READING_BYTES = 4  # typical stored size of a reading with five decimal numbers; see docs/history.md
 _MINUTE_MS = 60_000
 
 
@@ -24,8 +24,8 @@ class HistorySize(NamedTuple):
     log: str
     history_ms: int
     limit_bytes: int
-    sensor_bytes: int  # of a sensor that sends a reading each minute
-    estimated_bytes: int | None  # at the rate of the stored messages, if there are enough
+    sensor_bytes: int  # estimated history size for one sensor that sends a reading each minute
+    estimated_bytes: int | None  # total size extrapolated from the stored messages; None if there are too few
 
     def __str__(self) -> str:
         duration, limit = format_duration(self.history_ms), size(self.limit_bytes)
@@ -54,8 +54,8 @@ def history_sizes(settings: Settings) -> list[HistorySize]:
 
 
 def _stored_rates(settings: Settings, entries: list[TopicSection]) -> dict[str, float]:
-    """Return the bytes per millisecond by which some histories grow, as far as the data directory tells."""
-    with suppress(OSError, StorageError):  # a check needs neither the directory, nor the right to read it
+    """Return each history's growth in bytes per millisecond, if the stored messages allow an estimate."""
+    with suppress(OSError, StorageError):  # `config check` must work even if the data directory is unreadable
         if is_data_directory(settings.data_dir):
             logs = look_at(settings.data_dir).logs
             return {one.log: rate for one in entries if one.log in logs and (rate := _rate_of(logs[one.log], one))}

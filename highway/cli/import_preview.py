@@ -27,7 +27,7 @@ _ONLY_HISTORY = "Charts and queries read imported readings. Alarms, last values,
 
 
 def preview_of(file: CheckedFile, plan: Plan, spool: Spool) -> Row:
-    """Return the preview as the object of --json."""
+    """Return the import preview in the form that --json prints."""
     layouts = file.layouts.values()
     first_rows = spool.first_rows(_FIRST_ROWS)
     notes = chain(
@@ -55,7 +55,7 @@ def preview_of(file: CheckedFile, plan: Plan, spool: Spool) -> Row:
 
 
 def preview_of_removal(removal: Removal, options: Options) -> Row:
-    """Return the preview of --remove as the object of --json. It has the same keys as the preview of an import."""
+    """Return the preview of --remove in the form that --json prints, with the same keys as `preview_of`."""
     part = removal.first_part
     assert part is not None
     first_rows = zip(part.run.times[:_FIRST_ROWS], part.run.contents(), strict=False)
@@ -83,7 +83,7 @@ def preview_of_removal(removal: Removal, options: Options) -> Row:
 
 
 def _selection(options: Options) -> str:
-    """Return the flags that --remove has to repeat. An age such as `30d` is shown as the time that it means now."""
+    """Return the flags that --remove needs to undo this import. An age such as `30d` becomes an absolute time."""
     flags = [f"--where {shlex.quote(f'{column}={value}')}" for column, value in options.conditions]
     if options.period.from_ms:
         flags.append(f"--from {_as_flag(options.period.from_ms)}")
@@ -100,7 +100,7 @@ def _as_flag(time_ms: int) -> str:
 
 
 def preview_lines(preview: Row) -> Iterator[str]:
-    """Yield the preview for people."""
+    """Yield the preview as human-readable lines."""
     fields = (
         name if name == column else f"{'all' if name == WHOLE else name} from {quoted(column)}"
         for column, name in preview["fields"].items()
@@ -147,7 +147,7 @@ def _row_of(sensor: Sensor, time_ms: int, content: Any) -> Row:
 
 
 def _as_charted(topic: str, description: Description, zone: tzinfo, time_ms: int, content: Any) -> Row:
-    """Return a row as the readers of the history will decode it."""
+    """Return a preview row with the values that charts and queries will show."""
     names = [*(field.name for field in description.fields), *dict(listed_fields(content, description))]
     readers = {"value" if name == WHOLE else name: FieldReader(name, description) for name in names}
     return {

@@ -1,4 +1,4 @@
-"""The steps of `highway import readings`: check the file, compare it with the stored readings, and send the rest."""
+"""The steps of `highway import readings`: check the file, compare it with stored readings, and send the new rows."""
 
 import base64
 import fcntl
@@ -34,7 +34,8 @@ from highway.log_lines import counted
 from highway.readings.imports import FILE_ID_BYTES
 from highway.readings.selection import Period
 
-_REQUEST_BYTES = 128 * 1024  # and one more record; the broker accepts 1 MiB, and appends a request without a pause
+# A request may exceed this by one record. The broker accepts 1 MiB, but does no other work while it appends a request.
+_REQUEST_BYTES = 128 * 1024
 _RUN_AGAIN = "run it again: the same command completes it, and stores nothing twice"
 
 
@@ -46,7 +47,7 @@ def period_between(start: From, until: From) -> Period:
 
 
 def import_readings(path: Path, options: Options, data_dir: Path, *, applies: bool) -> None:
-    """Print what the import of a file changes, and store that if it `applies`. Raises CommandError."""
+    """Print a preview of a file's import, and store its readings if `applies` is set. Raises CommandError."""
     with _explained_errors(path, applies=applies), _locked(path, options) as file_id, closing(Spool()) as spool:
         file = _check(path, options, data_dir, spool)
         plan = Plan(file, file_id, spool)
@@ -108,7 +109,7 @@ def _explained_errors(path: Path, *, applies: bool) -> Iterator[None]:
 
 @contextmanager
 def _locked(path: Path, options: Options) -> Iterator[bytes]:
-    """Yield the id of a file. Two imports of it at the same time would both find its rows to be new."""
+    """Lock the file and yield its import id. Without the lock, concurrent imports would store its rows twice."""
     if is_special_file(path):
         raise UnusableFileError("it is not a regular file", "save the readings to a file first")
     try:
@@ -124,7 +125,8 @@ def _locked(path: Path, options: Options) -> Iterator[bytes]:
         except OSError:
             pass  # NFS locks only files that are open for writing
         digest = hashlib.file_digest(file, "sha256")
-        digest.update(b"%d %d" % options.period)  # replacing a part of a file must leave its other parts
+        # The id includes the period, so that replacing one period of a file leaves its other periods alone.
+        digest.update(b"%d %d" % options.period)
         if options.conditions:  # without --where, the id must equal the one that earlier releases stored
             conditions = sorted((column.casefold().split(), value) for column, value in options.conditions)
             digest.update(json.dumps(conditions).encode())
@@ -177,7 +179,10 @@ def _filter_for(topics: list[str]) -> str:
 
 
 def _check_space(plan: Plan, file: CheckedFile) -> None:
-    """A size limit deletes what was stored first, so old readings would displace the site's recent ones."""
+    """Raise CommandError if the import would exceed a history's size limit.
+
+    The limit deletes what was stored first, so the imported old readings would displace recent ones.
+    """
     for log, layout in file.layouts.items():
         needed = plan.bytes_by_log[log]
         free = layout.target.free_bytes
@@ -198,7 +203,7 @@ def _send(records: Iterable[tuple[str, str, bytes]], data_dir: Path, advance: Ad
 
 
 def _requests(all_records: Iterable[tuple[str, str, bytes]]) -> Iterator[tuple[str, list[tuple[str, str]], int]]:
-    """Yield a log, some of its records as the broker takes them, and their size."""
+    """Split records into API requests. Yield (log, [(topic, Base64 payload)], unencoded size in bytes)."""
     for log, of_log in groupby(all_records, key=itemgetter(0)):
         records: list[tuple[str, str]] = []
         byte_count = 0

@@ -60,7 +60,7 @@ def mosquitto(file: Path, target: Path, root: Path | None) -> None:
     print_object({"config": config, **imported._asdict(), "notes": notes}, lines)
 
 
-# The types of some options.
+# Converters that validate the options of `highway import readings`.
 
 
 def _zone(text: str) -> tzinfo:
@@ -78,7 +78,7 @@ def _time_format(text: str) -> str:
     if not re.search("%[YyGcx]", text):
         raise click.BadParameter("write a pattern with a year, such as '%d.%m.%Y %H:%M', or s, ms, us, ns or iso8601")
     try:
-        datetime.strptime(datetime.now(UTC).strftime(text), text)  # noqa: DTZ007  only a trial
+        datetime.strptime(datetime.now(UTC).strftime(text), text)  # noqa: DTZ007  only tests the pattern
     except (ValueError, re.error):
         raise click.BadParameter("a code is unknown or repeated; the month is %m, and the minute %M") from None
     return text

@@ -71,7 +71,8 @@ def _log_fields(view: DirectoryView, log: RecoveredLog) -> dict[str, Any]:
 def _frames_of(log: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """Yield an object for each frame of a log.
 
-    Each also has the form of a log with only this frame, because scripts for the first release expect logs.
+    For compatibility with scripts written for the first release, each object also has the keys of a log object,
+    describing a log with only this frame.
     """
     for segment in log["segments"]:
         for frame in segment["frames"]:

@@ -1,6 +1,6 @@
 """Load generators for benchmarks: publishers and readers on blocking sockets, with packets encoded in advance.
 
-A generator must need less processor time than the broker that it measures. So it uses no client library and no tasks,
+A generator must need less CPU time than the broker that it measures. So it uses no client library and no tasks,
 and where possible it counts the bytes of a whole window instead of looking at each message.
 """
 
@@ -21,10 +21,10 @@ from highway.errors import HighwayError
 from highway.mqtt import PINGREQ, V5, V311, ConnectPacket, SubscribePacket, Subscription, encode_publish
 
 TIMEOUT_S = 30.0
-RECEIVE_BYTES = 1 << 18  # more than a TLS record has, so that `select` knows about all data that is left
+RECEIVE_BYTES = 1 << 18  # larger than a TLS record, so no decrypted data stays buffered where `select` can't see it
 _DISCONNECT = b"\xe0\x00"
-_VARIETY = 10  # different windows per topic; then they repeat
-_ENCODED_BYTES = 8 << 20  # for the windows of one topic; large messages have fewer different windows
+_VARIETY = 10  # number of distinct pre-encoded message batches (windows) per topic, which are sent in a cycle
+_ENCODED_BYTES = 8 << 20  # memory budget for one topic's pre-encoded windows; large messages get fewer windows
 
 Client = TypeVar("Client", bound="LoadClient")
 
@@ -39,7 +39,7 @@ class PacketCounter:
     def __init__(self) -> None:
         self._rest = b""
         self.packets = 0  # PUBLISH packets
-        self.bytes = 0  # of complete PUBLISH packets
+        self.bytes = 0  # total size of the complete PUBLISH packets
         self.done = 0  # PUBACK, PUBCOMP and PINGRESP packets
 
     def feed(self, data: bytes) -> bytes:
@@ -113,7 +113,7 @@ class LoadClient:
             answer = self.take(4)
             if answer[0] != 0x20 or answer[3]:
                 raise LoadError(f"{client_id}: CONNECT refused with code {answer[3]}")
-            self.take(answer[1] - 2)  # the properties of MQTT 5
+            self.take(answer[1] - 2)  # skip the CONNACK properties of MQTT 5
         except BaseException:
             self.socket.close()
             raise
@@ -142,7 +142,8 @@ class LoadClient:
         self.socket.sendall(SubscribePacket(1, [Subscription(topic_filter.encode(), qos)]).encode(self._version))
         answer = self.take(2)
         answer += self.take(answer[1] & 0x7F)
-        if answer[0] != 0x90 or answer[1] & 0x80 or answer[-1] & 0x80:  # only a reason string makes it that long
+        # A SUBACK of 128 bytes or more (second test) must contain a reason string, which means a refusal.
+        if answer[0] != 0x90 or answer[1] & 0x80 or answer[-1] & 0x80:
             raise LoadError(f"{self.client_id}: SUBSCRIBE to {topic_filter} refused: {answer.hex()}")
 
     def count(self) -> int:
@@ -204,7 +205,7 @@ def readings(count: int) -> list[bytes]:
 
 @dataclass(frozen=True, slots=True)
 class Ingest:
-    """The load: number of publishers, and window and messages of each. The publishers take turns with the `topics`.
+    """The publishing load. Each publisher sends `messages` to one of the `topics`, in batches of `window`.
 
     After `max_seconds`, they send no new windows. With `devices` above 1, each publisher is a gateway that publishes
     for that many devices, each with its own topic. With `user_property` they use MQTT 5, and each message has a
@@ -272,11 +273,11 @@ class LoadPublisher(LoadClient):
 
     def __init__(self, where: Connection, number: int, load: Ingest) -> None:
         super().__init__(where, f"bench-pub-{number}", version=V5 if load.user_property else V311)
-        self.sent = 0  # windows
+        self.sent = 0  # number of windows sent
         self.times_ms: list[float] = []
         self._load = load
         self._windows = _windows(load, number % load.topics)
-        self._due = 0  # acknowledgements for all windows so far
+        self._due = 0  # total acknowledgements expected for the windows sent so far
         self._began = self._sent_at = 0.0
 
     def bytes_at_qos0(self) -> int:
@@ -295,7 +296,7 @@ class LoadPublisher(LoadClient):
         return True
 
     def ping(self) -> None:
-        """Send a PINGREQ, whose answer is the last acknowledgement."""
+        """Send a PINGREQ. At QoS 0, its response confirms that the broker has read all earlier messages."""
         self.socket.sendall(PINGREQ)
         self._due += 1
 
@@ -320,7 +321,7 @@ def _start(publishers: Sequence[LoadPublisher], qos: int) -> None:
 
 
 def _serve(clients: Sequence[LoadPublisher | _Subscriber]) -> None:
-    """Let clients handle what they receive, until each of them has everything."""
+    """Handle incoming packets until every client has received all that it expects."""
     with selectors.DefaultSelector() as selector:
         for client in clients:
             selector.register(client.socket, selectors.EVENT_READ, client)
@@ -370,9 +371,9 @@ def ingest(where: Connection, load: Ingest) -> Measured:
 
 
 def version_for(where: Connection, qos: int) -> int:
-    """Return the protocol of subscribers. With MQTT 5, they can ask for more than the window of a listener for devices."""
+    """Return the MQTT version for subscribers. MQTT 5 lets them bypass a listener's small `max_inflight`."""
     if qos:
-        with contextlib.suppress(LoadError, ConnectionResetError):  # a broker without MQTT 5
+        with contextlib.suppress(LoadError, ConnectionResetError):  # fall back to 3.1.1 if MQTT 5 is refused
             LoadClient(where, "bench-sub-0", version=V5).close()
             return V5
     return V311

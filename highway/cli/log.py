@@ -1,4 +1,4 @@
-"""`highway log`: inspect, check and repair logs on disk, mostly also while the broker runs."""
+"""`highway log`: inspect, check and repair logs on disk. The read-only commands work while the broker runs."""
 
 import copy
 from collections.abc import Iterator, Sequence
@@ -47,7 +47,7 @@ def log() -> None:
 
 log.add_command(inspect)
 log.add_command(erase)
-_list = copy.copy(topics)  # the copy gets its own examples
+_list = copy.copy(topics)  # `log list` is a copy of `highway topics`, so that it can have its own help
 _list.hidden = False
 log.add_command(_list, "list")
 

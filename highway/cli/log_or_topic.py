@@ -1,4 +1,4 @@
-"""LOG|TOPIC: the argument of the commands that read messages. It is a log if one has that name, or else a topic filter."""
+"""The LOG|TOPIC argument of commands that read messages: the name of an existing log, or else a topic filter."""
 
 import shlex
 from collections.abc import Collection
@@ -21,7 +21,7 @@ log_or_topic_argument = click.argument("log", metavar="LOG|TOPIC", callback=_not
 
 
 def is_topic(name: str, logs: Collection[str], topic_option: str | None) -> bool:
-    """Return whether the argument is a topic filter. Raises ClickException if it can't be either."""
+    """Return whether `name` is a topic filter rather than a log. Raises ClickException if it is neither."""
     if topic_option is not None:
         check_topic_filter(topic_option)
     if name in logs:
@@ -34,7 +34,7 @@ def is_topic(name: str, logs: Collection[str], topic_option: str | None) -> bool
 
 
 def nothing_found(name: str, logs: Collection[str], *, has_history: bool = False) -> CommandError:
-    """Return the error for an argument that is no log, and matches no stored message."""
+    """Return the error for an argument that neither names a log nor matches a stored message."""
     text = f"there is no log {name!r}, and no stored message on such a topic; existing logs: {listed(logs)}"
     if hint := entry_hint(name, logs):
         text += f"{hint}, or a topic filter; `highway tail` follows a filter in all its logs"
@@ -46,7 +46,7 @@ def nothing_found(name: str, logs: Collection[str], *, has_history: bool = False
 
 
 def several_logs(topic_filter: str, logs: Collection[str], reason: str) -> CommandError:
-    """Return the error for a topic filter whose messages are in several logs, where only one is possible."""
+    """Return the error for a topic filter that spans several logs when the command needs exactly one."""
     example = f"{shlex.quote(min(logs))} --topic {shlex.quote(topic_filter)}"
     text = f"{topic_filter!r} is in several logs: {listed(logs)}; {reason}; name one, as in: {example}"
     return CommandError(text, Exit.USAGE)

@@ -18,17 +18,17 @@ from highway.cli.usage_errors import SuggestingGroup, with_advice
 from highway.errors import ConfigError, HighwayError
 from highway.log_lines import counted
 
-# Only `serve` prints log lines. The results of all other commands contain the same information.
+# Silence logging by default. Only `serve` prints log lines; other commands report problems in their output.
 logging.getLogger("highway").addHandler(logging.NullHandler())
 
 # Scripts may call `highway topics`. The help leaves it out, because it is the same as `highway log list`.
 _COMMANDS = sorted(["topics", *(name for names in SECTIONS.values() for name in names)])
-# Every other command is in the module of its own name.
+# The commands that aren't defined in a module of the same name.
 _MODULES = {"topics": "status", "query": "query.command"}
 
 
 def _join_family(command: click.Command, name: str) -> None:
-    """Give a command, and all commands in a group, what they have in common: their help, and the option -c."""
+    """Add the shared help text and the -c option to a command, or to every command in a group."""
     complete_help(command, name)
     if isinstance(command, click.Group):
         for word, below in command.commands.items():
@@ -46,16 +46,16 @@ class _Commands(SuggestingGroup):
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002  click's signature
         return _COMMANDS
 
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002  see above
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002  overrides click
         if cmd_name not in _COMMANDS:
             return None
-        name = "importing" if cmd_name == "import" else cmd_name  # a keyword can't name a module or function
+        name = "importing" if cmd_name == "import" else cmd_name  # `import` is a Python keyword
         module = importlib.import_module(f"highway.cli.{_MODULES.get(name, name)}")
         command: click.Command = getattr(module, name)
         _join_family(command, f"highway {cmd_name}")
         return command
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002  see above
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002  override
         width = max(map(len, _COMMANDS))
         for heading, summaries in SECTIONS.items():
             with formatter.section(heading):
@@ -65,7 +65,7 @@ class _Commands(SuggestingGroup):
 def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -> None:  # noqa: FBT001  click's signature
     if is_given and not context.resilient_parsing:
         say(f"highway, version {__version__}")
-        # Scripts take the version from the standard output, so that has nothing else.
+        # Print this to standard error, because scripts expect only the version on standard output.
         say(f"C module: {speedups.describe(speedups.REASON)}", err=True)
         context.exit()
 
@@ -84,7 +84,7 @@ def highway() -> None:
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
-    """Run the command in `arguments` (default: `sys.argv`) and return its exit code, also for errors."""
+    """Run the command in `arguments` (default: `sys.argv`), print any error, and return the exit code."""
     try:
         result = highway.main(arguments, prog_name="highway", standalone_mode=False)
     except click.ClickException as error:
@@ -101,7 +101,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
         say_lines(f"highway: {error}", err=True)
         return exit_code_of(error)
     except (UnicodeEncodeError, UnicodeDecodeError) as error:
-        # Without the text, which may be a password.
+        # Don't quote the offending text, which may be a password.
         say(f"highway: an argument, the input or the output is not {error.encoding} text", err=True)
         return Exit.USAGE
     except OSError as error:
@@ -113,7 +113,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
 
 
 def open_standard_streams() -> None:
-    """Open closed standard streams on /dev/null. Otherwise, sockets would get their descriptors, which libuv forbids."""
+    """Reopen closed standard streams on /dev/null. Otherwise a socket could get fd 0 to 2, which libuv forbids."""
     for name, mode in ("stdin", "r"), ("stdout", "w"), ("stderr", "w"):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode))  # noqa: PTH123, SIM115  open until the process ends

@@ -18,7 +18,7 @@ _config = click.Path(path_type=Path)
 
 
 def _settings_of(file: Path | None) -> Settings:
-    """Return the settings of a broker, with the data directory of its unit if it is an installed one."""
+    """Return a broker's settings. An installed broker gets the data directory that its service uses."""
     if file is not None and (installed := find_installed(file)):
         say(f"highway: using the installed broker in {installed.data_dir} for {file}", err=True)
         return Source(file, installed.data_dir).load()

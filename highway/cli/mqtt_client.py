@@ -1,4 +1,4 @@
-"""What `pub`, `sub` and `fetch` share: the connection, and its options with mosquitto's letters."""
+"""The MQTT client of `pub`, `sub` and `fetch`, and its connection options, whose flags match mosquitto's tools."""
 
 import functools
 import os
@@ -34,14 +34,14 @@ if TYPE_CHECKING:
 # Time-out for an answer. It is long, since the broker may pause publishers while its disk is slow.
 ANSWER_TIMEOUT_S = 60.0
 NEVER = 0xFFFF_FFFF  # the session expiry interval of a session that never expires
-# Unacknowledged messages. One sync of the broker's disk covers all of them.
+# Maximum unacknowledged messages while publishing. The broker can sync a whole window to disk at once.
 _WINDOW = 100
-# MQTT's default. A client that states it is exempt from the small window of a listener for devices.
+# MQTT's default Receive Maximum. Sending it explicitly exempts the client from a listener's `max_inflight`.
 RECEIVE_MAXIMUM = 65_535
-_MAX_STRING_BYTES = 65_535  # of a field in an MQTT packet
+_MAX_STRING_BYTES = 65_535  # maximum length of a string in an MQTT packet
 _READ_FROM_INPUT = "-P took the password from the first line of standard input, which is not a terminal"
 _HOST, _PORT, _TLS_PORT = "127.0.0.1", 1883, 8883
-_PING_CHECK_S = 10.0  # paho sends pings only when it is called
+_PING_CHECK_S = 10.0  # maximum time between calls to paho's network loop, which sends the keepalive pings
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class Connection:
         return f"{self.host}:{self.port}"
 
     def login_hint(self) -> str:
-        """Return the end of the error for a refused login."""
+        """Return a hint to append to the error for a refused login, or ""."""
         if not self.username:
             return "; log in with -u NAME -P"
         if self.password is None:
@@ -69,13 +69,13 @@ class Connection:
 
 
 class _AskOption(click.Option):
-    """An option that asks for a password, and explains that when a password follows it."""
+    """The -P flag, which prompts for a password. It gives a helpful error if a value is typed after it."""
 
     def handle_parse_result(
         self, ctx: click.Context, opts: Mapping[str, Any], args: list[str]
     ) -> tuple[Any, list[str]]:
         if args and self.name in opts:
-            # Without the `args`, which may have the password.
+            # Don't quote the extra arguments, which may include the password.
             raise click.UsageError(
                 "too many arguments. A value with spaces needs quotes, as in -m '{\"temp\": 5}'. "
                 "-P takes no value: leave the password out, and the command asks for it",
@@ -85,7 +85,10 @@ class _AskOption(click.Option):
 
 
 def connection_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of a connection to `command`, which gets them as `connection`. It also needs `config_file`."""
+    """Add the connection options to `command`, which gets them as `connection`.
+
+    The command must also have an option named `config_file`, which this decorator consumes.
+    """
 
     @click.option("-h", "--host", help="Host of the broker.  [default: 127.0.0.1]")
     @click.option(
@@ -131,7 +134,7 @@ def connection_options(command: Callable[..., Any]) -> Callable[..., Any]:
             address = _address_in_use(address, secure=cafile is not None)
         host, port = host or address[0], port or address[1]
         try:
-            host.encode("idna")  # as for a look-up
+            host.encode("idna")  # the DNS lookup would fail on the same encoding step
         except UnicodeError as error:
             text = f"{host!r} is not a host name: its parts have 1 to 63 letters"
             raise click.BadParameter(text, param_hint="--host") from error
@@ -147,9 +150,10 @@ def connection_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _address_in_use(usual: tuple[str, int], *, secure: bool) -> tuple[str, int]:
-    """Return the address of the broker that is in use here, unless another one has the `usual` address.
+    """Return the local or installed broker's address, unless something listens on the default address `usual`.
 
-    A script that names no broker must reach the same one in every folder, and whatever is wrong with a file there.
+    The default wins, and configuration errors are ignored, so that a script that names no broker reaches the same
+    broker from every folder.
     """
     try:
         source = find_configuration(None, is_quiet=True)
@@ -161,7 +165,7 @@ def _address_in_use(usual: tuple[str, int], *, secure: bool) -> tuple[str, int]:
     with socket.socket() as probe:
         probe.settimeout(ANSWER_TIMEOUT_S)
         if probe.connect_ex(usual) != 0:
-            if source.data_dir is not None:  # only that of the installed broker has one
+            if source.data_dir is not None:  # `find_configuration` sets `data_dir` only for the installed broker
                 remark(f"highway: using the installed broker at {found[0]}:{found[1]}")
             return found
     remark(f"highway: using {usual[0]}:{usual[1]}; for the broker at {found[0]}:{found[1]}, add: -c {source}")
@@ -169,7 +173,7 @@ def _address_in_use(usual: tuple[str, int], *, secure: bool) -> tuple[str, int]:
 
 
 def _address(source: "Source", *, secure: bool) -> tuple[str, int]:
-    """Return host and port of the first listener for TCP, or with `secure` for TLS, of a broker on this machine."""
+    """Return the local (host, port) of the first plain TCP listener, or the first TLS listener if `secure`."""
     for listener in source.load().file.listeners.values():
         if listener.is_direct_tcp and (listener.tls is not None) == secure:
             host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(listener.bind, listener.bind)
@@ -190,7 +194,7 @@ def _tls_context(host: str, cafile: str, cert: str | None, key: str | None) -> s
 def _ask_password() -> str:
     if sys.stdin.isatty():
         return str(click.prompt("Password", hide_input=True, err=True))
-    # Byte by byte, because `pub -l` reads the rest of standard input.
+    # Read without buffering, so that the remaining lines of standard input are left for `pub -l`.
     line = bytearray()
     while (byte := os.read(sys.stdin.fileno(), 1)) not in (b"", b"\n"):
         line += byte
@@ -204,7 +208,7 @@ def _ask_password() -> str:
 
 @contextmanager
 def explained(connection: Connection) -> Iterator[None]:
-    """Explain errors of the network: raise CommandError instead of OSError."""
+    """Convert network and TLS errors to a CommandError with advice."""
     try:
         yield
     except TimeoutError as error:
@@ -215,17 +219,17 @@ def explained(connection: Connection) -> Iterator[None]:
         text = f"no connection to {connection}: {error.strerror or error}; is a broker running there?"
         if connection.host.count(":") == 1 or "/" in connection.host:
             text = f"no connection to {connection.host!r}: -h takes only a host name or address, and -p the port"
-        # mosquitto resets a connection that begins with TLS at a port without.
+        # mosquitto resets the connection if a client starts TLS on a plain port.
         if isinstance(error, ssl.SSLError) or (connection.tls and isinstance(error, ConnectionResetError)):
             text = f"TLS handshake with {connection} failed: {explain(error, '--cafile')}"
         raise CommandError(text) from error
 
 
 class Client:
-    """A connected client with MQTT 5, because only there the broker says why it refuses something.
+    """A connected client. It uses MQTT 5, so that the broker reports the reasons for refusals.
 
-    Without `clean_session`, the client resumes its session, and keeps it after the connection. `timeout_s` is for every
-    answer of the broker. All errors are a CommandError.
+    If `clean_session` is false, the client resumes its session and keeps it after disconnecting. `timeout_s` applies to
+    each response from the broker. Errors are raised as CommandError.
     """
 
     def __init__(
@@ -236,7 +240,7 @@ class Client:
         self._timeout_s = min(timeout_s, ANSWER_TIMEOUT_S)
         self._answers: list[Any] = []  # reason codes and properties of CONNACK and SUBACK
         self._messages: deque[paho.MQTTMessage] = deque()
-        self._unacknowledged = 0  # own messages
+        self._unacknowledged = 0  # number of published messages that await an acknowledgement
         self._is_connected = False
         self._closed = ""  # why the broker closed the connection
         client = paho.Client(CallbackAPIVersion.VERSION2, connection.client_id, protocol=paho.MQTTv5)
@@ -271,7 +275,7 @@ class Client:
     def request(self, *topic_filters: str, qos: int, invalid: Exit = Exit.REFUSED) -> None:
         """Subscribe. Raises CommandError with the broker's reason if it refuses a filter.
 
-        `invalid` is the exit code if the filter is the reason, for example because it asks for a missing offset.
+        `invalid` is the exit code for the reason "Topic filter invalid", which includes a request for a missing offset.
         """
         self._client.subscribe([(topic_filter, qos) for topic_filter in topic_filters])
         codes, properties = self._answer()
@@ -283,7 +287,7 @@ class Client:
             raise CommandError(f"the broker refused {names}: {getattr(properties, 'ReasonString', code)}", exit_code)
 
     def messages(self, limit_s: float = inf) -> Iterator[paho.MQTTMessage]:
-        """Yield messages for `limit_s`."""
+        """Yield incoming messages for `limit_s` seconds."""
         end = time.monotonic() + limit_s
         while self._messages or time.monotonic() < end:
             if self._messages:
@@ -292,13 +296,13 @@ class Client:
                 self._wait(end - time.monotonic())
 
     def publish(self, topic: str, payload: bytes, qos: int, *, retain: bool) -> None:
-        """Publish a message. `settle` waits for the acknowledgement, and `refusal` says whether one was refused."""
+        """Publish without waiting for the acknowledgement. Afterwards, call `settle` and check `refusal`."""
         self.settle(_WINDOW - 1)
         self._unacknowledged += 1
         self._client.publish(topic, payload, qos, retain)
 
     def settle(self, most: int = 0) -> None:
-        """Wait until at most that many messages are unacknowledged."""
+        """Wait until no more than `most` published messages are unacknowledged."""
         self._wait_until(lambda: self._unacknowledged <= most)
 
     def wait_for_file(self, fd: int) -> None:

@@ -1,4 +1,4 @@
-"""Read the lists for `highway users`: names, one on each line or in a table in CSV form, and kept secrets.
+"""Parse the input of `highway users`: user names (one per line, or a CSV table), and saved secrets.
 
 The table may be the output of `generate`. So errors here never quote a cell, which may be a secret.
 """
@@ -12,19 +12,20 @@ from typing import NamedTuple
 from highway.cli.exits import CommandError, Exit
 from highway.config.text_files import numbered_lines
 
-_DELIMITERS = "\t;,"  # a cell rather has one of the later ones, such as a decimal comma
+_DELIMITERS = "\t;,"  # in order of preference: commas are last because they also occur in cells, as in 1,5
 _QUOTED = re.compile(r'"[^"]*"')
-_DECLARED = re.compile(r'"?sep=(.)"?')  # a first line that Excel understands
-_COMMENT = re.compile(r"\s*($|#(?!\w*[\t;,]))")  # or an empty line; the first cell of a table may be `#` or `#7`
+_DECLARED = re.compile(r'"?sep=(.)"?')  # Excel's optional first line that declares the delimiter
+# Matches a comment or blank line, but not a table row whose first cell is `#` or `#7`.
+_COMMENT = re.compile(r"\s*($|#(?!\w*[\t;,]))")
 _SECRETS = re.compile(r"secrets?|passwords?", re.IGNORECASE)
 _DIGIT = re.compile(r"\d")
 _TOTAL = re.compile(r"(grand )?totals?|sum", re.IGNORECASE)
-# Headings of the column with the names. The first kind decides if a table has both.
+# Headings that identify the column of user names. If both patterns match a column, the first pattern wins.
 _HEADINGS = (
     re.compile(r"users?|user[ _-]?names?", re.IGNORECASE),
     re.compile(r"names?|devices?|(device|sensor|client)[ _-]?(name|id)s?", re.IGNORECASE),
 )
-# Headings that only count above a single column. In a table, such a column may be beside that of the names.
+# These count as headings only in a single-column list. In a table, the user names may be in another column.
 _LONE_HEADING = re.compile(
     r"e[ _-]?mails?([ _-]?address(es)?)?|serial[ _-]?(numbers?|no\.?)|mac[ _-]?address(es)?|login[ _-]?names?"
     r"|host[ _-]?names?|imeis?|dev[ _-]?euis?",
@@ -33,21 +34,21 @@ _LONE_HEADING = re.compile(
 
 
 class Row(NamedTuple):
-    """The cells of a line, without the spaces around them."""
+    """A CSV row: its location as `source:line`, and its cells without surrounding spaces."""
 
     place: str
     cells: list[str]
 
 
 class NameList(NamedTuple):
-    """The content of a list."""
+    """The user names parsed from a list or table."""
 
-    names: list[tuple[str, str]]  # each after its place
-    heading: str  # of their column; "" if there is none
+    names: list[tuple[str, str]]  # (location for error messages, name)
+    heading: str  # the heading of the name column, or "" if there is none
 
 
 class KeptSecret(NamedTuple):
-    """A secret that an operator has kept."""
+    """A user's secret from the operator's own records, with its location in the input."""
 
     place: str
     name: str
@@ -55,7 +56,7 @@ class KeptSecret(NamedTuple):
 
 
 def read_names(text: str, source: str) -> NameList:
-    """Return the names in a list, without empty lines and comments. Raises CommandError if it isn't clear which they are."""
+    """Return the user names in a list or CSV table. Raises CommandError if the name column is ambiguous."""
     rows = list(_rows(text, source))
     is_table = any(any(row.cells[1:]) for row in rows)
     column = _column_of(rows[0]) if is_table or len(rows) > 1 else None
@@ -103,10 +104,10 @@ def _secrets_in_json(text: str, source: str) -> Iterator[KeptSecret]:
 
 
 def _below_headings(rows: list[Row], column: int, *, is_table: bool) -> Iterator[Row]:
-    """Yield the rows after the first, which have a name in `column`."""
+    """Yield the rows below the header. Raises CommandError if a row is malformed or has no name in `column`."""
     head = rows[0].cells
     for place, cells in rows[1:]:
-        if cells == head:  # several outputs in one file
+        if cells == head:  # the header repeats where several outputs were concatenated
             continue
         if is_table and (len(cells) < len(head) or any(cells[len(head) :])):
             raise _error(place, f"the headings have {len(head)} columns, and this line has {len(cells)}")
@@ -118,7 +119,7 @@ def _below_headings(rows: list[Row], column: int, *, is_table: bool) -> Iterator
 
 
 def starts_with_heading(found: NameList, users: Container[str]) -> bool:
-    """Return whether the first name is a known heading. The name of one of the `users` never is."""
+    """Return whether the first name is really a column heading. An existing user's name never counts as one."""
     if not _may_have_title(found, users):
         return False
     _, first = found.names[0]
@@ -130,7 +131,7 @@ def heading_below_title(found: NameList, users: Container[str]) -> tuple[str, st
     if found.heading:
         return found.names[0] if starts_with_heading(found, users) else None
     rest = NameList(found.names[1:], "")
-    # In a list such as `admin, user, guest`, the second name doesn't stand out, and is a user like the others.
+    # Require the suspected heading to look unlike the names below it: in `admin, user, guest`, `user` is a real user.
     if _may_have_title(found, users) and starts_with_heading(rest, users) and _first_stands_out(rest, users):
         return rest.names[0]
     return None
@@ -152,7 +153,7 @@ def _first_stands_out(found: NameList, users: Container[str]) -> bool:
 
 
 def _may_have_title(found: NameList, users: Container[str]) -> bool:
-    # Any other heading may itself have been a title, such as `Devices`.
+    # Only the heading `user` is unambiguous. Another, such as `Devices`, may be a title above the real heading.
     return len(found.names) > 1 and found.heading != "user" and found.names[0][1] not in users
 
 
@@ -174,7 +175,7 @@ def _rows(text: str, source: str) -> Iterator[Row]:
         unquoted = (_QUOTED.sub("", line.strip()) for _, line in lines)
         delimiter = next((one for line in unquoted for one in _DELIMITERS if one in line), ",")
     reader = csv.reader((line + "\n" for _, line in lines), delimiter=delimiter, skipinitialspace=True)
-    start = 0  # a quoted cell may have several lines
+    start = 0  # index of the current row's first line; a quoted cell may span several lines
     try:
         for cells in reader:
             if any(cell.strip() for cell in cells):

@@ -1,4 +1,4 @@
-"""A noun with the verbs below it, such as `highway ban`."""
+"""Command groups of the form `highway NOUN VERB`, such as `highway ban list`."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -12,7 +12,10 @@ _COMMON_OPTIONS = {"-c": True, "--config": True, "--data-dir": True, "--json": F
 
 
 def command_first(args: list[str], parameters: Iterable[click.Parameter] = ()) -> list[str]:
-    """Return `args` with the name of the command before the options that precede it: common ones, and `parameters`."""
+    """Move the command name ahead of leading options: `-c FILE status` becomes `status -c FILE`.
+
+    Only the common options and those in `parameters` are recognised.
+    """
     options = (one for one in parameters if isinstance(one, click.Option))
     takes_value = _COMMON_OPTIONS | {name: not one.is_flag for one in options for name in one.opts}
     index = 0
@@ -28,10 +31,10 @@ def command_first(args: list[str], parameters: Iterable[click.Parameter] = ()) -
 
 
 class Noun(SuggestingGroup):
-    """A group of commands. Without a verb, it runs the one that lists."""
+    """A command group that runs its listing subcommand if no subcommand is given."""
 
     def __init__(self, *args: Any, listing: str | None = "list", **options: Any) -> None:
-        """`listing` is the verb that lists; None if the noun has nothing to list."""
+        """`listing` is the default subcommand, or None if the group has no default."""
         super().__init__(*args, **options)
         self.listing = listing
         if listing is not None:
@@ -41,6 +44,7 @@ class Noun(SuggestingGroup):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         args = command_first(args, () if self.listing is None else self.commands[self.listing].params)
         has_verb = bool(args) and (not args[0].startswith("-") or args[0] == "--help")
-        if self.listing is not None and not has_verb and not ctx.resilient_parsing:  # completion offers the verbs
+        # Don't insert the default during shell completion (`resilient_parsing`), which must offer all subcommands.
+        if self.listing is not None and not has_verb and not ctx.resilient_parsing:
             args = [self.listing, *args]
         return super().parse_args(ctx, args)

@@ -14,10 +14,10 @@ from highway.log_lines import printable
 
 Row = dict[str, Any]
 
-_JSON = "highway.json"  # key of the click context
+_JSON = "highway.json"  # the key under which click's `Context.meta` stores the --json flag
 _UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"))
 
-# The functions that print objects obey this option, so commands need no parameter for it.
+# The print functions read --json from the click context, so commands need no parameter for it.
 json_option = click.option(
     "--json",
     is_flag=True,
@@ -33,19 +33,19 @@ def wants_json() -> bool:
 
 
 def print_object(found: Row, lines: Iterable[str]) -> None:
-    """Print an object as JSON, or `lines` for people."""
+    """Print `found` as JSON if --json was given, and the human-readable `lines` otherwise."""
     for line in [json.dumps(found)] if wants_json() else lines:
         say(line)
 
 
 def remark(text: str) -> None:
-    """Print a sentence for people to standard error. Programs that ask for JSON don't need it."""
+    """Print a note to standard error, unless --json was given."""
     if not wants_json():
         say(text, err=True)
 
 
 def print_objects(found: Sequence[Row], row: Callable[[Row], dict[str, str]], empty: str = "nothing to list") -> None:
-    """Print objects as JSON, one per line, or as a table in which `row` returns the cells of an object by header."""
+    """Print objects as JSON Lines or as a table. `row` converts an object to {column header: cell}."""
     if not found:
         remark(empty)
     for line in map(json.dumps, found) if wants_json() else table([row(item) for item in found]):
@@ -67,12 +67,12 @@ def table(rows: Sequence[dict[str, str]]) -> Iterator[str]:
 
 
 def number(value: int) -> str:
-    """Return `1,234`."""
+    """Format a number with thousands separators, as in `1,234`."""
     return f"{value:,}"
 
 
 def size(value: float) -> str:
-    """Return `640 B`, `12.5 KiB`, `3.0 GiB`."""
+    """Format a number of bytes, as in `640 B`, `12.5 KiB` or `3.0 GiB`."""
     if value < 1024:
         return f"{value:.0f} B"
     for unit in ("KiB", "MiB", "GiB"):
@@ -83,7 +83,7 @@ def size(value: float) -> str:
 
 
 def span(seconds: float) -> str:
-    """Return `0.4 s`, `12 s`, `3 min`, `5 h`, `2 d`."""
+    """Format a duration, as in `0.4 s`, `12 s`, `3 min`, `5 h` or `2 d`."""
     for length, unit in _UNITS:
         if seconds >= 2 * length:
             return f"{seconds / length:.0f} {unit}"
@@ -98,6 +98,7 @@ def age(time_ms: int | None) -> str:
 @contextmanager
 def progress(what: str, total: int, *, hidden: bool = False) -> Iterator[Callable[[int], None]]:
     """Show a progress bar on a terminal, unless `hidden`. Yields a function that advances it."""
-    stream, label = sys.stderr, printable(what)  # the name of a log may contain a topic
+    # Escape the label, because a log's name may contain a topic that a client chose.
+    stream, label = sys.stderr, printable(what)
     with click.progressbar(length=total, label=label, file=stream, hidden=hidden or not stream.isatty()) as bar:
         yield bar.update

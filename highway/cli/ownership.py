@@ -1,4 +1,4 @@
-"""Commands that root runs on the data directory of another user, whose broker couldn't open root's files."""
+"""Preserves file ownership when root runs a command on another user's data directory, so its broker can still start."""
 
 import os
 import stat
@@ -12,7 +12,7 @@ from highway.file_owners import creating_for
 
 
 class _Entry(NamedTuple):
-    """A file or folder. `folder_fd` is open until the next entry is taken."""
+    """A file or folder. `folder_fd` is its parent's descriptor, valid only until the next entry is yielded."""
 
     folder_fd: int
     name: str
@@ -21,12 +21,12 @@ class _Entry(NamedTuple):
 
 @contextmanager
 def keeping_owner(data_dir: Path) -> Iterator[None]:
-    """Give what root creates in `data_dir` during the `with` block to the owner of that directory.
+    """Make the owner of `data_dir` own the files that root creates there during the `with` block.
 
-    On Linux, the broker's files are created with that owner, so a kill leaves none of root's. The end of the block also
-    changes the owner of any other new files, such as those of a plugin, or all of them on macOS.
+    On Linux, the broker's files are created with that owner, so even a kill leaves no root-owned files. At the end of
+    the block, any other new files are chowned, such as a plugin's, or all files on macOS.
 
-    The command can't become that user instead: it may have to read a backup of root, or pass /var/lib/private.
+    The command can't simply switch to that user: it may need to read root's backup, or traverse /var/lib/private.
     """
     if os.geteuid() != 0 or not data_dir.is_dir() or data_dir.stat().st_uid == 0:
         yield
@@ -46,7 +46,7 @@ def keeping_owner(data_dir: Path) -> Iterator[None]:
 
 
 def _entries_of_root(data_dir: Path) -> Iterator[_Entry]:
-    """Yield what belongs to root, without following links, which may lead out of the directory."""
+    """Yield root-owned entries. Don't follow symlinks or yield hard links, which may lead outside `data_dir`."""
     for _, folders, files, folder_fd in os.fwalk(data_dir.resolve()):
         for name in (*folders, *files):
             try:

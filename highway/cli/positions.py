@@ -1,4 +1,4 @@
-"""FROM: a position in a log, as the value of an option. `replay_requests` has the grammar."""
+"""The option types for log positions and times, as in --from. `replay_requests` defines their syntax."""
 
 from __future__ import annotations
 
@@ -23,26 +23,26 @@ TIME_FORMS = (
     "TIME is an age (90s, 15m, 2h, 7d), a day in UTC (2026-12-25), a time (2026-12-25T18:00:00Z), or @ and Unix "
     "milliseconds."
 )
-# As milliseconds, a day without dashes and Unix seconds are times early in 1970.
+# Matches @20261225 or Unix seconds after `@`. Read as milliseconds, both would mean early 1970.
 _NOT_MILLISECONDS = re.compile(r"@[1-9][0-9]{7,9}")
-_SIGNED_AGE = re.compile(r"(?:now)?-([0-9]+(?:[smhdwy]|mo))")  # as in InfluxDB and Grafana
+_SIGNED_AGE = re.compile(r"(?:now)?-([0-9]+(?:[smhdwy]|mo))")  # InfluxDB's and Grafana's `-2h` or `now-2h`
 
 
 def parse_position(text: str) -> From:
-    """Return the position that a value of POSITION means now."""
+    """Parse a position. An age such as `2h` is counted back from the current time."""
     from highway.broker.extensions.replay_requests import parse_from  # noqa: PLC0415  slow to import
 
     return parse_from(text.encode(), SystemClock().now_ms())
 
 
 def _checked(value: Any, *, is_time: bool) -> str:
-    """Return the text of a position in a form that may be a level of a topic filter. Raises BadParameter."""
+    """Validate a position, and return it without `+` so that it fits in a topic filter. Raises BadParameter."""
     try:
         position = parse_position(value)
     except MqttError as error:
         if age := _SIGNED_AGE.fullmatch(value):
             raise click.BadParameter(f"{value!r} is refused: an age has no sign; write {age[1]}") from error
-        if is_time and "an offset" in error.detail:  # the list of all forms; a more specific error stays
+        if is_time and "an offset" in error.detail:  # replace the generic syntax help, which mentions offsets
             raise click.BadParameter(f"{value!r} is refused: {TIME_FORMS}") from error
         raise click.BadParameter(error.detail) from error
     if _NOT_MILLISECONDS.fullmatch(value):
@@ -60,7 +60,7 @@ def _warn_of_empty_period(start_text: str, until_text: str) -> None:
 
 
 class _Position(click.types.StringParamType):
-    """Checks each position, and the period once both of its ends are given."""
+    """A click type that validates a position, and warns if --from and --until give an empty period."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -68,7 +68,7 @@ class _Position(click.types.StringParamType):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         try:
             text = _checked(value, is_time=self is TIME)
-        except ValueError as error:  # not UTF-8
+        except ValueError as error:  # the argument isn't valid UTF-8
             self.fail(str(error), param, ctx)
         if param is not None and ctx is not None:
             given = ctx.meta.setdefault(__name__, {})

@@ -19,7 +19,8 @@ from highway.mqtt.wire import MAX_REMAINING_LENGTH
 
 _JSON_WITHOUT_QUOTES = re.compile(r'\{[^":]+:[^"]*\}')  # a shell removes the quotes of {"temp":5}
 _CHUNK_BYTES = 65_536
-_MAX_BYTES = MAX_REMAINING_LENGTH - 5  # of topic and payload; the length of the topic, packet id and properties take 5
+# Maximum size of topic plus payload. The topic length, packet id and property length take the other 5 bytes.
+_MAX_BYTES = MAX_REMAINING_LENGTH - 5
 
 
 @click.command()
@@ -60,7 +61,7 @@ def pub(
         payload = os.fsencode(message or "")
     else:
         with click.open_file(str(file), "rb") as source:
-            # Not at once, because that allocates the whole limit for a small file, too.
+            # Read in 1 MiB chunks, because a single read of 256 MiB would allocate that much even for a small file.
             payload = b"".join(islice(iter(partial(source.read, 2**20), b""), 256))
         if len(payload) + len(topic.encode()) > _MAX_BYTES:
             raise click.UsageError(f"{file} is too long for one message: MQTT allows 256 MiB")

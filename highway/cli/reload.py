@@ -46,9 +46,9 @@ def reload(data_dir: Path, *, allow_trim: bool) -> None:
 
 @contextmanager
 def explaining_rights(data_dir: Path, file: Path | None = None) -> Iterator[None]:
-    """If an installed broker refuses its configuration, or `file`, raise the error of root's check instead.
+    """Add advice on file permissions if an installed broker rejects its configuration or `file`.
 
-    The broker can't look into a folder that is closed to it, so only root finds the commands that repair a file.
+    The broker can't inspect folders that it may not enter, so only root can work out the commands that fix them.
     """
     try:
         yield

@@ -65,7 +65,7 @@ def serve(
         log_handler.announce(f"warning: {warning}", logging.WARNING)
     log_handler.announce(_access_summary(settings))
     log_handler.announce(describe_unmatched(settings.file))
-    log_handler.flush()  # the broker writes its lines with another handler
+    log_handler.flush()  # finish these lines first, because the broker logs through its own handler
     with keeping_owner(settings.data_dir):
         return daemon.run(settings, source)
 
@@ -80,7 +80,8 @@ def _access_summary(settings: Settings) -> str:
     known = []
     if auth.password_files:
         users = {user for passwords in auth.password_files.values() for user in passwords.hashes}
-        stored = "" if auth.passwords is None else " and any stored users"  # the storage isn't open yet
+        # Stored users can't be counted, because the storage isn't open yet.
+        stored = "" if auth.passwords is None else " and any stored users"
         known.append(f"{counted(len(users), 'user')} with a password{stored}")
     if auth.plugins:
         known.append("clients that a plugin accepts")

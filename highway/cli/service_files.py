@@ -1,6 +1,6 @@
-"""Checks for root that the installed broker can read the files of its configuration, and says how to repair them.
+"""Checks that the installed service can read its configuration's files, and suggests commands to fix permissions.
 
-Root reads every file. Without this check, it would accept a configuration with which the service can't start.
+Root can read every file, so `sudo highway config check` would otherwise accept files that stop the service starting.
 """
 
 import os
@@ -19,11 +19,11 @@ from highway.config.yaml_loader import Document
 from highway.errors import ConfigError
 from highway.installed import Installed, installed_broker, installed_brokers, installed_with
 
-_MAX_LINKS = 40  # as in Linux
+_MAX_LINKS = 40  # Linux follows at most this many symbolic links in one path
 
 
 def load_for_service(source: Source) -> Settings:
-    """Load a configuration. Raises ConfigError, also if it is an installed broker's, which can't read all its files."""
+    """Load a configuration. Raises ConfigError if it is invalid, or its installed service can't read a file."""
     settings, document = load_document(source)
     broker = _broker_of(source)
     if broker is not None and (problems := _problems_of(broker, settings, document)):
@@ -32,7 +32,7 @@ def load_for_service(source: Source) -> Settings:
 
 
 def unreadable_files(broker: Installed, file: Path | None) -> list[str]:
-    """Return a problem for each file that a broker can't read, of its own configuration or of that in `file`.
+    """Return an error for each configured file that the service can't read. `file` overrides its configuration.
 
     If the configuration has other problems, the result is empty.
     """
@@ -52,9 +52,9 @@ def _problems_of(broker: Installed, settings: Settings, document: Document) -> l
         try:
             fault = _fault_of(file, rights)
         except OSError:
-            continue  # the file is optional and missing, or this root of a container can't act for other users
+            continue  # an optional file is missing, or root can't switch user ids, as in some containers
         if fault:
-            # `Document.add` would shorten a long text, and with it the command.
+            # Avoid `Document.add`, which would truncate a long message and break the suggested command.
             place = f"{document.mark_of(key)}: {render_path(key)}" if key else file
             problems.append(f"{place}: {fault}")
     return problems
@@ -88,7 +88,7 @@ def _fault_of(file: Path, rights: ServiceRights) -> str:
     needs = dict.fromkeys(_folders_to(file), os.X_OK)
     needs[real] = os.R_OK | os.X_OK if real.is_dir() else os.R_OK
     if any(path.is_relative_to(mounted) for path in (file, real) for mounted in rights.mounted):
-        return ""  # the service sees other folders above it than root does
+        return ""  # root can't check a bind mount, because the service reaches it through different folders
     start = f"the service can't read {file}"
     if hidden := next((folder for folder in rights.hidden if folder in needs), None):
         return f"{start}, because its unit hides {hidden}; {_advise_copy(file, real, rights)}"
@@ -100,11 +100,11 @@ def _fault_of(file: Path, rights: ServiceRights) -> str:
 
 
 def _folders_to(file: Path) -> Iterator[Path]:
-    """Yield every folder that the kernel searches to open an absolute path, also on the way of a link."""
+    """Yield every folder that the kernel traverses to open an absolute path, including through symlinks."""
     folder, names, links = Path("/"), list(file.parts), 0
     while names and links <= _MAX_LINKS:
         yield folder
-        path = folder / names.pop(0)  # the name "/" starts again at the top
+        path = folder / names.pop(0)  # a "/" part, as in an absolute link target, restarts at the root
         if path.is_symlink():
             names[:0] = path.readlink().parts
             links += 1
@@ -113,7 +113,7 @@ def _folders_to(file: Path) -> Iterator[Path]:
 
 
 def _repair(path: Path, mode: int, rights: ServiceRights) -> list[str]:
-    """Return the commands that give the service the rights in `mode`."""
+    """Return the shell commands that give the service the permissions in `mode` (os.R_OK, os.X_OK)."""
     found, name = path.stat(), shlex.quote(str(path))
     letters = ("r" if mode & os.R_OK else "") + ("x" if mode & os.X_OK else "")
     if found.st_uid == rights.uid:
@@ -123,7 +123,7 @@ def _repair(path: Path, mode: int, rights: ServiceRights) -> list[str]:
     has_group_access = found.st_gid not in (0, rights.gid) and group_mode & mode == mode
     is_of_other_service = group.startswith("highway") or not path.is_relative_to(installed_broker().file.parent)
     if has_group_access and is_of_other_service:
-        # Another group would lock that service out, as it would the members of ssl-cert.
+        # Join the file's group, such as ssl-cert. Changing the group would lock out the services that use it now.
         return [f"usermod --append --groups {shlex.quote(group)} {rights.user}", f"systemctl try-restart {rights.unit}"]
     return [f"chgrp {rights.group} {name}", f"chmod g+{letters} {name}"]
 
@@ -143,9 +143,9 @@ def _advise_copy(file: Path, real: Path, rights: ServiceRights) -> str:
 
 
 def _script(commands: list[str], rights: ServiceRights) -> str:
-    """Return commands as one line for the shell from which this command was called."""
+    """Join commands into one line to paste into a shell, with sudo if the operator used sudo."""
     if not rights.has_account:
-        # While the broker runs, its dynamic user would count as the user.
+        # Stop the service first: while it runs, useradd would see systemd's dynamic user as an existing account.
         commands = [f"systemctl stop {rights.unit}", f"useradd --system --user-group {rights.user}", *commands]
     # A restart comes last, when the service can read everything.
     ordered = sorted(dict.fromkeys(commands), key=lambda command: command.startswith("systemctl try-restart"))

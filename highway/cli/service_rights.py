@@ -1,6 +1,6 @@
-"""The rights with which systemd runs an installed broker: its user, its groups, and the folders that it can't see.
+"""Finds an installed broker's permissions under systemd: its user, its groups, and the folders hidden from it.
 
-They are read from the files of the unit, because `systemctl` needs a running systemd.
+The unit files are parsed directly, because `systemctl` needs a running systemd.
 """
 
 import grp
@@ -18,7 +18,7 @@ _UNIT_FOLDERS = ("etc", "run", "usr/local/lib", "usr/lib", "lib")
 _YES = ("1", "yes", "true", "on")
 _HOMES = ("home", "root", "run/user")
 _TEMPORARY = ("tmp", "var/tmp")
-# systemd gives one of these ids to a user that doesn't exist, for as long as its service runs.
+# The user ids that systemd assigns temporarily (DynamicUser=) to a service without an account.
 _DYNAMIC_IDS = range(61_184, 65_520)
 
 
@@ -33,16 +33,16 @@ class ServiceRights:
     gid: int = _DYNAMIC_IDS[-1]
     other_gids: tuple[int, ...] = ()
     hidden: tuple[Path, ...] = ()  # folders that the unit replaces with empty ones
-    mounted: tuple[Path, ...] = ()  # paths that the unit mounts from elsewhere, also in hidden folders
+    mounted: tuple[Path, ...] = ()  # the unit's bind mounts, which are visible even inside hidden folders
 
     @property
     def has_account(self) -> bool:
         return self.uid not in _DYNAMIC_IDS
 
     def allow(self, path: Path, mode: int) -> bool:
-        """Ask the kernel, which also knows access control lists, whether the service has the rights in `mode`.
+        """Return whether the service has the permissions in `mode`. The kernel decides, so POSIX ACLs apply.
 
-        The folders above `path` don't count. Needs root, and a process with one thread.
+        The parent folders of `path` aren't checked. The caller must be root, in a single-threaded process.
         """
         fd = os.open(path, getattr(os, "O_PATH", os.O_RDONLY))
         try:
@@ -53,7 +53,7 @@ class ServiceRights:
 
     @contextmanager
     def _as_real_user(self) -> Iterator[None]:
-        """Change the ids that access(2) goes by. The effective user stays root, and can change them back."""
+        """Switch the real ids, which access(2) checks, to the service's. The effective user stays root."""
         uid, gid, groups = os.getuid(), os.getgid(), os.getgroups()
         os.setgroups(self.other_gids)
         try:
@@ -67,11 +67,12 @@ class ServiceRights:
 
 
 def rights_of(broker: Installed) -> ServiceRights | None:
-    """Return the rights of a broker's service; None if it runs as root, or if the machine has no such service."""
+    """Return the permissions of a broker's service; None if it runs as root or doesn't exist."""
     unit = _read_unit(broker)
     user = _last(unit, "User") or _owner_of(broker.data_dir)
     account = _account_of(user)
-    is_only_a_file = account is None and not broker.exists()  # such as a draft beside highway.yaml
+    # A configuration file with no account and no data, such as a draft beside highway.yaml, isn't a service.
+    is_only_a_file = account is None and not broker.exists()
     if not user or is_only_a_file or (account is not None and account.pw_uid == 0):
         return None
     hidden = _hidden_folders(unit)
@@ -95,7 +96,7 @@ def group_name(gid: int) -> str:
 
 
 def _read_unit(broker: Installed) -> dict[str, list[str]]:
-    """Return the words that the unit of a broker and its drop-ins give to each key."""
+    """Parse a broker's systemd unit and drop-ins into {key: list of space-separated values}."""
     folders = [install_root() / folder / "systemd/system" for folder in _UNIT_FOLDERS]
     names = [broker.unit, "highway@.service"] if broker.instance else [broker.unit]
     units = [folder / name for name in names for folder in folders if (folder / name).is_file()]
@@ -134,7 +135,7 @@ def _mount_point(bind: str) -> Path:
 
 
 def _owner_of(data_dir: Path) -> str:
-    """Return the user of a broker without a unit, as in a container; "" if it is unknown."""
+    """Return the owner of `data_dir`, or "". It is taken as the broker's user without a unit, as in a container."""
     with suppress(OSError, KeyError):
         return data_dir.owner()
     return ""

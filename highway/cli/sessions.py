@@ -101,7 +101,7 @@ def _facts(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
     oldest = f", the oldest in {_where(found['oldest_unacked'])}" if found["inflight"] else ""
     yield "unacked", f"{number(found['inflight'])}{oldest}"
     yield "window full", _window(found)
-    if stuck := found.get("stuck"):  # a broker of an earlier release reports neither
+    if stuck := found.get("stuck"):  # older brokers report neither `stuck` nor `waiting`
         yield "stuck", f"{stuck['connections']} connections in a row ended without acknowledging {stuck['text']}"
         if largest := stuck.get("largest"):
             yield "largest", largest["text"]
@@ -136,7 +136,7 @@ def _end(offline: dict[str, Any]) -> str:
 
 
 def _window(session: dict[str, Any]) -> str:
-    """Say how long the client could not get messages because it had too many to acknowledge."""
+    """Describe how long the client's in-flight window has been full, and which limit applies."""
     since, limit = session["window_full_since_ms"], session["max_inflight"]
     if since is None:
         return "no"
@@ -236,5 +236,5 @@ def drop(client: str, data_dir: Path) -> None:
 
 
 def _bound(row: dict[str, Any]) -> str:
-    """Return the mark of a lag that is an upper bound."""
+    """Return the prefix "<=" if the row's lag is only an upper bound, or ""."""
     return "<=" if row.get("lag_is_upper_bound", row["lag"]) else ""

@@ -23,7 +23,7 @@ def sink() -> None:
     """
 
 
-# Sinks are operated like bridges. The copies get their own help.
+# Sinks reuse the bridge commands. Each command is copied so that it can have its own help text.
 for _verb in ("list", "show", "retry", "seek", "pause", "resume"):
     sink.add_command(copy.copy(bridge.commands[_verb]))
 sink.commands["list"].help = "List every sink: state, lag, rate, and the time until it has caught up."
@@ -65,7 +65,7 @@ def test(name: str, config_file: Path | None) -> int:
 
 
 def _show(trial: dict[str, Any]) -> int:
-    """Print the trial of an `unpack` sink, and return the exit code."""
+    """Print the test result of an `unpack` sink, and return the exit code."""
     readings, reason = trial["readings"], trial["reason"]
     remark(f"the newest message is on {trial['topic']!r}, at offset {trial['offset']} of the log {trial['log']}")
     if reason and not readings:

@@ -32,7 +32,7 @@ def status(data_dir: Path) -> None:
         ("retained", f"{number(found['retained'])}, including $SYS"),
         ("at risk", f"{size(found['unsynced_bytes'])} not synced, {size(found['backlog_bytes'])} not written yet"),
         ("configuration", _configuration(found["configuration"])),
-        # The running broker may be of an earlier release.
+        # Older brokers don't report `speedups` or `history`.
         *([("C module", speedups.describe(found["speedups"]["reason"]))] if "speedups" in found else []),
         *(("history", _history(history)) for history in found.get("history", ())),
         *(("attention", item["text"]) for item in found["attention"]),
@@ -51,7 +51,8 @@ def _configuration(found: dict[str, Any]) -> str:
 
 def _history(found: dict[str, Any]) -> str:
     text = f"log {found['log']}: {size(found['bytes'])}"
-    if found["lag_records"]:  # they wait for up to a day by design; a history that is late has a finding
+    # Lag is normal: messages wait up to a day for their block. A late history is reported under "attention".
+    if found["lag_records"]:
         text += f", {counted(found['lag_records'], 'message')} collected for the next block"
     return f"{text}, {number(found['lost'])} LOST" if found["lost"] else text
 
@@ -85,6 +86,6 @@ def _row(log: dict[str, Any]) -> dict[str, str]:
         "RATE": f"{log['rate']:,.0f}/s",
         "OLDEST": age(log["oldest_ms"]),
         "NEWEST": age(log["newest_ms"]),
-        "RETENTION": log.get("retention", "-"),  # the running broker may be of an earlier release
+        "RETENTION": log.get("retention", "-"),  # older brokers don't report `retention`
         "HISTORY": "-" if log.get("history_bytes") is None else size(log["history_bytes"]),
     }

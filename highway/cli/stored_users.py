@@ -14,7 +14,7 @@ from highway.config.passwords import MAX_STORED_NAMES
 from highway.errors import HighwayError
 from highway.log_lines import counted, rfc3339
 
-# Even long names fit into the body of a request.
+# Users per request. Half the API's maximum keeps the body within its size limit even with long names.
 _AT_ONCE = MAX_STORED_NAMES // 2
 
 
@@ -24,7 +24,7 @@ def stored_users(data_dir: Path) -> dict[str, Row]:
 
 
 def give_secrets(data_dir: Path, new: Sequence[str], existing: Sequence[str], until: str | None) -> None:
-    """Make the `new` users, rotate the `existing` ones, and print their secrets as CSV as soon as they are stored."""
+    """Create `new` users, rotate the `existing` users' secrets, and print the secrets as CSV once stored."""
     heading, answers = [("user", "secret")], []
     for users in _change(data_dir, new, existing, until):
         rows = [(user["name"], user["secret"]) for user in users]
@@ -39,11 +39,11 @@ def give_secrets(data_dir: Path, new: Sequence[str], existing: Sequence[str], un
 
 
 def set_secrets(data_dir: Path, secrets: Mapping[str, str], until: str | None) -> list[str]:
-    """Give users these secrets, by name. Make those that don't exist, and return their names."""
+    """Set each named user's secret. Create the users that don't exist, and return their names."""
     known = stored_users(data_dir)
     new = [{"name": name, "secret": secret} for name, secret in secrets.items() if name not in known]
     existing = [{"name": name, "secret": secret} for name, secret in secrets.items() if name in known]
-    # This takes several requests, and none may change anything if a later one would be refused.
+    # The change takes several requests. Try them all as a dry run first, so that a refusal leaves nothing half done.
     list(_change(data_dir, new, existing, until, dry_run="true"))
     answers = [user for users in _change(data_dir, new, existing, until) for user in users]
     _report(len(new), f"{counted(len(existing), 'secret')} set" if existing else "", answers, until)
@@ -53,7 +53,7 @@ def set_secrets(data_dir: Path, secrets: Mapping[str, str], until: str | None) -
 def _change(
     data_dir: Path, new: Sequence[object], existing: Sequence[object], until: str | None, dry_run: str | None = None
 ) -> Iterator[list[Row]]:
-    """Send the requests that make and rotate users, and yield each answer."""
+    """Send the requests that create users and rotate secrets, and yield each response."""
     # The rotation comes first, so that a wrong `until` changes nothing.
     for part in _parts(existing):
         yield ask(data_dir, "POST", "users/rotate", body=part, old_until=until, dry_run=dry_run)
@@ -65,7 +65,7 @@ def _report(made: int, rotation: str, answers: Sequence[Row], until: str | None)
     """Say what has changed, and until when the old secrets work."""
     if made:
         say(f"{counted(made, 'user')} stored", err=True)
-    # A broker that hasn't been restarted since an upgrade from 0.4.0 doesn't name the deadlines.
+    # `earlier_than_asked` is missing if the running broker is still version 0.4.0.
     earlier = {user["name"]: user["old_until_ms"] for user in answers if user.get("earlier_than_asked")}
     if rotation:
         end = "" if until is None or earlier else f", or until {until}"
@@ -78,7 +78,7 @@ def _report(made: int, rotation: str, answers: Sequence[Row], until: str | None)
 
 
 def warn_of_ended_secrets(users: Iterable[Row]) -> None:
-    """Name the users that had missed their deadline before a rotation, which doesn't let their devices in again."""
+    """Warn of users whose old secret had already expired, because a new rotation doesn't make it valid again."""
     now_ms = time.time() * 1000
     deadlines = {user["name"]: user["old_until_ms"] for user in users if user["old_until_ms"] is not None}
     if late := [name for name, until_ms in deadlines.items() if until_ms <= now_ms]:
@@ -101,7 +101,7 @@ def _parts(users: Sequence[object]) -> Iterator[Sequence[object]]:
 
 
 def list_stored(data_dir: Path) -> None:
-    """Print the stored users. As in the list of a file, `user` has the name."""
+    """Print the stored users. The JSON key `user` repeats the name, to match the output for a password file."""
     print_objects([{"user": user["name"], **user} for user in ask(data_dir, "GET", "users")], _row, "no stored users")
 
 

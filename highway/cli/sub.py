@@ -22,7 +22,7 @@ class _TwoMeaningsOfC(click.Command):
     """`-c FILE` names the configuration, as in all commands. `-c` alone keeps the session, as in mosquitto_sub."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        # The command has no arguments, so a word after -c can't be anything else.
+        # `sub` takes no positional arguments, so a non-option word after -c must be a configuration file.
         words = [
             "--config" if word == "-c" and not following.startswith("-") else word
             for word, following in pairwise([*args, "-"])

@@ -22,7 +22,7 @@ from highway.log_lines import rfc3339
 
 # Delay before the next request when the log had no new records.
 INTERVAL_S = 0.2
-# Maximum number of records per request. Several logs share it, down to the minimum.
+# Maximum records per request. When following several logs, each gets a share, but at least _MIN_RECORDS.
 MAX_RECORDS = 1000
 _MIN_RECORDS = 10
 
@@ -63,7 +63,7 @@ def tail(data_dir: Path, log: str, lines: int, start: str | None, topic: str | N
 
 
 def _known_logs(data_dir: Path, name: str) -> list[str]:
-    """Return the names of all logs, or only `name` if that is one: a broker may have thousands."""
+    """Return [name] if that log exists. Only otherwise fetch all log names, of which there may be thousands."""
     try:
         return [ask(data_dir, "GET", f"logs/{in_path(name)}")["log"]]
     except CommandError as error:
@@ -73,7 +73,7 @@ def _known_logs(data_dir: Path, name: str) -> list[str]:
 
 
 class _Follower:
-    """Reads one log, or without `log` all logs of a topic filter, also those that are created later."""
+    """Follows one log or, if `log` is None, all logs of a topic filter, including logs created later."""
 
     def __init__(self, data_dir: Path, log: str | None, topic_filter: str | None, page: int) -> None:
         """`page` is the maximum number of records per request."""
@@ -99,7 +99,7 @@ class _Follower:
         ends = self.ends()
         stored = self._merged(dict.fromkeys(ends, start), ends)
         if start.startswith("-") and len(ends) > 1:
-            stored = deque(stored, maxlen=int(start[1:]))  # each log has given its last n
+            stored = deque(stored, maxlen=int(start[1:]))  # each log returned its last n; keep the last n overall
         yield from stored
         asking_s = 0.0
         while True:
@@ -111,7 +111,7 @@ class _Follower:
             yield from self._merged(starts, ends)
 
     def _merged(self, starts: dict[str, str], ends: dict[str, str]) -> Iterable[Row]:
-        """Return the records of all logs in the order of their times. A log without a start is new."""
+        """Merge the logs' records by timestamp. A log missing from `starts` is new, and is read from its beginning."""
         page = min(self._page, max(_MIN_RECORDS, MAX_RECORDS // max(1, len(ends))))
         logs = [self._read(log, starts.get(log, "earliest"), end, page) for log, end in ends.items()]
         return heapq.merge(*logs, key=itemgetter("timestamp"))
@@ -125,7 +125,7 @@ class _Follower:
 
 
 def _pause(asking_s: float) -> None:
-    """Wait for new records; longer if the broker needs long to list the logs, so that this doesn't keep it busy."""
+    """Sleep between polls. If the last poll was slow (`asking_s`), sleep longer to limit the broker's load."""
     time.sleep(max(INTERVAL_S, 4 * asking_s))
 
 

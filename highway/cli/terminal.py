@@ -1,4 +1,4 @@
-"""Keep the text of users from acting on a terminal: a topic or payload must not clear the screen or forge a line.
+"""Escape untrusted text for terminals, so that a topic or payload can't clear the screen or forge a line.
 
 Lines for people are always escaped. Data, such as payloads and CSV, is escaped only on a terminal, so that pipes and
 files get its exact bytes.
@@ -12,25 +12,25 @@ from highway.log_lines import printable
 
 
 def say(line: str, *, err: bool = False) -> None:
-    """Print one line for people, to standard error with `err`."""
-    click.echo(printable(line), err=err)  # noqa: TID251  this is the one way to it
+    """Print one line with control characters escaped, to standard error if `err` is set."""
+    click.echo(printable(line), err=err)  # noqa: TID251  the only permitted call of click.echo
 
 
 def say_lines(text: str, *, err: bool = False) -> None:
-    """Print text for people that has line breaks of its own."""
+    """Print multi-line text, escaping control characters but keeping the line breaks."""
     for line in text.split("\n"):
         say(line, err=err)
 
 
 def print_data(data: bytes | str, *, end: bytes = b"\n") -> None:
-    """Write data to standard output at once."""
+    """Write data to standard output and flush it. Control characters are escaped only on a terminal."""
     sys.stdout.flush()
     sys.stdout.buffer.write(shown_data(data.encode() if isinstance(data, str) else data) + end)
     sys.stdout.buffer.flush()
 
 
 def shown_data(data: bytes) -> bytes:
-    """Return data as standard output should get it. Its line breaks and tabs stay."""
+    """Escape control characters other than line breaks and tabs, but only if standard output is a terminal."""
     if not sys.stdout.isatty():
         return data
     lines = data.decode(errors="backslashreplace").replace("\r\n", "\n").split("\n")
@@ -38,7 +38,7 @@ def shown_data(data: bytes) -> bytes:
 
 
 def shown_lines(lines: list[bytes]) -> bytes:
-    """Return records as standard output should get them, each with a line break. On a terminal, each is one line."""
+    """End each record with a newline. On a terminal, escape control characters so that each stays on one line."""
     if sys.stdout.isatty():
         lines = [printable(line.decode(errors="backslashreplace")).encode() for line in lines]
     return b"\n".join([*lines, b""])

@@ -1,4 +1,4 @@
-"""Tell the operator that a valid topic filter matches no topic. Mostly it is misspelt."""
+"""Warn that a valid topic filter matches no topic, which usually means that it is misspelt."""
 
 import re
 from contextlib import suppress
@@ -12,13 +12,13 @@ from highway.errors import HighwayError
 from highway.mqtt.topics import matches
 from highway.typos import nearest
 
-_MAX_ROWS = 200  # a filter that resembles more topics than this gets no remark
+_MAX_ROWS = 200  # maximum devices to fetch; if a search finds more, a filter can't be declared unknown
 _LIKENESS = 0.8
 
 
 def explain_empty_result(data_dir: Path, topic_filter: str, start: str, until: str | None) -> None:
     """Print a remark if --topic is the likely reason why a command has found nothing."""
-    if start != "earliest" or until not in (None, "latest"):  # an empty period is normal
+    if start != "earliest" or until not in (None, "latest"):  # a limited period may be empty even for a correct topic
         remark_if_unknown(data_dir, topic_filter)
     elif _is_in_history(data_dir, topic_filter):
         remark(f"highway: the readings of {topic_filter!r} are in a history, which `highway query` reads")
@@ -28,7 +28,7 @@ def explain_empty_result(data_dir: Path, topic_filter: str, start: str, until: s
 
 
 def remark_if_unknown(data_dir: Path, topic_filter: str) -> None:
-    """Print a remark if no known topic matches. This is no error, because the sensor may publish later."""
+    """Print a note if no known topic matches. This isn't an error, because the sensor may publish later."""
     fixed_part = max(re.split(r"[+#]", topic_filter), key=len).strip("/")
     if fixed_part and not topic_filter.startswith("$"):  # the device list has no `$` topics
         with suppress(CommandError):  # the broker needn't be running
@@ -57,12 +57,12 @@ def _is_in_history(data_dir: Path, topic_filter: str) -> bool:
 
 
 def below_advice(topic_filter: str) -> str:
-    """Return the advice for a filter that may have been meant as a folder."""
+    """Return the advice to append `/#`, for a filter that may have been meant to include its subtopics."""
     return f"for all topics below it, write {topic_filter.removesuffix('/') + '/#'!r}"
 
 
 def _known_topics(data_dir: Path, search: str | None) -> tuple[list[str], bool]:
-    """Return the topics of the devices that contain a text, and whether these are all."""
+    """Return the topics that a device list search finds, and whether that result is complete."""
     page = ask(data_dir, "GET", "devices", search=search, limit=str(_MAX_ROWS))
     return [row["topic"] for row in page["devices"] if row["topic"]], page["complete"] and page["total"] <= _MAX_ROWS
 

@@ -1,4 +1,4 @@
-"""Add to click's errors about commands, options and arguments what was probably meant."""
+"""Add "did you mean" advice to click's errors about commands, options and arguments."""
 
 from collections.abc import Sequence
 
@@ -7,13 +7,13 @@ import click
 from highway.cli.help_texts import commands_with_verb, examples_of
 from highway.typos import character_mistake, nearest
 
-_LIKENESS = 0.72  # of short words; with less, `--topic` would suggest `--open`
+_LIKENESS = 0.72  # minimum spelling similarity for a suggestion; any lower, and `--topic` would suggest `--open`
 _MAX_EXAMPLES = 4
 _LOST_WORD = "If you typed a bare #, the shell took it for a comment; write '#' in quotes."
 _NOT_AN_ARGUMENT = "A password is never an argument: the command reads it from the terminal or standard input."
 _EDITING_VERBS = ("add", "create", "new", "set", "edit", "rm", "remove", "delete")
 _CONFIGURED_NOUNS = ("acl", "alarms", "bridge", "config", "retention", "sink")
-# Commands of other programs, for which the most similar of ours does something else.
+# Advice for commands known from other programs, where suggesting the most similar Highway command would mislead.
 _FOREIGN_COMMANDS = {
     "logs": "`highway tail` follows messages, and `highway log` lists the logs that store them. The broker's own lines "
     "go to standard error; for the service, see `journalctl -u highway -f`.",
@@ -58,7 +58,7 @@ def _command_advice(words: list[str], known: list[str], context: click.Context) 
         return f"Did you mean {meant!r}?" + ("" if context.parent is None else f" {choices}")
     if word in _EDITING_VERBS and context.command.name in _CONFIGURED_NOUNS:
         return f"To change settings, edit the configuration file and run `highway reload`. {choices}"
-    # In `history erase`, only the noun is wrong.
+    # Look for the verb in other groups: `highway history erase` should suggest `highway log erase`.
     elsewhere = next(filter(None, (commands_with_verb(one) for one in words if one.isalpha())), None)
     if elsewhere and (context.parent is None or elsewhere == [f"highway {word}"]):
         return f"Did you mean {' or '.join(map(repr, elsewhere))}?"
@@ -67,7 +67,7 @@ def _command_advice(words: list[str], known: list[str], context: click.Context) 
 
 
 def with_advice(error: click.ClickException, words: Sequence[str]) -> click.ClickException:
-    """Return the error to show for the command line `words`. Errors that a command has worded itself stay."""
+    """Add advice to one of click's own errors for the command line `words`. Other errors are returned unchanged."""
     if isinstance(error, click.BadOptionUsage) and error.option_name in ("-t", "--topic", "--forget"):
         return click.UsageError(f"{error.message} {_LOST_WORD}", error.ctx)
     context = error.ctx if isinstance(error, click.UsageError) else None
@@ -94,7 +94,7 @@ def _long_options(context: click.Context) -> list[str]:
 
 
 def _wrong_dashes(words: Sequence[str], context: click.Context) -> str:
-    """Explain a long option with one hyphen, or with the dash that a word processor makes of two."""
+    """Explain a long option typed with one hyphen, or with a typographic dash in place of `--`."""
     known = _long_options(context)
     for word in words:
         typed = word.partition("=")[0]

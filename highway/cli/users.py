@@ -77,7 +77,7 @@ def users() -> None:
 def _place_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that say where the users are.
 
-    `command` gets `stored`, and as `path` the data directory if that is set, or else the password file.
+    `command` gets the flag `stored`, and `path`: the data directory with --stored, and otherwise the password file.
     """
 
     @config_option()
@@ -136,7 +136,7 @@ def _write(path: Path, name: str, password: bytes, done: str) -> None:
 
 
 def _say_changed(done: str, path: Path, *, is_new: bool = False) -> None:
-    """Say what was `done` to a password file. Its whole path shows if the command ran in the wrong folder."""
+    """Report a change to a password file. The absolute path reveals a command that ran in the wrong folder."""
     if is_new:
         advice = "a broker reads it only if its `password_file` names this file"
         say(f"{done} the new file {path.absolute()}; {advice}", err=True)
@@ -224,7 +224,7 @@ def _generate_in_file(path: Path, given: NameList, *, replace: bool) -> None:
             table.writerows((name, secret) for name, (secret, _) in generated.items())
             sys.stdout.flush()
         except (OSError, UnicodeError) as error:
-            # The new secrets were not printed, and the next reload would lock the devices out.
+            # Roll back: the operator didn't get the new secrets, so the next reload would lock the devices out.
             change_users(path, {name: known.get(name) for name in generated})
             raise HighwayError(f"can't print the secrets, so no user was changed: {error}") from error
     count = counted(len(generated), "user")
@@ -234,7 +234,11 @@ def _generate_in_file(path: Path, given: NameList, *, replace: bool) -> None:
 
 
 def _names_to_use(given: NameList, known: Container[str], owner: str, *, replace: bool) -> list[str]:
-    """Return the names, given the `known` users of `owner`. Raises CommandError if they aren't what the operator means."""
+    """Return the names that get new secrets, without a leading column heading.
+
+    Raises CommandError if a user exists and `replace` isn't set, or if `replace` is set and the list seems to have a
+    title line. `owner` names the password file or broker in errors.
+    """
     existing = [name for _, name in given.names if name in known]
     if existing and not replace:
         more = f" and {len(existing) - 1:,} more of these" if len(existing) > 1 else ""
@@ -257,7 +261,7 @@ def _names_to_use(given: NameList, known: Container[str], owner: str, *, replace
 
 
 def _warn_of_new_users(names: list[str]) -> None:
-    """An old list may have users that were removed since."""
+    """Warn that these users were created, because an outdated list may bring back users that were removed."""
     if names:
         what = f"added {counted(len(names), 'user')} that didn't exist: {listed(names)}"
         say(f"warning: {what}; this brings back any that was removed, so remove it again", err=True)
@@ -268,7 +272,8 @@ def _say_no_password_is_read() -> None:
 
 
 def _names_in(arguments: tuple[str, ...]) -> NameList:
-    return NameList([("NAME", name) for name in arguments], heading="user")  # so none is taken for a title
+    # Setting the heading turns off the guess that the first name might be a title.
+    return NameList([("NAME", name) for name in arguments], heading="user")
 
 
 def _read_input() -> str:
@@ -294,10 +299,11 @@ def _check_new_names(given: list[tuple[str, str]], fault_of: Callable[[str], str
         fault = fault_of(name)
         if name in seen:
             fault = "this name is given twice"
-        elif _OWN_HEADINGS.fullmatch(name):  # the names that follow have secrets in them
+        elif _OWN_HEADINGS.fullmatch(name):  # an unsplit header means that the following "names" contain secrets
             fault = "these are the headings of a table; pass it on standard input, with commas between its columns"
         elif name.startswith(("=", "+", "-", "@")):
-            # Escaping the name in the output would give the device a wrong name.
+            # Refuse the name rather than escape it in the CSV output, where it would no longer match the real user
+            # name.
             fault = "a spreadsheet would read this name as a formula; begin it with a letter or a digit"
         if fault:
             raise CommandError(f"{place}: {name[:80]!r}: {fault}", Exit.USAGE)
@@ -326,11 +332,11 @@ def set_(path: Path, until: str | None, *, stored: bool) -> None:
     kept = read_secrets(_read_input(), "standard input")
     if not kept:
         raise CommandError("no secrets: pass the output of `highway users generate` on standard input", Exit.USAGE)
-    # The secrets come first: an error about a name quotes it, and the columns may be swapped.
+    # Check the secrets first. If the columns are swapped, an error that quotes a name would reveal a secret.
     for place, _, secret in kept:
         if fault := secret_fault(secret):
             raise CommandError(f"{place}: {fault}", Exit.USAGE)
-    # The names aren't printed as a table, so those that only the HTTP API takes are right too.
+    # This command prints no CSV, so it accepts formula-like names that `generate` refuses but the HTTP API allows.
     secrets: dict[str, str] = {}
     for place, name, secret in kept:
         if fault := "this name is given twice; keep its newest secret" if name in secrets else stored_name_fault(name):

@@ -30,7 +30,7 @@ from highway.storage import Columns, Engine, Log, RecordBatch
 
 T = TypeVar("T")
 
-_WIDENING = 8  # of the range in which the last n records are searched
+_WIDENING = 8  # each step of the backward search for the last n records covers this many times more offsets
 
 
 @contextmanager
@@ -107,11 +107,12 @@ class _ClusterLog:
     def _batches(
         self, offsets: range, topics: frozenset[bytes], faults: Faults | None = None
     ) -> Iterator[tuple[RecordBatch, range]]:
-        """Yield the batches with some offsets, each with those of the offsets that no batch before it had."""
+        """Yield (batch, offsets not yet read) for `offsets`. A batch may also have records outside that range."""
         unread = range(max(offsets.start, self.extent.start), offsets.stop)
         while unread:
             batch = _wait_for(batch_at(self._log, unread.start, topics), self._loop)
-            # Without a history, a reading expires with its message, and so isn't missing.
+            # Report concurrent deletion only if there is a history. Otherwise, readings simply expire with their
+            # messages.
             if faults is not None and self._has_history and self._log.log_start_offset > unread.start:
                 what = f"retention deleted messages from offset {unread.start} on during the query; run it again"
                 faults[self.name, unread.start] = f"log {self.name}: {what}"

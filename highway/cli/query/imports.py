@@ -14,7 +14,7 @@ from highway.readings.selection import Period, Selection
 
 
 class QueriedImports:
-    """The imports on some topics. The methods take the first offset to read in the history log, and a period."""
+    """The imported readings of the selected topics. In the methods, `start` is an offset in the history log."""
 
     def __init__(self, history: QueriedLog, description: Description, topic_filter: str | None, faults: Faults) -> None:
         self._history = history
@@ -24,13 +24,13 @@ class QueriedImports:
         self._imports = cache(self._find_imports)
 
     def parts(self, start: int, period: Period) -> Iterator[BlockPart]:
-        """Yield the readings that count."""
+        """Yield the imported readings in `period`, except those that were replaced or removed."""
         log = message_log_of(self._history.name)
         for topic, payload, run in self._runs(start, period):
             yield BlockPart(log, self._description, topic, run, file_id_of(payload))
 
     def census(self, start: int, period: Period) -> Iterator[Any]:
-        """Yield parsed readings that together have every field."""
+        """Yield enough parsed readings to include every field, for discovering the table's columns."""
         shapes: set[int | None] = set()
         for _, payload, run in self._runs(start, period):
             shape = shape_of(block_in(payload), period.overlaps)
@@ -40,7 +40,7 @@ class QueriedImports:
                 yield from run.contents()
 
     def _runs(self, start: int, period: Period) -> Iterator[tuple[bytes, bytes, Run]]:
-        """Yield each run with the topic and the payload of its record."""
+        """Yield (topic, record payload, readings) for each run of imported readings in `period`."""
         imports = self._imports(start, period)
         for offset, topic, payload in self._records(self._topic_filter, imports.offsets):
             try:

@@ -1,4 +1,4 @@
-"""What a query needs of a log, and that for a data directory. `cluster` has it for a cluster."""
+"""The log interface that queries use, and its implementation for a data directory. For a cluster, see `cluster.py`."""
 
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -17,7 +17,7 @@ from highway.storage.checking.stored_records import iterate_records, offset_at, 
 from highway.storage.log.reader import Lost
 from highway.storage.recovery.log_recovery import RecoveredLog
 
-Faults: TypeAlias = dict[tuple[str, int], str]  # what couldn't be read, once for each log and offset
+Faults: TypeAlias = dict[tuple[str, int], str]  # read error messages, keyed by (log, offset) to avoid repeats
 
 
 class QueriedLog(Protocol):
@@ -26,7 +26,7 @@ class QueriedLog(Protocol):
     name: str
     extent: Extent
     end: int
-    wall_ms: Callable[[int], int]  # returns the time of the wall clock for a commit time
+    wall_ms: Callable[[int], int]  # converts a commit time to wall-clock time
 
     def offset_at(self, time_ms: int) -> int:
         """Return the offset of the first record that was stored at a Unix time or later."""
@@ -35,10 +35,10 @@ class QueriedLog(Protocol):
         """Return where the last `count` matching records below `until` begin. Without a filter, `until` is `end`."""
 
     def select(self, selection: Selection, faults: Faults) -> Iterator[Columns]:
-        """Yield the selected readings, a batch at a time. Add to `faults` what is missing."""
+        """Yield the selected readings, a batch at a time. Record unreadable ranges in `faults`."""
 
     def last_mark(self, faults: Faults) -> Mark | None:
-        """Return the last mark of a history log."""
+        """Return a history log's last mark, which records how far its message log has been copied."""
 
 
 def offsets_between(log: QueriedLog, start: From, until: From, topic_filter: str | None) -> range:
@@ -66,7 +66,7 @@ class QueriedLogs(NamedTuple):
     """All logs of a broker or a cluster."""
 
     logs: Mapping[str, QueriedLog]
-    descriptions: Mapping[str, Description]  # by entry
+    descriptions: Mapping[str, Description]  # payload descriptions, keyed by the topic entry's log name
 
 
 class DirectoryLog:

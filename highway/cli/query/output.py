@@ -68,7 +68,7 @@ def _save_parquet(result: Result, partial: Path, path: Path) -> None:
 
 
 def _plain(value: Any) -> Any:
-    """Return a value of DuckDB as one that JSON has."""
+    """Convert a DuckDB value to a JSON-compatible value."""
     match value:
         case None | str() | int():
             return value
@@ -88,7 +88,7 @@ def _plain(value: Any) -> Any:
 
 
 def _distinct(names: list[str]) -> list[str]:
-    """Return the names of columns as keys: a statement can give two columns the same name."""
+    """Make duplicate column names unique by appending underscores."""
     keys: list[str] = []
     for name in names:
         key = name

@@ -32,18 +32,18 @@ from highway.storage.gaps import join_ranges
 
 Sample: TypeAlias = Iterator[tuple[Description, Any]]  # parsed payloads
 
-# The columns are found in so many readings of all logs together, at the start and at the end of the range.
+# Columns are discovered from this many readings at each end of the range, shared among all logs.
 _SAMPLE_READINGS = 2000
-_MIN_SAMPLE_READINGS = 10  # of a log
-_SAMPLE_SHAPES = 200  # blocks with other keys that add to the sample when it is full
-_CENSUS_SHAPES = 100_000  # that are remembered
-_LOOK_BACK = (1, 16, 256)  # for the last records on some topics: offsets to search for each wanted record
+_MIN_SAMPLE_READINGS = 10  # minimum sample size per log
+_SAMPLE_SHAPES = 200  # a full sample still takes blocks with new field sets, up to this many distinct sets
+_CENSUS_SHAPES = 100_000  # maximum number of distinct block shapes to remember during column discovery
+_LOOK_BACK = (1, 16, 256)  # to find the last n matching records, search the last n, 16 n, then 256 n offsets
 
 
 class Request(NamedTuple):
     """The options that select readings."""
 
-    names: tuple[str, ...]  # of logs; none for all
+    names: tuple[str, ...]  # the logs to read; empty for all logs
     topic: str | None
     start: From
     until: From
@@ -68,7 +68,7 @@ class _Log:
         start, until = searched(request.start, request.until, self.description.time_field)
         self._offsets = offsets_between(log, start, until, request.topic)
         self._coverage, self._first_block = Coverage(), 0
-        # The offsets of the spans that have no reading of the period: in the log of messages, and in the history log.
+        # Offset ranges to skip because they have no reading in the period: in the message log, and in the history log.
         self._other_messages: list[tuple[int, int]] = []
         self._other_blocks: list[tuple[int, int]] = []
         self._imports: QueriedImports | None = None
@@ -77,15 +77,19 @@ class _Log:
         )
         if history is not None and self._uses_history:
             self._coverage = coverage_of(history.last_mark(faults), log.extent, history.extent, entry, log.wall_ms)
-            # A block is stored after its messages, so an earlier one has no readings of the period.
+            # Blocks are written after their messages, so blocks written before `start` can be skipped.
             self._first_block = offsets_between(history, start, From(FromKind.LATEST), None).start
             self._imports = QueriedImports(history, self.description, self._topic, faults)
-            # One topic has about as many blocks as there are marks, so for it the marks would save nothing.
+            # For a single topic, reading the marks to skip blocks would cost as much as reading the blocks.
             if self._period != Period() and has_wildcard((self._topic or "#").encode()):
                 self._find_other_spans(history)
 
     def _find_other_spans(self, history: QueriedLog) -> None:
-        """Any later span may have backfill for the period, but its mark tells. A span with a damaged mark is read."""
+        """Use the time ranges in the history's marks to find the offsets that have no reading in the period.
+
+        Every mark must be checked, because any later span may contain backfill. A span with a damaged mark isn't
+        skipped.
+        """
         selection = Selection(MARK_TOPIC, self._wanted_blocks(self._coverage), Period(), UNDESCRIBED, history.wall_ms)
         messages, blocks = [], []
         for records in history.select(selection, {}):
@@ -108,7 +112,7 @@ class _Log:
 
     @property
     def damaged_blocks(self) -> int:
-        """The number of blocks that a broker or a repair has found damaged, and that may have had selected readings."""
+        """The number of history blocks that are recorded as damaged and may have contained selected readings."""
         if self._history is None:
             return 0
         offsets = range(self._first_block, self._history.end)
@@ -120,7 +124,7 @@ class _Log:
     # All readings.
 
     def read(self, *, prefers_messages: bool) -> Iterator[Part | BlockPart]:
-        """Yield each reading once."""
+        """Yield each selected reading once, even if both a message and a history block contain it."""
         yield from self._imported()
         yield from self._published(prefers_messages=prefers_messages)
 
@@ -146,9 +150,10 @@ class _Log:
             yield from self._messages(offsets, self._period)
 
     def _either(self, blocks: range, messages: range) -> Iterator[Part | BlockPart]:
-        """Yield the readings of some blocks, but as messages those that still have theirs.
+        """Yield each reading in `blocks` from its message if that still exists, and otherwise from the block.
 
-        Retention cuts through a span, and a block has no offsets. So a reading is recognised by its topic and its time.
+        Retention has deleted only some of these blocks' messages. Blocks store no message offsets, so readings are
+        matched by topic and timestamp.
         """
         decoder = Decoder(description=self.description)
         kept_times: defaultdict[bytes, array[int]] = defaultdict(partial(array, "q"))
@@ -162,7 +167,7 @@ class _Log:
         in_no_block: Counter[tuple[bytes, int]] = Counter()
         for topic in dict.fromkeys([*by_topic, *kept_times]):
             kept = Counter(kept_times.pop(topic, ()))
-            # Of readings with the same time, the last ones are those that retention has kept.
+            # Match backwards: among readings with equal timestamps, retention has kept the last ones.
             for offset, payload in reversed(by_topic.pop(topic, ())):
                 run = self._run_in(offset, payload, self._period)
                 rows = (
@@ -174,30 +179,32 @@ class _Log:
                     yield BlockPart(self._log.name, self.description, topic, run.select(rows[::-1]))
             in_no_block.update({(topic, time_ms): count for time_ms, count in kept.items() if count})
 
-        # Such a message has another time in its block, because the time keys have changed, and was yielded from there.
+        # Skip messages that matched no block reading. Their time keys have changed since the block was written, so the
+        # loop above has already yielded them with their old timestamps.
         for part in self._messages(messages, self._period):
             readings = zip(part.messages.topics, decoder.decode(part.messages).times, strict=True)
             if rows := [row for row, reading in enumerate(readings) if not _take(in_no_block, reading)]:
                 yield part._replace(messages=part.messages.select(rows))
 
-    # The sample.
+    # Sampling, to discover the table's columns.
 
     def sample(self, count: int) -> Sample:
-        """Yield about `count` of the first readings, and of the last ones, which have the fields of today's firmware."""
+        """Yield about `count` readings from each end of the range, because newer firmware may send other fields."""
         taken = 0
         for reading in islice(self._contents(self._offsets, self._period), count):
             taken += 1
             yield reading
-        if taken == count:  # otherwise those were all
+        if taken == count:  # with fewer, the loop has already yielded every message
             yield from self._last_contents(self._offsets, count)
-        blocks = self._wanted_blocks(self._coverage.preferring_messages())  # whose messages are deleted
+        # Sample only the blocks whose messages have been deleted.
+        blocks = self._wanted_blocks(self._coverage.preferring_messages())
         yield from self._sample_of(islice(self._blocks(blocks), count), count)
         if taken < count < len(blocks):
             yield from self._sample_of(self._last_blocks(blocks, count), count)
         yield from self._sample_of(islice(self._imported(), count), count)
 
     def census(self) -> Sample:
-        """Yield readings with every field of the selected blocks, and of the messages that wait for their blocks."""
+        """Yield enough readings to cover every field in the selected history and the messages not yet copied to it."""
         if self._imports is None:  # the history isn't used
             return
         parts = (
@@ -211,7 +218,7 @@ class _Log:
         yield from ((self.description, content) for content in contents)
 
     def _of_distinct_blocks(self) -> Iterator[Any]:
-        """Yield the parsed readings of one selected block of each shape."""
+        """Yield the parsed readings of the selected blocks, skipping blocks whose field layout was already seen."""
         shapes: set[int] = set()
         for offsets in _without(self._wanted_blocks(self._coverage), self._other_blocks):
             for offset, _, payload in self._stored_blocks(offsets):
@@ -223,14 +230,14 @@ class _Log:
                     yield from run.contents()
 
     def latest_sample(self, count: int) -> Sample:
-        """Yield about `count` of the last readings, in whatever period they are."""
+        """Yield about `count` of the newest readings, ignoring the selected period."""
         yield from self._last_contents(range(self._log.extent.start, self._log.end), count)
         yield from self._sample_of(self._last_blocks(self._coverage.preferring_messages().blocks, count), count)
         if self._imports is not None:
             yield from self._sample_of(islice(self._imports.parts(0, Period()), count), count)
 
     def _sample_of(self, parts: Iterable[BlockPart], count: int) -> Sample:
-        """Yield `count` readings of some blocks, and then those of blocks with other keys: a block has only one topic."""
+        """Yield about `count` readings, then only blocks with new fields, which other sensors may have."""
         shapes: set[int] = set()
         for part in parts:
             assert isinstance(part.run.source, Block)
@@ -252,7 +259,7 @@ class _Log:
                 return
 
     def _last_contents(self, offsets: range, count: int) -> Sample:
-        """Yield the readings of at most `count` messages from near the end. Look further back if other topics fill it."""
+        """Yield the readings of the last `count` matching messages, widening the search if none is found."""
         for factor in _LOOK_BACK:
             window = offsets[-count * factor :]
             parts = self._messages(window, Period(), is_sample=True)
@@ -271,7 +278,7 @@ class _Log:
 
     def _messages(self, offsets: range, period: Period, *, is_sample: bool = False) -> Iterator[Part]:
         log = self._log
-        # Blocks may stand in for the messages that a sample misses.
+        # A sample ignores read errors if the history is used, because the query may not need those messages.
         faults = {} if is_sample and self._uses_history else self._faults
         for part in _without(offsets, self._other_messages if period == self._period else []):
             selection = Selection((self._topic or "").encode(), part, period, self.description, log.wall_ms)
@@ -289,7 +296,7 @@ class _Log:
                     yield BlockPart(self._log.name, self.description, topic, run)
 
     def _stored_blocks(self, offsets: range) -> Iterator[tuple[int, bytes, bytes]]:
-        """Yield the offset, the topic and the payload of the blocks that count, on the selected topics."""
+        """Yield (offset, topic, payload) of the selected topics' valid history blocks, without imports."""
         history = self._history
         if history is None or not offsets:
             return
@@ -313,7 +320,7 @@ def _without(offsets: range, holes: list[tuple[int, int]]) -> list[range]:
 
 
 def _take(counts: Counter[Any], key: Any) -> bool:
-    """Count a key down, and return False if none of it was left."""
+    """Decrement `counts[key]` and return True, or return False if the count is already zero."""
     if not counts.get(key):
         return False
     counts[key] -= 1
@@ -324,19 +331,20 @@ class SelectedReadings:
     """The selected readings of a broker or a cluster, as `highway.exporting.sql` takes them."""
 
     def __init__(self, data_dir: Path, request: Request) -> None:
-        """Raises CommandError."""
+        """Open the requested logs. Raises CommandError if a named log is missing or is a history log."""
         names = request.names
         if named := next(filter(is_history_log, names), None):
             text = f"a query reads {named} by itself, with the log of its messages: write --log {message_log_of(named)}"
             raise CommandError(text, Exit.USAGE)
-        # A log that is named counts whole, as in an export. Otherwise alarms would mix with the readings of sensors.
+        # A named log is read in full, as in an export. Otherwise default to `#`, which leaves out alarms and other `$`
+        # topics.
         request = request._replace(topic=request.topic or (None if names else "#"))
         stored, entries = _open_logs(data_dir, names)
         logs = {name: stored[name] for name in names or sorted(stored) if not is_history_log(name)}
         warn_of_missing_offsets([log.end for log in logs.values()], request.start, request.until)
 
         self.faults: Faults = {}
-        self.found_nothing = False  # the last search, by `sample` or `read`, has ended without a reading
+        self.found_nothing = False  # whether the last call of `sample` or `read` found no reading
         self._logs = {
             name: _Log(
                 log, stored.get(history_log_of(name)), entries.get(entry_of(name), UNDESCRIBED), request, self.faults
@@ -357,7 +365,7 @@ class SelectedReadings:
     def read_for_import(self) -> Iterator[Part | BlockPart]:
         """Yield the selected readings of the logs that have a history, and the imported ones of any period.
 
-        The messages of another log expire, so they are no reason to skip a row.
+        Logs without a history are ignored: their messages expire, so a matching row must still be imported.
         """
         for log in self._logs.values():
             yield from log.read_for_import()
@@ -375,7 +383,7 @@ class SelectedReadings:
                 has_readings = True
                 yield reading
         self.found_nothing = not has_readings
-        if not has_readings:  # a statement that names a field should find no rows, and not fail
+        if not has_readings:  # find columns outside the period, so that SQL naming a field gets no rows, not an error
             for log in self._logs.values():
                 yield from log.latest_sample(_share_of_sample(len(self._logs)))
 
@@ -384,7 +392,7 @@ class SelectedReadings:
             yield from log.census()
 
     def warnings(self) -> Iterator[str]:
-        """Yield a sentence for each history with damage that is known already."""
+        """Yield a warning for each history with blocks that are already recorded as damaged."""
         for name, log in self._logs.items():
             if count := log.damaged_blocks:
                 yield f"the history of log {name} has damaged blocks: {count:,}; their readings are left out"
