@@ -1,7 +1,7 @@
 """Measure a history beside InfluxDB 1: `python -m tests.benchmarks.history [--scale 0.1]`.
 
 Both servers store the same readings and answer the same questions. The run fails if their answers differ. Without
-`influxd`, only Highway is measured. docs/performance.md describes the workload.
+`influxd`, only Highway is measured. The README describes the workload.
 """
 
 from __future__ import annotations
