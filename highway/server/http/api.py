@@ -1,4 +1,4 @@
-"""What the functions that handle requests share: the broker, and finding a log, an offset and its records.
+"""The context that all request handlers share: the broker, and helpers to find logs, offsets and records.
 
 Owner: the event loop. The broker's callbacks become futures here, one per request and none per message.
 """
@@ -29,19 +29,19 @@ from highway.turns import in_turns
 from .problems import Problem
 from .sampler import Sampler
 
-MAX_QUERIES = 4  # of history at the same time; further ones wait
+MAX_QUERIES = 4  # concurrent history queries; further queries wait
 _OUTAGE_POLL_S = 0.2  # the storage has no callback for the start of an outage
 
 
 def topic_filter_in(request: web.Request, default: str = "") -> bytes:
     """Return the parameter `topic`. Raises MqttError unless it is a topic filter, and Problem if it is ambiguous."""
     text = request.query.get("topic", default)
-    # In a URL, + stands for a space. But who types it as a whole level means the wildcard. Programs that encode a space
-    # in this way mostly encode the slashes too.
+    # In a query string, + stands for a space, but a user who types it as a whole topic level means the wildcard.
+    # Programs that encode a space as + usually encode the slashes too, so they aren't affected.
     parameters = (parameter.partition("=") for parameter in request.rel_url.raw_query_string.split("&"))
     typed_levels = next((value.split("/") for name, _, value in parameters if name == "topic"), [])
     if "+" in typed_levels:
-        if request.method not in ("GET", "HEAD"):  # a guess must not delete anything
+        if request.method not in ("GET", "HEAD"):  # don't guess in a request that may change or delete data
             raise Problem(400, "ambiguous topic", "topic: write %2B for the wildcard +, or %20 for a space")
         text = "/".join(level if level == "+" else unquote_plus(level) for level in typed_levels)
     topic_filter = text.encode(errors="surrogateescape")
@@ -50,7 +50,7 @@ def topic_filter_in(request: web.Request, default: str = "") -> bytes:
 
 
 def log_filter_in(request: web.Request) -> bytes:
-    """Like `topic_filter_in`, but b"" without the parameter: the whole log, also topics that begin with `$`."""
+    """Like `topic_filter_in`, but default to b"", which selects the whole log, including `$` topics."""
     return topic_filter_in(request) if "topic" in request.query else b""
 
 
@@ -62,7 +62,7 @@ class Api:
     reloader: Reloader
     sampler: Sampler
     monitor: Monitor
-    tree: Any = None  # the task of `tree.py`, if it has run
+    tree: Any = None  # the log reader of `tree.py`, once the topic tree has been requested
     queries: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_QUERIES))
     users_lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # see `user_changes.py`
 
@@ -72,7 +72,7 @@ class Api:
 
     @cached_property
     def all_last_values(self) -> LastValueCache:
-        """For the page of one sensor, which also shows the fields that aren't described."""
+        """The cache for the page of one sensor, which also shows fields that the topic entry doesn't describe."""
         return LastValueCache(self.broker, all_fields=True)
 
     def feed(self, name: str) -> Feed:
@@ -83,7 +83,7 @@ class Api:
         return feed
 
     async def synced(self) -> None:
-        """Wait until a power cut can't undo a change that is in effect already. Raises Problem."""
+        """Wait until all changes made so far are durable. Raises Problem after a storage error."""
         try:
             await result_of(partial(self.broker.core.storage.after, Durability.SAFE))
         except StorageError as error:
@@ -106,14 +106,14 @@ class Api:
         return f"the change is in effect, but a restart may undo it until it is stored: {obstacle}" if obstacle else ""
 
     async def offset(self, request: web.Request, feed: Feed, text: str, topic_filter: bytes) -> int:
-        """Return the offset that a `<from>` means. Raises OffsetNotFoundError if it is beyond the end of the log.
+        """Resolve a position such as `-100` or `2h` to an offset. Raises OffsetNotFoundError beyond the log's end.
 
         If the client disconnects, the search ends and this raises ConnectionError.
         """
         return (await self.starts(request, [feed], text, topic_filter))[feed]
 
     async def starts(self, request: web.Request, feeds: list[Feed], text: str | From, topic_filter: bytes) -> Starts:
-        """Return the offset in each of several logs that a `<from>` means; otherwise like `offset`."""
+        """Like `offset`, but resolve the position in each of several logs."""
         start = text if isinstance(text, From) else parse_from(text.encode(), self.broker.core.clock.now_ms())
         if start.kind is FromKind.OFFSET and len(feeds) == 1 and start.value > feeds[0].visible_end:
             self.broker.core.counters.offset_not_found += 1
@@ -131,7 +131,7 @@ class Api:
     async def records(
         self, request: web.Request, feed: Feed, offsets: range, topic_filter: bytes
     ) -> AsyncIterator[Record]:
-        """Yield the records of a log with these offsets and matching topics, with the time of the wall clock.
+        """Yield a log's records that have these offsets and match the filter, with wall-clock timestamps.
 
         An empty filter matches all topics. Raises ConnectionError if the client has disconnected, so that the rest of
         the log isn't read in vain.

@@ -1,7 +1,7 @@
 """The web application of one broker: all paths of the HTTP server.
 
-The number of connections over TCP is limited, which leaves file descriptors for MQTT clients and logs. When the limit is
-reached, the oldest connection is closed, and first of all those without a valid token.
+The number of connections over TCP is limited, which leaves file descriptors for MQTT clients and logs. When the limit
+is reached, the oldest connection without a valid token is closed, or else the oldest of all.
 
 Owner: the event loop.
 """

@@ -22,17 +22,18 @@ from highway.config.units import is_loopback
 
 from .problems import Handler, HttpProtocol, Problem
 
-# Key of a request: whether it may see everything. Where aiohttp has RequestKey, it warns of a string, and the request
-# fails in a program that turns warnings into errors.
+# Request key: whether the caller may read everything. Versions of aiohttp that have RequestKey warn about string keys,
+# which would fail the request in a program that turns warnings into errors.
 AUTHORISED = web.RequestKey("authorised", bool) if hasattr(web, "RequestKey") else "authorised"
-# Key of a request: what it lacks to make every change, as in `models.Rights`. Without it, nothing.
+# Request key: the token that the caller would need to make changes (see `models.Rights`). Unset if none is needed.
 LACKS = web.RequestKey("lacks", str) if hasattr(web, "RequestKey") else "lacks"
 
-# Paths that need no token: the dashboard, which asks the user for it, and health checks for load balancers without one.
+# Paths that need no token: the dashboard's files, because the page itself asks for the token, and the health checks for
+# load balancers.
 _OPEN_PATHS = ("/dashboard/", "/livez", "/readyz")
 _READING = ("GET", "HEAD")
-# Changes that never need a token to be configured, because programs rely on that. A new route belongs here only if it
-# can do less than one of these, as `skip` does less than deleting the session.
+# Routes that may make changes even if no token is configured, because existing programs rely on that. Add a route only
+# if it is less powerful than one of these: for example, `skip` does less than deleting the session.
 _CHANGES_WITHOUT_TOKEN = (
     "/api/v1/disconnect",
     "/api/v1/sessions/{client}",
@@ -41,7 +42,7 @@ _CHANGES_WITHOUT_TOKEN = (
     "/api/v1/bridges/{bridge}/pause",
     "/api/v1/bridges/{bridge}/resume",
 )
-# Their handlers refuse all requests over TCP, so a token would be the wrong advice.
+# Routes whose handlers refuse all requests over TCP. Their error must not advise configuring a token.
 _SOCKET_ONLY = (
     "/api/v1/config/plan",
     "/api/v1/imports",
@@ -56,7 +57,8 @@ def authorise(
 ) -> Middleware:
     """Return the middleware that sets AUTHORISED, and refuses requests that are not allowed.
 
-    `token` returns the tokens in force, or is one that never changes. `settings` returns the configuration in force.
+    `token` is a function that returns the current tokens, or a fixed token. `settings` returns the current
+    configuration.
     """
     fixed = HttpTokens(Secret(Path(), token) if isinstance(token, str) else None)
 
@@ -103,7 +105,7 @@ def _restricts_clients(settings: Settings) -> bool:
 
 
 def _refuse_changes(request: web.Request) -> None:
-    """Refuse a request with which any user of this machine would get past the logins and rules."""
+    """Refuse a change without a token, which would let any local user bypass the MQTT logins and access rules."""
     resource = request.match_info.route.resource  # None for an unknown path or method
     if request.method in _READING or resource is None:
         return

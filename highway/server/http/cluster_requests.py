@@ -1,6 +1,6 @@
 """Answer requests about sessions, devices, bridges and sinks for all nodes of a cluster.
 
-A node passes such a request to the others after it has authorised it. They send it to their own unix socket.
+A node authorises such a request, and then forwards it. Each other node answers through its own unix socket.
 """
 
 import heapq
@@ -26,7 +26,7 @@ from .records import parse_number
 _LISTS = ("/api/v1/sessions", "/api/v1/bridges")
 _OF_ONE_NODE = re.compile(r"/api/v1/(?:sessions|bridges|disconnect)(?:[/?]|$)")
 _FORGET = ("DELETE", "/api/v1/devices")
-_FORWARDED = "Highway-Forwarded"  # a request with this header is answered for one node
+_FORWARDED = "Highway-Forwarded"  # a request with this header is answered locally, and not forwarded again
 _ANSWER_S = 10.0
 
 
@@ -45,7 +45,7 @@ def forward(cluster: Cluster) -> Middleware:
             return own
         answers, silent = await ask_others(cluster, "http", [request.method, request.raw_path], _ANSWER_S)
         found = [answer for answer in answers.values() if answer["status"] != HTTPStatus.NOT_FOUND]
-        if is_list:  # the status says if a node is missing
+        if is_list:  # omit nodes that don't answer; the status reports them
             assert isinstance(own, web.Response)
             return _joined(request, [own.text, *(one["text"] for one in found if one["status"] == HTTPStatus.OK)])
         if found:
@@ -58,7 +58,10 @@ def forward(cluster: Cluster) -> Middleware:
 
 
 async def _forget_everywhere(cluster: Cluster, request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Only the node that refused a client has that refusal, and only the node in charge of alarms can clear them."""
+    """Run `DELETE /api/v1/devices` on every node.
+
+    A refusal is known only to the node that refused the client, and only the node in charge of alarms can clear them.
+    """
     # Topics and refusals are counted separately, because different nodes may be the ones that still have them.
     queries = [{key: request.query[key]} for key in ("topic", "client") if key in request.query]
     deleted = 0

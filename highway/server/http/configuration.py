@@ -112,7 +112,7 @@ async def _delete_before(api: Api, request: web.Request, *, dry_run: bool) -> we
 
 
 async def _offset_in_history(api: Api, history: Log, text: str) -> int:
-    """Return the first block that was written at a time or later. Raises Problem or MqttError."""
+    """Return the offset of the first block written at or after the time in `text`. Raises Problem or MqttError."""
     position = parse_from(text.encode(), api.broker.core.clock.now_ms())
     if position.kind is FromKind.LATEST:
         return history.high_watermark

@@ -8,9 +8,10 @@ from . import models
 
 
 def ban_for(user: str | None, client_id: str, peer: str | None) -> models.BanSubject | None:
-    """Return what a device can change least easily; None if nothing is known that it will have at its next connection.
+    """Choose what to ban: the user, else the client id, else the address; None if none of them is usable.
 
-    `user` is a name that a login has checked. `peer` is its last address with the port, if that is known.
+    This order prefers what the device can change least easily. `user` is a name that a login has verified. `peer` is
+    the device's last address and port, if known.
     """
     if user:
         return {"kind": "user", "name": user}
@@ -21,4 +22,4 @@ def ban_for(user: str | None, client_id: str, peer: str | None) -> models.BanSub
     try:
         return {"kind": "address", "name": str(ip_address(host.strip("[]").partition("%")[0]))}
     except ValueError:
-        return None  # also for a Unix socket
+        return None  # no IP address is known, as with a Unix socket

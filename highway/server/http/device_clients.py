@@ -10,8 +10,8 @@ from highway.broker.operations import administration
 
 from .lags import lags_of
 
-_STEP_CLIENTS = 50  # in one turn of the event loop
-_LAGS_WAIT_S = 0.2  # the node that asks doesn't wait long for the answer
+_STEP_CLIENTS = 50  # clients to summarise in one turn of the event loop
+_LAGS_WAIT_S = 0.2  # short, because the requesting node times out quickly
 
 
 async def refusals(broker: Broker, _: None) -> dict[str, Refusal]:

@@ -1,4 +1,4 @@
-"""The list of devices, silent ones first: a row for each topic, and for each client that is the publisher of none."""
+"""The device list, silent devices first: a row for each topic, and for each client that has no topic."""
 
 import logging
 from collections import Counter
@@ -27,9 +27,8 @@ STATES = ("silent", "alarm", "overdue", "refused", "ok")
 _SILENT, _ALARM, _OVERDUE, _REFUSED, _OK = range(len(STATES))
 MAX_ROWS = 5000
 _STEP_TOPICS = 500
-_RECENT_REFUSAL_MS = (
-    3_600_000  # an older one is still shown, but isn't the state of a client that has got through since
-)
+# An older refusal is still shown, but no longer gives the state `refused` to a client that has been active since.
+_RECENT_REFUSAL_MS = 3_600_000
 
 
 class _Rows(NamedTuple):
@@ -42,9 +41,9 @@ class _Rows(NamedTuple):
 class _Clients(NamedTuple):
     """The clients of the rows of one page."""
 
-    ids: dict[bytes | str, str]  # by the name of the row; "" if it isn't known
+    ids: dict[bytes | str, str]  # client id by row name (a topic or a client id); "" if unknown
     elsewhere: dict[str, dict[str, Any]]  # the summaries of sessions at other nodes
-    users: dict[bytes | str, str | None]  # of the last publishers, by topic
+    users: dict[bytes | str, str | None]  # the user name of each topic's last publisher
 
 
 def _state(
@@ -56,7 +55,7 @@ def _state(
     if limit_ms is not None:
         if age_ms > limit_ms:
             return _SILENT
-    elif age_ms > MIN_OVERDUE_MS:  # the rest takes longer
+    elif age_ms > MIN_OVERDUE_MS:  # a cheap check first, because `overdue_after_ms` is slow
         overdue_ms = device.overdue_after_ms
         if overdue_ms is not None and age_ms > overdue_ms:
             return _OVERDUE
@@ -75,7 +74,11 @@ def _is_current(refusal: Refusal, active_ms: int, now_ms: int) -> bool:
 
 
 def _text_of(client_id: str, refusal: Refusal | None) -> str:
-    """Return what a search looks at. Many devices have a random id, and are known by their user or address."""
+    """Return the text to search in.
+
+    It includes the last refusal, because many devices have a random client id, and are known by their user name or
+    address.
+    """
     text = client_id if refusal is None else f"{client_id}\n{refusal.reason}\n{refusal.peer}"
     return text.casefold()
 
@@ -95,7 +98,8 @@ async def _find_topics(api: Api, search: str, refusals: dict[str, Refusal], alar
     watch = api.monitor.devices
     rules, now_ms = watch.rules(), api.broker.core.clock.now_ms()
     found = [_Rows([], []) for _ in STATES]
-    without_device = dict.fromkeys(alarms.topics())  # a will is no sign of life, and a gateway may send only alarms
+    # A topic can have an alarm but no device: a Last Will creates no device, and a gateway may forward only alarms.
+    without_device = dict.fromkeys(alarms.topics())
     async for step in watch.in_steps():
         for name, device in step:
             without_device.pop(name, None)
@@ -128,11 +132,11 @@ async def _find_rows(api: Api, search: str, refusals: dict[str, Refusal], alarms
 
 
 async def topics_by_state(api: Api, search: str, alarms: RowAlarms) -> dict[str, list[bytes]]:
-    """Return the topics of sensors in each state that a search for a casefolded text finds."""
+    """Return the sensor topics that match the casefolded text `search`, by state."""
     found = await _find_topics(api, search, await _last_refusals(api), alarms)
 
     def is_sensor(topic: bytes) -> bool:
-        is_of_gateway = topic.startswith(b"$SYS/") or is_alarm(topic)  # its state, or an alarm that it forwards
+        is_of_gateway = topic.startswith(b"$SYS/") or is_alarm(topic)  # a gateway's status, or a forwarded alarm
         return not is_of_gateway or any(alarms.of(topic))
 
     sensors: dict[str, list[bytes]] = {state: [] for state in STATES}
@@ -145,7 +149,7 @@ async def topics_by_state(api: Api, search: str, alarms: RowAlarms) -> dict[str,
 
 
 def _row_of(api: Api, topic: bytes, refusals: dict[str, Refusal], alarms: RowAlarms) -> list[_Rows]:
-    """Return the row of one topic like `_find_rows`, without a look at the others."""
+    """Like `_find_rows`, but look up one topic without scanning the others."""
     found = [_Rows([], []) for _ in STATES]
     rules, device = api.monitor.devices.rules(), api.broker.core.devices.topics.get(topic)
     if device is not None:
@@ -158,7 +162,7 @@ def _row_of(api: Api, topic: bytes, refusals: dict[str, Refusal], alarms: RowAla
 
 
 async def _clients_of(api: Api, names: list[bytes | str]) -> _Clients:
-    """Ask the other nodes and the logs for what this node doesn't know of some rows."""
+    """Find the clients of the rows `names`, asking other nodes and reading logs where necessary."""
     topics = api.broker.core.devices.topics
     ids = {name: name if isinstance(name, str) else "" for name in names}
     ids |= {name: topics[name].client_id for name in names if isinstance(name, bytes) and name in topics}
@@ -185,7 +189,7 @@ def _describe(
     session, refusal = api.broker.sessions.get(client_id), refusals.get(client_id)
     summary = clients.elsewhere.get(client_id, {}) if session is None else administration.session_summary(session)
     feed = api.broker.router.route(topic).feed if topic else None
-    # The session may be that of a later client with the same id.
+    # Prefer the last publisher's user, because the session may belong to a later client with the same id.
     publisher = clients.users.get(name)
     checked_user = publisher or (summary.get("user") if api.broker.core.settings.checks_names else None)
     peer = summary.get("peer") or (None if refusal is None else refusal.peer)

@@ -32,7 +32,7 @@ TAIL_INTERVAL_S = 0.25
 MAX_RECORDS = 100  # per interval; 400 a second are more than a person can read
 # Newest records to read per interval. A filter that matches few records must not make the broker read all of them.
 MAX_SCANNED = 2000
-MAX_BYTES = 1 << 18  # payloads per interval
+MAX_BYTES = 1 << 18  # payload bytes per interval
 _KEEP_ALIVE_INTERVALS = 20  # This is 5 s. The dashboard gives up on a stream that is silent for 15 s.
 # Without the second header, nginx holds events back until they fill its buffer.
 _HEADERS = {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}

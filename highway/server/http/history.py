@@ -1,4 +1,4 @@
-"""The numbers that topics have had, as a chart needs them.
+"""Time series of the values of topics, for charts.
 
 A query has limits for its memory and its time, ends when its client disconnects, and lets the event loop serve MQTT
 clients after each millisecond.
@@ -49,17 +49,17 @@ from .problems import Problem
 from .records import parse_flag, parse_number
 from .steps import STEP_FORMS, TIME_ZONE, steps_in
 
-MAX_POINTS = 10_000  # of a series without a step
+MAX_POINTS = 10_000  # per series, in a query without a step
 MAX_SERIES = 10_000
-MAX_INTERVALS = 250_000  # of all series together, about 200 bytes each
+MAX_INTERVALS = 250_000  # total for all series of a query; an interval takes about 200 bytes
 MAX_TOPIC_BYTES = 32 * 1024 * 1024  # each point of an answer may repeat its topic
 MAX_QUERY_S = 60.0
-_LOOK_BACK_MS = 86_400_000  # for the reading of a counter before the range
+_LOOK_BACK_MS = 86_400_000  # how far before the range to search for a counter's previous reading
 _CONSUMPTION_LOOK_BACK = "100d"  # This reaches the next reading of a meter that is read once a quarter.
-_ENCODED_POINTS = 250  # at once
+_ENCODED_POINTS = 250  # points to encode in one turn of the event loop
 _ASK_FOR_LESS = "use a longer step, fewer points, a shorter range or a narrower filter; or `highway query`"
 _ASK_FOR_FEWER_READINGS = "use a shorter range or a narrower filter; or `highway query`"
-# Neither a step nor the number of points changes how much is read.
+# Advice after a timeout. It doesn't mention `step` or `points`, because neither changes how much is read.
 _READ_LESS = f"give the topic entry `history`, with which a year is quick; or {_ASK_FOR_FEWER_READINGS}"
 
 _PARAMETERS = (
@@ -127,7 +127,7 @@ class _Query:
         self.series: dict[bytes, Series] = {}
         self.future = 0  # readings that are dated in the future
         self.undated = 0  # messages without a valid time in the time field
-        self.damaged = 0  # blocks
+        self.damaged = 0  # unreadable history blocks
         self._intervals = 0
         self._topic_bytes = 0
 
@@ -138,13 +138,13 @@ class _Query:
             search = await self._read(look_back_ms)
             if self._field is None and not self._counts_messages and await self._has_wrong_fields(search):
                 await self._read(look_back_ms)
-            # Only a meter that was offline when the range began is worth the longer search.
+            # Search further back only if a counter has no reading before the range yet, as after a long outage.
             may_look_further = self._start.kind is FromKind.TIME and self._longest_look_back_ms > look_back_ms
             if may_look_further and any(found.lacks_earlier_reading for found in self.series.values()):
                 await self._read(self._longest_look_back_ms)
 
     async def _read(self, look_back_ms: int) -> RunSearch:
-        """Make the series anew, and return the search that has found their readings."""
+        """Rebuild all series from the logs, and return the search that found their readings."""
         start, end = self._searched(look_back_ms)
         requester = Requester(partial(is_gone, self._request), partial(self._api.starts, self._request))
         while True:
@@ -165,7 +165,7 @@ class _Query:
                 return search
 
     def _searched(self, increase_look_back_ms: int) -> tuple[From, From]:
-        """Return the range, widened for the readings of a counter beside it. Only a time can be widened."""
+        """Return the range to read, widened to include a counter's adjacent readings. Only time bounds are widened."""
         start, end = self._start, self._end
         margin_ms = self._longest_look_back_ms if self._aggregate == CONSUMPTION else increase_look_back_ms
         if self._aggregate in (INCREASE, CONSUMPTION) and start.kind is FromKind.TIME:
@@ -177,10 +177,10 @@ class _Query:
         return start, end
 
     async def _has_wrong_fields(self, search: RunSearch) -> bool:
-        """Find the default field of each topic, and return whether a series has taken another one.
+        """Determine each topic's default field; return whether a series used another field and must be read again.
 
-        Only reading the range tells its topics. So a series begins with the field of its first message, which mostly is
-        the same.
+        The topics are known only once the range has been read. The first read therefore guesses each field from the
+        topic's first message, which is usually right.
         """
         guessed = {topic: found.field for topic, found in self.series.items() if found.field is not None}
         newest = RecentSearch(self._api.broker, partial(is_gone, self._request), with_numbers=guessed)
@@ -189,7 +189,8 @@ class _Query:
         recent |= await search.newest_in_blocks(lacking)
         async for topic, readings in in_turns(recent.items()):
             found = self.series[topic]
-            # The first field of an entry stays the default while the range has it, also if its probe has failed since.
+            # The topic entry's first field stays the default if the range has numbers for it, even if the newest
+            # messages lack the field.
             if not found.has_numbers or [found.field] != charted_fields(readings.description)[:1]:
                 found.field = readings.default_field.name
             self._default_fields[topic] = found.field
@@ -220,7 +221,7 @@ class _Query:
         self.undated += run.undated
         present = run.within(0, self._horizon_ms + 1)
         self.future += len(run.times) - len(present.times)
-        if self.period.until_ms == NO_END:  # a request for a forecast names its end
+        if self.period.until_ms == NO_END:  # future readings, such as forecasts, need an explicit `until`
             run = present
         if not run.times:
             return
@@ -253,7 +254,7 @@ class _Query:
         return self.series[topic]
 
     def _new_points(self, *, holds: bool) -> Reducer:
-        """`holds` tells whether a value applies until the next one."""
+        """Create the reducer for one series. With `holds`, each value applies until the next value."""
         if self._aggregate == INCREASE:
             return Increase(self._steps)
         if self._aggregate == CONSUMPTION:
@@ -319,7 +320,7 @@ def _how_to_draw(api: Api, topic: bytes, field: str | None) -> dict[str, Any]:
 
 
 def _with_lists(members: dict[str, Any], lists: dict[str, list[str]]) -> str:
-    """Return a JSON object with further members: lists whose items are encoded already."""
+    """Encode `members` as a JSON object, and add `lists`, whose items are already encoded."""
     encoded = "".join(f', "{name}": [{", ".join(parts)}]' for name, parts in lists.items())
     return f"{json.dumps(members).removesuffix('}')}{encoded}}}"
 

@@ -1,6 +1,7 @@
 """Name the query parameters that a route ignores, in a response header and in the log.
 
-They aren't refused, because existing programs send them. What a route reads is what its `operation` declares.
+Such parameters aren't refused, because existing programs send them. A route's `operation` decorator declares the
+parameters that the route reads.
 """
 
 import logging
@@ -20,13 +21,13 @@ from .openapi import FLAG, PATHS, Schema
 logger = logging.getLogger("highway.server")
 
 HEADER = "Highway-Ignored-Parameters"
-# Proxies limit the size of headers.
+# Bound the number and length of the names in the header, because proxies limit the size of headers.
 _MAX_NAMED = 8
 _MAX_NAME_CHARS = 40
 
 
 async def name_ignored_parameters(request: web.Request, response: web.StreamResponse) -> None:
-    """Handle the signal `on_response_prepare`. Values are never repeated, because they may be secrets."""
+    """Report ignored parameters, on aiohttp's `on_response_prepare`. Values are omitted: they may be secrets."""
     if not request.get(AUTHORISED) or not request.query_string:
         return
     resource = request.match_info.route.resource  # None for an unknown path or method

@@ -1,4 +1,7 @@
-"""The broker's side of `highway import readings`. The command parses, compares and encodes, so clients don't wait."""
+"""The broker's side of `highway import readings`.
+
+The command does the parsing, comparing and encoding, so that MQTT clients aren't delayed.
+"""
 
 from collections.abc import Iterable
 from itertools import takewhile
@@ -24,7 +27,7 @@ from .authorisation import require_unix_socket
 from .openapi import json_of, operation, query
 from .problems import Problem
 
-_LIKENESS = 0.75  # `clod` for `cold`
+_LIKENESS = 0.75  # minimum similarity for a spelling suggestion; low enough to suggest `cold` for `clod`
 _RECORDS = TypeAdapter(list[tuple[str, Base64Bytes]])
 _BODY = {
     "application/json": {"schema": {"type": "array", "description": "`[topic, payload in Base64]` of each record"}}
@@ -90,7 +93,7 @@ def _similar_filter(topic: str, filters: Iterable[str]) -> str | None:
 
 
 def _sensor_topic(text: str) -> bytes:
-    """Return a topic name that can't be taken for that of a mark. Raises Problem or MqttError."""
+    """Validate and encode a topic name. `$log/` is reserved for a history's marks. Raises Problem or MqttError."""
     topic = text.encode(errors="surrogateescape")
     validate_topic_name(topic)
     if topic.startswith(b"$log/"):

@@ -1,4 +1,4 @@
-"""The lags of sessions for an answer. Logs are read first where that makes a number exact, as after a restart."""
+"""Compute session lags for the API. Logs are read first where that makes a lag exact, as after a restart."""
 
 import asyncio
 from collections.abc import Iterable
@@ -10,7 +10,8 @@ from highway.broker.operations.lag import Lag, session_lag
 from highway.broker.sessions.session import Session
 from highway.turns import in_turns
 
-# After this time the answer has upper bounds. The pass that has begun goes on, so a later answer gets further.
+# After this time, the remaining lags are reported as upper bounds. The current log scan continues in the background, so
+# a later request gets more exact numbers.
 MAX_WAIT_S = 2.0
 
 

@@ -1,4 +1,4 @@
-"""The mean rate of a counter, over a time that suits its messages.
+"""The mean rate of a message counter, over a window that adapts to how often messages arrive.
 
 Most seconds of a sensor have no message, so the rate of the last second is 0. No fixed time suits both a busy broker
 and a sensor that sends once an hour. So the mean is taken over the last ten arrivals, which is at least a minute.
@@ -9,19 +9,19 @@ from itertools import pairwise
 
 _ARRIVALS = 10
 _ARRIVAL_S = 6.0  # messages within this time are one arrival
-_STOPPED_PAUSES = 3  # the senders have stopped after so many of their longest pauses
-_YOUNG_PAUSE_S = 1200.0  # assumed until there were enough arrivals to know the pauses
+_STOPPED_PAUSES = 3  # the rate is 0 after a silence of this many times the longest recent pause
+_YOUNG_PAUSE_S = 1200.0  # a pause of this length counts as normal until enough arrivals were observed
 
 
 class Meter:
     """Follows one counter. Times are monotonic seconds."""
 
-    __slots__ = ("_before", "_count", "_start", "_times")  # with `per_topic` there may be ten thousand
+    __slots__ = ("_before", "_count", "_start", "_times")  # `per_topic` may need ten thousand meters
 
     def __init__(self, now: float, count: int) -> None:
         self._start = now
         self._count = count
-        self._times = array("d")  # at which each arrival began
+        self._times = array("d")  # the start time of each recent arrival
         self._before = array("d")  # the count before each arrival
 
     def sample(self, now: float, count: int) -> None:
@@ -33,7 +33,7 @@ class Meter:
         self._count = count
 
     def mean(self, now: float) -> dict[str, float]:
-        """Return the messages `per_second`, and the `seconds` of which that is the mean."""
+        """Return the mean rate as `per_second`, and the length of its averaging window as `seconds`."""
         times = self._times
         if not times or now <= self._start:
             return {"per_second": 0.0, "seconds": now - self._start}

@@ -30,7 +30,7 @@ _QOS = ("0", "1", "2")
 
 
 def _is_accepted(api: Api, topic_name: bytes) -> bool:
-    """Return whether a client with all rights could publish on a topic. Raises MqttError and StorageError."""
+    """Return whether a client with all permissions could publish on a topic. Raises MqttError and StorageError."""
     return api.broker.dispatcher.route(topic_name) is not None
 
 
@@ -125,12 +125,12 @@ async def retained(api: Api, request: web.Request) -> web.Response:
 
 
 def _is_statistic(message: Message) -> bool:
-    """Return whether the broker sets a message again every few seconds, and doesn't store it."""
+    """Return whether a message is a `$SYS` statistic, which the broker refreshes regularly and never stores."""
     return message.topic_name.startswith(b"$SYS/") and not message.stored_ms
 
 
 def _delete(api: Api, topic_name: bytes) -> None:
-    """Delete a retained message through the log of its topic, or without it if that can't be done or is delayed."""
+    """Delete a retained message by publishing an empty one; delete it directly if that fails or is delayed."""
     dispatcher = api.broker.dispatcher
     with suppress(MqttError, StorageError):
         route = dispatcher.route(topic_name)
@@ -148,7 +148,7 @@ async def delete_retained(api: Api, request: web.Request) -> web.Response:
     count = 0
     async for message in in_turns(await _retained(api, topic_filter)):
         topic_name = message.topic_name
-        # A message that has replaced it in the meantime stays.
+        # Keep a newer retained message that has arrived since the list was made.
         if api.broker.core.retained.get(topic_name) is message and not _is_statistic(message):
             _delete(api, topic_name)
             count += 1

@@ -1,4 +1,4 @@
-"""`/metrics`: all metrics of the table, computed from counters of the broker and storage at each scrape."""
+"""`/metrics`: everything in `METRICS`, computed from the broker's and the storage's counters at each scrape."""
 
 import asyncio
 from collections import Counter, defaultdict
@@ -55,7 +55,7 @@ async def metrics(api: Api, request: web.Request) -> web.Response:
 
 
 class _Scrape(Collector):
-    """The values of one scrape, by the names in the table. Metrics with labels have a dict; its keys may be tuples."""
+    """The values of one scrape, by their names in `METRICS`. A labelled metric is a dict by label or label tuple."""
 
     def __init__(self, values: dict[str, Any]) -> None:
         self._values = values
@@ -65,7 +65,7 @@ class _Scrape(Collector):
         for name, metric in METRICS.items():
             family_of = _FAMILIES.get(metric.kind, GaugeMetricFamily)
             family: Any = family_of(metric.full_name.removesuffix("_total"), metric.help, labels=metric.labels)
-            found = values.pop(name, {})  # an engine has no values for the metrics of another
+            found = values.pop(name, {})  # some metrics exist only for the other storage engine
             for label, value in found.items() if isinstance(found, dict) else [("", found)]:
                 labels = label if isinstance(label, tuple) else (label,) if label else ()
                 if isinstance(value, Histogram):

@@ -11,11 +11,11 @@ _MAX_KNOWN = 10_000
 _NUMBER = re.compile(rb"([0-9]+)")
 _SORTED_AT_ONCE = 500  # topics; that takes about a millisecond
 _REMEMBERED_NUMBERS = 4096
-_REMEMBERED_DIGITS = 20  # a client could fill the cache with longer ones
+_REMEMBERED_DIGITS = 20  # longer numbers aren't cached, so that clients can't inflate the cache
 
 
 def _key_of_number(digits: bytes) -> bytes:
-    """Return bytes that sort as the number does, and among other characters as a digit does."""
+    """Return a key that sorts numbers by value, and sorts like a digit relative to other characters."""
     value = digits.lstrip(b"0")
     # A longer number is larger. The last part tells 07 from 7. Four hex digits hold the length of any topic.
     return b"0%04x%b%04x" % (len(value), value, len(digits))
@@ -25,7 +25,7 @@ _remembered_key = lru_cache(_REMEMBERED_NUMBERS)(_key_of_number)
 
 
 def order_key(topic: bytes) -> bytes:
-    """Return what to sort a topic by. No other topic has this key, and the key of `a/b` is that of `a`, `/` and that of `b`."""
+    """Return a topic's unique sort key. The key of `a/b` is the keys of `a` and `b`, joined by a slash."""
     parts = _NUMBER.split(topic)
     for at in range(1, len(parts), 2):
         digits = parts[at]
@@ -34,21 +34,22 @@ def order_key(topic: bytes) -> bytes:
 
 
 def sortable(topic: bytes) -> bytes:
-    """Return a topic behind its key. Unlike a pair, this is a single object, and compares as fast as the topic."""
+    """Return the sort key, a NUL and the topic as one bytes object, which is cheaper than a tuple."""
     return order_key(topic) + b"\0" + topic
 
 
-# The dashboard sorts the same topics every few seconds. A larger fleet would pay for that with too much memory.
+# Cached because the dashboard sorts the same topics every few seconds. Lists of more than _MAX_KNOWN topics bypass the
+# cache, to bound its memory.
 _known_sortable = lru_cache(_MAX_KNOWN)(sortable)
 
 
 def topic_of(entry: bytes) -> bytes:
-    """Return the topic of what `sortable` has made."""
+    """Extract the topic from a result of `sortable`."""
     return entry.partition(b"\0")[2]
 
 
 async def in_order(topics: list[bytes], start: int = 0, stop: int | None = None) -> list[bytes]:
-    """Return a slice of the sorted topics, and let live messages pass meanwhile."""
+    """Return a slice of the sorted topics, yielding to the event loop while sorting."""
     starts = range(0, len(topics), _SORTED_AT_ONCE)
     entry_of = _known_sortable if len(topics) <= _MAX_KNOWN else sortable
     parts = [sorted(map(entry_of, topics[at : at + _SORTED_AT_ONCE]))[:stop] async for at in in_turns(starts)]

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class NodeHttpServer(HttpServer):
-    """Also passes requests on to the other nodes, and answers theirs."""
+    """An `HttpServer` that forwards requests to the other nodes, and answers the requests that they forward."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class NodeHttpServer(HttpServer):
 
 
 async def _load_forwarding() -> ModuleType:
-    """Import it only when it is needed, like the application."""
+    """Import `cluster_requests` on first use, so that aiohttp is loaded only when it is needed."""
     return await asyncio.to_thread(import_module, "highway.server.http.cluster_requests")
 
 

@@ -20,12 +20,12 @@ from .sampler import COUNTERS, HISTORY_INTERVAL, INTERVAL_S, MAX_READERS, Sample
 
 _SUMMED = ("clients_connected", "sessions", "subscriptions", "backlog_bytes", "connections", "at_risk_bytes")
 _ANSWER_S = 2.0
-# Each node has its own measure of these, for the same problem.
+# The time at the end of a health problem's text. It differs between nodes, so it is ignored when removing duplicates.
 _TIME_IN_TEXT = re.compile(r"(?: for \d+ s| is from \S+)$")
 
 
 async def ask_others(cluster: Cluster, name: str, argument: object, seconds: float) -> tuple[dict[str, Any], list[str]]:
-    """Return the results of the other nodes by node, and a sentence for each that has none."""
+    """Call a handler on all other nodes; return the results by node, and an error text for each failed call."""
     answers, silent = {}, []
 
     async def ask(node: str) -> None:
@@ -68,7 +68,7 @@ class NodeSampler(Sampler):
     async def ask_nodes(self, question: str, names: list[str] | None = None) -> list[tuple[str, Any]]:
         if names == []:
             return []
-        answers, _ = await ask_others(self._cluster, question, names, _ANSWER_S)  # the status names silent nodes
+        answers, _ = await ask_others(self._cluster, question, names, _ANSWER_S)  # the status reports failed nodes
         return [item for answer in answers.values() for item in answer.items()]
 
     def _counted(self, name: str) -> int:
@@ -79,7 +79,8 @@ class OtherNodes:
     """The figures of the other nodes."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self.counted: Counter[str] = Counter()  # their messages since this node first asked; it never decreases
+        # The other nodes' message counts since this node first asked. They never decrease.
+        self.counted: Counter[str] = Counter()
         self._cluster = cluster
         self._last: dict[str, dict[str, int]] = {}  # the counters of each node
 
@@ -98,7 +99,7 @@ class OtherNodes:
                 self.counted[name] += new
 
     async def add_to(self, own: dict[str, Any], max_readers: int) -> dict[str, Any]:
-        """Return the status or the overview of this node as that of the cluster."""
+        """Merge this node's status or overview with the figures of the other nodes."""
         answers, silent = await ask_others(self._cluster, "overview", None, _ANSWER_S)
         self._count(answers)
         nodes = [own, *answers.values()]

@@ -33,7 +33,7 @@ COUNT: Schema = {"type": "integer", "minimum": 0}
 
 
 class _Generator(GenerateJsonSchema):
-    """Writes schemas in the form from which the simplest clients are generated."""
+    """Generates simple schemas, without field titles and mostly without `anyOf`, to suit client generators."""
 
     def field_title_should_be_set(self, schema: Any) -> bool:  # noqa: ARG002  pydantic's signature
         return False
@@ -63,7 +63,7 @@ def _schemas() -> Schema:
     schemas = dict(found["$defs"])
     for schema in schemas.values():
         for member in schema["properties"].values():
-            # Not every generator of clients follows a reference to find the type.
+            # Some client generators don't follow `$ref` to find the type.
             member.setdefault("type", "object" if "$ref" in member else ["object", "null"])
     return schemas
 
@@ -74,7 +74,7 @@ def json_of(name: str, media_type: str = "application/json") -> Schema:
 
 
 def list_of(name: str) -> Schema:
-    """Describe an answer with a list of these objects."""
+    """Describe an answer that is a list of the type `name` in `models`."""
     return {"application/json": {"schema": {"type": "array", "items": {"$ref": f"#/components/schemas/{name}"}}}}
 
 
@@ -100,9 +100,9 @@ def operation(
 ) -> Callable[[Handler], Handler]:
     """Serve `path` with the decorated function, which gets the `Api` and the request, and describe it in the document.
 
-    The name of the function becomes the id of the operation, and the first line of its docstring the summary. `answer` is
-    the content of a successful answer by media type, None if that is empty. `unavailable` is that of status 503, if it is
-    no problem detail, and `body` that of the request.
+    The function's name becomes the operation id, and the first line of its docstring the summary. `answer` describes a
+    successful response by media type; None means 204. `unavailable` describes a 503 response that isn't a problem
+    detail, and `body` describes the request body.
     """
     in_path = [
         {"name": name, "in": "path", "required": True, "schema": COUNT if name == "offset" else TEXT}
@@ -127,7 +127,7 @@ def operation(
             PATHS[path][method]["description"] = details
         if body is not None:
             PATHS[path][method]["requestBody"] = {"content": body}
-        ROUTES.append((method.upper(), path, handler))  # in capitals, aiohttp answers HEAD as well as GET
+        ROUTES.append((method.upper(), path, handler))  # aiohttp adds HEAD only for an upper-case "GET"
         return handler
 
     return add

@@ -1,4 +1,4 @@
-"""Errors as problem details (RFC 9457), also those of requests that can't be parsed."""
+"""Errors as problem details (RFC 9457), including errors for requests that can't be parsed."""
 
 import logging
 import re
@@ -18,7 +18,7 @@ Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 logger = logging.getLogger("highway.server")
 
-MAX_DETAIL_CHARS = 200  # of aiohttp's error message, which quotes the request
+MAX_DETAIL_CHARS = 200  # truncates aiohttp's error message, which quotes the request
 _INVALID_REQUEST = (HttpProcessingError, web.RequestPayloadError)
 _FAULT = re.compile(r"more than \d{1,7} bytes|Invalid (method|header value|header token|HTTP header|HTTP version)")
 # Headers of all answers. No inline scripts, nothing from other sites, no embedding in other pages: so a script in a
@@ -32,7 +32,7 @@ HEADERS = {
     "Referrer-Policy": "no-referrer",
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
-    "Cache-Control": "no-cache",  # browsers ask whether a file has changed, for example with another version
+    "Cache-Control": "no-cache",  # browsers must revalidate files, which change with an upgrade
 }
 
 
@@ -59,7 +59,7 @@ async def answer_problems(request: web.Request, handler: Handler) -> web.StreamR
     except Problem as error:
         if error.status == HTTPStatus.UNAUTHORIZED:
             headers = {"WWW-Authenticate": "Bearer"}
-        return error.answer(headers)  # in a variable, it would form a cycle with its traceback
+        return error.answer(headers)  # assigning it to `problem` would form a cycle with its traceback
     except OffsetError as error:
         start, end = error.log_start_offset, error.high_watermark
         problem = Problem(404, error.status, str(error), log_start_offset=start, high_watermark=end)
@@ -70,7 +70,7 @@ async def answer_problems(request: web.Request, handler: Handler) -> web.StreamR
     except HighwayError as error:
         problem = Problem(404, "not found", str(error))
     except web.HTTPError as error:
-        error.__traceback__ = None  # its frames refer to the request, and aiohttp keeps a 404 there
+        error.__traceback__ = None  # breaks a cycle: the request keeps a 404, whose frames refer to the request
         headers = {name: value for name, value in error.headers.items() if name == "Allow"}
         problem = Problem(error.status, error.reason, f"{request.method} {request.path}")
     return problem.answer(headers)
@@ -85,7 +85,7 @@ class HttpProtocol(web.RequestHandler):
         self, request: BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
     ) -> web.StreamResponse:
         """Return the answer to a request that can't be parsed, or whose handler failed."""
-        if isinstance(exc, _INVALID_REQUEST):  # also in its body, which the handler reads
+        if isinstance(exc, _INVALID_REQUEST):  # includes an invalid body, which only the handler detects
             status, message = HTTPStatus.BAD_REQUEST, message or str(exc)
         if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             return super().handle_error(request, status, exc, message)
@@ -96,14 +96,14 @@ class HttpProtocol(web.RequestHandler):
         return answer
 
     def log_exception(self, *args: Any, **options: Any) -> None:
-        """Log an error of aiohttp's own loop, which also reads the bodies that handlers have left."""
+        """Log an error from aiohttp's connection loop, which can find an invalid body that the handler didn't read."""
         if isinstance(error := options.get("exc_info"), _INVALID_REQUEST):
             self._log_invalid(str(error))
         else:
             super().log_exception(*args, **options)
 
     def _log_invalid(self, message: str) -> None:
-        """Log what kind of fault a request has. The rest of aiohttp's message quotes headers, which have the token."""
+        """Log only the kind of error, because aiohttp's full message quotes headers, which may contain the token."""
         kind = _FAULT.search(message)
         name = None if self.transport is None else self.transport.get_extra_info("peername")
         peer = format_address(*name[:2]) if isinstance(name, tuple) else "the socket"

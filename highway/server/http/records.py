@@ -29,7 +29,7 @@ RECORDS_PER_STEP = 250
 BYTES_PER_STEP = 128 * 1024
 # How often to check whether a throttled client has disconnected.
 CHECK_INTERVAL_S = 1.0
-PREVIEW_BYTES = 500  # of a payload in a list
+PREVIEW_BYTES = 500  # lists show only this much of each payload
 MAX_RECORDS = 10_000_000
 MAX_NUMBER = 2**63 - 1  # offsets and times are 64-bit numbers
 
@@ -68,7 +68,7 @@ async def records(api: Api, request: web.Request) -> web.StreamResponse:
     end = feed.visible_end
     if "until" in request.query:
         end = min(end, await api.offset(request, feed, request.query["until"], topic_filter))
-    if start < end:  # an error before the headers are sent still gets its own status
+    if start < end:  # read the first batch before sending the headers, so that an error gets a proper status
         await batch_at(feed.log, start, frozenset([topic_filter] if topic_filter else []))
     response = web.StreamResponse(headers={"Content-Type": "application/jsonl"})
     with contextlib.suppress(ConnectionError):  # the client has disconnected
@@ -88,7 +88,7 @@ async def records(api: Api, request: web.Request) -> web.StreamResponse:
 
 
 async def _throttle(api: Api, request: web.Request, size: int) -> None:
-    """Count `size` bytes to the client's address, and wait as long as that exceeds `limits.catchup_bytes`.
+    """Charge `size` bytes to the client's address, and wait while the address exceeds `limits.catchup_bytes`.
 
     Raises ConnectionError if the client has disconnected.
     """
@@ -103,7 +103,7 @@ async def _throttle(api: Api, request: web.Request, size: int) -> None:
 
 
 async def _lines(found: AsyncIterator[Record], left: int) -> AsyncIterator[bytes]:
-    """Yield the first `left` records as JSON Lines; as many at a time as are written at once."""
+    """Yield the first `left` records as JSON Lines, in chunks that suit one write."""
     lines: list[str] = []
     held = 0
     while left and (record := await anext(found, None)) is not None:
@@ -118,7 +118,7 @@ async def _lines(found: AsyncIterator[Record], left: int) -> AsyncIterator[bytes
 
 
 def parse_number(text: str, what: str) -> int:
-    """Return `text` as a number of at most 64 bits. Raises Problem if it is none."""
+    """Parse a non-negative integer, capped at MAX_NUMBER. Raises Problem for any other text."""
     if not (text.isascii() and text.isdigit()):
         raise Problem(400, f"no {what}", f"{what}={text!r} is not a whole number")
     return min(int(text[:30]), MAX_NUMBER)
@@ -146,7 +146,10 @@ def record_as_json(record: Record) -> dict[str, Any]:
 
 
 def preview_members(start: bytes, size: int) -> dict[str, str]:
-    """Return `payload` or `payload_base64` for the start of a payload of `size` bytes, which may end within a letter."""
+    """Return `payload` or `payload_base64` for the `start` of a payload of `size` bytes.
+
+    `start` may end in the middle of a UTF-8 character.
+    """
     try:
         return {"payload": codecs.getincrementaldecoder("utf-8")().decode(start, final=len(start) == size)}
     except UnicodeDecodeError:

@@ -1,4 +1,4 @@
-"""The open alarms of the rows of devices and sensors, those that gateways have raised included."""
+"""The open alarms for the device and sensor lists, including alarms that gateways have raised."""
 
 from collections import defaultdict
 from collections.abc import Iterator
@@ -11,20 +11,20 @@ from .api import Api
 
 
 class RowAlarms:
-    """What one request knows of the open alarms. Only those of the rows that it shows are looked at one by one."""
+    """The open alarms, as one request sees them. Details are computed only for the rows that are shown."""
 
     def __init__(self, api: Api, of_gateways: dict[bytes, list[Alarm]]) -> None:
         self._board = api.monitor.board
         self._of_gateways = of_gateways
         wrong_elsewhere = (topic for topic, alarms in of_gateways.items() if any(one.state != SILENT for one in alarms))
-        self.with_wrong_value = {*api.monitor.values.open, *wrong_elsewhere}  # or with a missing one
+        self.with_wrong_value = {*api.monitor.values.open, *wrong_elsewhere}  # includes alarms for missing values
         self.silent_elsewhere = {
             topic for topic, alarms in of_gateways.items() if any(one.state == SILENT for one in alarms)
         }
 
     @classmethod
     async def now(cls, api: Api) -> "RowAlarms":
-        """Return the alarms, once the new messages of gateways are read. The list of devices tells their prefixes."""
+        """Read the gateways' new alarm messages, and return the open alarms. Device topics reveal gateway prefixes."""
         gateways = api.monitor.board.gateways
         await gateways.catch_up(api.broker.core.devices.topics)
         of_gateways: defaultdict[bytes, list[Alarm]] = defaultdict(list)

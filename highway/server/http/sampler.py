@@ -22,15 +22,15 @@ from highway.tasks import Regular
 
 from .mean_rates import Meter
 
-COUNTERS = ("publish_received", "publish_sent", "publish_dropped")  # of the charts
+COUNTERS = ("publish_received", "publish_sent", "publish_dropped")  # the counters that the charts show
 INTERVAL_S = 1.0
 HISTORY_INTERVAL = 5  # every fifth sample is kept, which is enough for a chart of one hour
 HISTORY = 721  # kept samples: one hour, in 160 KB
 RATES = 60  # samples of the rate of each log
 SYNC_WINDOW = 60  # samples for the 99th percentile of syncs
 MAX_LOGS = 100  # logs to show, the busiest first; with `per_topic` there may be ten thousand
-MANY_LOGS_INTERVAL = 10  # samples between two looks at the mean rates of more logs than that
-FEW_MESSAGES = 10  # a broker is new while each log has fewer
+MANY_LOGS_INTERVAL = 10  # with more than MAX_LOGS logs, their mean rates are updated only once in this many samples
+FEW_MESSAGES = 10  # the dashboard shows example commands only while every log has fewer messages than this
 MAX_READERS = 40  # subscribers to show
 
 
@@ -45,7 +45,7 @@ class Sampler:
         # Points of the charts: time in ms, messages received, sent and dropped since the start.
         self.samples: deque[tuple[int, int, int, int]] = deque(maxlen=HISTORY)
         self._ends: deque[tuple[float, dict[str, int]]] = deque(maxlen=RATES + 1)  # (monotonic time, end of each log)
-        self._meters: dict[str, Meter] = {}  # of the COUNTERS
+        self._meters: dict[str, Meter] = {}  # one for each name in COUNTERS
         self._log_meters: dict[str, Meter] = {}
         self._syncs: deque[list[int]] = deque(maxlen=SYNC_WINDOW + 1)
         self._sample_count = 0
@@ -91,7 +91,7 @@ class Sampler:
         self._sample_count += 1
 
     def _metered(self, meters: dict[str, Meter], counts: dict[str, int]) -> dict[str, Meter]:
-        """Return a meter for each of `counts`, which has seen it."""
+        """Feed each of `counts` to its meter, creating meters as needed; return only those meters."""
         now = self._broker.core.clock.monotonic()
         found = {name: meters.get(name) or Meter(now, count) for name, count in counts.items()}
         for name, count in counts.items():

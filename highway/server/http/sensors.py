@@ -35,11 +35,11 @@ from .row_alarms import RowAlarms
 DEFAULT_ROWS = 50
 MAX_ROWS = 500
 _STEP_TOPICS = 500
-_MAX_OTHER_VALUES = 12  # of a topic without described ones
+_MAX_OTHER_VALUES = 12  # values to show for a topic without described fields
 
 
 def _values_of(fields: dict[str, FieldState], last: LastValues | None) -> list[models.LastValue]:
-    """Return the described values in the order of the entry; without any, the first others."""
+    """Return the values of the described fields in the entry's order, or else the first few undescribed values."""
     values = describe_values(only_described(fields, last)) or describe_values(fields)[:_MAX_OTHER_VALUES]
     return list(map(shortened, values))
 
@@ -66,9 +66,12 @@ def _describe(
 
 
 async def _by_urgency(by_state: dict[str, list[bytes]], alarms: set[bytes]) -> list[tuple[str, list[bytes]]]:
-    """Return groups of topics, each with its state. Wrong values come first, or an outage could hide a warm freezer."""
+    """Return (state, topics) groups, most urgent first.
+
+    Topics with value alarms come first, so that the silent sensors of an outage can't hide a warm freezer.
+    """
     with_alarm, others = [("alarm", by_state["alarm"])], []
-    for state in ("silent", "overdue"):  # these hide the state `alarm`
+    for state in ("silent", "overdue"):  # a topic in these states may have a value alarm too
         with_alarm.append((state, [topic async for topic in in_turns(by_state[state]) if topic in alarms]))
         others.append((state, [topic async for topic in in_turns(by_state[state]) if topic not in alarms]))
     return [*with_alarm, *others, ("refused", by_state["refused"]), ("ok", by_state["ok"])]
@@ -81,7 +84,7 @@ async def _described_first(broker: Broker, topics: list[bytes], start: int, stop
     others: list[bytes] = []
     async for at in in_turns(range(0, len(topics), _STEP_TOPICS)):
         for topic in topics[at : at + _STEP_TOPICS]:
-            route = broker.router.route_in_use(topic)  # a new route would displace that of a live topic
+            route = broker.router.route_in_use(topic)  # creating a route could evict the route of an active topic
             feed = broker.logs.find(topic) if route is None else route.feed
             has_fields = isinstance(feed, Feed) and description_of(feed.log.name).fields
             (described if has_fields else others).append(topic)

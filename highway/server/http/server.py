@@ -44,15 +44,15 @@ class HttpServer:
     def __init__(
         self, reloader: Reloader, health: Health, loop: asyncio.AbstractEventLoop, report: Callable[[str], None]
     ) -> None:
-        """`report` gets a line with the URL over TCP."""
+        """`report` is called with a line that announces the URL, once the TCP port is open."""
         self._reloader = reloader
         self._health = health
         self._loop = loop
         self._report = report
-        self.url: str | None = None  # over TCP
+        self.url: str | None = None  # None unless the server listens on TCP
         self._sampler = self._new_sampler()
         self._application: Application | None = None
-        self._admin_socket: socket.socket | None = None  # until the application serves it
+        self._admin_socket: socket.socket | None = None  # None once the application has taken the socket over
         self._first_connection: asyncio.Task[None] | None = None
         self._servers: list[asyncio.Server] = []
 
@@ -91,7 +91,8 @@ class HttpServer:
         self._reloader.on_new_tokens = application.close_tcp_connections
         if self._admin_socket is not None:
             served, self._admin_socket = self._admin_socket, None
-            # From 3.13 on, asyncio would look for the file at the socket's address, which for a long path isn't valid any more.
+            # Since Python 3.13, asyncio removes the socket file by its bound address. For a long path, that address was
+            # only temporary, so disable the cleanup.
             own_cleanup: dict[str, Any] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
             server = await self._loop.create_unix_server(
                 application.new_protocol, sock=served, backlog=_BACKLOG, **own_cleanup
@@ -126,7 +127,7 @@ class HttpServer:
 
 
 def _listen_unix(path: Path) -> socket.socket:
-    path.unlink(missing_ok=True)  # a killed process left it: this process has the lock of the directory
+    path.unlink(missing_ok=True)  # any existing file is stale, because this process holds the data directory's lock
     listener = socket.socket(socket.AF_UNIX)
     listener.setblocking(False)
     with socket_address(path) as address:

@@ -55,7 +55,7 @@ async def session(api: Api, request: web.Request) -> web.Response:
     """Describe one session."""
     client_id = request.match_info["client"]
     await lags_of(api.broker, [administration.session_of(api.broker, client_id)])
-    session = administration.session_of(api.broker, client_id)  # it may have ended meanwhile
+    session = administration.session_of(api.broker, client_id)  # look it up again: it may have ended meanwhile
     detail = administration.session_detail(session)
     oldest = [await time_at(cursor.feed.log, at) for cursor, at in administration.unread_batches(session)]
     known = [time_ms for time_ms in oldest if time_ms is not None]

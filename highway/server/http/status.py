@@ -49,7 +49,7 @@ async def readyz(api: Api, request: web.Request) -> web.Response:
     lines = ["ready"]
     if request[AUTHORISED]:
         lines += [f"degraded: {finding.text}" for finding in api.sampler.health.findings()]
-    else:  # the name of a log may contain a topic, and the error of a task anything
+    else:  # give only counts, because log names and task errors may reveal topics or other private data
         if stopped := sum(log.fault is not None for log in storage.logs.values()):
             lines.append(f"degraded: stopped logs: {stopped}")
         if failing := len(storage.tasks.failing()):
@@ -100,7 +100,7 @@ async def log(api: Api, request: web.Request) -> web.Response:
 async def _describe(api: Api, feed: Feed) -> dict[str, Any]:
     totals = await asyncio.to_thread(feed.log.totals)  # this may read the indexes of the segments
     if (history := api.broker.core.storage.logs.get(history_log_of(feed.log.name))) is not None:
-        await asyncio.to_thread(history.totals)  # after a start, this makes its size known
+        await asyncio.to_thread(history.totals)  # after a restart, `stored_bytes` is incomplete until this call
     return describe_log(api.broker, feed, totals)
 
 
@@ -171,7 +171,11 @@ async def resume_bridge(api: Api, request: web.Request) -> web.Response:
 
 
 async def _set_paused(api: Api, request: web.Request, *, is_paused: bool) -> web.Response:
-    """Report success whenever the change is in effect: a script that sees `pause` fail would never resume the sink."""
+    """Pause or resume a bridge or sink.
+
+    This reports success even if the change isn't stored yet, because a script that saw `pause` fail would never resume
+    the sink.
+    """
     _named(api, request).pause(is_paused=is_paused)
     warning = await api.synced_or_warning()
     # The form of RFC 7234: code, agent and quoted text. JSON's quoting keeps the header on one line of ASCII.

@@ -69,7 +69,7 @@ async def step_starts(api: Api, request: web.Request) -> web.Response:
         raise Problem(400, "no step", f"step is missing: write {STEP_FORMS}")
     if span.stop - span.start > MAX_STEPS * steps.length_ms:
         raise Problem(422, "too much", f"there are more than {MAX_STEPS:,} steps; use a longer step or a shorter range")
-    # Two samples for each step also hit the short ones: February, and the day on which summer time begins.
+    # Sample twice per step, so that short steps aren't missed: February, and the day on which summer time begins.
     samples = chain(span[:: max(1, steps.length_ms // 2)], span[-1:])
     starts = dict.fromkeys([steps.start_of(time_ms) async for time_ms in in_turns(samples)])
     return web.json_response({"starts": sorted(starts)})

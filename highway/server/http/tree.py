@@ -31,11 +31,11 @@ from .name_order import order_key, sortable, topic_of
 from .openapi import COUNT, json_of, operation, query
 from .records import PREVIEW_BYTES, parse_number, preview_members
 
-# 500 B each. Further topics are left out.
+# Maximum number of topics in the tree; further topics are left out. Each takes about 500 bytes.
 MAX_TOPICS = 250_000
-_PART = 1000  # inserting into one list of all topics would take 30 µs
+_PART = 1000  # the sorted list is split into parts of about this size; inserting into one list would take 30 µs
 _AFTER_SLASH = b"0"  # the character after "/"
-_AFTER_TOPIC = b"\1"  # the character after the one that ends the key in an entry
+_AFTER_TOPIC = b"\1"  # the byte after NUL, which ends the sort key in a `sortable` entry
 
 
 class TopicTable:
@@ -46,11 +46,12 @@ class TopicTable:
     ) -> None:
         self._description_of = description_of
         self._wall_ms = wall_ms
-        # Commit time in ms, offset, log, size of the payload, and its start. The first two have the order of the
-        # messages. The garbage collector needs 30 ms for 100,000 objects, but skips plain tuples of such values.
+        # By topic: (commit time in ms, offset, log, payload size, start of the payload). The tuples compare in message
+        # order. They are plain tuples because the garbage collector skips those, but needs 30 ms for 100,000 other
+        # objects.
         self._latest: dict[bytes, tuple[int, int, str, int, bytes]] = {}
         self._parts: list[list[bytes]] = [[]]  # all topics in order, as entries that `sortable` has made
-        self._starts = [b""]  # each part has the entries from its start on, and before the next start
+        self._starts = [b""]  # the lowest entry that belongs in each of `_parts`
 
     def __len__(self) -> int:
         return len(self._latest)
@@ -90,7 +91,7 @@ class TopicTable:
         return sum(map(len, self._parts[:index])) + place
 
     def since(self, name: bytes) -> Iterator[bytes]:
-        """Return the present topics from a name on."""
+        """Return a snapshot of the topics that sort at or after `name`."""
         return map(topic_of, self._entries(order_key(name), len(self)))
 
     def _entries(self, key: bytes, count: int) -> list[bytes]:
@@ -127,7 +128,8 @@ class TopicTable:
                 return found, name
             level, slash, _ = name[len(prefix) :].partition(b"/")
             path = prefix + level
-            # "a-b" stands between "a" and "a/b", and the second must not show "a" again.
+            # If "a" is itself a topic, it already has a row, so "a/b" must not add another. The two need not be
+            # adjacent: "a-b" sorts between them.
             if not slash or path not in self._latest:
                 found.append(self.row(path))
             at = order_key(path) + (_AFTER_SLASH if slash else _AFTER_TOPIC)
@@ -135,7 +137,7 @@ class TopicTable:
 
 
 def _current_number(payload: bytes, offset: int, stored_ms: int, description: Description) -> dict[str, Any]:
-    """Return the main field of a message's newest reading, and its number. One that is dated ahead doesn't count."""
+    """Return the main field and its number for a message's newest reading, ignoring future-dated readings."""
     (readings,) = stamped_readings([(offset, 0, stored_ms, b"", b"", payload)], description, lambda _: stored_ms)
     is_empty = bool(readings.stamps[0][ORIGIN] & EMPTY)
     current = 0 if is_empty else bisect_right(readings.reported_ms, stored_ms + CLOCK_TOLERANCE_MS)
@@ -146,8 +148,8 @@ def _current_number(payload: bytes, offset: int, stored_ms: int, description: De
     return {"number": number, "field": field, "future": not is_empty and not current}
 
 
-KEEP_S = 60.0  # after the last request
-INTERVAL_S = 0.5  # between two looks for new messages
+KEEP_S = 60.0  # how long the table is kept up to date after the last request
+INTERVAL_S = 0.5  # how often the logs are polled for new messages
 FIRST_ANSWER_S = 0.5  # the first request waits for the newest messages of each log, but no longer than this
 MAX_ROWS = 500
 
@@ -162,20 +164,19 @@ class _Reader:
         self.requested_at = 0.0
         self._broker = broker
         self._read: dict[Feed, tuple[int, int]] = {}  # the range of offsets that was read
-        self.task = broker.core.tasks.start(
-            "topic tree", self._run()
-        )  # after a failure, the next request starts another
+        # If this task fails, the next request creates a new reader.
+        self.task = broker.core.tasks.start("topic tree", self._run())
 
     async def _run(self) -> None:
         monotonic = self._broker.core.clock.monotonic
         while (began := monotonic()) < self.requested_at + KEEP_S:
             complete = True
             async for feed in in_turns(list(self._broker.logs.feeds.values())):
-                with suppress(StorageError):  # the log reports it; it is tried again
+                with suppress(StorageError):  # the log reports the error, and the next round retries
                     complete &= await self._read_some(feed)
             self.is_complete = complete
             self.has_begun.set()
-            # Old messages are read half of the time, so that the clients of the broker have the other half.
+            # While older messages remain, sleep as long as this round took, to leave half of the time to MQTT clients.
             await asyncio.sleep(INTERVAL_S if complete else monotonic() - began)
 
     async def _read_some(self, feed: Feed) -> bool:
@@ -192,7 +193,7 @@ class _Reader:
                 begin = 0
             else:
                 await self._add(log.name, older, log.log_start_offset, begin)
-                begin = 0 if "/" in log.name else older.base_offset  # the log of a single topic has one newest message
+                begin = 0 if "/" in log.name else older.base_offset  # a `per_topic` log needs only its last batch
         self._read[feed] = begin, visible
         return begin <= log.log_start_offset
 

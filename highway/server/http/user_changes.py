@@ -17,14 +17,18 @@ from highway.storage import Cluster, Durability
 from .api import Api
 from .problems import Problem
 
-_TASK = "=users"  # no bridge or sink can have this name
+_TASK = "=users"  # the name of the cluster-wide claim; no bridge or sink can have this name
 _CLAIM_S = 25.0  # longer than the lease of a node that has died during a change
 _RETRY_S = 0.1
 
 
 @asynccontextmanager
 async def changing_users(api: Api) -> AsyncIterator[None]:
-    """Begin the block when all earlier changes are known here. End it when its own are durable, and known everywhere."""
+    """Serialise a change of the stored users across requests and nodes.
+
+    The block starts once this node knows all earlier changes. Leaving it waits until its own changes are durable, and
+    the other nodes were asked to load them.
+    """
     storage = api.broker.core.storage
     async with api.users_lock, _among_nodes(storage.cluster, api.users_lock):
         yield
@@ -42,12 +46,12 @@ async def _among_nodes(cluster: Cluster | None, lock: asyncio.Lock) -> AsyncIter
         return
     try:
         deadline = time.monotonic() + _CLAIM_S
-        while not await cluster.claim(_TASK):  # it also reads what the last holder has stored
+        while not await cluster.claim(_TASK):  # a successful claim also loads the previous holder's changes
             if time.monotonic() > deadline:
                 raise Problem(503, "another node is busy", "another node is changing users; try again")
             await asyncio.sleep(_RETRY_S)
         yield
-        # A node that doesn't answer learns the change from the servers, like any other.
+        # Have the other nodes load the change now. A node that doesn't answer gets it from the NATS servers later.
         await result_of(partial(cluster.ask_any, "catch_up", None))
     finally:
         try:
@@ -57,7 +61,7 @@ async def _among_nodes(cluster: Cluster | None, lock: asyncio.Lock) -> AsyncIter
 
 
 async def _resign_later(cluster: Cluster, lock: asyncio.Lock) -> None:
-    """Let other nodes change users again, as soon as the servers answer."""
+    """Retry releasing the claim until the NATS servers answer, so that other nodes can change users again."""
     while True:
         await asyncio.sleep(1)
         with suppress(StorageError):

@@ -24,7 +24,7 @@ _MAX_TIME_MS = 2**48
 async def users_in(request: web.Request, *parameters: str) -> dict[str, str | None]:
     """Return the users that a request names, each with its secret if it brings one. Raises Problem.
 
-    The request may have further `parameters`.
+    `parameters` are the query parameters that are allowed besides `name`.
     """
     for key in request.query:
         if key not in ("name", *parameters) or len(request.query.getall(key)) > 1:
@@ -62,7 +62,7 @@ def _list_in(body: bytes) -> list[object]:
 def _name_and_secret(entry: object, number: int) -> tuple[str, str]:
     members = entry if isinstance(entry, dict) else {}
     name, secret = members.get("name"), members.get("secret")
-    # A program may have kept an earlier answer as it was, with all of its members.
+    # Accept all members of `UserSecret`, so that a program can send back an earlier response unchanged.
     has_unknown_member = not members.keys() <= UserSecret.__annotations__.keys()
     if not isinstance(name, str) or not isinstance(secret, str) or has_unknown_member:
         raise Problem(400, "bad names", f"entry {number} must be a name, or an object with only `name` and `secret`")
@@ -85,7 +85,7 @@ def old_until_ms(request: web.Request, now_ms: int) -> int | None:
         until_ms = now_ms + (0 if text == "now" else parse_duration(text))
     except ValueError:
         until_ms = _date_ms(text)
-    # A time in the past is rather a mistake, such as seconds for milliseconds, and would lock the devices out.
+    # A time in the past is probably a mistake, such as seconds instead of milliseconds, and would lock devices out.
     if not now_ms <= until_ms < _MAX_TIME_MS:
         forms = "`now`, a duration such as 30d, or a time in the future such as 2027-03-01 or 2027-03-01T12:00:00Z"
         raise Problem(400, "bad time", f"old_until: {text[:80]!r} is not {forms}")
@@ -95,7 +95,8 @@ def old_until_ms(request: web.Request, now_ms: int) -> int | None:
 def _date_ms(text: str) -> int:
     """Return the Unix milliseconds of a day or a time, and 0 for any other text."""
     try:
-        found = parse_from(text.replace(" ", "+").encode(errors="replace"), 0)  # a URL makes a space of the + of a zone
+        # URL decoding turns the + of a UTC offset into a space.
+        found = parse_from(text.replace(" ", "+").encode(errors="replace"), 0)
     except ProtocolError:
         return 0
     return found.value if found.kind is FromKind.TIME else 0

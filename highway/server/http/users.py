@@ -1,7 +1,8 @@
-"""The stored users: list them, make them, give them new secrets, remove them.
+"""The stored users: list them, create them, give them new secrets, remove them.
 
-A request names one user in `name`, or many as a JSON list in its body. There, a name may come with a secret that the
-broker has once made, because a restored backup lacks the later ones. The whole list is checked before anything changes.
+A request names one user in `name`, or many as a JSON list in its body. A list entry may include a secret that the
+broker generated earlier, to recover secrets that a restored backup lacks. The whole list is checked before anything
+changes.
 """
 
 import json
@@ -112,7 +113,7 @@ async def remove_users(api: Api, request: web.Request) -> web.Response:
     async with changing_users(api):
         unknown = await _those(names, lambda name: name not in stored)
         await _refuse_names_of_files(api, unknown)
-        if unknown and "name" in request.query:  # a list may be the repetition of a request that was interrupted
+        if unknown and "name" in request.query:  # in a list, unknown names are allowed, so that retries succeed
             raise _no_such_user(unknown)
         removed = await _those(names, stored.__contains__)
         async for group in _groups(removed):
@@ -127,7 +128,7 @@ async def remove_users(api: Api, request: web.Request) -> web.Response:
 
 
 def _stored_users(api: Api) -> StoredUsers:
-    """Return the stored users. Raises Problem if they couldn't log in."""
+    """Return the stored users. Raises Problem without `auth.password_file`, which stored users need to log in."""
     if api.reloader.settings.auth.passwords is None:
         raise Problem(
             409,
@@ -171,8 +172,8 @@ def _groups(names: list[str]) -> AsyncIterator[list[str]]:
 async def _give_secrets(
     api: Api, given: Mapping[str, str | None], store: Callable[[dict[str, str]], None], event: str
 ) -> list[UserSecret]:
-    """Store a secret for each name, which is a new one unless it is given, and return them."""
-    if (fault := api.broker.core.storage.fault) is not None:  # the secrets couldn't be answered
+    """Store the given secret for each name, or a new one if none is given; return the names with their secrets."""
+    if (fault := api.broker.core.storage.fault) is not None:  # the request would fail after changing the secrets
         raise Problem(503, "storage error", f"nothing was changed: {fault}")
     rows: list[UserSecret] = []
     async for group in _groups(list(given)):
