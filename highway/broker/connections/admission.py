@@ -6,13 +6,14 @@ If a client id has a session already, its owner decides:
     a user                        the same user                                  it continues the session
     anyone else                   a user whose listener makes its name its id    the session gives way
     a banned or removed user      any other client                               the session gives way
-    an anonymous client           anonymous, with all rights that this one had   it continues the session
+    an anonymous client           anonymous, with at least its permissions       it continues the session
     an anonymous client           a user, and no listener accepts anonymous      it continues the session
 
 A session that gives way ends before the client gets a new one. Every other client is refused, even though this tells it
 that the id is in use.
 
-A connection never takes the id from one that was opened later. Its device has probably given it up, and connected again.
+A connection never takes a client id from a connection that was opened later, because the device has probably abandoned
+the earlier connection and reconnected.
 """
 
 from __future__ import annotations
@@ -49,10 +50,10 @@ class Claim(NamedTuple):
     """A client that asks for a client id. The nodes of a cluster send it to each other as JSON."""
 
     client_id: str
-    user: str | None  # these three as in `Identity`
+    user: str | None  # `user`, `owner` and `listener` are copied from `Identity`
     owner: str | None
     listener: str
-    is_id_reserved: bool  # as in `Login`
+    is_id_reserved: bool  # True if `use_username_as_clientid` made the user name the client id
 
 
 def refusal(why: str) -> ProtocolError:
@@ -83,7 +84,7 @@ class Admission:
         self.rates = ClientRates(core)
         self._reconnects = TokenBuckets()  # by `rate_key`
 
-    # Clients that connect: `connect.py` asks in this order.
+    # Checks for connecting clients, in the order in which `connect.py` calls them.
 
     def check_bans(self, client: Client) -> None:
         """Raise ProtocolError if a ban applies to a client."""
@@ -106,7 +107,7 @@ class Admission:
         return wait_s
 
     def rights_for(self, client: Client) -> Rights | None:
-        """Return the rights of a client, or None if it may do everything."""
+        """Return the permissions of a client, or None if it may do everything."""
         rights = self._core.settings.rights_for(client.identity, client.client_id)
         if rights is not None:
             rights.use_caches(self._core.caches)
@@ -119,7 +120,7 @@ class Admission:
             raise refusal(_OVERTAKEN)
 
     def check_claim(self, claim: Claim) -> str:
-        """Return why the session of a client id must end for a client; "" if it may continue it, or there is none.
+        """Return why the existing session must end for this client; "" if the client may resume it, or there is none.
 
         Raises ProtocolError if the client doesn't get the id.
         """
@@ -130,7 +131,10 @@ class Admission:
         return "" if session is None else self._why_it_gives_way(session, claim)
 
     def _why_it_gives_way(self, session: Session, claim: Claim) -> str:
-        """Return why a session ends for a client, or "" if the client continues it. Raises ProtocolError to refuse it."""
+        """Return why a session must end, or "" if the client may resume it.
+
+        Raises ProtocolError to refuse the client.
+        """
         if session.owner is not None and session.owner == claim.owner:
             return ""
         if session.owner is None and claim.owner is None:
@@ -138,7 +142,7 @@ class Admission:
                 return ""
             raise refusal("the session of this client id was made with more rights than this anonymous client has")
         if session.owner is None and not self.authenticator.accepts_anonymous:
-            return ""  # its client could not use it otherwise
+            return ""  # anonymous access was turned off, so the device must now log in to resume its session
         if claim.is_id_reserved and claim.owner is not None:
             return f"the client id is reserved for user {claim.owner!r} by use_username_as_clientid"
         if lapse := self._lapse_of(session):
@@ -146,7 +150,7 @@ class Admission:
         raise refusal(f"user {claim.user!r}: the session of this client id belongs to another user")
 
     def make_room(self, claim: Claim) -> bool:
-        """End an offline session for that of a new client, because `max_sessions` is reached; False if none may end."""
+        """Evict an offline session for a new client, because `max_sessions` is reached; return False if none may go."""
         core = self._core
         limit = core.settings.max_idle_sessions_per_user
         session = self._sessions.idle.giving_way_to(claim.owner, limit)
@@ -164,11 +168,11 @@ class Admission:
         return True
 
     def _may_displace(self, session: Session, claim: Claim) -> bool:
-        """Return whether the session of another client id may end because `max_sessions` leaves no room for a client."""
+        """Return whether a client may evict the session of another client id when `max_sessions` is reached."""
         return claim.owner is not None or bool(self._lapse_of(session)) or self._has_rights_of(session, claim)
 
     def _lapse_of(self, session: Session) -> str:
-        """Return why the user of a session can't come back, or ""."""
+        """Return why a session's user can no longer log in, or "" if nothing prevents that."""
         user = session.owner
         if user is None:
             return ""
@@ -179,7 +183,7 @@ class Admission:
         return ""
 
     def _has_rights_of(self, session: Session, claim: Claim) -> bool:
-        """Return whether the access rules allow a client all that they allow the last client of a session."""
+        """Return whether a client has at least the permissions of the session's last client."""
         settings = self._core.settings
         if settings.acl is None:
             return True
@@ -195,11 +199,11 @@ class Admission:
     # Clients that are connected when the rules change.
 
     def use_authenticator(self, authenticator: Authenticator) -> None:
-        """Let another authenticator decide, also about the logins that have begun."""
+        """Replace the authenticator. The new one also decides the logins that are in progress."""
         self.authenticator = authenticator
 
     def refresh_rights(self) -> None:
-        """Give all clients the rights that the settings and the plugins allow now."""
+        """Recompute the permissions of all connected clients from the current settings and plugins."""
         for client in self._clients.values():
             serve(client, self._refresh_rights_of, client)
         self._router.clear()
@@ -208,7 +212,7 @@ class Admission:
         if client.recipient is None or client.publisher is None:
             return
         change_rights(client.recipient, self.rights_for(client))
-        # The listener may have a new name.
+        # A reload may have renamed the listener.
         client.recipient.session.note_listener(client.identity.listener)
         self._wills.note_listener(client.client_id, client.identity)
         client.publisher.forget_topics()
@@ -231,7 +235,7 @@ class Admission:
             why = self.bans.find(client.identity.user, client.client_id, client.link.peer)
             if why and not client.identity.is_internal:
                 count += 1
-                serve(client, client.end_because, why, ReasonCode.NOT_AUTHORIZED)  # only a CONNACK can say "banned"
+                serve(client, client.end_because, why, ReasonCode.NOT_AUTHORIZED)  # only CONNACK allows the code BANNED
         return count
 
 

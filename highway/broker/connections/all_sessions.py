@@ -31,7 +31,7 @@ from highway.stored_keys import UNRELEASED
 
 from .stored_sessions import load_sessions
 
-# Ended sessions whose history is remembered, mostly half a kilobyte each.
+# Number of ended sessions whose events are remembered. Each typically takes half a kilobyte.
 MAX_HISTORIES = 5000
 
 
@@ -104,8 +104,8 @@ class Sessions(dict[str, Session]):
     def end_session(self, session: Session, why: str, *, has_moved: bool = False) -> Puts:
         """Delete a session, and publish its will if one is delayed; return the changes to store.
 
-        `why` is logged; at the level `debug` if the session had to end with its connection. One that
-        `has_moved` goes on at another node.
+        `why` is logged, at the level `debug` if the session isn't persistent. `has_moved` means that the session
+        continues on another node.
         """
         session.note(logging.INFO if session.persistent else logging.DEBUG, "session ended: %s", why)
         self.histories.remember(session.client_id.encode(), session.history.events)
@@ -149,8 +149,8 @@ class Sessions(dict[str, Session]):
         run(self._core.for_each(list(self.values()), self._end_if_expired))
 
     def relieve_absent_members(self) -> None:
-        """Give groups the QoS 1 messages back that were stored with sessions whose clients haven't returned since the start."""
-        if self._core.storage.cluster is None:  # in a cluster, the claims of a node that is gone are freed
+        """Return to their groups the unacknowledged QoS 1 messages of members that haven't reconnected since startup."""
+        if self._core.storage.cluster is None:  # a cluster frees the claims of a dead node instead
             absent = [session for session in self.values() if session.connection is None and session.inflight]
             for session in absent:
                 return_unacknowledged(session)
@@ -171,17 +171,17 @@ class Sessions(dict[str, Session]):
 
 
 class IdleSessions:
-    """The offline sessions of each user, which may give way to new ones. Those of anonymous clients have the owner None.
+    """An index of the offline sessions by user, for eviction at `max_sessions`. Anonymous sessions are under None.
 
-    A full broker may get thousands of CONNECTs a second, and must not look at all sessions for each of them. A broker that
-    was never full keeps no list.
+    A full broker may get thousands of CONNECTs a second, and must not look at all sessions for each of them. A broker
+    that was never full doesn't build the index.
     """
 
     def __init__(self, sessions: Iterable[Session]) -> None:
-        self._sessions = sessions  # a view of all
+        self._sessions = sessions  # a live view of all sessions
         self._by_owner: dict[str | None, Mapping[Session, None]] = {}  # the one that is offline longest comes first
         self._above_limit: set[str | None] = set()
-        self._limit: int | None = None  # for which both are kept; None until the broker is full
+        self._limit: int | None = None  # the limit for which the index was built; None until the broker is full
 
     def add(self, session: Session) -> None:
         if self._limit is not None:
@@ -205,11 +205,11 @@ class IdleSessions:
             self._above_limit.discard(owner)
 
     def giving_way_to(self, newcomer: str | None, limit: int) -> Session | None:
-        """Return the session that may end for a new one of the user `newcomer`, or None.
+        """Return the session to evict for a new session of the user `newcomer`, or None.
 
-        It is the oldest one of a user with more than `limit` offline sessions. If the newcomer is such a user, it is
-        one of its own, so that a device that invents client ids doesn't displace a large fleet. Anonymous clients have
-        nothing to do with each other, so their sessions never give way.
+        The result is the oldest offline session of a user that has more than `limit` of them. If `newcomer` is such a
+        user, it loses one of its own, so that a device that invents client ids can't displace a large fleet. Anonymous
+        sessions are never evicted, because their clients are unrelated to each other.
         """
         if limit != self._limit:
             self._limit, self._by_owner, self._above_limit = limit, {}, set()

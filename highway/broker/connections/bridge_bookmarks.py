@@ -32,14 +32,15 @@ from highway.mqtt.topics import intersection, matches
 from highway.storage import RETENTION, Gap, Log, RecordBatch
 from highway.stored_keys import BOOKMARK_SECRET
 
-# A restore to a backup from before so many starts is only recognised by the time.
+# A bookmark names this many of the broker's latest generations (one per start). The restore of an older backup can be
+# detected only by the bookmark's time.
 NAMED_GENERATIONS = 4
-MAX_BOOKMARKS = 100  # of one SUBSCRIBE
-_STRANGER = "-"  # the visit of a client that names none
+MAX_BOOKMARKS = 100  # per SUBSCRIBE
+_STRANGER = "-"  # the visit name for a client that sends no VISIT property
 
 
 def is_foreign(session: Session | None, connect: Properties) -> bool:
-    """Return whether a gateway has bookmarks, and another client has used its session since it did."""
+    """Return whether another client has used a gateway's session since the gateway's last connection."""
     if session is None or not session.visit:
         return False
     for value in values_of(connect, VISITED):
@@ -73,10 +74,11 @@ class Resumption:
         self._reader = session.subscriptions.ordinary
         self._packet = packet
         self._signer = Signer(_secret(session.core))
-        # By the filter that is subscribed to: parts of it, each with the offsets at which its topics continue.
+        # These three are keyed by subscribed filter. A part is the intersection of that filter with a bookmark's
+        # filter. `_owed` has the offsets at which each part continues.
         self._owed: dict[bytes, dict[bytes, dict[Feed, int]]] = {}
-        self._known: dict[bytes, list[bytes]] = {}  # likewise: the parts whose retained messages the gateway has got
-        self._removed: dict[bytes, list[tuple[str, Gap]]] = {}  # likewise: what was in logs that are gone, by log
+        self._known: dict[bytes, list[bytes]] = {}  # the parts whose retained messages the gateway already has
+        self._removed: dict[bytes, list[tuple[str, Gap]]] = {}  # (log name, gap) for messages in removed logs
         self._has_refused = False
         if packet.properties.first_user_property(VISIT):
             note_visit(session, packet.properties)
@@ -96,7 +98,8 @@ class Resumption:
             part = intersection(marked, topic_filter)
             if part is not None and bookmark.has_retained:
                 self._known.setdefault(topic_filter, []).append(part)
-            if part is not None and marked not in self._reader.subscriptions:  # otherwise the session knows better
+            # If the session still has the bookmarked subscription, its own position applies instead.
+            if part is not None and marked not in self._reader.subscriptions:
                 offsets = parts.setdefault(part, {})
                 for feed, offset in (await self._offsets_of(bookmark, part)).items():
                     offsets[feed] = min(offset, offsets.get(feed, offset))
@@ -107,11 +110,11 @@ class Resumption:
         return bookmark.owner == self._session.owner or (bookmark.owner is None and not self._accepts_anonymous)
 
     def known_parts(self, topic_filter: bytes) -> list[bytes]:
-        """Return the parts of a new subscription that only continue, and need no retained messages."""
+        """Return the parts of a new filter whose retained messages the gateway already has."""
         return self._known.get(topic_filter, [])
 
     def _removed_since(self, bookmark: Bookmark, topic_filter: bytes) -> Iterator[tuple[str, Gap]]:
-        """Yield what a bookmark has missed in logs that were removed."""
+        """Yield (log name, gap) for the messages after a bookmark that were in logs which have been removed."""
         removed = self._reader.logs.removed
         self._has_refused |= removed.forgotten_ms >= bookmark.time_ms
         for one in removed.since(bookmark.time_ms):
@@ -121,7 +124,7 @@ class Resumption:
                     yield one.log, Gap(start, one.end, RETENTION, 0)
 
     async def _offsets_of(self, bookmark: Bookmark, topic_filter: bytes) -> dict[Feed, int]:
-        """Return the positions of a bookmark in the logs of a filter, also in those that have begun since."""
+        """Return a bookmark's offsets in the logs of a filter, including logs that were created after the bookmark."""
         await let_others_run()
         logs = self._reader.logs
         then = Subscription(topic_filter, topic_filter, 0, begun_ms=bookmark.time_ms)
@@ -135,12 +138,13 @@ class Resumption:
         return offsets
 
     def begin(self, subscription: Subscription, starts: Mapping[Feed, int]) -> list[bytes]:
-        """Add a subscription like `positions.begin`; the topics of its bookmarks begin there, and not at `starts`."""
+        """Add a subscription like `positions.begin`, but start bookmarked topics at their bookmarks."""
         reader, parts = self._reader, self._owed.get(subscription.name, {})
         for log, gap in self._removed.get(subscription.name, ()):
             reader.note_gap(log, gap)
         changed: list[bytes] = []
-        # Topics keep their position when another filter takes them over. So each part is a subscription for a moment.
+        # Subscribe to each bookmarked part temporarily. When these subscriptions end, the real subscription inherits
+        # their topics' positions.
         passing: list[Subscription] = []
         try:
             for part, offsets in parts.items():
@@ -157,9 +161,9 @@ class Resumption:
         return changed
 
     def _report_deleted(self, offsets: Mapping[Feed, int]) -> dict[Feed, int]:
-        """Report what retention has deleted from some offsets on, and return the offsets that follow it.
+        """Report the gaps that retention has left after `offsets`; return the first readable offset in each log.
 
-        A cursor would take these gaps for harmless, because no session was waiting for their messages.
+        A cursor wouldn't report these gaps, because no session was waiting for the messages when they were deleted.
         """
         for feed, offset in offsets.items():
             start = feed.log.log_start_offset
@@ -169,12 +173,12 @@ class Resumption:
         return {feed: max(offset, feed.log.log_start_offset) for feed, offset in offsets.items()}
 
     def answer(self, suback: SubackPacket) -> None:
-        """Add the properties of a SUBACK that is sent now."""
+        """Add the broker's clock and a new bookmark to a SUBACK that is about to be sent."""
         properties = suback.properties
         properties.add_user_property(CLOCK, str(clock_ms(self._session.core)))
         if self._has_refused:
             properties.add_user_property(REFUSED, "1")
-        name = self._packet.subscriptions[0].topic_filter  # a bridge has a packet for each filter
+        name = self._packet.subscriptions[0].topic_filter  # a bridge sends one SUBSCRIBE for each filter
         subscription = self._reader.subscriptions.get(name)
         if subscription is None or suback.reason_codes[0] >= ReasonCode.UNSPECIFIED_ERROR or name.startswith(b"$gap/"):
             return
@@ -184,11 +188,11 @@ class Resumption:
             properties.add_user_property(BOOKMARK, text)
 
     def _bookmark_of(self, subscription: Subscription) -> Bookmark | None:
-        """Return the position of a subscription; None while one offset for each log doesn't describe it."""
+        """Return a bookmark for a subscription's position; None while one offset per log can't describe it."""
         session, reader = self._session, self._reader
         inflight = session.inflight
         if inflight.resend or inflight.withheld or session.notices.messages or self._recipient.has_queued_packets:
-            return None  # the client hasn't got all that the cursors have passed
+            return None  # messages behind the cursors haven't been sent on this connection yet
         offsets = {}
         for feed in reader.logs.read_by(subscription):
             position = reader.position_of(subscription, feed)

@@ -85,7 +85,8 @@ class IncomingBundle:
         end = self._next_index + len(part.payloads)
         is_last = end == len(whole.payloads)
         if self._core.settings.is_metered:
-            # Repeated messages don't count, or a bundle that is resent after a time-out would never get further.
+            # Duplicates aren't charged. Otherwise a bundle that is resent after a timeout would spend its rate on the
+            # part that is already stored, and never get further.
             taken = max(is_last, stored + len(refused))
             taken_bytes = part.size * taken // len(part.payloads)
             charged_by_inbox = 0 if self._next_index else len(packet.payload)
@@ -129,5 +130,5 @@ class IncomingBundle:
             topic_name = bundle.topic_names[bundle.sequences.index(sequence)]
             self._client.note_refusal(f"publish refused: {reason}", topic_name)
             answer.properties.add_user_property("refused", ",".join(map(str, refused)))
-        # Even a bundle of repetitions waits for a sync, because the first copies may not be synced yet.
+        # Even a bundle of duplicates waits for a sync, because the originals may not be synced yet.
         self._publisher.queue_ack(answer, stored, SAFE)

@@ -78,12 +78,12 @@ class Client:
         self.inbox = Inbox(self, core, rates, handle)
         self.publisher: Publisher | None = None
         self.recipient: Recipient | None = None
-        self.version = 0  # of the protocol; 0 before CONNECT
+        self.version = 0  # the MQTT version; 0 before CONNECT
         self.client_id = ""
-        self.login: Login | None = None  # without its password once it is accepted, unless a plugin needs it
-        self.connack_sent = False  # with success; before that, the broker must not send DISCONNECT
-        self.has_will = False  # its CONNECT had one, and no DISCONNECT has deleted it
-        self.leaves_will = False  # another node publishes the will, or this one later
+        self.login: Login | None = None  # its password is cleared after authentication, unless a plugin needs it
+        self.connack_sent = False  # True after a successful CONNACK; before that, the broker must not send DISCONNECT
+        self.has_will = False  # the CONNECT had a Last Will, and no DISCONNECT has deleted it
+        self.leaves_will = False  # don't publish the will at disconnect: this or another node handles it later
 
     @property
     def is_logging_in(self) -> bool:
@@ -98,13 +98,13 @@ class Client:
 
     @property
     def rate_key(self) -> str:
-        """The key of the rates that the client uses up."""
+        """The key under which the client's rate limits are tracked."""
         return rate_key(self.client_id, self.identity)
 
     # The steps of a CONNECT, in their order.
 
     def introduce(self, client_id: str, version: int) -> None:
-        """Take the client id and the protocol version of the CONNECT."""
+        """Record the client id and the protocol version of the CONNECT."""
         self.client_id = client_id
         self.version = version
 
@@ -126,13 +126,13 @@ class Client:
         return self.login
 
     def authenticated(self, identity: Identity) -> None:
-        """Take the identity that an authenticator has found. A reload may have renamed the listener meanwhile."""
+        """Set the authenticated identity, but keep the current listener name, which a reload may have changed."""
         listener = self.identity.listener
         self.identity = identity if identity.listener == listener else replace(identity, listener=listener)
 
     def accept(self, recipient: Recipient, publisher: Publisher, *, has_will: bool) -> None:
         """Let the client send and get messages."""
-        self.client_id = recipient.session.client_id  # an equal string, so that only one stays in memory
+        self.client_id = recipient.session.client_id  # share the session's equal string, to save memory
         self.recipient = recipient
         self.publisher = publisher
         self.has_will = has_will
@@ -149,7 +149,7 @@ class Client:
     # While it is connected.
 
     def send_suback(self, packet: SubscribePacket, suback: SubackPacket, *, is_unchanged: bool) -> None:
-        """Answer a SUBSCRIBE, and end its pause. If the subscription `is_unchanged`, missed messages may come first."""
+        """Send a SUBACK, and resume deliveries. With `is_unchanged`, missed messages may precede the SUBACK."""
         recipient, observer = self.recipient, self.identity.observer
         assert recipient is not None
         self._core.counters.control_sent += 1
@@ -180,11 +180,11 @@ class Client:
             self.recipient.resume(SOCKET)
 
     def rename_listener(self, listener: str) -> None:
-        """Take the name that a reload has given to the client's listener."""
+        """Record the name that a reload has given to the client's listener."""
         self.identity = replace(self.identity, listener=listener)
 
     def replace_observer(self, observer: ClientObserver | None) -> None:
-        """Report to the plugins that a reload has started."""
+        """Replace the observer through which plugins get the client's events, after a reload."""
         self.identity = replace(self.identity, observer=observer)
 
     def note_refusal(self, reason: str, topic: bytes | None = None) -> None:
@@ -249,7 +249,7 @@ class Client:
     def _ended(self) -> None:
         if self.is_logging_in and self.login is not None:
             self.login.abandon()
-        # The three parts refer to the client. Without these references, all are freed at once.
+        # Inbox, recipient and publisher refer to the client. Break these cycles, so that all are freed immediately.
         self.inbox.close()
         recipient = self.recipient
         self.recipient = self.publisher = None

@@ -1,13 +1,13 @@
 """Answer a CONNECT. Read this file from top to bottom: `_connect` calls the steps, which follow in their order.
 
     1. authenticate    the authenticator says which user the client is. No state of a session is read before
-    2. check           bans, rates, the owner of the client id, the will, and room for the session: see `admission.py`
+    2. check           bans, rates, the owner of the client id, the will, and `max_sessions`: see `admission.py`
     3. take over       an older connection with the same client id ends, and the session is resumed or begun
     4. attach          the client gets its `Recipient` and its `Publisher`
     5. store           the changes reach the disk
     6. CONNACK         nothing is sent before it: [MQTT-3.2.0-1]. It is sent once, as CONNECT is: 5.0 [MQTT-3.2.0-2]
 
-After the CONNACK, the client gets what it has missed. That way continues in `delivery/catch_up.py`.
+After the CONNACK, the client gets what it has missed. Read `delivery/catch_up.py` next.
 """
 
 import logging
@@ -61,7 +61,7 @@ MAX_RECEIVE_MAXIMUM = 65_535  # the largest value of the property
 # The key of each stored subscription and position contains the client id. With a client id of 65,535 bytes, a SUBSCRIBE
 # of 100 KB would take half a gigabyte.
 MAX_CLIENT_ID_BYTES = 512
-ASSIGNED_PREFIX = "auto-"  # of the client ids that the broker makes up
+ASSIGNED_PREFIX = "auto-"  # prefix of the client ids that the broker assigns
 _NO_BRIDGE, _BOOKMARKING = BridgeKind.NONE, BridgeKind.BOOKMARKING  # attributes of an enum are slow
 
 
@@ -109,7 +109,7 @@ class ConnectHandler:
                 self._refuse(client, packet, refusal)
                 return
 
-        # There is no `await` between the last check and storing, so no other client can come in between.
+        # There is no `await` between the last check and storing, so no other client can change the session meanwhile.
         session, is_present, puts = self._take_over_session(client, packet)
         recipient, expiry_s = self._attach(client, packet, session, rights, has_will=will is not None)
         puts += self._will_puts(client, packet, will)
@@ -152,7 +152,7 @@ class ConnectHandler:
             authenticator.authenticate(login, verdict.set)
             if verdict.answer is None:
                 await wait_for(verdict.wait)
-            if authenticator is admission.authenticator:  # otherwise a reload came in between, and its passwords decide
+            if authenticator is admission.authenticator:  # otherwise a reload has replaced it, so authenticate again
                 break
 
         answer = verdict.answer
@@ -163,13 +163,13 @@ class ConnectHandler:
         if login.is_id_reserved:
             _check_length(login.client_id, "user name, which use_username_as_clientid makes the client id,")
             client.introduce(login.client_id, client.version)
-        if answer.observer is None:  # a plugin may need it
+        if answer.observer is None:  # otherwise a plugin may still need the password
             login.forget_password()
 
     # 2. Check.
 
     async def _check(self, client: Client, packet: ConnectPacket) -> tuple[Rights | None, Will | None]:
-        """Return the rights of a client and the will to store, once it may have its client id. Raises ProtocolError."""
+        """Check that a client may connect; return its permissions and the will to store. Raises ProtocolError."""
         core, admission = self._core, self._admission
         if wait_s := admission.reconnect_delay_s(_lasting_id(client, packet), client.identity):
             logger.info("connect delayed: limits.reconnect_rate is reached", extra=_about(client, packet))
@@ -179,7 +179,7 @@ class ConnectHandler:
             await self._take_from_peers(client)
         if client.client_id in self._clients:
             await self._let_older_finish(client)
-            await self._take_from_peers(client)  # it may have moved during that wait
+            await self._take_from_peers(client)  # the session may have moved to another node during the wait
 
         # If a plugin has to decide about the will, all checks are repeated: sessions and rules may have changed meanwhile.
         settings, rights = core.settings, admission.rights_for(client)
@@ -201,11 +201,14 @@ class ConnectHandler:
 
     async def _take_from_peers(self, client: Client) -> None:
         """In a cluster, wait until the session of a client is at this node."""
-        assert client.login is not None  # it is authenticated
+        assert client.login is not None  # set during authentication
         await self._core.peers.take_client(client.login, _claim_of(client), client.link.opened_at)
 
     async def _let_older_finish(self, client: Client) -> None:
-        """Handle the packets of the client's older connection that wait for a rate, once its earlier debt is paid."""
+        """Before a takeover, handle the older connection's packets that a rate limit has delayed.
+
+        This first waits until the rate limits have recovered, so that reconnecting doesn't bypass them.
+        """
         older = self._clients[client.client_id]
         if older.rate_key != client.rate_key:
             return
@@ -223,7 +226,7 @@ class ConnectHandler:
         Raises ProtocolError if the client's login is not valid any more, or if it doesn't get the id.
         """
         identity, login = client.identity, client.login
-        assert login is not None  # it is authenticated
+        assert login is not None  # set during authentication
         if not self._admission.authenticator.still_accepts(identity):  # the settings may have changed
             raise ProtocolError(f"the login of user {identity.user!r} is not valid any more", ReasonCode.NOT_AUTHORIZED)
         if login.ssl_object is not None and (fault := client.link.certificate_fault()):
@@ -233,7 +236,7 @@ class ConnectHandler:
             return ""
         if session.connection is not None:
             self._admission.check_order(client.client_id, client.link.opened_at)
-        # Most sessions are asked for by the client that had them.
+        # Fast path: usually the same client resumes its own session.
         is_same_client = identity.owner or (session.listener == identity.listener and session.user == identity.user)
         if session.owner == identity.owner and is_same_client:
             return ""
@@ -260,7 +263,7 @@ class ConnectHandler:
         """Raise ProtocolError if there are too many sessions. This is the last check, because it may end another session."""
         session = self._sessions.get(client.client_id)
         if session is not None and session.persistent:
-            return  # it has its room already, unlike a session that would have ended with its connection
+            return  # the client keeps the place of its existing persistent session
         others = len(self._sessions) - (session is not None)
         needs_room = packet.session_expiry_interval and others >= self._core.settings.max_sessions
         if needs_room and not self._admission.make_room(_claim_of(client)):
@@ -314,14 +317,16 @@ class ConnectHandler:
         """Wait until the stored changes are written. Return False if another node of a cluster has the session now."""
         login = client.login  # the broker's own clients have none
         if login is not None:
-            login.begin_queueing()  # a time-out would publish the will of every client that connects to a frozen disk
+            # Suspend the login timeout. If the disk hangs, the timeout would publish the will of every connecting
+            # client.
+            login.begin_queueing()
         error: StorageError | None = await answer_to(partial(self._core.storage.after, BALANCED))
         if login is not None:
             login.end_queueing()
         if isinstance(error, NodeExpelledError):
-            return False  # this node would repeat messages
+            return False  # an expelled node would deliver duplicates
         if error is not None:
-            # Clients may connect while the disk is full or fails. Those that only read lose nothing.
+            # Accept the client even if the disk is full or failing, so that subscribers can still read.
             logger.warning("session could not be stored: %s", error, extra=_about(client, packet))
         return True
 
@@ -345,7 +350,8 @@ class ConnectHandler:
         granted.topic_alias_maximum = TOPIC_ALIAS_MAXIMUM
         if not packet.client_id:
             granted.assigned_client_identifier = client.client_id  # 5.0 [MQTT-3.2.2-16]
-        # Paho for Python takes a larger value for a protocol error, and the limit may be one byte larger: 256 MiB.
+        # Paho for Python treats a value above MAX_REMAINING_LENGTH as a protocol error, and `max_packet` may be 256
+        # MiB, which is one byte more.
         granted.maximum_packet_size = min(settings.max_packet_bytes, MAX_REMAINING_LENGTH)
         if settings.receive_maximum < MAX_RECEIVE_MAXIMUM:
             # Leave out the largest value, which is the default, because Paho Java reads it as -1.
@@ -360,7 +366,8 @@ class ConnectHandler:
     def _add_bridge_properties(self, granted: Properties, packet: ConnectPacket, recipient: Recipient) -> None:
         core, bridge = self._core, recipient.bridge
         if packet.properties.first_user_property("bridge") is not None:
-            # The bridge of another Highway may rely on sequences, and identifies the logs of this broker by the name.
+            # Tell the bridge that this broker is a Highway, which deduplicates by sequence number. The bridge
+            # identifies this broker's logs by the generation name.
             granted.add_user_property("highway", core.generation)
         if bridge >= BridgeKind.HIGHWAY_2:
             granted.add_user_property("bridge", VERSION)
@@ -385,14 +392,14 @@ class ConnectHandler:
 
 
 class _Verdict:
-    """The answer of an authenticator. Most come at once, and then the connection needn't be paused."""
+    """Holds an authenticator's answer. Most answers come synchronously, so the connection needn't be paused."""
 
     answer: "Answer | None" = None
     _waiting: Callable[[], None] | None = None
 
     def set(self, answer: Answer) -> None:
         self.answer = answer
-        waiting, self._waiting = self._waiting, None  # it refers to the coroutine, which refers to this object
+        waiting, self._waiting = self._waiting, None  # breaks the reference cycle with the waiting coroutine
         if waiting is not None:
             waiting()
 
@@ -401,24 +408,24 @@ class _Verdict:
 
 
 def _check_length(client_id: str, what: str) -> None:
-    if len(client_id.encode()) > MAX_CLIENT_ID_BYTES:  # MQTT requires 23 bytes: [MQTT-3.1.3-5]
+    if len(client_id.encode()) > MAX_CLIENT_ID_BYTES:  # MQTT requires support for only 23 bytes: [MQTT-3.1.3-5]
         why = f"the {what} is longer than {MAX_CLIENT_ID_BYTES} bytes"
         raise ProtocolError(why, ReasonCode.CLIENT_IDENTIFIER_NOT_VALID)
 
 
 def _claim_of(client: Client) -> Claim:
     identity, login = client.identity, client.login
-    assert login is not None  # it is authenticated
+    assert login is not None  # set during authentication
     return Claim(client.client_id, identity.user, identity.owner, identity.listener, login.is_id_reserved)
 
 
 def _session_puts(session: Session) -> Puts:
-    """Return the changes that store a persistent session, or that delete what is stored of another one."""
+    """Return the changes that store a persistent session, or delete the stored state of a non-persistent session."""
     if session.persistent:
         return [session.put()]
     puts = session.drop_puts()  # the session must end with this connection, even if the broker crashes
     if puts:
-        for group in groups_in_flight(session):  # its messages go to other members after a crash
+        for group in groups_in_flight(session):  # after a crash, other members must get the session's messages
             group.add_holder(session)
             puts += group.puts()
     return puts

@@ -82,7 +82,7 @@ class ConnectedClients(dict[str, Client]):
             self._wills.session_ended(client.client_id)
 
     def give_way(self, client_id: str, why: str) -> None:
-        """End the connection and the session of a client id, so that its next client gets nothing of them."""
+        """End the connection and the session of a client id, so that the next client with that id starts clean."""
         if client_id in self:
             self[client_id].end(ReasonCode.SESSION_TAKEN_OVER)
         self._wills.session_ended(client_id)

@@ -6,8 +6,8 @@ from highway.broker.sessions.recipient import ENDED, Recipient
 from highway.mqtt import V5, encode_publish
 
 CHECK_INTERVAL_S = 1.0
-_REPEAT_S = 3600.0  # the clock of a gateway drifts
-_JUMP_S = 10.0  # a gateway ignores smaller differences anyway
+_REPEAT_S = 3600.0  # how often the time is resent, because gateway clocks drift
+_JUMP_S = 10.0  # resend the time if the wall clock jumps by more than this; gateways ignore smaller differences
 
 
 class GatewayClocks:
@@ -15,14 +15,14 @@ class GatewayClocks:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._told: dict[Recipient, tuple[int, float]] = {}  # the last time that each has got, and the monotonic time
+        self._told: dict[Recipient, tuple[int, float]] = {}  # (wall time in ms, monotonic time) of the last send
 
     def add(self, recipient: Recipient, told_ms: int) -> None:
         """Add a bridge. `told_ms` is the time in its CONNACK; 0 if that has none."""
         self._told[recipient] = told_ms, self._core.clock.monotonic() if told_ms else -_REPEAT_S
 
     def tell(self) -> None:
-        """Send the time to the bridges that lack it, or have an old one. A doubted clock tells nothing."""
+        """Send the time to the bridges that need an update. Nothing is sent while the broker's clock is unreliable."""
         core = self._core
         is_doubted = bool(core.time.doubt)
         now_ms, now = core.clock.now_ms(), core.clock.monotonic()

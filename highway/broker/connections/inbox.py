@@ -59,10 +59,10 @@ class Inbox:
             topic_alias_maximum=TOPIC_ALIAS_MAXIMUM,
         )
         self.is_open = True  # until the client has ended
-        self.has_more = False  # the client's time was used up; the server calls `receive` again in a later turn
-        self.is_waiting = False  # a coroutine of `run` hasn't ended
-        self._go_on: Callable[[object], None] | None = None  # continues that coroutine
-        self._waits_for_rate = False  # that coroutine is in `wait_for_rates`
+        self.has_more = False  # packets were left when the turn ended; the server calls `receive` again later
+        self.is_waiting = False  # a coroutine passed to `run` is suspended
+        self._go_on: Callable[[object], None] | None = None  # resumes the suspended coroutine
+        self._waits_for_rate = False  # the suspended coroutine is in `wait_for_rates`
         self._ignores_rates = False  # during `hurry`
         self._is_lost = False  # see `end_after_wait`
 
@@ -77,7 +77,7 @@ class Inbox:
             return 0
         if len(data) != 4 or not data.startswith(PUBACK):
             return client.publisher.take_plain(data)
-        # If a PUBACK breaks a rule, `receive` says which.
+        # Leave an invalid PUBACK to `receive`, which reports the error.
         packet_id = data[2] << 8 | data[3]
         if not packet_id or not client.recipient.inflight.complete((packet_id,)):
             return 0
@@ -136,8 +136,8 @@ class Inbox:
     def run(self, task: Coroutine[Any, Any, None], answer: object = None) -> None:
         """Run a coroutine (see `highway.coroutines`), and handle no further packets until it has ended.
 
-        It may call `run` itself, but only as its last step. It is dropped if the connection ends. `answer` is the result
-        of its last `await`.
+        The coroutine may call `run` itself, but only as its last step. It is dropped if the connection ends. When it is
+        resumed, `answer` is the result of its pending `await`.
         """
         try:
             ask = task.send(answer)
@@ -208,9 +208,10 @@ class Inbox:
             await self._core.sleep(wait_s)
 
     def hurry(self) -> bool:
-        """Handle packets that wait for a rate, for one turn; return whether some are left. They leave a debt.
+        """Handle rate-limited packets without delay, for one turn; return whether any are left.
 
-        Call this before the broker closes a connection that has done nothing wrong, or they would be lost.
+        The packets are still charged to the client's rates. Call this before closing a well-behaved connection, or its
+        delayed packets would be lost.
         """
         if self._waits_for_rate and self._go_on is not None:
             self._ignores_rates = True

@@ -46,7 +46,7 @@ logger = logging.getLogger("highway.broker")
 
 # The handlers of these packets neither read a log nor depend on what earlier messages store.
 _NEED_NO_FLUSH = frozenset({PublishPacket, PubackPacket, PubrecPacket, PubrelPacket, PubcompPacket, PingreqPacket})
-# These packets end the wait of earlier answers for missed messages: see `Recipient.hold_answers`.
+# These packets release the replies that are delayed behind missed messages: see `Recipient.hold_answers`.
 _RELEASE_ANSWERS = frozenset({PingreqPacket, UnsubscribePacket, DisconnectPacket})
 
 
@@ -71,7 +71,7 @@ class PacketHandlers:
 
     def handle(self, client: Client, packet: Packet) -> None:
         """Handle one packet. The protocol has checked that the first one, and no other, is a CONNECT."""
-        # A message whose acknowledgement has its offset must be the next one of its log.
+        # With `ack-offsets`, flush before every packet, so that the log's end offset is the offset of the next message.
         if type(packet) not in _NEED_NO_FLUSH or (client.publisher is not None and client.publisher.acks_offsets):
             self._buffer.flush()
         self._core.counters.messages_received += len(packet.packet_ids) if isinstance(packet, AckPacket) else 1
@@ -100,7 +100,7 @@ class PacketHandlers:
             case UnsubscribePacket():
                 self._unsubscribe.handle(client, recipient, packet)
             case PingreqPacket():
-                # It follows the acknowledgements of earlier packets, because many clients rely on this order.
+                # PINGRESP follows the acknowledgements of earlier packets, because many clients rely on this order.
                 publisher.answer(PINGRESP)  # [MQTT-3.12.4-1]
 
     def _on_completed(self, client: Client, recipient: Recipient, packet: PubackPacket | PubcompPacket) -> None:

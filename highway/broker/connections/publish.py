@@ -11,7 +11,7 @@ The other sections serve both, and also the bundles in which a bridge packs many
     4. answers     `_acknowledge` makes their PUBACKs and PUBRECs
     5. PUBREL      ends the exchange of a QoS 2 message
 
-The messages and their acknowledgements go to the `AppendBuffer` (`publishing/append_buffer.py`), where the way continues.
+The messages and their acknowledgements go to the `AppendBuffer` (`publishing/append_buffer.py`); read that file next.
 The buffer appends the messages to their logs, and calls `send_answer` when they are durable enough.
 """
 
@@ -105,7 +105,7 @@ class Publisher:
         dispatcher: Dispatcher,
         rates: ClientRates,
     ) -> None:
-        """Take the options of a CONNECT. `recipient` has the session and the rights of the client."""
+        """Apply the options of a CONNECT. `recipient` has the client's session and permissions."""
         decoder = client.inbox.protocol.publishes
         assert decoder is not None  # the protocol has decoded the CONNECT
         self._client = client
@@ -116,15 +116,16 @@ class Publisher:
         self._buffer = dispatcher.buffer
         self._rates = rates
         self._decoder = decoder
-        self._known_topics: dict[bytes, Route] | None = None  # that of the decoder, from the first topic on
-        self._has_published = False  # since `pause_until_storage_catches_up`
+        self._known_topics: dict[bytes, Route] | None = None  # the decoder's table; None until a topic is checked
+        self._has_published = False  # since the last call of `pause_until_storage_catches_up`
         self._exceeds_new_topics = False
         self._window: ReceiveWindow | None = None
         self._stamps: StampReader | None = None
         self.acks_offsets = False  # whether PUBACK and PUBREC contain the offset of the message
-        self.unsent_answers = 0  # `AppendBuffer` changes these two: see `PublishingClient`
+        self.unsent_answers = 0  # `AppendBuffer` updates this field and the next: see `PublishingClient`
         self.answers_wait_for = FAST
-        # The bridges of this broker pass on what their other brokers send, which may know no Receive Maximum.
+        # This broker's own bridges are exempt from Receive Maximum, because they relay messages from remote brokers
+        # that may not support it.
         if client.version == V5 and not client.identity.is_internal:
             self._window = ReceiveWindow(core.settings.receive_maximum)
             self.acks_offsets = packet.properties.first_user_property("ack-offsets") == "1"
@@ -169,7 +170,7 @@ class Publisher:
         return position
 
     def _check_topics(self, data: bytes, position: int) -> bool:
-        """Check the topics of the messages from `position` on, so that they can be plain; return whether the first passed.
+        """Check the topics from `position` on, to enable the fast path for them; return whether the first passed.
 
         This refuses nothing: it ends at the first topic that doesn't pass, and leaves its message to `on_publish`.
         """
@@ -184,7 +185,7 @@ class Publisher:
         return True
 
     def _check_topic(self, topic_name: bytes) -> bool:
-        """Let a topic be known if it passes all checks at once; return whether it is known now."""
+        """Add a topic to the known topics if it passes all checks without waiting; return whether it was added."""
         router, rights = self._router, self._recipient.rights
         route = router.route_in_use(topic_name)
         if route is None and not self._may_begin(topic_name):
@@ -198,7 +199,7 @@ class Publisher:
         return topic_name in self._decoder.known_topics
 
     def _may_begin(self, topic_name: bytes) -> bool:
-        """Return whether a name is valid and no request such as `$fetch`, and `new_topics` lets the client use it now."""
+        """Return whether a new topic name is valid, doesn't start with `$`, and is within `limits.new_topics`."""
         try:
             validate_topic_name(topic_name)
         except MqttError:
@@ -210,7 +211,8 @@ class Publisher:
         if not self.admit(count=1, payload_bytes=len(payload), qos_1_count=1):
             return
         puback = PUBACK + packet_id
-        if self._window is not None and (reason_code := self._puback_code(route)):  # only MQTT 5 has the two
+        # Only MQTT 5 clients have a receive window, and only they get reason codes.
+        if self._window is not None and (reason_code := self._puback_code(route)):
             puback = ack_bytes([packet_id], reason_code=reason_code)
         self._buffer.batch.append(route, 1, b"", payload)
         self._buffer.answer(self, puback, 1, pubacks=1)
@@ -263,14 +265,14 @@ class Publisher:
         return qos_2_ids
 
     def _note_devices(self, routes: Collection[Route]) -> None:
-        """Note plain messages in the list of devices, which leaves out the next ones on their topics for a moment."""
+        """Record plain messages in the device list. Further messages on these topics are skipped for `resolution_s`."""
         core, client, devices = self._core, self._client, self._core.devices
         if not devices.just_noted:
             core.scheduler.call_later(devices.resolution_s, devices.note_all_again)
         devices.note_plain(routes, client.client_id, core.clock.now_ms(), client.identity.owner)
 
     def _know_topic(self, route: Route) -> None:
-        """Remember that the client may publish on a topic, so that its next messages there are plain if they can be."""
+        """Remember that the client may publish on a topic, so that its next messages there can use the fast path."""
         rights, session = self._recipient.rights, self._recipient.session
         if self.acks_offsets or self._recipient.bridge:
             return
@@ -280,7 +282,8 @@ class Publisher:
         if uses_no_local and session.has_no_local(route.topic_name):
             return
         if self._known_topics is None:
-            # Clients with the same rights share a table, unless No Local makes a topic special for one of them.
+            # Clients with equal permissions share a table. A client that uses No Local needs its own, because some of
+            # its topics must stay off the fast path.
             self._known_topics = self._router.known_topics(self if uses_no_local else rights)
             if uses_no_local:
                 self._known_topics.clear()
@@ -288,7 +291,7 @@ class Publisher:
         self._router.know_topic(self._known_topics, route)
 
     def forget_topics(self) -> None:
-        """Check the next message on each topic again, because rights or subscriptions have changed."""
+        """Check the next message on each topic again, because permissions or subscriptions have changed."""
         self._known_topics = None
         self._decoder.use_known_topics({})
 
@@ -298,12 +301,12 @@ class Publisher:
         """Handle a PUBLISH that isn't plain. [MQTT-3.3.4-1]"""
         inbox = self._client.inbox
         if is_bundle(packet):
-            # The packet is in flight. Its messages are admitted part by part, if it can be decoded.
+            # Count only the packet towards Receive Maximum here. Its messages are counted as they are decoded.
             if self.admit(count=0, payload_bytes=0, qos_1_count=1):
                 inbox.run(IncomingBundle(packet, self._client, self._router, self._dispatcher, self._rates).take())
             return
 
-        if len(packet.topic_name) > MAX_ALIASED_TOPIC_BYTES:  # it may have a topic alias, or set one
+        if len(packet.topic_name) > MAX_ALIASED_TOPIC_BYTES:  # a topic alias lets tiny packets expand to this long name
             if not self._has_room_for_aliases():
                 self._client.end_because(why_refused("topic aliases of this length"), ReasonCode.QUOTA_EXCEEDED)
                 return
@@ -320,14 +323,15 @@ class Publisher:
         self._take_checked(packet, is_allowed=is_allowed)
         if self._exceeds_new_topics:
             self._exceeds_new_topics = False
-            inbox.run(inbox.wait_for_rates(is_message=False))  # `new_topics` may be the only rate that is limited
+            # The inbox doesn't wait by itself if `new_topics` is the only rate limit.
+            inbox.run(inbox.wait_for_rates(is_message=False))
 
     async def _try_again(self, packet: PublishPacket, wait: Callable[[], Awaitable[None]]) -> None:
         await wait()
         self.on_publish(packet)
 
     def _has_room_for_aliases(self) -> bool:
-        """Count the topic aliases, and the slots of stamps; return whether the memory budget has room for them."""
+        """Charge the topic aliases and a bridge's stamp slots to the memory budget; return whether they fit."""
         excess = self._decoder.alias_bytes - _USUAL_ALIAS_BYTES
         if self._stamps is not None:
             excess += max(0, self._stamps.size - _USUAL_STAMP_BYTES)
@@ -343,7 +347,7 @@ class Publisher:
         return rights.may(_PUBLISH, packet.topic_name)
 
     def _take_checked(self, packet: PublishPacket, *, is_allowed: bool) -> None:
-        """Accept or refuse one message, now that nothing has to wait any more."""
+        """Accept or refuse one message whose permission is decided."""
         qos_2_ids = [packet.packet_id] if packet.qos == 2 else []
         size, qos_1_count = len(packet.payload), int(packet.qos == 1)
         if not self.admit(count=1, payload_bytes=size, qos_1_count=qos_1_count, qos_2_ids=qos_2_ids):
@@ -362,7 +366,10 @@ class Publisher:
             self._client.end_because(error, error.reason_code, packet.topic_name)
 
     def _requests_of(self, packet: PublishPacket) -> Requests:
-        """Return the requests of a message, and remove those of a bridge. Raises ProtocolError or StorageError."""
+        """Return what a message's user properties request, and strip the properties that a bridge has added.
+
+        Raises ProtocolError or StorageError.
+        """
         if not self._recipient.bridge:
             requests = requests_of(packet.properties) if packet.properties else NO_REQUESTS
             if requests.durability == SAFE:
@@ -372,7 +379,7 @@ class Publisher:
             packet.properties = self._stamps.expand(packet.properties)
             if self._stamps.size > _USUAL_STAMP_BYTES and not self._has_room_for_aliases():
                 raise ProtocolError(why_refused("more slots for stamps"), ReasonCode.QUOTA_EXCEEDED)
-        # The other properties are the publisher's, and were meant for the first broker.
+        # Only the bridge's own properties count. Requests of the original publisher were meant for the first broker.
         packet.properties, identity = split_identity(packet.properties)
         # A bridge forgets what is acknowledged, so the message must be synced, whatever the durability of its log.
         return requests_of(identity)._replace(durability=SAFE if packet.qos else FAST)
@@ -429,10 +436,14 @@ class Publisher:
         self._know_topic(route)
 
     def _take_fetch(self, packet: PublishPacket) -> bool:
-        """Answer and acknowledge a `$fetch` request, with QoS 2 once; return False if it is not valid."""
+        """Answer and acknowledge a `$fetch` request; return False if it is invalid.
+
+        A repeated QoS 2 request is only acknowledged.
+        """
         session, durability = self._recipient.session, FAST
         if packet.qos < 2 or session.receive(packet.packet_id, packet.topic_name, packet.payload):
-            # Earlier messages of this turn can then be fetched, and the id of an earlier QoS 2 message is deleted first.
+            # Flush, so that earlier messages of this turn can be fetched, and a pending deletion of this QoS 2 packet
+            # id is applied before the id is stored again.
             self._buffer.flush()
             if not self._dispatcher.fetcher.answer(packet, self._recipient):
                 return False
@@ -444,7 +455,7 @@ class Publisher:
         return True
 
     def _refuse_denied(self, packet: PublishPacket) -> None:
-        """Refuse a message that the client has no right to. 3.1.1 [MQTT-3.3.5-2]
+        """Refuse a message that the client has no permission to publish. 3.1.1 [MQTT-3.3.5-2]
 
         MQTT 3.1.1 has no refusal: the message is acknowledged and dropped, or the connection is closed.
         """
@@ -501,8 +512,8 @@ class Publisher:
     ) -> bool:
         """Count messages that the client has sent. If they exceed a limit of the connection, close it and return False.
 
-        `qos_1_count` of them are in flight from now on, and so are those with the packet ids `qos_2_ids`. A run of plain
-        messages is refused as a whole, and is taken out of the batch again.
+        `qos_1_count` QoS 1 messages and the QoS 2 messages with the ids `qos_2_ids` count as in flight from now on.
+        With `is_plain_run`, the messages are already in the batch, and all are removed from it if they are refused.
         """
         counters = self._core.counters
         if qos_2_ids and not self._recipient.session.may_receive(qos_2_ids):
@@ -515,7 +526,7 @@ class Publisher:
             counters.publish_received += count
             counters.publish_bytes_received += payload_bytes
             return True
-        if is_plain_run:  # first, because closing a connection appends the batch
+        if is_plain_run:  # remove them before closing the connection, which would append the batch
             self._buffer.keep_only(range(len(self._buffer.batch.payloads) - count))
         self._client.end_because(why, reason_code)
         return False
@@ -608,7 +619,7 @@ class Publisher:
     def _receive_exactly_once(self, qos_2_ids: dict[int, int]) -> Durability:
         """Record the packet ids of QoS 2 messages, and remove repeated messages from the batch.
 
-        Returns the durability that the first copies of those must reach before they are acknowledged again.
+        Returns the durability that the originals must reach before the duplicates are acknowledged.
         """
         session, batch = self._recipient.session, self._buffer.batch
         repeated, durability = set(), FAST
@@ -618,7 +629,8 @@ class Publisher:
                 if session.persistent:
                     self._buffer.put_packet_id(route.feed, session.received_put(packet_id))
                 continue
-            if route.feed is None or route.feed.log.fault is None:  # otherwise the log refuses it: see `check_writable`
+            # A duplicate for a failed log stays in the batch, so that the log refuses it: see `check_writable`.
+            if route.feed is None or route.feed.log.fault is None:
                 repeated.add(index)
             durability = max(durability, _durability_of(route))
         if repeated:
@@ -633,7 +645,7 @@ class Publisher:
     def queue_ack(self, ack: AckPacket, stored: int, durability: Durability) -> None:
         """Send PUBACK or PUBREC when the last `stored` messages of the batch are durable."""
         if ack.reason_code >= ReasonCode.UNSPECIFIED_ERROR and self._window is not None:
-            self._window.released(ack.packet_ids)  # no PUBREL follows
+            self._window.released(ack.packet_ids)  # a refused QoS 2 message gets no PUBREL
         self._core.counters.control_sent += 1
         pubacks = int(isinstance(ack, PubackPacket))
         self._buffer.answer(self, ack.encode(self._client.version), stored, durability, pubacks)

@@ -93,7 +93,7 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
 def _subscription_rows(
     items: Iterable[tuple[bytes, bytes]], sessions: dict[str, Session]
 ) -> Iterator[tuple[Session, dict[str, Any]]]:
-    """Yield each stored subscription with its session, oldest first. Of those to one group, the newest one counts."""
+    """Yield each stored subscription with its session, oldest first, because a group member's newest one applies."""
     for client_id, of_client in groupby(sorted(items, key=itemgetter(0)), _client_of):
         owner = sessions.get(client_id.decode())
         if owner is None:
@@ -147,7 +147,7 @@ def _load_subscription(
         row["no_local"],
         row["retain_as_published"],
         row["identifier"],
-        begun_ms if begun_ms <= now_ms else 0,  # a clock was wrong, so any layout may be newer
+        begun_ms if begun_ms <= now_ms else 0,  # a future time means a wrong clock; 0 precedes all routing changes
         place=row.get("place", 0),
         is_plain=is_stored_plain(row),
         is_paused=row.get("paused_at") is not None,
@@ -194,7 +194,7 @@ def _load_groups(groups: Groups) -> None:
 def _load_packet_ids(groups: Groups, sessions: dict[str, Session], prefix: bytes) -> None:
     meta = groups.core.storage.meta
     entries: dict[Session, list[tuple[int, Entry]]] = {}
-    ended: dict[tuple[Session, bytes, str], SessionCursor] = {}  # of subscriptions that have ended
+    ended: dict[tuple[Session, bytes, str], SessionCursor] = {}  # cursors for messages of ended subscriptions
     for key, value in meta.items(IN_FLIGHT + prefix):
         client, packet_id = key[2:-3], int.from_bytes(key[-2:], "big")
         session = sessions.get(client.decode())
@@ -220,7 +220,7 @@ def _load_entry(
         return None, found, state
     offset, log, source = found
     feed = groups.router.logs.feeds.get(log)
-    if feed is None:  # a QoS 2 exchange is completed without its message
+    if feed is None:  # the log is gone, but a QoS 2 exchange must still be completed
         return None if state == SENT_1 else (None, NO_CONTENT, RELEASED)
     # If the subscription has ended, use a separate cursor to complete the delivery of the message: [MQTT-3.10.4-3].
     if source.startswith(SHARE_PREFIX):
@@ -238,9 +238,12 @@ def _load_entry(
 def _in_send_order(rows: list[tuple[int, Entry]]) -> list[tuple[int, Entry]]:
     """Return stored messages, with their packet ids, in the order in which they were sent. [MQTT-4.6.0-1]
 
-    Packet ids are used in turn, so the oldest one follows the longest run of unused ones. This is wrong if the ids have
-    gone round while a message was not acknowledged. Then the offsets decide, which keep the order of each topic, even if
-    the topic moved to another log. But offsets also fall after a replay, which a message that is in flight twice shows.
+    Packet ids are assigned cyclically, so the oldest id follows the longest run of unused ids. That fails if the ids
+    wrapped around while a message stayed unacknowledged, which shows as decreasing offsets. The messages are then
+    sorted by offset, which keeps each topic's order even if the topic moved to another log.
+
+    A restarted replay also causes decreasing offsets. It is recognised by a message that is in flight twice, and then
+    the order of the packet ids is kept.
     """
     rows = sorted(rows, key=itemgetter(0))
     oldest = max(range(len(rows)), key=lambda index: (rows[index][0] - rows[index - 1][0]) % MAX_PACKET_ID)

@@ -31,11 +31,12 @@ from .bridge_bookmarks import Resumption
 from .client import Client
 from .subscribe_operation import SubscribeOperation, may_have_retained, parse_filter
 
-# Filters of one SUBSCRIBE that plugins may have to decide about.
+# Maximum number of filters in one SUBSCRIBE that need a plugin's decision.
 MAX_QUESTIONS = 1000
-# Filters of the packet times logs of the session. With more, looking for a change costs as much as subscribing again.
+# The fast path for an unchanged SUBSCRIBE applies only up to this product of the packet's filters and the session's
+# logs. Beyond that, looking for a change costs as much as subscribing again.
 MAX_CHECKS = 100
-_NO_RETAINED_AGAIN = (1, 2)  # values of Retain Handling
+_NO_RETAINED_AGAIN = (1, 2)  # the Retain Handling values that send no retained messages for an existing subscription
 
 
 class SubscribeHandler:
@@ -53,7 +54,7 @@ class SubscribeHandler:
         client.inbox.run(self._subscribe(client, recipient, packet))
 
     async def _subscribe(self, client: Client, recipient: Recipient, packet: SubscribePacket) -> None:
-        """Begin to answer a SUBSCRIBE. The client's next packets wait until it has begun, but not for its SUBACK."""
+        """Start handling a SUBSCRIBE. The client's next packets wait for this coroutine, but not for the SUBACK."""
         core = self._core
         while (rights := recipient.rights) is not None and rights.has_authoriser:
             questions = _open_questions(recipient.session, packet, rights, core.clock.now_ms())
@@ -66,7 +67,7 @@ class SubscribeHandler:
             await wait_for(partial(rights.ask, questions))
 
         if self._changes_nothing(client, recipient, packet):
-            # An earlier SUBSCRIBE for these filters may not be stored yet.
+            # Wait for the storage anyway, because an earlier SUBSCRIBE for these filters may not be stored yet.
             recipient.pause(ANSWER)
             durability = BALANCED if recipient.session.persistent else FAST
             core.after(durability, client, partial(_grant_again, client, packet))
@@ -109,7 +110,7 @@ class SubscribeHandler:
         return True
 
     def _unknown_logs(self, session: Session, packet: SubscribePacket) -> list[Feed]:
-        """Return the delayed logs of a SUBSCRIBE that have not found their visible end since the start."""
+        """Return the delayed logs of a SUBSCRIBE whose `visible_end` hasn't been determined since startup."""
         logs, now_ms = self._router.logs, self._core.clock.now_ms()
         if not logs.has_unknown_ends:
             return []
@@ -118,13 +119,14 @@ class SubscribeHandler:
             with suppress(ProtocolError):  # the filter will be refused
                 _, _, question = parse_filter(session, request.topic_filter, NO_OPTIONS, None, now_ms)
                 found += logs.holding([question.topic])
-            if reader := session.subscriptions.reader_of(request.topic_filter):  # it may read logs that its topics left
+            # An existing subscription may also read the former logs of its topics.
+            if reader := session.subscriptions.reader_of(request.topic_filter):
                 found += logs.read_by(reader.subscriptions[request.topic_filter])
         return [feed for feed in found if not feed.is_known]
 
 
 def _open_questions(session: Session, packet: SubscribePacket, rights: Rights, now_ms: int) -> list[Question]:
-    """Return the decisions that are needed before a SUBSCRIBE can be answered, and that are not known yet."""
+    """Return the permission checks that a SUBSCRIBE needs, and that plugins haven't answered yet."""
     questions: list[Question] = []
     for request in packet.subscriptions:
         with suppress(ProtocolError):  # the filter will be refused

@@ -72,7 +72,7 @@ REFUSED = 0x80
 _TOO_MANY_REPLIES = "too many replies: read earlier ones first, and request fewer at a time"
 # Filters of one SUBSCRIBE that are answered in the current turn. Each takes about 50 us.
 TURN_FILTERS = 100
-TURN_LEVELS = 2000  # of these filters together; each takes about 3 us
+TURN_LEVELS = 2000  # total topic levels of the filters that are answered in one turn; each takes about 3 us
 # Positions in logs that the groups and replays of one session may have, at half a kilobyte each. With `per_topic` there
 # are thousands of logs, and every `$share/<name>/#` and `$replay/<from>/#` has a position in each of them.
 MAX_POSITIONS = 100_000
@@ -106,7 +106,8 @@ class SubscribeOperation:
         self._packet = packet
         self._codes: list[int | None] = [None] * len(packet.subscriptions)
         self._options = NO_OPTIONS
-        # Keep these rights, which have the decisions for this packet. The session may get others during a look-up.
+        # Keep this `Rights` object, which has cached the decisions for this packet. A reload may replace the
+        # recipient's object during a lookup.
         self._rights = recipient.rights
         self._replies: list[tuple[int, int, Message]] = []  # (index of the filter, QoS, reply) of $fetch or $range
         self._joined: list[Group] = []
@@ -120,8 +121,8 @@ class SubscribeOperation:
         # The SUBACK waits until earlier messages are visible and their retained messages are set.
         self._due = Durability.BALANCED if session.persistent else Durability.FAST
         self._refused: list[tuple[str, str]] = []  # (filter, reason) that are not logged yet
-        self._reason = ""  # of the first filter that was refused
-        self._resumption = resumption  # if the client is a gateway with bookmarks
+        self._reason = ""  # why the first refused filter was refused
+        self._resumption = resumption  # None unless the client is a gateway with bookmarks
 
     async def run(self) -> None:
         """Answer the filters, store the changes, and send the SUBACK."""
@@ -170,7 +171,7 @@ class SubscribeOperation:
         look_up = partial(self._core.lookups.run, recipient, answer_each, size=len(lookups))
         error: Exception | None = await answer_to(look_up)
         recipient.remove_withdrawal(self._withdraw)
-        self._waiting.clear()  # a lookup that hasn't ended refers to this operation
+        self._waiting.clear()  # breaks the reference cycles with unfinished lookups
         if error is not None:
             recipient.failed(error)
 
@@ -186,7 +187,7 @@ class SubscribeOperation:
         return bool(lookups)
 
     async def _answer(self, index: int, request: Request) -> None:
-        """Grant or refuse one filter; with `let_others_run` first if this needs data from the log."""
+        """Grant or refuse one filter. A filter that needs data from a log first suspends in `let_others_run`."""
         try:
             await self._request(index, request)
         except ProtocolError as error:
@@ -208,7 +209,7 @@ class SubscribeOperation:
             raise ProtocolError(f"the topic filter exceeds limits.{exceeded}", ReasonCode.TOPIC_FILTER_INVALID)
         shared, special, question = parse_filter(self._session, name, self._options, self._rights, now_ms)
         rights = None if name.startswith(NOTICE_TOPICS) else self._rights
-        while rights is not None and rights.answer(question) is None:  # its cache was emptied since the SUBSCRIBE came
+        while rights is not None and rights.answer(question) is None:  # the cached decision may have been evicted
             await let_others_run()
             await wait_for(partial(rights.ask, [question]))
             shared, special, question = parse_filter(self._session, name, self._options, rights, now_ms)
@@ -263,7 +264,7 @@ class SubscribeOperation:
         else:
             self._take_over(before, subscription, starts)
         # 3.1.1 [MQTT-3.3.1-6]; 5.0 [MQTT-3.3.1-9], [MQTT-3.3.1-10], [MQTT-3.3.1-11]. They are sent after the SUBACK.
-        is_owed = name in subscriptions.snapshots  # the subscription that this one replaces did not get all of them
+        is_owed = name in subscriptions.snapshots  # the replaced subscription has unsent retained messages
         wants_retained = request.retain_handling == 0 or (request.retain_handling == 1 and is_new)
         known: Sequence[bytes] = () if self._resumption is None else self._resumption.known_parts(name)
         if is_owed or (wants_retained and name not in known and may_have_retained(self._core, name, feeds)):
@@ -277,11 +278,11 @@ class SubscribeOperation:
         self._has_moved |= len(names) > 1
 
     def _replace(self, reader: SessionReader, subscription: Subscription) -> None:
-        """Give a subscription other options. The client has the right to it, so it is not paused afterwards."""
+        """Replace a subscription's options. The caller has checked the permission, so a paused subscription resumes."""
         before = reader.subscriptions[subscription.name]
         self._unchanged += before.options == subscription.options
         if before.is_paused:
-            settle_rights(self._recipient)  # all together
+            settle_rights(self._recipient)  # resuming all allowed subscriptions together is cheaper
         if before.is_paused:
             self._note_changed(positions.resume(reader, [before]))
         reader.add(subscription)
@@ -320,8 +321,9 @@ class SubscribeOperation:
         else:
             taking = self._logs.feeds_of([topic_filter])
             starts = await find_starts(special.start, [topic_filter], holding, taking=taking)
-        is_new = source not in self._groups  # another session may have joined it first
-        self._check_count(request.topic_filter, len(starts) if is_new else 0)  # others may have been added
+        is_new = source not in self._groups  # another session may have created the group during the lookup
+        # Check again, because subscriptions may have been added during the lookup.
+        self._check_count(request.topic_filter, len(starts) if is_new else 0)
         self._check_positions(len(starts) if is_new else 0)
         group = self._groups.join(self._session, source, subscription)
         group.members[self._session].set_replay_options(options, until, until_ms)
@@ -428,13 +430,13 @@ class SubscribeOperation:
         feeds, taking = self._logs.read_by(subscription), self._logs.feeds_of(filters)
         starts = await find_starts(special.start, filters, feeds, taking=taking)
         until, until_ms = await self._find_end(special.topic_filter, None)
-        self._check_count(name, len(starts))  # other subscriptions may have been added
+        self._check_count(name, len(starts))  # again, because subscriptions may have been added during the lookup
         self._check_positions(len(starts))
         ordinary, reader = session.subscriptions.ordinary, session.reader(source_of(name))
         if reader.online is None:
             attach_reader(reader, self._recipient)
         starts, before = self._still_there(starts), ordinary.subscriptions.get(name)
-        if before is not None:  # the new subscription gets what this one had missed: 5.0 [MQTT-3.8.4-4]
+        if before is not None:  # the replay delivers the replaced subscription's missed messages: 5.0 [MQTT-3.8.4-4]
             for feed in ordinary.logs_of(before):
                 offset = ordinary.position_of(before, feed)
                 starts[feed] = min(offset, starts.get(feed, offset))
@@ -448,9 +450,9 @@ class SubscribeOperation:
             reader.place(feed, offset)
         self._changed[name] = None
         reader.add(subscription)
-        reader.enter_logs(None)  # those that began during the look-up
+        reader.enter_logs(None)  # add the logs that were created during the lookup
         reader.set_replay_options(options, until, until_ms)
-        if before is not None:  # only now, so that the filter keeps its backlogs
+        if before is not None:  # end the replaced subscription only now, so that the filter keeps its backlogs
             self._note_changed(positions.end(ordinary, [before]))
             session.notices.move(ORDINARY, ANY_READER)
             self._puts += drop_unneeded(ordinary)
@@ -466,7 +468,7 @@ class SubscribeOperation:
     ) -> None:
         """Replace the subscription of a replay, and keep its positions."""
         self._replace(reader, subscription)
-        if reader.until and reader.until is not until:  # it continues in the logs in which it had reached its end
+        if reader.until and reader.until is not until:  # the end has changed: reopen the logs that were finished
             for feed in self._logs.read_by(subscription) - reader.cursors.keys():
                 reader.place(feed, reader.until.get(feed.log.name, reader.position_in(feed)))
         if reader.replay_options.start_text:
@@ -476,7 +478,7 @@ class SubscribeOperation:
     async def _find_end(self, topic_filter: bytes, before: SessionReader | None) -> tuple[dict[str, int], int]:
         """Return the end of a replay as (offset by log, time in the future); see `delivery.replay_end`.
 
-        The same `replay-until` as that of the subscription `before` doesn't move the end.
+        If the existing reader `before` has the same `replay-until`, its end is kept.
         """
         end, filters = self._options.until, [topic_filter]
         if end is None:
@@ -530,8 +532,9 @@ class SubscribeOperation:
             puts = [*self._puts, session.put(), *session.subscriptions.puts(self._changed)]
             cursors = [cursor for reader in readers if reader is not None for cursor in reader.cursors.values()]
             puts += session.position_puts(cursors)
-            # Store the messages in flight in two cases. After a move, no position refers to them any more. And after a
-            # crash, the reader would go back to them, so a new subscription would get messages from before its start.
+            # Store the messages in flight in two cases. If a subscription has moved, no position refers to them any
+            # more. If a subscription is new, a crash would otherwise rewind the reader to those messages, and the new
+            # subscription would get messages from before its start.
             if self._has_moved or (self._unstored and session.inflight and session.subscriptions.ordinary in readers):
                 puts += session.progress_puts()
             for group in self._joined:
@@ -539,17 +542,18 @@ class SubscribeOperation:
             core.store(puts)
 
     def _send_answers(self, error: StorageError | None) -> None:
-        """Send the SUBACK and the replies to `$fetch` and `$range`; `error` is that of storing the changes."""
+        """Send the SUBACK and the replies to `$fetch` and `$range`. `error` is set if storing the changes failed."""
         recipient, client = self._recipient, self._client
         replies = []
         for index, qos, message in self._replies:
-            # A request of 20 bytes may have a reply of a megabyte.
+            # Refuse replies while the output is congested, because a 20-byte request may have a reply of a megabyte.
             if recipient.is_backed_up:
                 self._refuse(index, ProtocolError(_TOO_MANY_REPLIES, ReasonCode.QUOTA_EXCEEDED))
             else:
                 self._codes[index] = qos
                 replies.append(message)
-        # Repeated subscriptions, fetches and sessions that aren't stored need no disk.
+        # A storage error refuses only filters that had to be stored. Repeated subscriptions, fetches and non-persistent
+        # sessions need no disk.
         for index, request in enumerate(self._packet.subscriptions):
             if error is not None and request.topic_filter in self._unstored:
                 self._refuse(index, ProtocolError("a new subscription can't be stored now", REFUSED))
@@ -568,7 +572,8 @@ class SubscribeOperation:
             # A client that asks for one message gets it even if it has expired.
             reply = message._replace(stored_ms=self._core.time.now_ms())
             if not send_message(recipient, reply, DeliveryOptions(reply.qos)):
-                send_message(recipient, reply, DeliveryOptions(0))  # the window is full, and no log holds the reply
+                # The window is full, and a reply can't wait in a log.
+                send_message(recipient, reply, DeliveryOptions(0))
         for group in self._joined:
             member = group.members.get(self._session)
             if member is not None:  # it may have unsubscribed in the meantime
@@ -585,7 +590,7 @@ def _no_offset(status: str, feeds: set[Feed], special: LogRequest) -> ProtocolEr
 def parse_filter(
     session: Session, name: bytes, options: ReplayOptions, rights: Rights | None, now_ms: int
 ) -> tuple[SharedFilter | None, LogRequest | None, Question]:
-    """Return what a subscription asks for: (parts of `$share`, request to the log, the needed right).
+    """Return what a subscription asks for: (parts of `$share`, request to the log, the required permission).
 
     Raises ProtocolError if its filter is invalid.
     """
@@ -596,7 +601,7 @@ def parse_filter(
     if shared is not None and special is not None and special.keyword != b"$replay":
         why = "of the $ filters, only $replay/<from>/<filter> can be shared"
         raise ProtocolError(why, ReasonCode.TOPIC_FILTER_INVALID)
-    # The other options of a member don't change what its group reads.
+    # For a shared subscription, only a start position makes a replay. Other options don't change what the group reads.
     is_replay = options.is_replay if shared is None else bool(options.start_text)
     if options.with_offset and not is_replay and shared is None and special is None and rights is not None:
         is_replay = _may_only_replay(rights, inner)
@@ -609,9 +614,9 @@ def parse_filter(
 
 
 def _may_only_replay(rights: Rights, topic_filter: bytes) -> bool:
-    """Return whether a client can get offsets only from a replay, which then begins at `latest`.
+    """Return whether a client may replay a filter but not subscribe to it, so that `with-offset` needs a replay.
 
-    It is True while the decision about the right to replay is pending, so that the caller asks for it.
+    Returns True while the decision about the replay permission is pending, so that the caller asks for it.
     """
     if rights.verdict(Right.SUBSCRIBE, topic_filter, selects=True) is False or rights.only_filters(topic_filter):
         return rights.verdict(Right.REPLAY, topic_filter, selects=True) is not False
@@ -619,7 +624,7 @@ def _may_only_replay(rights: Rights, topic_filter: bytes) -> bool:
 
 
 def may_have_retained(core: Core, topic_filter: bytes, feeds: Iterable[Feed]) -> bool:
-    """Return False if a filter matches no retained message, nor one that its logs have accepted but don't show yet."""
+    """Return whether a filter may match a retained message, including one that is accepted but not yet visible."""
     if core.peers.may_publish or (core.retained and core.retained.may_match(topic_filter)):
         return True
     for feed in feeds:

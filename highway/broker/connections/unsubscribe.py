@@ -59,7 +59,7 @@ class UnsubscribeHandler:
             withdrawn = [withdraw(name) for withdraw in recipient.withdrawals]
             existed = any(withdrawn)
             reader = None if name in ended else subscriptions.reader_of(name)
-            subscriptions.drop_snapshot(name)  # a replay may have replaced the subscription that it belongs to
+            subscriptions.drop_snapshot(name)  # even a replay may have one, from the subscription that it replaced
             if name in subscriptions.groups:
                 puts += self._groups.leave(session, name)
             elif reader is ordinary:
@@ -78,9 +78,10 @@ class UnsubscribeHandler:
 def drop_unneeded(reader: SessionReader) -> Puts:
     """Remove the positions in logs that no subscription reads any more; return the changes to store."""
     if len(reader.subscriptions) > MANY_SUBSCRIPTIONS:
-        return []  # finding the logs that they need takes long, and an unneeded position costs little
+        return []  # finding the needed logs would take long, and an unneeded position costs little
     needed = {feed for subscription in reader.reading() for feed in reader.logs.read_by(subscription)}
-    # An ended subscription may have left topics to another one, and their gap may be in a log that only it has read.
+    # Keep cursors with an unreported gap. A remaining subscription may have inherited topics from an ended one, and
+    # their gap may be in a log that only the ended subscription read.
     unreported = {feed for feed in reader.cursors if reader.position_in(feed) < feed.log.log_start_offset}
     needed.update(feed for feed in unreported if reader.reading(feed))
     return [reader.drop(feed) for feed in list(reader.cursors) if feed not in needed]
