@@ -149,7 +149,7 @@ class Sessions(dict[str, Session]):
         run(self._core.for_each(list(self.values()), self._end_if_expired))
 
     def relieve_absent_members(self) -> None:
-        """Return to their groups the unacknowledged QoS 1 messages of members that haven't reconnected since startup."""
+        """Return unacknowledged QoS 1 messages to their groups, for members still offline since startup."""
         if self._core.storage.cluster is None:  # a cluster frees the claims of a dead node instead
             absent = [session for session in self.values() if session.connection is None and session.inflight]
             for session in absent:

@@ -254,7 +254,7 @@ class Inflight:
         self.next_id = packet_id % MAX_PACKET_ID + 1
 
     def take_message(self, message: Message, state: int) -> int:
-        """Add one message that no log holds; return its packet id, or 0 if there is no room for it."""
+        """Add one message that no log holds; return its packet id, or 0 if the message must wait."""
         packet_id = self.free_id() if self.has_room else 0
         if packet_id:
             self._put(packet_id, (None, message, state))
