@@ -167,7 +167,7 @@ def _is_list(text: str) -> bool:
 
 def _level_mistake(text: str) -> str:
     """Return a warning about a filter's levels, or "". A leading '/' is fine: many devices use `/esp/temp`."""
-    if text.startswith("$highway/") and not text.startswith(("$highway/alarms/", "$highway/+/", "$highway/#")):
+    if text == "$highway/alarms":
         return f"{text!r} matches none of the broker's alarms; for all of them, write '$highway/alarms/#'"
     if text.endswith("/"):
         return f"{text!r} matches only topics that end with '/'; for all below, write {text + '#'!r}"

@@ -59,6 +59,7 @@ def load(folder, right="", typed="", ending="\n"):
         ("$highway/alarms", "$higway/alarms", "write '$highway/alarms/#'"),
         ("$highway/alarms", "$alarms", "no topics below '$alarms'"),
         ("$highway/alarms", "highway/alarms", "write '$highway/alarms/#'"),
+        ("$highway/alarms/#", "$highway/alarms", "write '$highway/alarms/#'"),
         ("cold/+", "cold//+", "only an empty level"),
         ("$highway/alarms", "$highway/alarm", "write '$highway/alarms/#'"),
         ("$highway/alarms", "$highway/alarms/clod", "no topic entry with `alarm` or `silent_after` matches 'clod/#'"),
@@ -88,6 +89,8 @@ def test_a_valid_but_unlikely_value_gets_one_warning(right, typed, words, tmp_pa
         ("$highway/alarms", "$sparkplug"),
         ("sinks:", "  - topic: $aws/#\nsinks:\n  cloud: {topics: [$aws/a], notify: {urls: {file: urls}}}"),
         ("$highway/alarms", "+/$highway/alarms"),
+        ("cold/+", "$highway/site/+"),
+        ("sinks:", "  - topic: $highway/a/#\nsinks:\n  own: {topics: [$highway/a/b], notify: {urls: {file: urls}}}"),
     ],
 )
 def test_an_ordinary_value_gets_no_warning(right, typed, tmp_path):

@@ -116,14 +116,17 @@ def _equals_mistake(text: str, *, is_quoted: bool) -> str:
 
 
 def _unknown_prefixes(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
-    """Yield the filters of `notify` sinks that begin with a `$` level that neither the broker nor a topic entry uses."""
+    """Yield (key path, warning) for each `notify` filter on `$` topics that neither the broker nor a topic entry uses."""
     known = _BROKER_PREFIXES | {entry.topic.partition("/")[0] for entry in model.topics}
+    used = [ALARMS + b"#", *(entry.topic.encode() for entry in model.topics)]
+    remedy = "for all alarms, write '$highway/alarms/#'"
     for name, sink in model.sinks.items():
         for number, topic_filter in enumerate(sink.topics if sink.notify is not None else ()):
-            prefix = topic_filter.partition("/")[0]
+            path, prefix = ("sinks", name, "topics", number), topic_filter.partition("/")[0]
             if prefix.startswith("$") and prefix not in known:
-                text = f"the broker has no topics below {prefix!r}; for all alarms, write '$highway/alarms/#'"
-                yield ("sinks", name, "topics", number), text
+                yield path, f"the broker has no topics below {prefix!r}; {remedy}"
+            elif prefix == "$highway" and all(intersection(topic_filter.encode(), one) is None for one in used):
+                yield path, f"{topic_filter!r} matches none of the broker's alarms; {remedy}"
 
 
 def _mistyped_hosts(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
