@@ -8,6 +8,7 @@ import pytest
 from highway.erasure.directory import erase
 from highway.forwarding.offsets import PAGE, OffsetSet
 from highway.storage import SAFE, LogSettings
+from highway.storage.checking.offline_compaction import seal
 from highway.storage.journal.files import list_journal
 from highway.stored_keys import HARMLESS_GAP
 from tests.erasure.traces import no_progress
@@ -96,3 +97,22 @@ def test_erased_messages_are_no_longer_dead_letters_or_waiting(is_interrupted):
     erase_flat_7(harness)
     harness.reopen()
     assert harness.keys() == {**refused(b"billing", b"a", b"a", 1), **others}
+
+
+def test_dead_letters_are_durably_removed_before_an_old_segment_is_rewritten():
+    harness = stored(7, 8)
+    harness.storage.put(list(refused(b"billing", b"a", b"a", 0, 1).items()))
+    seal(harness.storage, [harness.log("a")])
+    harness.close()
+
+    def cut_power_before_rewriting(label, total):
+        if label == "erased":
+            harness.filesystem.fail(1, Failure.POWER_CUT)
+        return no_progress(label, total)
+
+    with pytest.raises(PowerCut):
+        erase_flat_7(harness, cut_power_before_rewriting)
+    harness.power_cut()
+    harness.reopen()
+    assert set(harness.contents("a")) == {0, 1}
+    assert harness.keys() == refused(b"billing", b"a", b"a", 1)
