@@ -25,10 +25,12 @@ def likely_mistakes(path):
 
 
 def with_parent_keys(block):
-    """Return a drop-in file for a block that may show only a bridge's topics, access rules or topic entries."""
+    """Return a drop-in file for a block that may show only a bridge's topics or proxy, access rules or topic entries."""
     if "from:" in block and "bridges:" not in block:
         parents = "bridges:\n  up:\n    addresses: [centre.example:1883]\n    topics:\n"
         return parents + indent(block.removeprefix("topics:\n"), "    ")
+    if block.startswith("proxy:"):
+        return "bridges:\n  up:\n" + indent(block, "    ")
     if re.search(r"(?m)^- ", block):
         return ("auth:\n  acl:\n" if "allow:" in block else "topics:\n") + indent(block, "  ")
     return block
