@@ -140,7 +140,7 @@ REPEATED = {
     "watch the devices": "highway.alarms.silence.watch.DeviceWatch._run",
     "check the values": "highway.alarms.values.check.ValueAlarms._run",
     "watch the configuration": "highway.server.reloader.Reloader._watch_files",
-    "refresh the rights of plugins": "highway.server.reloader.Reloader._refresh_rights",
+    "refresh the rights of plugins": "highway.server.reloader.Reloader._refresh_permissions",
     "watch the bridges and sinks": "highway.server.bridges.Bridges._tick",
     "bridge up": "highway.forwarding.forwarder.Forwarder._is_wanted",
     "store the positions": "highway.broker.position_store.PositionStore._store_round",

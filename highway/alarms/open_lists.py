@@ -17,7 +17,7 @@ from pydantic import TypeAdapter
 from pydantic_core import to_json
 
 from highway.broker import Broker
-from highway.broker.access.authorisation import ALARMS, Right, Undecided
+from highway.broker.access.authorisation import ALARMS, Permission, Undecided
 from highway.broker.devices import MAX_TOPIC_BYTES
 from highway.broker.extensions.bridge_properties import OPEN_ALARMS_TOPIC
 from highway.broker.sessions.recipient import ENDED, Recipient
@@ -97,7 +97,7 @@ class OpenLists:
 async def _may_publish(recipient: Recipient, topic_name: bytes) -> bool:
     while ENDED not in recipient.paused:
         try:
-            return recipient.rights is None or recipient.rights.may(Right.PUBLISH, topic_name)
+            return recipient.permissions is None or recipient.permissions.may(Permission.PUBLISH, topic_name)
         except Undecided as undecided:  # a plugin has to be asked first
             is_decided = asyncio.Event()
             undecided.ask(is_decided.set)

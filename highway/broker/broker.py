@@ -148,7 +148,7 @@ class Broker:
         if (before.max_topic_bytes, before.max_topic_levels) != (settings.max_topic_bytes, settings.max_topic_levels):
             self.router.clear()
         if before.acl != settings.acl:
-            self.admission.refresh_rights()
+            self.admission.refresh_permissions()
 
     def pause_publishers(self, clients: Iterable[Client]) -> None:
         """Stop reading from the `clients` that publish, while storage is behind."""

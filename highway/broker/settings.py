@@ -10,7 +10,7 @@ from highway.descriptions import Description, entry_of
 from highway.matching import DOLLAR_TOPICS
 
 from .access.authentication import Identity
-from .access.authorisation import AclRule, Right, Rights, RuleIndex
+from .access.authorisation import AclRule, Permission, Permissions, RuleIndex
 from .access.token_bucket import Rate
 
 # Topic aliases that a client may set. A sensor has a handful of topics, and each alias keeps a name in memory.
@@ -126,7 +126,7 @@ class BrokerSettings:
         """Whether the permissions of a client may depend on its listener."""
         return self._rules.names_listeners
 
-    def rights_for(self, identity: Identity, client_id: str) -> Rights | None:
+    def rights_for(self, identity: Identity, client_id: str) -> Permissions | None:
         """Return the permissions of a client, or None if it may do everything."""
         if identity.is_internal:
             return None
@@ -134,19 +134,21 @@ class BrokerSettings:
         user = None if self.checks_names and identity.owner is None else identity.user
         authoriser = None if identity.observer is None else identity.observer.authoriser
         if self.acl is None:
-            return None if authoriser is None else Rights(None, authoriser)
-        return self._rules.rights_of(user, client_id, identity.listener, authoriser)
+            return None if authoriser is None else Permissions(None, authoriser)
+        return self._rules.permissions_of(user, client_id, identity.listener, authoriser)
 
-    def possible_rights(self, owner: str | None, last_user: str | None, client_id: str) -> list[Rights | None]:
+    def possible_rights(self, owner: str | None, last_user: str | None, client_id: str) -> list[Permissions | None]:
         """Return the permissions that an offline session's client would have at each listener; empty if unknown."""
         if self.acl is None:
             return [None]
         user = owner if self.checks_names else owner or last_user
         if user is None and not self.checks_names and self._rules.names_users:
             return []  # the rules depend on the user name, but unauthenticated names aren't stored
-        return [self._rules.rights_of(user, client_id, listener) for listener in self._rules.listeners]
+        return [self._rules.permissions_of(user, client_id, listener) for listener in self._rules.listeners]
 
-    def may_allow(self, user: str | None, client_id: str, right: Right, topic: bytes) -> bool:
+    def may_allow(self, user: str | None, client_id: str, right: Permission, topic: bytes) -> bool:
         """Return whether the access rules allow a topic to a client on at least one listener."""
         listeners = self._rules.listeners
-        return self.acl is None or any(self._rules.rights_of(user, client_id, at).may(right, topic) for at in listeners)
+        return self.acl is None or any(
+            self._rules.permissions_of(user, client_id, at).may(right, topic) for at in listeners
+        )

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from highway.broker.access.authorisation import Right, deciding_rule
+from highway.broker.access.authorisation import Permission, deciding_rule
 from highway.cli.admin_socket import check_topic_filter, warn_of_filter
 from highway.cli.config_search import config_option, find_configuration
 from highway.cli.exits import Exit
@@ -52,7 +52,7 @@ def test(user: str, action: str, topic: str, config_file: Path | None, client: s
         allowed, where, why = True, None, "there are no rules"
     else:
         rule = deciding_rule(
-            rules, user or None, client or "", Right[action.upper()], topic.encode(), listener=listener
+            rules, user or None, client or "", Permission[action.upper()], topic.encode(), listener=listener
         )
         allowed, where = rule is not None and rule.allow, None if rule is None else rule.where
         why = (

@@ -22,7 +22,7 @@ from highway.cli.exits import CommandError, Exit
 from highway.cli.history_sizes import history_sizes
 from highway.cli.nouns import Noun
 from highway.cli.output import json_option, print_object, remark, wants_json
-from highway.cli.reload import explaining_rights, print_plan
+from highway.cli.reload import explaining_permissions, print_plan
 from highway.cli.service_files import load_for_service
 from highway.cli.terminal import print_data, say
 from highway.config import Source
@@ -149,7 +149,7 @@ def diff(file: Path | None, against: Path | None, config_file: Path | None, data
         )
         config_file = None if is_draft else file
     data_dir = choose_data_directory(config_file, data_dir)
-    with explaining_rights(data_dir, file):
+    with explaining_permissions(data_dir, file):
         plan = ask(data_dir, "POST", "config/plan", file=None if file is None else str(file.absolute()))
     if file is None:
         warn_of_other_file(data_dir)

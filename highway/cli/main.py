@@ -106,8 +106,8 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return Exit.USAGE
     except OSError as error:
         text = str(error) if error.filename is None else f"can't use {error.filename}: {error.strerror}"
-        lacks_right = isinstance(error, PermissionError) and os.geteuid() != 0
-        say(f"highway: {text}; {USE_SUDO}" if lacks_right else f"highway: {text}", err=True)
+        lacks_permission = isinstance(error, PermissionError) and os.geteuid() != 0
+        say(f"highway: {text}; {USE_SUDO}" if lacks_permission else f"highway: {text}", err=True)
         return Exit.FAILURE
     return result if isinstance(result, int) else Exit.SUCCESS
 

@@ -34,7 +34,7 @@ def reload(data_dir: Path, *, allow_trim: bool) -> None:
     Without --allow-trim, the broker refuses changes that delete stored messages, such as a shorter retention. The
     option is also required to move topics from a SAFE log to a less durable log, for example by removing a topic entry.
     """
-    with explaining_rights(data_dir):
+    with explaining_permissions(data_dir):
         plan = ask(data_dir, "POST", "reload", allow_trim="true" if allow_trim else "false")
     warn_of_other_file(data_dir)
     print_plan(plan, nothing="nothing has changed")
@@ -45,7 +45,7 @@ def reload(data_dir: Path, *, allow_trim: bool) -> None:
 
 
 @contextmanager
-def explaining_rights(data_dir: Path, file: Path | None = None) -> Iterator[None]:
+def explaining_permissions(data_dir: Path, file: Path | None = None) -> Iterator[None]:
     """Add advice on file permissions if an installed broker rejects its configuration or `file`.
 
     The broker can't inspect folders that it may not enter, so only root can work out the commands that fix them.

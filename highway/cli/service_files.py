@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from highway.cli.service_rights import ServiceRights, group_name, rights_of
+from highway.cli.service_permissions import ServicePermissions, group_name, permissions_of
 from highway.config import Settings, Source
 from highway.config.problems import KeyPath, render_path
 from highway.config.sources import load_document
@@ -44,13 +44,13 @@ def unreadable_files(broker: Installed, file: Path | None) -> list[str]:
 
 
 def _problems_of(broker: Installed, settings: Settings, document: Document) -> list[str]:
-    rights = rights_of(broker) if os.geteuid() == 0 and sys.platform == "linux" else None
-    if rights is None:
+    permissions = permissions_of(broker) if os.geteuid() == 0 and sys.platform == "linux" else None
+    if permissions is None:
         return []
     problems = []
     for key, file in _files_of(settings, document):
         try:
-            fault = _fault_of(file, rights)
+            fault = _fault_of(file, permissions)
         except OSError:
             continue  # an optional file is missing, or root can't switch user ids, as in some containers
         if fault:
@@ -82,21 +82,21 @@ def _file_names(tree: Any, key: KeyPath) -> Iterator[tuple[KeyPath, str]]:
         yield key, tree
 
 
-def _fault_of(file: Path, rights: ServiceRights) -> str:
+def _fault_of(file: Path, permissions: ServicePermissions) -> str:
     """Return why the service can't read a file or list a folder, with the command that repairs it; or ""."""
     real = file.resolve(strict=True)
     needs = dict.fromkeys(_folders_to(file), os.X_OK)
     needs[real] = os.R_OK | os.X_OK if real.is_dir() else os.R_OK
-    if any(path.is_relative_to(mounted) for path in (file, real) for mounted in rights.mounted):
+    if any(path.is_relative_to(mounted) for path in (file, real) for mounted in permissions.mounted):
         return ""  # root can't check a bind mount, because the service reaches it through different folders
     start = f"the service can't read {file}"
-    if hidden := next((folder for folder in rights.hidden if folder in needs), None):
-        return f"{start}, because its unit hides {hidden}; {_advise_copy(file, real, rights)}"
-    denied = {path: mode for path, mode in needs.items() if not rights.allow(path, mode)}
+    if hidden := next((folder for folder in permissions.hidden if folder in needs), None):
+        return f"{start}, because its unit hides {hidden}; {_advise_copy(file, real, permissions)}"
+    denied = {path: mode for path, mode in needs.items() if not permissions.allow(path, mode)}
     if not denied:
         return ""
-    commands = [command for path, mode in denied.items() for command in _repair(path, mode, rights)]
-    return f"{start} as the user {rights.user}; run: {_script(commands, rights)}"
+    commands = [command for path, mode in denied.items() for command in _repair(path, mode, permissions)]
+    return f"{start} as the user {permissions.user}; run: {_script(commands, permissions)}"
 
 
 def _folders_to(file: Path) -> Iterator[Path]:
@@ -112,41 +112,48 @@ def _folders_to(file: Path) -> Iterator[Path]:
             folder = path.resolve()
 
 
-def _repair(path: Path, mode: int, rights: ServiceRights) -> list[str]:
+def _repair(path: Path, mode: int, permissions: ServicePermissions) -> list[str]:
     """Return the shell commands that give the service the permissions in `mode` (os.R_OK, os.X_OK)."""
     found, name = path.stat(), shlex.quote(str(path))
     letters = ("r" if mode & os.R_OK else "") + ("x" if mode & os.X_OK else "")
-    if found.st_uid == rights.uid:
+    if found.st_uid == permissions.uid:
         return [f"chmod u+{letters} {name}"]
     group = group_name(found.st_gid)
     group_mode = (found.st_mode & stat.S_IRWXG) >> 3
-    has_group_access = found.st_gid not in (0, rights.gid) and group_mode & mode == mode
+    has_group_access = found.st_gid not in (0, permissions.gid) and group_mode & mode == mode
     is_of_other_service = group.startswith("highway") or not path.is_relative_to(installed_broker().file.parent)
     if has_group_access and is_of_other_service:
         # Join the file's group, such as ssl-cert. Changing the group would lock out the services that use it now.
-        return [f"usermod --append --groups {shlex.quote(group)} {rights.user}", f"systemctl try-restart {rights.unit}"]
-    return [f"chgrp {rights.group} {name}", f"chmod g+{letters} {name}"]
+        return [
+            f"usermod --append --groups {shlex.quote(group)} {permissions.user}",
+            f"systemctl try-restart {permissions.unit}",
+        ]
+    return [f"chgrp {permissions.group} {name}", f"chmod g+{letters} {name}"]
 
 
-def _advise_copy(file: Path, real: Path, rights: ServiceRights) -> str:
+def _advise_copy(file: Path, real: Path, permissions: ServicePermissions) -> str:
     folder = installed_broker().file.parent
     if real.is_dir():
         return f"move it to {folder}"
     copy = folder / file.name
     is_link_to_it = copy.is_symlink() and copy.resolve() == real
-    command = shlex.join(["install", "-m", "0640", "-g", rights.group, str(real), str(copy)])
+    command = shlex.join(["install", "-m", "0640", "-g", permissions.group, str(real), str(copy)])
     if is_link_to_it:
-        return f"run: {_script([shlex.join(['rm', str(copy)]), command], rights)}"
+        return f"run: {_script([shlex.join(['rm', str(copy)]), command], permissions)}"
     if os.path.lexists(copy):
         return f"copy it to {folder} under a new name, and name the copy in the configuration"
-    return f"name a copy in the configuration; to make it, run: {_script([command], rights)}"
+    return f"name a copy in the configuration; to make it, run: {_script([command], permissions)}"
 
 
-def _script(commands: list[str], rights: ServiceRights) -> str:
+def _script(commands: list[str], permissions: ServicePermissions) -> str:
     """Join commands into one line to paste into a shell, with sudo if the operator used sudo."""
-    if not rights.has_account:
+    if not permissions.has_account:
         # Stop the service first: while it runs, useradd would see systemd's dynamic user as an existing account.
-        commands = [f"systemctl stop {rights.unit}", f"useradd --system --user-group {rights.user}", *commands]
+        commands = [
+            f"systemctl stop {permissions.unit}",
+            f"useradd --system --user-group {permissions.user}",
+            *commands,
+        ]
     # A restart comes last, when the service can read everything.
     ordered = sorted(dict.fromkeys(commands), key=lambda command: command.startswith("systemctl try-restart"))
     sudo = "sudo " if "SUDO_USER" in os.environ else ""

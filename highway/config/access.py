@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from highway.broker.access.authorisation import USERNAME, AclRule, Right, User, UserPrefix
+from highway.broker.access.authorisation import USERNAME, AclRule, Permission, User, UserPrefix
 from highway.config.advice.rule_warnings import rule_warnings
 from highway.config.passwords import PasswordFileError, Passwords, load_passwords
 from highway.config.problems import KeyPath, Mark
@@ -266,7 +266,7 @@ def acl_rules(document: Document, section: AuthSection) -> tuple[AclRule, ...] |
     return tuple(
         AclRule(
             rule.allow is not None,
-            frozenset(Right[word.upper()] for word in rule.allow or rule.deny or ()),
+            frozenset(Permission[word.upper()] for word in rule.allow or rule.deny or ()),
             rule.topic.encode(),
             user,
             rule.client,

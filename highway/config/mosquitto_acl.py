@@ -21,7 +21,7 @@ Rule: TypeAlias = dict[str, Any]  # one item of the `auth.acl` list
 MOSQUITTO_OPTIONS = {"acl_wide_subscriptions": "filter", "acl_denied_will": "drop"}
 
 # Maps mosquitto's access types to Highway's permissions. No type grants replay or fetch.
-_RIGHTS = {
+_PERMISSIONS = {
     "read": ("subscribe",),
     "write": ("publish",),
     "readwrite": ("publish", "subscribe"),
@@ -103,7 +103,7 @@ def _rule_of(words: str, *, is_pattern: bool, names_are_levels: bool) -> tuple[R
     """Return the rule for what follows `topic` or `pattern`, and a note or "". Raises ValueError."""
     access, space, topic = words.partition(" ")  # a filter may contain spaces
     access, topic = (access, topic.strip(_BLANKS)) if space else ("readwrite", words)
-    if access not in _RIGHTS or "\t" in topic:
+    if access not in _PERMISSIONS or "\t" in topic:
         raise ValueError("read, write, readwrite or deny is expected, then a space and the topic filter")
     valid_filter(topic)
     try:
@@ -111,7 +111,7 @@ def _rule_of(words: str, *, is_pattern: bool, names_are_levels: bool) -> tuple[R
     except ValueError:
         return None, f"{topic!r} is left out: no message has such a topic"
     denies = access == "deny"
-    rule: Rule = {"deny" if denies else "allow": list(_RIGHTS[access]), "topic": topic}
+    rule: Rule = {"deny" if denies else "allow": list(_PERMISSIONS[access]), "topic": topic}
     is_within_level = any(level not in ("%c", "%u") for level in _LEVEL_WITH_NAME.findall(topic))
     if (not is_pattern and _LEVEL_WITH_NAME.search(topic)) or (names_are_levels and is_within_level):
         # mosquitto treats %c and %u literally here, but a Highway rule would always substitute them.
@@ -133,4 +133,4 @@ def _without_patterns(names: set[str], patterns: list[Rule]) -> list[Rule]:
     """Return rules that deny the `pattern` topics to users with `+` or `#` in their name, as mosquitto does."""
     allowed = dict.fromkeys(rule["topic"] for rule in patterns if "allow" in rule and "%u" not in rule["topic"])
     users = sorted(name for name in names if "+" in name or "#" in name)
-    return [{"deny": list(_RIGHTS["deny"]), "topic": topic, "user": user} for user in users for topic in allowed]
+    return [{"deny": list(_PERMISSIONS["deny"]), "topic": topic, "user": user} for user in users for topic in allowed]

@@ -222,13 +222,13 @@ class HttpSection(Section):
     key requires `token`."""
 
 
-_Right = Literal["publish", "subscribe", "replay", "fetch"]
-_RIGHT = {"enum": list(get_args(_Right))}
-RightList = Annotated[
-    list[_Right],
+_Permission = Literal["publish", "subscribe", "replay", "fetch"]
+_PERMISSION = {"enum": list(get_args(_Permission))}
+PermissionList = Annotated[
+    list[_Permission],
     Field(min_length=1),
     BeforeValidator(lambda value: value if isinstance(value, list) else [value]),
-    WithJsonSchema({"anyOf": [_RIGHT, {"type": "array", "items": _RIGHT, "minItems": 1}]}),
+    WithJsonSchema({"anyOf": [_PERMISSION, {"type": "array", "items": _PERMISSION, "minItems": 1}]}),
 ]
 
 
@@ -271,9 +271,9 @@ UserOrList = Annotated[
 class AclRuleSection(Section):
     """An access rule (ACL entry), with either `allow` or `deny`."""
 
-    allow: RightList | None = None
+    allow: PermissionList | None = None
     """One or more permissions to grant: `publish`, `subscribe`, `replay`, `fetch`."""
-    deny: RightList | None = None
+    deny: PermissionList | None = None
     """One or more permissions to deny."""
     topic: Annotated[str, AfterValidator(check_acl_filter)] = Field(min_length=1)
     """Topic filter, in which `%c` stands for the client id and `%u` for the user name. `$#` matches all topics that

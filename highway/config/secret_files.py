@@ -35,11 +35,11 @@ def secret_file_fault(path: Path) -> str:
         return "is not a file"
     if not found.st_mode & (stat.S_IROTH | stat.S_IWOTH):
         return ""
-    right = "read" if found.st_mode & stat.S_IROTH else "write"
+    permission = "read" if found.st_mode & stat.S_IROTH else "write"
     # Suggest sudo if the operator's own shell may lack permission: only root and the file's owner can run chmod.
     needs_sudo = "SUDO_USER" in os.environ or os.geteuid() not in (0, found.st_uid)
     sudo = "sudo " if needs_sudo else ""
-    return f"all users of this machine can {right} it; run: {sudo}chmod o-rwx {shlex.quote(str(path))}"
+    return f"all users of this machine can {permission} it; run: {sudo}chmod o-rwx {shlex.quote(str(path))}"
 
 
 def find_secret_file(name: str, folder: Path) -> Path:

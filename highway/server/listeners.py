@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from highway.broker.access.authorisation import Right
+from highway.broker.access.authorisation import Permission
 from highway.broker.core import serve
 from highway.config import Settings
 from highway.config.certificates import certificate_end
@@ -249,9 +249,9 @@ def _allows(settings: Settings, listener: str, user: str | None, topic: bytes, r
         return True
     if settings.auth.checks_names and not (access.has_passwords or settings.auth.plugins):
         user = None  # a name that this listener doesn't check gives no permissions
-    rights = settings.broker.rules.rights_of(user, (access.names_clients and user) or "", listener)
-    needed = (Right.PUBLISH, topic), (Right.REPLAY, readable), (Right.REPLAY, topic)
-    return all(rights.may(right, name) for right, name in needed)
+    permissions = settings.broker.rules.permissions_of(user, (access.names_clients and user) or "", listener)
+    needed = (Permission.PUBLISH, topic), (Permission.REPLAY, readable), (Permission.REPLAY, topic)
+    return all(permissions.may(permission, name) for permission, name in needed)
 
 
 class Listeners:

@@ -126,7 +126,7 @@ class Reloader:
         """Start to watch the files. Call it when the listeners are open."""
         tasks = self.broker.core.tasks
         self._own(tasks.keep("watch the configuration", self._watch_files))
-        self._own(tasks.keep("refresh the rights of plugins", self._refresh_rights))
+        self._own(tasks.keep("refresh the rights of plugins", self._refresh_permissions))
         self._own(tasks.keep("watch the holds of histories", self.holds.watch))
         if self.shared_topics is not None:
             self._own(tasks.keep("watch the topics of the cluster", self._watch_cluster))
@@ -256,7 +256,7 @@ class Reloader:
             authenticator.plugins.forget_logins()
         has_plugins = authenticator.plugins is not None or old.plugins is not None  # a reload asks the plugins again
         if has_plugins or _reading_of_rules(settings) != _reading_of_rules(self.settings):
-            admission.refresh_rights()
+            admission.refresh_permissions()
         if authenticator is not old:
             admission.disconnect_unknown_users()
             self.hidden_users.use_settings(settings.auth)
@@ -339,13 +339,13 @@ class Reloader:
             logger.info("reload: and %d more changes", more)
         logger.info("reload: %s is in force; changes: %d", self.source, len(plan.changes))
 
-    async def _refresh_rights(self) -> None:
+    async def _refresh_permissions(self) -> None:
         """Ask topic plugins again every `plugin_cache`. Never returns."""
         while True:
             await asyncio.sleep(self.settings.auth.plugin_cache_ms / 1000)
             plugins = self.authenticator.plugins
             if plugins is not None and plugins.topic_plugins:
-                self.broker.admission.refresh_rights()
+                self.broker.admission.refresh_permissions()
 
     def schedule(self) -> None:
         """Start a reload that reports its result in the log, for SIGHUP and for changed files."""

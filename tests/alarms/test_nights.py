@@ -247,7 +247,7 @@ def test_the_rules_and_tracks_of_0_4_0_go_on(site):
         '"time_zone": null, "readings": null}, "alarms": {"temp": {"above": null, "below": 2, "equals": null, '
         '"for_ms": 120000, "margin": null}}, "silent_after_ms": null}}'
     )
-    # The alarm is open, and the value has been right since minute 0, by the margin of 2% alone.
+    # The alarm is open, and the value has been normal since minute 0, by the margin of 2% alone.
     track = ["below", 1152406550, site.yesterday_ms, None, "ok", site.yesterday_ms, site.yesterday_ms]
     alarm = ["temp", "below", 1.9, 2, 1, None, "cold"]
     stored = {SENSORS + b"cold/1": [-1, {"temp": track}], OPEN + b"cold/1\0temp": alarm}

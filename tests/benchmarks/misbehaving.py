@@ -83,8 +83,8 @@ def wills(device: Device) -> None:
         device.visit(waits=False, **will, **options)
 
 
-def rights(device: Device) -> None:
-    """Use thousands of long topics once, on connections whose rights are their own."""
+def permissions(device: Device) -> None:
+    """Use thousands of long topics once, on connections whose permissions are their own."""
     own = f"clients/rude-{next(device.numbers) + 1}"
     messages = b"".join(packets5.publish(f"{own}/{number:0400}", b"1") for number in range(4000))
     device.visit(packets5.subscribe(1, (f"{own}/#", 0)) + messages, stays=True)
@@ -136,7 +136,7 @@ def unacknowledged(device: Device) -> None:
     device.visit(packets5.subscribe(1, (f"{OWN}/large", 1)), **LASTING)
 
 
-_SINGLE = (bundles, wills, rights, devices, rate, subscriptions, aliases, unfinished, unreleased, unacknowledged)
+_SINGLE = (bundles, wills, permissions, devices, rate, subscriptions, aliases, unfinished, unreleased, unacknowledged)
 WAYS: dict[str, tuple[Callable[[Device], None], ...]] = {way.__name__: (way,) for way in _SINGLE} | {"all": _SINGLE}
 
 
@@ -162,8 +162,8 @@ def _broker(directory: Path, name: str) -> BrokerProcess:
     passwd.write_text(f"rude:{stored}\ngood:{stored}\n")
     passwd.chmod(0o600)
     acl = [
-        {"allow": right, "topic": topic}
-        for right in ("publish", "subscribe")
+        {"allow": permission, "topic": topic}
+        for permission in ("publish", "subscribe")
         for topic in ("devices/%u/#", "clients/%c/#")
     ]
     return BrokerProcess(

@@ -76,7 +76,7 @@ class Peer:
     not_counted: tuple[str, ...] = ()  # files and directories of constant size
     finish: Callable[[], None] = lambda: None  # called after the process has ended
     rules: str = "its own topics for each sensor"
-    service_user: str | None = SERVICE  # None if all clients have the same rights
+    service_user: str | None = SERVICE  # None if all clients have the same permissions
     plugin: str = ""  # a file that it needs besides the executable
     writes_messages: bool = False  # each message that a persistent session wants goes to a file at once
     has_tls_settings: bool = True

@@ -12,7 +12,7 @@ import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.delivery.packets import first_bytes_for
 from highway.server.connection import Connection, Connections
 from highway.server.poller import Poller
@@ -27,10 +27,10 @@ SENSORS = 50
 MISSED_COMMANDS = 5
 TESTS = str(Path(__file__).parents[1])
 ENTRIES = ((b"fleet/#", "fleet", Durability.BALANCED),)
-BOTH = frozenset({Right.PUBLISH, Right.SUBSCRIBE})
+BOTH = frozenset({Permission.PUBLISH, Permission.SUBSCRIBE})
 RULES = (
-    AclRule(allow=True, rights=BOTH, topic_filter=b"fleet/#", client="service"),
-    AclRule(allow=True, rights=BOTH, topic_filter=b"fleet/%c/#"),
+    AclRule(allow=True, permissions=BOTH, topic_filter=b"fleet/#", client="service"),
+    AclRule(allow=True, permissions=BOTH, topic_filter=b"fleet/%c/#"),
 )
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.storage import Durability
 from tests.bridge.in_process import Centre, forward, new_bridge, publish
 from tests.bridge.moved_topics import LOGS, move
@@ -20,8 +20,8 @@ def centre(tmp_path_factory):
 
 
 def deny(centre, *topic_names):
-    rules = [AclRule(False, frozenset([Right.PUBLISH]), name) for name in topic_names]
-    centre.broker.reconfigure(replace(centre.settings, acl=(*rules, AclRule(True, frozenset(Right), b"#"))))
+    rules = [AclRule(False, frozenset([Permission.PUBLISH]), name) for name in topic_names]
+    centre.broker.reconfigure(replace(centre.settings, acl=(*rules, AclRule(True, frozenset(Permission), b"#"))))
 
 
 def probe(bridge):

@@ -43,7 +43,7 @@ def test_an_answer_with_the_copied_properties_of_a_message_crosses_the_bridge(ne
             assert (message.payload, copied[:-1]) == (payload, [("hops", "1")])
 
 
-def test_a_refused_subscription_stops_no_reading_and_needs_only_the_right_to_subscribe(new_pair):
+def test_a_refused_subscription_stops_no_reading_and_needs_only_permission_to_subscribe(new_pair):
     rules = [{"allow": "publish", "topic": "#"}]
     pair = new_pair(notifications="local")
     set_rules(pair, *rules)

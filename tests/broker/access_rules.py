@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets
 
 NOT_AUTHORIZED = 0x87
-EVERYTHING = frozenset(Right)
+EVERYTHING = frozenset(Permission)
 
 
 def rule(what: str, topic_filter: str, *words: str, user: str | None = None, client: str | None = None) -> AclRule:
-    """Return a rule; `what` is "allow" or "deny". Without `words` it applies to all rights."""
-    rights = frozenset(Right[word.upper()] for word in words) or EVERYTHING
-    return AclRule(what == "allow", rights, topic_filter.encode(), user, client)
+    """Return a rule; `what` is "allow" or "deny". Without `words` it applies to all permissions."""
+    permissions = frozenset(Permission[word.upper()] for word in words) or EVERYTHING
+    return AclRule(what == "allow", permissions, topic_filter.encode(), user, client)
 
 
 ALL_OF_OPS = rule("allow", "#", client="ops")

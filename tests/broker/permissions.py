@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets
 
-EVERYTHING = frozenset(Right)
+EVERYTHING = frozenset(Permission)
 PUBACK, PUBREC, PUBREL, PUBCOMP = 0x40, 0x50, 0x62, 0x70
-PUBLISHER = AclRule(allow=True, rights=EVERYTHING, topic_filter=b"#", client="p")
-RIGHT = (PUBLISHER, AclRule(allow=True, rights=EVERYTHING, topic_filter=b"#"))
+PUBLISHER = AclRule(allow=True, permissions=EVERYTHING, topic_filter=b"#", client="p")
+RIGHT = (PUBLISHER, AclRule(allow=True, permissions=EVERYTHING, topic_filter=b"#"))
 
 
 def change(harness: BrokerHarness, rules: tuple[AclRule, ...] | None) -> None:

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.storage import Durability
 from tests.harness import packets, packets5
 
@@ -26,9 +26,9 @@ def configure(harness, **settings):
     harness.settle()
 
 
-def allow_all_but(harness, topic_filter, client=None, right=Right.SUBSCRIBE):
-    denial = AclRule(False, frozenset([right]), topic_filter, client=client)
-    configure(harness, acl=(denial, AclRule(True, frozenset(Right), b"#")))
+def allow_all_but(harness, topic_filter, client=None, permission=Permission.SUBSCRIBE):
+    denial = AclRule(False, frozenset([permission]), topic_filter, client=client)
+    configure(harness, acl=(denial, AclRule(True, frozenset(Permission), b"#")))
 
 
 def wake(harness, name="device", version=5, **properties):

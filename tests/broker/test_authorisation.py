@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from highway.broker.access.authentication import Identity, Login
-from highway.broker.access.authorisation import AclRule, Right, RuleIndex, RuleSet
+from highway.broker.access.authorisation import AclRule, Permission, RuleIndex, RuleSet
 from highway.mqtt.topics import matches
 from tests.broker.access_rules import ALL_OF_OPS, NOT_AUTHORIZED, ops, publish, rule
 from tests.broker.harness import BrokerHarness, FakeClient, FakeClient5
@@ -147,18 +147,20 @@ def test_names_in_rules_stand_for_exactly_one_level(make: Make, name: str, versi
     assert first == 0x90
     refused = NOT_AUTHORIZED if version == 5 else 0x80
     assert list(body[-len(filters) :]) == [refused] * 8 + [0]
-    rights = harness.broker.sessions[client_id].connection.rights
-    assert rights is not None
+    permissions = harness.broker.sessions[client_id].connection.permissions
+    assert permissions is not None
     one_level = bool(client_id) and not set(client_id) & set("+#/")
-    assert rights.may(Right.SUBSCRIBE, f"dev/{client_id}/#".encode(), selects=True) is one_level
-    assert rights.may(Right.SUBSCRIBE, f"dev/{client_id}/a/b".encode(), selects=True) is one_level
-    assert rights.may(Right.SUBSCRIBE, f"{client_id}/a".encode(), selects=True) is (one_level and client_id != "$SYS")
+    assert permissions.may(Permission.SUBSCRIBE, f"dev/{client_id}/#".encode(), selects=True) is one_level
+    assert permissions.may(Permission.SUBSCRIBE, f"dev/{client_id}/a/b".encode(), selects=True) is one_level
+    assert permissions.may(Permission.SUBSCRIBE, f"{client_id}/a".encode(), selects=True) is (
+        one_level and client_id != "$SYS"
+    )
     for topic in (b"dev/a", b"dev/a/b", b"dev//a", b"dev/other/a", b"dev/%u/a" if name != "%u" else b"dev/b/a"):
-        assert not rights.may(Right.PUBLISH, topic), topic
+        assert not permissions.may(Permission.PUBLISH, topic), topic
     if name and one_level:
-        assert rights.may(Right.PUBLISH, f"dev/{name}/a".encode())
-        assert not rights.may(Right.PUBLISH, f"dev/{name}/a/b".encode())
-    assert rights.may(Right.PUBLISH, b"public")
+        assert permissions.may(Permission.PUBLISH, f"dev/{name}/a".encode())
+        assert not permissions.may(Permission.PUBLISH, f"dev/{name}/a/b".encode())
+    assert permissions.may(Permission.PUBLISH, b"public")
 
 
 def test_a_deny_rule_covers_all_names_if_the_client_s_own_name_is_not_one_level() -> None:
@@ -168,29 +170,29 @@ def test_a_deny_rule_covers_all_names_if_the_client_s_own_name_is_not_one_level(
         ("a/b", [b"dev/a/secret", b"dev/b/secret"]),
         ("+", [b"dev/a/secret"]),
     ):
-        rights = RuleIndex(rules).rights_of(None, client_id)
-        assert rights is not None
-        assert [name for name in denied if rights.may(Right.PUBLISH, name)] == []
-        assert rights.may(Right.PUBLISH, b"dev/a/open")
+        permissions = RuleIndex(rules).permissions_of(None, client_id)
+        assert permissions is not None
+        assert [name for name in denied if permissions.may(Permission.PUBLISH, name)] == []
+        assert permissions.may(Permission.PUBLISH, b"dev/a/open")
 
 
-def test_the_first_rule_for_the_right_and_the_client_decides() -> None:
+def test_the_first_rule_for_the_permission_and_the_client_decides() -> None:
     rules = [
         rule("deny", "a/b", "publish", user="u"),
         rule("allow", "a/#", "publish", "fetch"),
         rule("deny", "a/#", "fetch"),
         rule("allow", "only", "publish", user="u", client="c"),
     ]
-    u, other = RuleIndex(rules).rights_of("u", "c"), RuleIndex(rules).rights_of(None, "c")
+    u, other = RuleIndex(rules).permissions_of("u", "c"), RuleIndex(rules).permissions_of(None, "c")
     assert u is not None
     assert other is not None
-    assert not u.may(Right.PUBLISH, b"a/b")
-    assert u.may(Right.PUBLISH, b"a/c")
-    assert other.may(Right.PUBLISH, b"a/b")
-    assert u.may(Right.FETCH, b"a/b")
-    assert not u.may(Right.SUBSCRIBE, b"a/b")
-    assert u.may(Right.PUBLISH, b"only")
-    assert not other.may(Right.PUBLISH, b"only")
+    assert not u.may(Permission.PUBLISH, b"a/b")
+    assert u.may(Permission.PUBLISH, b"a/c")
+    assert other.may(Permission.PUBLISH, b"a/b")
+    assert u.may(Permission.FETCH, b"a/b")
+    assert not u.may(Permission.SUBSCRIBE, b"a/b")
+    assert u.may(Permission.PUBLISH, b"only")
+    assert not other.may(Permission.PUBLISH, b"only")
 
 
 def test_everything_is_denied_without_a_rule(tmp_path: Path) -> None:
@@ -245,7 +247,7 @@ def test_a_topic_that_no_member_may_read_does_not_delay_the_group(make: Make) ->
     assert topics(member) == ["t/b"]
 
 
-def test_a_session_has_the_rights_of_its_current_connection(make: Make) -> None:
+def test_a_session_has_the_permissions_of_its_current_connection(make: Make) -> None:
     harness = make(rule("allow", "t/#", "subscribe", user="u"), rule("allow", "t/open", "subscribe"), max_inflight=2)
 
     def connect(user: str) -> FakeClient:
@@ -273,7 +275,7 @@ def test_a_session_has_the_rights_of_its_current_connection(make: Make) -> None:
 
 
 @pytest.mark.parametrize("name", ["$replay/earliest/t", "$log/earliest/+/t", "$share/g/$replay/earliest/t"])
-def test_replay_needs_its_own_right(make: Make, name: str) -> None:
+def test_replay_needs_its_own_permission(make: Make, name: str) -> None:
     harness = make(rule("allow", "t", "subscribe", client="s"), rule("allow", "t", "replay", client="r"))
     publish(harness, "t")
     assert harness.connect5("s").subscribe((name, 0), ("t", 0)) == [NOT_AUTHORIZED, 0]
@@ -284,7 +286,7 @@ def test_replay_needs_its_own_right(make: Make, name: str) -> None:
     assert reader.subscribe(("t", 0)) == [NOT_AUTHORIZED]
 
 
-def test_a_replay_by_user_property_needs_the_right_to_replay(make: Make) -> None:
+def test_a_replay_by_user_property_needs_permission_to_replay(make: Make) -> None:
     harness = make(rule("allow", "t", "subscribe", client="s"), rule("allow", "t", "replay", client="r"))
     publish(harness, "t")
     asked = {"user_property": [("replay-from", "earliest")]}
@@ -312,7 +314,7 @@ def test_a_replay_leaves_out_denied_topics(make: Make) -> None:
     assert topics(peer) == ["$replay/earliest/t/open"]
 
 
-def test_fetch_needs_its_own_right(make: Make) -> None:
+def test_fetch_needs_its_own_permission(make: Make) -> None:
     harness = make(
         rule("allow", "t", "fetch", client="f"),
         rule("allow", "#", "subscribe", "replay"),
@@ -447,11 +449,11 @@ def test_the_decision_about_a_topic_is_cached(make: Make, monkeypatch: pytest.Mo
     monkeypatch.delattr("highway.broker.access.authorisation.matches")
     peer.send(packets.publish("t/1", b"x") * 3)
     assert harness.storage.logs["other"].log_end_offset == 4
-    harness.connect("has equal rights").send(packets.publish("t/1", b"x"))
+    harness.connect("has equal permissions").send(packets.publish("t/1", b"x"))
     assert harness.storage.logs["other"].log_end_offset == 5
 
 
-def test_clients_share_decisions_only_while_their_rights_are_equal(make: Make) -> None:
+def test_clients_share_decisions_only_while_their_permissions_are_equal(make: Make) -> None:
     harness = make(rule("allow", "t/%c", "publish"), rule("allow", "public", "publish"))
     a, b = harness.connect("a"), harness.connect("b")
     for peer in (a, b):
@@ -463,7 +465,7 @@ def test_clients_share_decisions_only_while_their_rights_are_equal(make: Make) -
     assert harness.storage.logs["other"].log_end_offset == 5
 
 
-def test_rights_are_checked_once_for_each_topic_and_not_for_each_subscriber(
+def test_permissions_are_checked_once_for_each_topic_and_not_for_each_subscriber(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     harness = make(rule("deny", "t/3", "subscribe"), rule("allow", "#", "publish", "subscribe"))
@@ -482,18 +484,20 @@ def test_rights_are_checked_once_for_each_topic_and_not_for_each_subscriber(
 )
 def test_an_allowed_filter_matches_only_allowed_topics(pattern: str, tail: str) -> None:
     allowed = pattern + tail
-    rights = RuleIndex([rule("allow", allowed)]).rights_of(None, "b")
-    assert rights is not None
+    permissions = RuleIndex([rule("allow", allowed)]).permissions_of(None, "b")
+    assert permissions is not None
     names = [f"{x}{y}{z}" for x in "ab" for y in ("", "/a", "/b") for z in ("", "/a", "/b")]
     for narrow in ("a", "a/b", "+", "+/b", "a/+", "a/#", "#", "+/+", "a/+/b", "+/#"):
-        if rights.may(Right.SUBSCRIBE, narrow.encode(), selects=True):
+        if permissions.may(Permission.SUBSCRIBE, narrow.encode(), selects=True):
             for name in names:
                 if matches(narrow.encode(), name.encode()):
-                    assert rights.may(Right.SUBSCRIBE, name.encode()), (allowed, narrow, name)
+                    assert permissions.may(Permission.SUBSCRIBE, name.encode()), (allowed, narrow, name)
 
 
 @pytest.mark.parametrize("order", [("archive", "viewer"), ("viewer", "archive")])
-def test_a_replay_and_a_subscription_of_one_filter_each_use_their_own_right(make: Make, order: tuple[str, str]) -> None:
+def test_a_replay_and_a_subscription_of_one_filter_each_use_their_own_permission(
+    make: Make, order: tuple[str, str]
+) -> None:
     harness = make(rule("deny", "plant/badge", "replay"), rule("allow", "plant/#"))
     archive = harness.connect5("archive", session_expiry_interval=600)
     archive.subscribe(("plant/#", 1))
@@ -523,25 +527,25 @@ def test_a_replay_gets_no_messages_that_a_rule_denies_to_subscriptions(make: Mak
     assert viewer.subscribe(("$replay/latest/t/badge", 1)) == [NOT_AUTHORIZED]
 
 
-@pytest.mark.parametrize("right", ["replay", "fetch"])
+@pytest.mark.parametrize("permission", ["replay", "fetch"])
 @pytest.mark.parametrize(
     ("written", "is_allowed"),
     [
-        ("deny t/a subscribe, allow t/# RIGHT", False),
-        ("deny t/# subscribe, allow t/# subscribe RIGHT", False),
-        ("deny t/# subscribe, allow t/# RIGHT", True),
-        ("deny # subscribe, allow t/a RIGHT", True),
-        ("allow t/# RIGHT, deny t/a subscribe", True),
-        ("allow t/a subscribe, deny t/+ subscribe, allow # RIGHT", True),
+        ("deny t/a subscribe, allow t/# PERMISSION", False),
+        ("deny t/# subscribe, allow t/# subscribe PERMISSION", False),
+        ("deny t/# subscribe, allow t/# PERMISSION", True),
+        ("deny # subscribe, allow t/a PERMISSION", True),
+        ("allow t/# PERMISSION, deny t/a subscribe", True),
+        ("allow t/a subscribe, deny t/+ subscribe, allow # PERMISSION", True),
     ],
 )
-def test_a_denied_subscription_hides_stored_messages_unless_a_rule_grants_just_these(written, is_allowed, right):
-    rules = [rule(*words.split()) for words in written.replace("RIGHT", right).split(",")]
-    assert RuleIndex(rules).rights_of(None, "c").may(Right[right.upper()], b"t/a") is is_allowed
+def test_a_denied_subscription_hides_stored_messages_unless_a_rule_grants_just_these(written, is_allowed, permission):
+    rules = [rule(*words.split()) for words in written.replace("PERMISSION", permission).split(",")]
+    assert RuleIndex(rules).permissions_of(None, "c").may(Permission[permission.upper()], b"t/a") is is_allowed
 
 
 @pytest.mark.parametrize(("user", "is_logged"), [(None, False), ("a/b", True)])
 def test_a_rule_for_user_names_is_logged_as_ignored_only_if_there_is_a_name(caplog, user, is_logged):
     with caplog.at_level("INFO", "highway.broker"):
-        RuleIndex([rule("allow", "devices/%u/#")]).rights_of(user, "c")
+        RuleIndex([rule("allow", "devices/%u/#")]).permissions_of(user, "c")
     assert ("access rule ignored" in caplog.text) == is_logged

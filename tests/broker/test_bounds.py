@@ -12,7 +12,7 @@ import pytest
 
 from highway.broker import client_caches, devices
 from highway.broker.access.authentication import Answer, Identity, Login
-from highway.broker.access.authorisation import AclRule, Right, Rights
+from highway.broker.access.authorisation import AclRule, Permission, Permissions
 from highway.broker.message import Message
 from highway.broker.operations import administration
 from highway.storage import Durability
@@ -187,9 +187,9 @@ def test_deep_filters_and_long_bundles_take_several_turns(tmp_path: Path) -> Non
 def cached_names(client: FakeClient5) -> int:
     recipient = client.client.recipient
     assert recipient is not None
-    assert recipient.rights is not None
+    assert recipient.permissions is not None
     subscriptions = recipient.session.subscriptions
-    caches: list[Any] = [*recipient.rights._known.values(), subscriptions.ordinary.online.options_by_topic]  # type: ignore[union-attr]
+    caches: list[Any] = [*recipient.permissions._known.values(), subscriptions.ordinary.online.options_by_topic]  # type: ignore[union-attr]
     caches += [member.group.matches for member in subscriptions.groups.values()]  # type: ignore[attr-defined]
     return sum(map(len, caches))
 
@@ -197,7 +197,9 @@ def cached_names(client: FakeClient5) -> int:
 @pytest.mark.parametrize("seed", seeds(2))
 def test_the_caches_of_all_clients_have_one_bound(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(client_caches, "MAX_CACHED_BYTES", 100_000)
-    rule = AclRule(allow=True, rights=frozenset({Right.PUBLISH, Right.SUBSCRIBE}), topic_filter=b"d/%c/#")
+    rule = AclRule(
+        allow=True, permissions=frozenset({Permission.PUBLISH, Permission.SUBSCRIBE}), topic_filter=b"d/%c/#"
+    )
     rng, harness = random.Random(seed), broker(tmp_path, acl=(rule,))
     clients = [harness.connect5(str(number)) for number in range(12)]
     for number, client in enumerate(clients):
@@ -211,13 +213,13 @@ def test_the_caches_of_all_clients_have_one_bound(tmp_path: Path, monkeypatch: p
 
 def test_a_decision_that_left_the_cache_is_asked_for_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     harness, authoriser = broker(tmp_path), TopicAuthoriser()
-    client, rights = harness.connect5("c"), Rights(None, authoriser)
+    client, permissions = harness.connect5("c"), Permissions(None, authoriser)
     assert client.client.recipient is not None
-    client.client.recipient.rights = rights
+    client.client.recipient.permissions = permissions
     client.send(packets5.subscribe(1, *((f"t/{number}", 0) for number in range(101))))
     while authoriser.waiting:
         authoriser.waiting.pop()(True)
-    rights._known.clear()  # the last filter waits for the next turn
+    permissions._known.clear()  # the last filter waits for the next turn
     harness.settle()
     authoriser.answer(harness)
     assert packets5.parse_suback(*client.take()[0])[1] == [0] * 101

@@ -9,7 +9,7 @@ import pytest
 import zstandard
 from hypothesis import given, strategies as st
 
-from highway.broker.access.authorisation import AclRule, Question, Right, Rights
+from highway.broker.access.authorisation import AclRule, Permission, Permissions, Question
 from highway.broker.extensions.bundle import MAX_BUNDLE_BYTES, decode_bundle
 from highway.broker.publishing.requests import StoredSequences
 from highway.errors import ProtocolError, StorageError
@@ -70,7 +70,7 @@ def test_the_order_of_retained_and_other_messages_stays(tmp_path: Path):
 
 
 def test_denied_messages_of_a_bundle_are_named_and_the_others_are_stored(tmp_path: Path):
-    rules = (AclRule(True, frozenset(Right), b"a/#"),)
+    rules = (AclRule(True, frozenset(Permission), b"a/#"),)
     harness = BrokerHarness(tmp_path, ENTRIES, acl=rules)
     ack = acknowledgement(harness, [*bundled(0), *bundled(1, topic=b"b/1"), *bundled(2), *bundled(3, topic=b"a/+")])
     assert (ack.reason_code in (0x87, 0x90), ack.properties) == (True, (("user_property", ("refused", "1,3")),))
@@ -125,7 +125,7 @@ def test_a_bundle_is_not_acknowledged_if_a_part_of_it_was_not_stored(tmp_path: P
     harness = BrokerHarness(tmp_path, ENTRIES)
     client = harness.connect5("up")
     if has_plugin:
-        harness.broker.sessions["up"].connection.rights = Rights(None, Plugin(harness))
+        harness.broker.sessions["up"].connection.permissions = Permissions(None, Plugin(harness))
     else:
         client.subscribe(("a/1", packets5.option(1, no_local=True)))
     bundle = [(sequence, 1, b"a/1", b"", b"%d" % sequence * 25_000) for sequence in range(3)]
@@ -137,7 +137,7 @@ def test_a_bundle_is_not_acknowledged_if_a_part_of_it_was_not_stored(tmp_path: P
 def test_a_bundle_that_waits_for_decisions_counts_once_towards_the_receive_maximum(tmp_path: Path):
     harness = BrokerHarness(tmp_path, ENTRIES, receive_maximum=1)
     client = harness.connect5("up")
-    harness.broker.sessions["up"].connection.rights = Rights(None, Plugin(harness))
+    harness.broker.sessions["up"].connection.permissions = Permissions(None, Plugin(harness))
     bundle = [*bundled(0), *bundled(1, topic=b"a/2"), *bundled(2, topic=b"a/3")]
     identity = [("producer", "gateway"), ("sequence", "0")]
     client.send(packets5.publish("$bridge", encode(bundle), qos=1, packet_id=1, user_property=identity))
@@ -186,7 +186,7 @@ def test_sequences_of_a_bundle_are_remembered_like_single_ones(before: list[int]
 
 
 def test_a_denied_bundle_creates_no_log(tmp_path: Path) -> None:
-    rule = AclRule(allow=True, rights=frozenset([Right.PUBLISH]), topic_filter=b"a/mine")
+    rule = AclRule(allow=True, permissions=frozenset([Permission.PUBLISH]), topic_filter=b"a/mine")
     harness = BrokerHarness(tmp_path, ENTRIES, per_topic={"a": 5}, acl=(rule,))
     assert send(harness, bundled(1, topic=b"a/foreign")) == 0x87
     assert send(harness, bundled(2, topic=b"a/mine")) < 0x80

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.operations.lag import session_lag
 from highway.broker.sessions import positions
 from highway.storage import Durability
@@ -16,7 +16,7 @@ from tests.harness import packets, packets5
 from tests.harness.line_counter import lines_run
 
 COMMAND, READING = "plant/7/cmd", "plant/1/temp"
-NARROW = (PUBLISHER, AclRule(allow=True, rights=frozenset(Right), topic_filter=b"plant/7/#"))
+NARROW = (PUBLISHER, AclRule(allow=True, permissions=frozenset(Permission), topic_filter=b"plant/7/#"))
 
 
 @pytest.fixture(params=[False, True], ids=["one log", "per_topic"])
@@ -131,7 +131,10 @@ def test_a_new_filter_gets_what_a_paused_one_is_owed_on_its_topics(harness, inte
 @pytest.mark.parametrize("paused", [COMMAND, "plant/+/cmd"])
 def test_a_wider_filter_does_not_skip_the_denied_messages_of_a_paused_one(harness, interrupt, paused):
     peer = subscribe(harness.connect("s", clean=False), "plant/#", paused)
-    change(harness, (AclRule(allow=False, rights=frozenset([Right.SUBSCRIBE]), topic_filter=b"plant/+/cmd"), *RIGHT))
+    change(
+        harness,
+        (AclRule(allow=False, permissions=frozenset([Permission.SUBSCRIBE]), topic_filter=b"plant/+/cmd"), *RIGHT),
+    )
     for number, topic in enumerate([COMMAND, READING, "plant/8/cmd", COMMAND, READING]):
         publish(harness, number, topic=topic)
     assert received(peer) == [1, 4]
@@ -142,7 +145,10 @@ def test_a_wider_filter_does_not_skip_the_denied_messages_of_a_paused_one(harnes
 
 def test_a_denied_topic_of_a_paused_filter_holds_up_no_other_topic(harness, interrupt):
     peer = subscribe(harness.connect("s", clean=False), "plant/#", "plant/7/#")
-    change(harness, (AclRule(allow=False, rights=frozenset([Right.SUBSCRIBE]), topic_filter=b"plant/7/key"), *NARROW))
+    change(
+        harness,
+        (AclRule(allow=False, permissions=frozenset([Permission.SUBSCRIBE]), topic_filter=b"plant/7/key"), *NARROW),
+    )
     for number, topic in enumerate(["plant/7/key", COMMAND, READING]):
         publish(harness, number, topic=topic)
     assert received(peer) == [1]
@@ -154,7 +160,7 @@ def test_a_denied_topic_of_a_paused_filter_holds_up_no_other_topic(harness, inte
 def test_more_denied_topics_than_are_held_singly_are_not_lost(harness, interrupt, monkeypatch):
     monkeypatch.setattr("highway.broker.sessions.online_reader.MAX_DENIED_TOPICS", 2)
     peer = subscribe(harness.connect("s", clean=False), "plant/#", "+/+/cmd", "lamp")
-    no_plant = AclRule(allow=False, rights=frozenset([Right.SUBSCRIBE]), topic_filter=b"plant/#")
+    no_plant = AclRule(allow=False, permissions=frozenset([Permission.SUBSCRIBE]), topic_filter=b"plant/#")
     change(harness, (*NARROW, no_plant, *RIGHT))
     for number in range(5):
         publish(harness, number, topic=f"plant/{number}/cmd")
@@ -171,7 +177,7 @@ def test_the_lag_includes_what_waits_for_a_paused_filter(harness):
 
 
 @pytest.mark.parametrize("ends", [False, True])
-def test_a_wider_filter_gets_no_history_of_a_replay_without_the_right(harness, ends):
+def test_a_wider_filter_gets_no_history_of_a_replay_without_the_permission(harness, ends):
     stays = {"clean_start": False, "session_expiry_interval": 9999}
     publish(harness, 1, 2, 3, topic=COMMAND)
     harness.advance(5)
@@ -179,7 +185,7 @@ def test_a_wider_filter_gets_no_history_of_a_replay_without_the_right(harness, e
     peer.subscribe((COMMAND, 1), user_property=[("replay-from", "earliest")])
     assert [message.payload for message in peer.messages()] == [b"1"]
     peer.drop()
-    change(harness, (PUBLISHER, AclRule(allow=True, rights=frozenset([Right.SUBSCRIBE]), topic_filter=b"#")))
+    change(harness, (PUBLISHER, AclRule(allow=True, permissions=frozenset([Permission.SUBSCRIBE]), topic_filter=b"#")))
     peer = harness.connect5("s", **stays)
     peer.send(packets5.subscribe(1, (COMMAND, 1), ("plant/#", 1)) + packets5.unsubscribe(2, COMMAND) * ends)
     publish(harness, 4, topic=COMMAND)
@@ -248,7 +254,10 @@ def test_what_release_0_2_0_has_kept_from_a_newer_filter_arrives(tmp_path):
 def test_what_release_0_2_0_has_skipped_for_a_wider_filter_arrives_for_the_paused_one(tmp_path):
     harness = BrokerHarness(tmp_path, ((b"#", "all", Durability.SAFE),), acl=RIGHT)
     peer = subscribe(harness.connect("s", clean=False), "plant/#", COMMAND)
-    change(harness, (AclRule(allow=False, rights=frozenset([Right.SUBSCRIBE]), topic_filter=b"plant/7/cmd"), *RIGHT))
+    change(
+        harness,
+        (AclRule(allow=False, permissions=frozenset([Permission.SUBSCRIBE]), topic_filter=b"plant/7/cmd"), *RIGHT),
+    )
     publish(harness, 1, topic=COMMAND)
     publish(harness, 2, topic=READING)
     assert received(peer) == [2]

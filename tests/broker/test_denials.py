@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from tests.broker.bundles import ENTRIES, bundled, send, stored
 from tests.broker.harness import BrokerHarness
 
-ACL = tuple(AclRule(True, frozenset({Right.PUBLISH}), topic) for topic in (b"a/allowed/#", b"nowhere"))
+ACL = tuple(AclRule(True, frozenset({Permission.PUBLISH}), topic) for topic in (b"a/allowed/#", b"nowhere"))
 
 
 def lines(caplog):

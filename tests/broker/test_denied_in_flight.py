@@ -1,4 +1,4 @@
-"""An unacknowledged message that its client has lost the right to waits for that right, and holds up nothing else."""
+"""An unacknowledged message that its client may no longer read waits for permission, and holds up nothing else."""
 
 import pytest
 
@@ -29,7 +29,7 @@ def payloads(device):
     return [message.payload for message in device.drain()]
 
 
-def lose_link_and_right(harness, device, count=1):
+def lose_link_and_permission(harness, device, count=1):
     assert len(device.messages()) == count
     device.drop()
     allow_all_but(harness, b"firmware", client="device")
@@ -42,7 +42,7 @@ def test_a_large_retained_message_leaves_room_for_others(harness, stop, qos):
     publish(harness, "settings", b"interval", retain=True)
     device = wake(harness)
     device.subscribe(("firmware", qos))
-    lose_link_and_right(harness, device)
+    lose_link_and_permission(harness, device)
     getattr(harness, stop)()
     for _ in range(2):
         device = wake(harness, receive_maximum=1)
@@ -61,7 +61,7 @@ def test_a_full_window_of_them_leaves_room_for_others(harness, prefix, qos):
     device = wake(harness, receive_maximum=2)
     device.subscribe((prefix + "firmware", qos), (prefix + "cmd", qos))
     publish(harness, "firmware", b"1", b"2", qos=qos)
-    lose_link_and_right(harness, device, 2)
+    lose_link_and_permission(harness, device, 2)
     device = wake(harness, receive_maximum=2)
     publish(harness, "cmd", b"a", b"b", b"c", qos=qos)
     assert payloads(device) == [b"a", b"b", b"c"]
@@ -74,7 +74,7 @@ def test_its_gap_notice_comes_with_another_message(harness):
     device.subscribe(("firmware", 1), ("cmd", 1))
     harness.broker.sessions["device"].note_gap(b"", "other", Gap(3, 5, RETENTION, 0))
     publish(harness, "firmware", b"1")
-    lose_link_and_right(harness, device)
+    lose_link_and_permission(harness, device)
     device = wake(harness)
     publish(harness, "cmd", b"open")
     assert ("gap", "3-4") in device.message().all("user_property")
@@ -87,7 +87,7 @@ def test_they_leave_packet_ids_for_others(harness):
     device.subscribe(("firmware", 1), ("cmd", 1))
     operator = harness.connect("operator")
     operator.send(packets.publish("firmware", b"", qos=1, packet_id=1) * MAX_PACKET_ID)
-    lose_link_and_right(harness, device, MAX_PACKET_ID)
+    lose_link_and_permission(harness, device, MAX_PACKET_ID)
     device = wake(harness)
     publish(harness, "cmd", b"open")
     assert payloads(device) == [b"open"]

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from highway.broker import TopicEntry
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.mqtt import PublishPacket, publish_first_byte
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
@@ -136,8 +136,11 @@ def test_topics_keep_their_order_when_they_move_between_an_entry_and_the_rest(tm
 
 @pytest.mark.parametrize("request_filter", ["$replay/earliest/$aws/#", "$log/0/+/$aws/a", "$fetch/0/$aws/a"])
 @pytest.mark.parametrize(("allowed", "numbers"), [(b"$aws/#", [7]), (b"#", [])])
-def test_reading_the_log_needs_a_right_to_the_dollar_topic(tmp_path, request_filter, allowed, numbers):
-    live, stored = frozenset({Right.PUBLISH, Right.SUBSCRIBE}), frozenset({Right.REPLAY, Right.FETCH})
+def test_reading_the_log_needs_permission_for_the_dollar_topic(tmp_path, request_filter, allowed, numbers):
+    live, stored = (
+        frozenset({Permission.PUBLISH, Permission.SUBSCRIBE}),
+        frozenset({Permission.REPLAY, Permission.FETCH}),
+    )
     acl = AclRule(True, live, b"$aws/#"), AclRule(True, stored, allowed)
     harness = BrokerHarness(tmp_path, acl=acl)
     publish_numbers(harness, "$aws/a", [7])

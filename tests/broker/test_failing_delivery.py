@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from highway.broker.access.authorisation import Rights
+from highway.broker.access.authorisation import Permissions
 from highway.errors import DiskFullError
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient
@@ -76,9 +76,9 @@ def test_a_failed_route_lookup_disconnects_only_its_subscriber(tmp_path: Path) -
     publisher = harness.connect("p")
     publisher.take()
     publisher.feed(packets.publish("t", b"1", qos=1, packet_id=1))
-    rights = Mock(Rights)
-    rights.verdict.side_effect = ZeroDivisionError
-    harness.broker.sessions["broken"].connection.rights = rights
+    permissions = Mock(Permissions)
+    permissions.verdict.side_effect = ZeroDivisionError
+    harness.broker.sessions["broken"].connection.permissions = permissions
     harness.broker.router.clear()
     harness.settle()
     assert publisher.take() == [PUBACK]

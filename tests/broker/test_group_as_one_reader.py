@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.client_caches import ClientCaches
 from highway.broker.delivery.groups.offline_members import OfflineMembers, Reading
 from highway.broker.operations import administration
@@ -19,7 +19,7 @@ from tests.harness.line_counter import lines_run
 
 SHARE = "$share/g/t/#"
 ENTRIES = ((b"t/#", "t", Durability.BALANCED),)
-SUBSCRIBE = frozenset([Right.SUBSCRIBE])
+SUBSCRIBE = frozenset([Permission.SUBSCRIBE])
 
 
 @pytest.fixture(params=[{}, {"t": 10}], ids=["one log", "per topic"])
@@ -192,7 +192,7 @@ def with_absent(directory, count, own_filter):
     """Return a broker whose group has offline members, each with a rule and a message in flight, and one online."""
     harness = BrokerHarness(directory / str(count), ENTRIES, reconnect_rate=None)
     own = [rule(True, own_filter.format(number), f"m{number}") for number in range(count)]
-    everything = AclRule(True, frozenset(Right), b"#")
+    everything = AclRule(True, frozenset(Permission), b"#")
     configure(harness, acl=(rule(False, "t/+/secret"), *own, rule(True, "t/%c/own"), everything))
     for number in range(count):
         absent = join(harness, f"m{number}")
@@ -235,7 +235,7 @@ def test_a_message_waits_for_the_one_of_many_offline_members_that_may_get_it(tmp
 RULES = st.builds(
     AclRule,
     st.booleans(),
-    st.frozensets(st.sampled_from([Right.SUBSCRIBE, Right.REPLAY]), min_size=1),
+    st.frozensets(st.sampled_from([Permission.SUBSCRIBE, Permission.REPLAY]), min_size=1),
     st.sampled_from([b"#", b"a/#", b"a/b", b"+/b", b"%c/#", b"a/%u", b"%u/%c"]),
     user=st.sampled_from([None, None, "a"]),
     client=st.sampled_from([None, None, "a", "b"]),
@@ -246,7 +246,7 @@ READINGS = st.builds(
     Reading,
     st.sampled_from([None, "a", "b"]),
     st.sampled_from(["a", "b", "c", "a/b"]),
-    st.sampled_from([Right.SUBSCRIBE, Right.REPLAY]),
+    st.sampled_from([Permission.SUBSCRIBE, Permission.REPLAY]),
 )
 
 

@@ -390,7 +390,7 @@ def test_a_session_with_many_filters_receives_exactly_the_matching_messages(harn
 # Refused clients.
 
 NO_ROOM = {"max_sessions": 1}
-NO_RIGHTS = {"acl": ()}
+NO_PERMISSIONS = {"acl": ()}
 WILL = ("w", b"1", 1, True)
 
 
@@ -399,9 +399,9 @@ WILL = ("w", b"1", 1, True)
     [
         (NO_ROOM, packets.connect("c", clean=False)),
         (NO_ROOM, packets5.connect("c", session_expiry_interval=60, will=WILL)),
-        (NO_RIGHTS, packets.connect("c", clean=False, will=WILL)),
+        (NO_PERMISSIONS, packets.connect("c", clean=False, will=WILL)),
         (
-            NO_RIGHTS,
+            NO_PERMISSIONS,
             packets5.connect("c", session_expiry_interval=60, will=WILL, will_properties={"will_delay_interval": 5}),
         ),
         ({"max_topic_bytes": 3}, packets.connect("c", clean=False, will=("long", b"1", 0, False))),

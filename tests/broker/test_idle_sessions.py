@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from highway.broker.access.authentication import Identity
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.access.token_bucket import Rate
 from highway.broker.sessions.stored_format import as_json, parse_row
 from tests.broker.harness import BrokerHarness
@@ -121,9 +121,9 @@ def test_a_client_that_is_refused_ends_no_session(harness):
     assert sessions(harness) == "abcdefgh"
 
 
-def test_an_anonymous_client_ends_no_session_with_more_rights_unless_its_user_is_banned(harness):
+def test_an_anonymous_client_ends_no_session_with_more_permissions_unless_its_user_is_banned(harness):
     visit(harness, "abcdefgh", "fleet")
-    rule = AclRule(True, frozenset(Right), b"#", user="fleet")
+    rule = AclRule(True, frozenset(Permission), b"#", user="fleet")
     harness.broker.reconfigure(replace(harness.settings, acl=(rule,), checks_names=True))
     assert visit(harness, "i", None) == {REFUSED}
     harness.broker.admission.bans.add("user", "fleet", "", 0)

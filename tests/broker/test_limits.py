@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.access.token_bucket import MAX_BUCKETS, Rate, TokenBuckets
 from highway.broker.connections import subscribe_operation
 from highway.broker.logs import router as routing
@@ -117,7 +117,7 @@ def test_the_topics_that_clients_were_allowed_to_use_are_bounded(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(routing, "MAX_KNOWN_TOPICS", 20)
-    own = AclRule(allow=True, rights=frozenset(Right), topic_filter=b"%c/#")
+    own = AclRule(allow=True, permissions=frozenset(Permission), topic_filter=b"%c/#")
     harness = BrokerHarness(tmp_path, acl=(own,))
     peers = [harness.connect(f"{number}") for number in range(5)]
     for number in range(50):

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.settings import TopicEntry
 from highway.storage import Durability
 from tests.broker.awaited_messages import command, flood, sleep, wait, wake
@@ -18,8 +18,8 @@ pytestmark = [
 ]
 
 NO_COMMANDS = (
-    AclRule(allow=False, rights=frozenset([Right.SUBSCRIBE]), topic_filter=b"door/lock"),
-    AclRule(allow=True, rights=frozenset(Right), topic_filter=b"#"),
+    AclRule(allow=False, permissions=frozenset([Permission.SUBSCRIBE]), topic_filter=b"door/lock"),
+    AclRule(allow=True, permissions=frozenset(Permission), topic_filter=b"#"),
 )
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.access.authorisation import Question, Rights
+from highway.broker.access.authorisation import Permissions, Question
 from highway.broker.extensions.replay_requests import From, FromKind
 from highway.broker.logs.replay_start import find_starts
 from highway.broker.turns import let_others_run
@@ -187,13 +187,13 @@ def test_filters_that_wait_for_a_later_turn_need_no_further_decisions(harness: B
 
     peer, plugin = harness.connect("c"), Plugin()
     recipient = peer.client.recipient
-    recipient.rights = Rights(None, plugin)
+    recipient.permissions = Permissions(None, plugin)
     peer.take()
     peer.feed(packets.subscribe(1, *((f"t/{number}", 0) for number in range(200))))
     while not harness.broker.core.lookups.waiting(recipient):
         callback, args = harness.scheduler.soon.popleft()
         callback(*args)
-    recipient.rights = Rights(None, plugin)  # forgets the earlier decisions
+    recipient.permissions = Permissions(None, plugin)  # forgets the earlier decisions
     harness.settle()
     ((_, suback),) = peer.take()
     assert suback == b"\0\1" + bytes(150) + b"\x80" + bytes(49)

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.broker import EXPIRY_INTERVAL_S
 from highway.broker.delivery.groups import cursor as group_cursor
 from highway.broker.operations.lag import session_lag
@@ -254,7 +254,7 @@ def test_a_reload_that_cannot_change_a_delay_says_so(harness, caplog):
 
 
 def deny_only(harness, topic):
-    denial = AclRule(allow=False, rights=frozenset([Right.SUBSCRIBE]), topic_filter=topic)
+    denial = AclRule(allow=False, permissions=frozenset([Permission.SUBSCRIBE]), topic_filter=topic)
     change(harness, (denial, *RIGHT))
 
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.access.token_bucket import Rate
 from highway.broker.connections.publish import Publisher
 from highway.storage import BALANCED
@@ -15,8 +15,8 @@ from tests.harness.depth import seeds
 
 ENTRIES = ((b"fleet/#", "fleet", BALANCED),)
 RULES = (
-    AclRule(allow=False, rights=frozenset({Right.PUBLISH}), topic_filter=b"fleet/denied/#"),
-    AclRule(allow=True, rights=frozenset(Right), topic_filter=b"#"),
+    AclRule(allow=False, permissions=frozenset({Permission.PUBLISH}), topic_filter=b"fleet/denied/#"),
+    AclRule(allow=True, permissions=frozenset(Permission), topic_filter=b"#"),
 )
 REFUSED = ["fleet/denied/{}", "unmatched/{}", "$SYS/{}"]
 CLOSING = ["fleet/+/{}", "fleet/\0{}", "", "fleet" + "/{0}" * 20]

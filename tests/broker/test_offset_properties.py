@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from tests.broker.harness import BrokerHarness
 from tests.broker.resuming import ENTRIES, WITH_OFFSET, configure, wake, with_each_stop
 from tests.harness import packets
@@ -24,8 +24,8 @@ def offsets(messages):
     return [dict(message.all("user_property")).get("offset") for message in messages]
 
 
-def allow_only(harness, *rights, **settings):
-    configure(harness, acl=(AclRule(True, frozenset([Right.PUBLISH, *rights]), b"#"),), **settings)
+def allow_only(harness, *permissions, **settings):
+    configure(harness, acl=(AclRule(True, frozenset([Permission.PUBLISH, *permissions]), b"#"),), **settings)
 
 
 @with_each_stop
@@ -76,9 +76,9 @@ def test_a_repeated_subscribe_sets_and_removes_the_option(harness):
 
 
 @pytest.mark.parametrize("grants_wide", [False, True])
-@pytest.mark.parametrize("right", [Right.SUBSCRIBE, Right.REPLAY])
-def test_either_the_right_to_subscribe_or_to_replay_suffices(harness, right, grants_wide):
-    allow_only(harness, right, acl_grants_wide=grants_wide)
+@pytest.mark.parametrize("permission", [Permission.SUBSCRIBE, Permission.REPLAY])
+def test_either_permission_to_subscribe_or_to_replay_suffices(harness, permission, grants_wide):
+    allow_only(harness, permission, acl_grants_wide=grants_wide)
     publish(harness)
     device = wake(harness)
     assert device.subscribe(("tank/+", 1), user_property=[WITH_OFFSET]) == [1]
@@ -86,7 +86,7 @@ def test_either_the_right_to_subscribe_or_to_replay_suffices(harness, right, gra
     assert offsets(device.drain()) == ["1"]
 
 
-def test_it_is_refused_without_both_rights(harness):
+def test_it_is_refused_without_both_permissions(harness):
     allow_only(harness)
     assert wake(harness).subscribe(("tank/+", 1), user_property=[WITH_OFFSET]) == [0x87]
 

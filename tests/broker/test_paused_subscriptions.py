@@ -1,4 +1,4 @@
-"""A subscription without a right is paused. It receives nothing, and loses nothing once the right is back."""
+"""A subscription without a permission is paused. It receives nothing, and loses nothing once the permission is back."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from highway.broker import TopicEntry
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.operations.administration import reset_session, session_detail
 from highway.broker.turns import MAX_READS
 from highway.storage import Durability, LogSettings
@@ -31,8 +31,8 @@ from tests.harness import packets, packets5
 
 SAFE = Durability.SAFE
 
-# These rules lack the right to `plant/#`, as if an operator had forgotten it.
-WRONG = (PUBLISHER, AclRule(allow=True, rights=EVERYTHING, topic_filter=b"other/#"))
+# These rules lack permission for `plant/#`, as if an operator had forgotten it.
+WRONG = (PUBLISHER, AclRule(allow=True, permissions=EVERYTHING, topic_filter=b"other/#"))
 
 
 @pytest.fixture
@@ -108,7 +108,7 @@ def test_a_temporary_denial_while_the_client_is_offline_loses_no_messages(
 @pytest.mark.parametrize("during", [stay, reconnect, crash])
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize("name", ["plant/#", "$replay/earliest/plant/#", "$share/g/plant/#"])
-def test_unacknowledged_messages_wait_for_the_right_and_keep_their_packet_ids(
+def test_unacknowledged_messages_wait_for_the_permission_and_keep_their_packet_ids(
     harness: BrokerHarness, name: str, qos: int, during: Callable[[BrokerHarness, FakeClient], FakeClient]
 ) -> None:
     peer = subscriber(harness, name, "other/#", qos=qos)
@@ -157,7 +157,7 @@ def test_other_subscriptions_continue_without_repeating_messages(
 def test_subscriptions_that_were_paused_at_different_times_continue_at_their_own_positions(
     harness: BrokerHarness,
 ) -> None:
-    rules = [AclRule(allow=True, rights=EVERYTHING, topic_filter=name) for name in (b"a/#", b"b/#", b"c/#")]
+    rules = [AclRule(allow=True, permissions=EVERYTHING, topic_filter=name) for name in (b"a/#", b"b/#", b"c/#")]
     peer = subscriber(harness, "a/#", "b/#", "c/#", qos=2)
     number = iter(range(100))
     expected: dict[str, list[int]] = {"a": [], "b": [], "c": []}
@@ -219,7 +219,7 @@ def test_unacknowledged_messages_survive_a_crash_during_the_pause(harness: Broke
 def test_no_local_applies_to_messages_that_the_client_published_during_the_pause(harness: BrokerHarness) -> None:
     peer = harness.connect5("s")
     peer.subscribe(("plant/#", packets5.option(1, no_local=True)))
-    may_publish = AclRule(allow=True, rights=frozenset([Right.PUBLISH]), topic_filter=b"#")
+    may_publish = AclRule(allow=True, permissions=frozenset([Permission.PUBLISH]), topic_filter=b"#")
     change(harness, (*WRONG, may_publish))
     publish(harness, 1)
     peer.send(packets5.publish("plant/1", b"2", qos=1, packet_id=1)).take()
@@ -318,11 +318,11 @@ def test_a_paused_subscription_gets_no_older_messages_of_a_new_topic_entry(harne
 # Shared subscriptions.
 
 
-def test_a_group_is_paused_only_while_no_connected_member_has_the_right(harness: BrokerHarness) -> None:
+def test_a_group_is_paused_only_while_no_connected_member_has_the_permission(harness: BrokerHarness) -> None:
     without, peer = harness.connect("without"), harness.connect("with")
     for member in (without, peer):
         member.send(packets.subscribe(1, ("$share/g/plant/#", 1))).take()
-    change(harness, (PUBLISHER, AclRule(allow=True, rights=EVERYTHING, topic_filter=b"#", client="with")))
+    change(harness, (PUBLISHER, AclRule(allow=True, permissions=EVERYTHING, topic_filter=b"#", client="with")))
     publish(harness, 1, 2, 3)
     assert (received(without), received(peer)) == ([], [1, 2, 3])
     peer.drop()
@@ -332,13 +332,13 @@ def test_a_group_is_paused_only_while_no_connected_member_has_the_right(harness:
     assert received(peer) == [4]
 
 
-def test_unacknowledged_messages_of_a_member_without_the_right_go_to_others(harness: BrokerHarness) -> None:
+def test_unacknowledged_messages_of_a_member_without_the_permission_go_to_others(harness: BrokerHarness) -> None:
     first = subscriber(harness, "$share/g/plant/#")
     publish(harness, 1)
     assert len(first.messages()) == 1
     first.drop()
     second = harness.connect("second").send(packets.subscribe(1, ("$share/g/plant/#", 1)))
-    change(harness, (PUBLISHER, AclRule(allow=True, rights=EVERYTHING, topic_filter=b"#", client="second")))
+    change(harness, (PUBLISHER, AclRule(allow=True, permissions=EVERYTHING, topic_filter=b"#", client="second")))
     assert received(harness.connect("s", clean=False)) == []
     assert received(second) == [1]
 
@@ -346,7 +346,7 @@ def test_unacknowledged_messages_of_a_member_without_the_right_go_to_others(harn
 # Retained and fetched messages.
 
 
-def test_an_unacknowledged_retained_message_waits_for_the_right(harness: BrokerHarness) -> None:
+def test_an_unacknowledged_retained_message_waits_for_the_permission(harness: BrokerHarness) -> None:
     harness.connect("p").send(packets.publish("plant/1", b"7", qos=1, packet_id=1, retain=True))
     peer = subscriber(harness, "plant/#")  # also takes its retained message
     peer.drop()
@@ -357,7 +357,7 @@ def test_an_unacknowledged_retained_message_waits_for_the_right(harness: BrokerH
     assert received(peer) == [7]
 
 
-def test_unsent_retained_messages_wait_for_the_right(tmp_path: Path) -> None:
+def test_unsent_retained_messages_wait_for_the_permission(tmp_path: Path) -> None:
     harness = BrokerHarness(tmp_path, ((b"#", "all", SAFE),), acl=RIGHT, max_inflight=1)
     for number in range(5):
         harness.connect("p").send(packets.publish(f"plant/{number}", b"%d" % number, qos=1, packet_id=1, retain=True))
@@ -373,7 +373,7 @@ def test_unsent_retained_messages_wait_for_the_right(tmp_path: Path) -> None:
 
 # Topics that rules exclude from a wider subscription.
 
-EXCEPT = (PUBLISHER, AclRule(allow=False, rights=EVERYTHING, topic_filter=b"plant/secret"), RIGHT[1])
+EXCEPT = (PUBLISHER, AclRule(allow=False, permissions=EVERYTHING, topic_filter=b"plant/secret"), RIGHT[1])
 
 
 @pytest.mark.parametrize("name", ["plant/#", "$share/g/plant/#"])
@@ -408,7 +408,7 @@ def test_a_denied_message_is_counted_once_if_the_reader_falls_back_to_the_log(ha
     assert session_detail(harness.broker.sessions["s"])["passed_over"] == 1
 
 
-def test_an_unacknowledged_message_of_a_denied_topic_waits_for_the_right(harness: BrokerHarness) -> None:
+def test_an_unacknowledged_message_of_a_denied_topic_waits_for_the_permission(harness: BrokerHarness) -> None:
     peer = subscriber(harness, "plant/#")
     publish(harness, 1, topic="plant/secret")
     assert len(peer.messages()) == 1
@@ -460,13 +460,13 @@ def test_a_paused_subscription_continues_where_an_operator_moved_it(harness: Bro
 @pytest.fixture
 def authoriser(harness: BrokerHarness, monkeypatch: pytest.MonkeyPatch) -> TopicAuthoriser:
     """Return the authoriser of client `s`."""
-    from highway.broker.access.authorisation import Rights
+    from highway.broker.access.authorisation import Permissions
 
     found = TopicAuthoriser()
     monkeypatch.setattr(
         type(harness.broker.admission),
         "rights_for",
-        lambda _, client: Rights(None, found) if client.client_id == "s" else None,
+        lambda _, client: Permissions(None, found) if client.client_id == "s" else None,
     )
     return found
 
@@ -482,7 +482,7 @@ def test_messages_wait_while_an_authoriser_fails_to_decide_about_their_topic(
     authoriser.answer(harness)
     assert received(peer) == []
     authoriser.allows = True
-    harness.broker.admission.refresh_rights()
+    harness.broker.admission.refresh_permissions()
     harness.settle()
     authoriser.answer(harness)
     assert received(peer) == [1, 2]
@@ -497,14 +497,14 @@ def test_a_temporary_denial_by_an_authoriser_loses_no_messages(
     authoriser.answer(harness)
     assert received(peer) == [1]
     authoriser.allows = False
-    harness.broker.admission.refresh_rights()
+    harness.broker.admission.refresh_permissions()
     publish(harness, 2)
     authoriser.answer(harness)
     publish(harness, 3)
     authoriser.answer(harness)
     assert received(peer) == []
     authoriser.allows = True
-    harness.broker.admission.refresh_rights()
+    harness.broker.admission.refresh_permissions()
     harness.settle()
     assert received(peer) == []
     authoriser.answer(harness)

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.upgrades import is_stored_plain
 from highway.config import Source
 from highway.storage import Durability
@@ -89,8 +89,11 @@ def test_the_form_of_an_earlier_subscription_is_recognised(name, source, more, e
 
 
 @pytest.mark.parametrize("topic_filter", ["$replay/0/#", "$share/g/$replay/0/#"])
-def test_a_plain_replay_needs_the_right_to_replay(harness, topic_filter):
-    configure(harness, acl=(AclRule(False, frozenset([Right.REPLAY]), b"a/x"), AclRule(True, frozenset(Right), b"#")))
+def test_a_plain_replay_needs_permission_to_replay(harness, topic_filter):
+    configure(
+        harness,
+        acl=(AclRule(False, frozenset([Permission.REPLAY]), b"a/x"), AclRule(True, frozenset(Permission), b"#")),
+    )
     assert topics(subscribed(harness, "c", topic_filter)) == ["x"]
 
 

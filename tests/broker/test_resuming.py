@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.access.token_bucket import Rate
 from highway.broker.operations import administration
 from tests.broker.harness import BrokerHarness
@@ -232,7 +232,7 @@ def test_a_log_that_came_and_went_while_the_client_slept_is_reported(harness, st
 
 
 def test_notices_need_no_access_rule(harness):
-    configure(harness, acl=(AclRule(True, frozenset(Right), b"dev/#"),))
+    configure(harness, acl=(AclRule(True, frozenset(Permission), b"dev/#"),))
     device = wake(harness)
     assert device.subscribe(("dev/cmd", 1), ("$gap/#", 1), ("$end/+", 1), ("$SYS/#", 1)) == [1, 1, 1, 0x87]
     device.drop()
@@ -273,8 +273,8 @@ def test_a_group_starts_at_replay_from_and_later_members_do_not_move_it(harness)
         assert numbers(member.drain()) == expected
 
 
-def test_replay_from_needs_the_right_to_replay_also_in_a_group(harness):
-    allow_all_but(harness, b"#", right=Right.REPLAY)
+def test_replay_from_needs_permission_to_replay_also_in_a_group(harness):
+    allow_all_but(harness, b"#", permission=Permission.REPLAY)
     assert wake(harness).subscribe(("$share/g/dev/cmd", 1), user_property=EARLIEST) == [0x87]
 
 

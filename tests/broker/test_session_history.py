@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.operations import administration
 from highway.broker.sessions.history import MAX_EVENTS
 from highway.errors import HighwayError
@@ -87,7 +87,7 @@ def test_a_session_shows_what_an_operator_did(harness: BrokerHarness) -> None:
 
 def test_a_session_shows_refused_filters(harness: BrokerHarness, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
-    rules = (AclRule(False, frozenset({Right.SUBSCRIBE}), b"secret/#"), AclRule(True, frozenset(Right), b"#"))
+    rules = (AclRule(False, frozenset({Permission.SUBSCRIBE}), b"secret/#"), AclRule(True, frozenset(Permission), b"#"))
     harness.settings = dataclasses.replace(harness.settings, acl=rules)
     harness.restart()
     caplog.clear()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.broker import MEMBERS_RETURN_S
 from highway.broker.operations.administration import session_summary
 from highway.broker.sessions.stored_format import encode_offsets
@@ -364,15 +364,15 @@ def test_unacknowledged_messages_of_a_lost_member_come_before_new_ones(harness: 
     assert take(harness.connect("a", clean=False)) == [0, 1, 2, 3]
 
 
-@pytest.mark.parametrize("how", ["a right that is lost", "a smaller maximum packet size"])
+@pytest.mark.parametrize("how", ["a permission that is lost", "a smaller maximum packet size"])
 def test_a_message_that_can_not_be_resent_to_its_member_goes_to_another(harness: BrokerHarness, how: str) -> None:
     peer = member(harness, "a", clean=False)
     harness.connect("publisher").send(packets.publish("t/1", b"0" * 100, qos=1, packet_id=1))
     assert len(peer.messages()) == 1
     other = member(harness, "b", clean=False)
     peer.drop()
-    if how == "a right that is lost":
-        everything = AclRule(allow=True, rights=frozenset(Right), topic_filter=b"#", client="b")
+    if how == "a permission that is lost":
+        everything = AclRule(allow=True, permissions=frozenset(Permission), topic_filter=b"#", client="b")
         harness.broker.reconfigure(replace(harness.settings, acl=(everything,)))
         harness.connect("a", clean=False)
     else:
@@ -403,14 +403,14 @@ def test_a_crash_loses_no_messages_behind_an_unacknowledged_one(harness: BrokerH
 
 
 ONE_MAY_REPLAY = (
-    AclRule(allow=True, rights=frozenset(Right), topic_filter=b"#", client="entitled"),
-    AclRule(allow=True, rights=frozenset({Right.SUBSCRIBE}), topic_filter=b"#", client="other"),
-    AclRule(allow=True, rights=frozenset({Right.PUBLISH}), topic_filter=b"#"),
+    AclRule(allow=True, permissions=frozenset(Permission), topic_filter=b"#", client="entitled"),
+    AclRule(allow=True, permissions=frozenset({Permission.SUBSCRIBE}), topic_filter=b"#", client="other"),
+    AclRule(allow=True, permissions=frozenset({Permission.PUBLISH}), topic_filter=b"#"),
 )
 
 
 @pytest.mark.parametrize("restart", [False, True])
-def test_old_messages_go_only_to_members_with_the_right_to_replay(tmp_path: Path, *, restart: bool) -> None:
+def test_old_messages_go_only_to_members_with_permission_to_replay(tmp_path: Path, *, restart: bool) -> None:
     harness = BrokerHarness(tmp_path, acl=ONE_MAY_REPLAY, max_inflight=2)
     publish(harness, 0, 6)
     entitled = harness.connect("entitled", clean=False).send(packets.subscribe(1, ("$share/g/$replay/earliest/t/#", 1)))

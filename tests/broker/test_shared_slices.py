@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.delivery import encoding
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
@@ -85,12 +85,12 @@ def test_shared_packets_are_the_same_as_separate_ones(filters, published, grante
 
 
 def rule(topic_filter, *, allow=True):
-    rights = frozenset(Right) if allow else {Right.REPLAY}
-    return AclRule(allow=allow, rights=frozenset(rights), topic_filter=topic_filter)
+    permissions = frozenset(Permission) if allow else {Permission.REPLAY}
+    return AclRule(allow=allow, permissions=frozenset(permissions), topic_filter=topic_filter)
 
 
 @pytest.mark.parametrize("rules", [None, (rule(b"#"),), (rule(b"a/y", allow=False), rule(b"#"))])
-def test_packets_are_encoded_once_for_all_subscribers_with_equal_options_and_rights(tmp_path, monkeypatch, rules):
+def test_packets_are_encoded_once_for_all_subscribers_with_equal_options_and_permissions(tmp_path, monkeypatch, rules):
     harness = BrokerHarness(tmp_path / "data", ENTRIES, max_inflight=50, acl=rules)
     fill(harness, 200, qos=1)
     made = []

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from highway.broker import TopicEntry
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.storage import Durability, LogSettings
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
@@ -51,19 +51,19 @@ def subscribed(harness: BrokerHarness, client_id: str, topic_filter: str, *, cle
     return peer
 
 
-def test_routes_and_rights_stay_cached_after_an_unrelated_change(
+def test_routes_and_permissions_stay_cached_after_an_unrelated_change(
     harness: BrokerHarness,
 ) -> None:
-    change(harness, acl=(AclRule(allow=True, rights=frozenset(Right), topic_filter=b"#"),))
+    change(harness, acl=(AclRule(allow=True, permissions=frozenset(Permission), topic_filter=b"#"),))
     subscribed(harness, "reader", "a/#")
     publish(harness, "a/x", b"1")
     route = harness.broker.router.route(b"a/x")
-    rights = harness.broker.clients["reader"].recipient.rights
-    assert rights is not None
+    permissions = harness.broker.clients["reader"].recipient.permissions
+    assert permissions is not None
     change(harness, max_connections=7)
     harness.storage.change_logs([LogSettings("a", SAFE, retention_ms=1000)])
     assert harness.broker.router.route_in_use(b"a/x") is route
-    assert harness.broker.clients["reader"].recipient.rights is rights
+    assert harness.broker.clients["reader"].recipient.permissions is permissions
     change(harness, *NEW)
     assert harness.broker.router.route_in_use(b"a/x") is None
 
@@ -145,12 +145,12 @@ def test_no_client_is_disconnected_and_no_unacknowledged_message_is_lost(harness
     assert not peer.link.closed
 
 
-DENY = AclRule(allow=False, rights=frozenset(Right), topic_filter=b"a/secret/#")
-ALLOW = AclRule(allow=True, rights=frozenset(Right), topic_filter=b"#")
+DENY = AclRule(allow=False, permissions=frozenset(Permission), topic_filter=b"a/secret/#")
+ALLOW = AclRule(allow=True, permissions=frozenset(Permission), topic_filter=b"#")
 
 
 @pytest.mark.parametrize("topic_filter", ["a/#", "a/secret/x", "$share/g/a/#"])
-def test_changed_rights_apply_at_once(harness: BrokerHarness, topic_filter: str) -> None:
+def test_changed_permissions_apply_at_once(harness: BrokerHarness, topic_filter: str) -> None:
     peer = subscribed(harness, "s", topic_filter)
     publisher = harness.connect("p")
 

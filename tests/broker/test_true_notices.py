@@ -119,7 +119,7 @@ def test_a_gap_in_the_log_of_a_denied_topic_is_not_reported(tmp_path, topic_filt
 
 @pytest.mark.parametrize("stop", ["settle", "restart"])
 @pytest.mark.parametrize("was_sent", [False, True])
-def test_a_stored_notice_needs_the_rights_of_the_time_when_it_is_sent(tmp_path, was_sent, stop):
+def test_a_stored_notice_needs_the_permissions_of_the_time_when_it_is_sent(tmp_path, was_sent, stop):
     harness = start(tmp_path, per_topic={"log": 10}, acl=EVERYTHING)
     sleep(harness, "sensor", "a/#")
     for topic in "a/secret", "a/open":
@@ -134,7 +134,7 @@ def test_a_stored_notice_needs_the_rights_of_the_time_when_it_is_sent(tmp_path, 
 
 
 @pytest.mark.parametrize("stop", ["settle", "restart"])
-def test_the_notice_of_a_paused_subscription_waits_for_its_right(tmp_path, stop):
+def test_the_notice_of_a_paused_subscription_waits_for_its_permission(tmp_path, stop):
     harness = start(tmp_path, per_topic={"log": 10}, acl=EVERYTHING)
     sleep(harness, "sensor", "a/#")
     harness.broker.sessions["sensor"].notify("$gap/log/a/secret", {})

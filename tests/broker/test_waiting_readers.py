@@ -1,10 +1,10 @@
-"""A reader that waits for its rights, a notice, a timer or a stopped log loses nothing, and holds up no other."""
+"""A reader that waits for its permissions, a notice, a timer or a stopped log loses nothing, and holds up no other."""
 
 from dataclasses import replace
 
 import pytest
 
-from highway.broker.access.authorisation import Right
+from highway.broker.access.authorisation import Permission
 from highway.broker.sessions.session import Session
 from highway.errors import StorageError
 from highway.storage import Durability
@@ -36,8 +36,8 @@ def harness(tmp_path):
 
 @with_each_stop
 @pytest.mark.parametrize("repetitions", [1, 2])
-def test_history_needs_the_right_to_replay_also_after_a_subscribe_without_options(harness, stop, repetitions):
-    allow_all_but(harness, b"plant/secret", right=Right.REPLAY)
+def test_history_needs_permission_to_replay_also_after_a_subscribe_without_options(harness, stop, repetitions):
+    allow_all_but(harness, b"plant/secret", permission=Permission.REPLAY)
     publish(harness, "plant/open", 1, 2, qos=2)
     publish(harness, "plant/secret", 3, qos=2)
     device = wake(harness, receive_maximum=1)

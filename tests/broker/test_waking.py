@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from highway.broker.access.authentication import Identity
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.topic_tables import TopicMap
 from highway.broker.turns import MAX_TURNS, TURN_S, Deliveries
 from highway.storage import Durability
@@ -15,7 +15,7 @@ from tests.harness.clock import ManualClock
 
 SUBSCRIBE = packets.subscribe(1, ("fleet/s1/cmd/#", 1))
 GRANTED = (0x90, b"\x00\x01\x01")
-OWN_TOPICS = AclRule(True, frozenset({Right.SUBSCRIBE}), b"fleet/%c/#", listener="field")
+OWN_TOPICS = AclRule(True, frozenset({Permission.SUBSCRIBE}), b"fleet/%c/#", listener="field")
 
 
 @pytest.fixture
@@ -60,7 +60,7 @@ def test_a_repeated_subscribe_is_refused_by_new_settings(harness, sensor, change
     assert sensor.send(SUBSCRIBE).take() == [(0x90, b"\x00\x01\x80")]
 
 
-def test_remembered_rights_belong_to_one_client_listener_and_configuration(harness):
+def test_remembered_permissions_belong_to_one_client_listener_and_configuration(harness):
     settings, field = replace(harness.settings, acl=(OWN_TOPICS,)), Identity(listener="field")
     own = settings.rights_for(field, "s1")
     others = [
@@ -68,7 +68,12 @@ def test_remembered_rights_belong_to_one_client_listener_and_configuration(harne
         settings.rights_for(Identity(listener="office"), "s1"),
         replace(settings, acl=()).rights_for(field, "s1"),
     ]
-    assert [rights.may(Right.SUBSCRIBE, b"fleet/s1/cmd") for rights in (own, *others)] == [True, False, False, False]
+    assert [permissions.may(Permission.SUBSCRIBE, b"fleet/s1/cmd") for permissions in (own, *others)] == [
+        True,
+        False,
+        False,
+        False,
+    ]
 
 
 @pytest.mark.parametrize("names", [[b"a"], [b"a/b/c"], [b"a", b"a/b"], [b"a/b/c", b"a/b/d", b"$a/b", b"/"]])

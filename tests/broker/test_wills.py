@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from highway.broker.access.authentication import Identity
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.publishing.wills import decode_will, encode_will
 from highway.mqtt import Will
 from highway.storage import Durability
@@ -51,9 +51,9 @@ def test_a_will_that_exceeds_a_new_limit_is_dropped(
 
 
 @pytest.mark.parametrize("denied", ["st/x", "st/y"])
-def test_a_will_is_dropped_if_its_client_loses_the_right(harness: BrokerHarness, denied: str) -> None:
+def test_a_will_is_dropped_if_its_client_loses_the_permission(harness: BrokerHarness, denied: str) -> None:
     peer = with_will(harness, "a")
-    rules = (AclRule(False, frozenset(Right), denied.encode()), AclRule(True, frozenset(Right), b"#"))
+    rules = (AclRule(False, frozenset(Permission), denied.encode()), AclRule(True, frozenset(Permission), b"#"))
     harness.broker.reconfigure(replace(harness.broker.core.settings, acl=rules))
     harness.settle()
     peer.drop()
@@ -64,7 +64,9 @@ def test_a_will_is_dropped_if_its_client_loses_the_right(harness: BrokerHarness,
 def test_a_temporary_denial_does_not_drop_the_will_of_a_connected_client(harness: BrokerHarness) -> None:
     peer = with_will(harness, "a")
     for allow in (False, True):
-        harness.broker.reconfigure(replace(harness.broker.core.settings, acl=(AclRule(allow, frozenset(Right), b"#"),)))
+        harness.broker.reconfigure(
+            replace(harness.broker.core.settings, acl=(AclRule(allow, frozenset(Permission), b"#"),))
+        )
         harness.settle()
     peer.drop()
     assert published(harness) == [b"off a"]
@@ -156,7 +158,7 @@ def test_rules_that_changed_while_the_broker_was_stopped_apply_to_wills(
 ) -> None:
     connect = packets.connect("a", will=("st/x", b"off", 1, False), username="alice")
     FakeClient(harness, "a", clean=True, connect=connect)
-    harness.settings = replace(harness.settings, acl=(AclRule(True, frozenset(Right), b"#", user=allowed),))
+    harness.settings = replace(harness.settings, acl=(AclRule(True, frozenset(Permission), b"#", user=allowed),))
     harness.restart()
     assert harness.storage.logs["st"].log_end_offset == count
     assert list(harness.storage.meta.items(b"w/")) == []

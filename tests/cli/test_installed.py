@@ -207,7 +207,7 @@ def test_only_new_files_inside_the_directory_change_their_owner(tmp_path):
 
 
 @contextmanager
-def without_right_to(directory):
+def without_permission_to(directory):
     directory.chmod(0)
     user = os.geteuid()
     os.setreuid(user or OTHER_USER, -1)  # `os.access` goes by the real user
@@ -224,7 +224,7 @@ def without_right_to(directory):
 @pytest.mark.parametrize(
     "words", ["status", "tail a", "log verify", "log gaps", "export csv control", "backup create saved"]
 )
-def test_without_the_right_to_the_data_the_error_says_sudo(words, is_link, highway, monkeypatch, tmp_path):
+def test_without_permission_for_the_data_the_error_says_sudo(words, is_link, highway, monkeypatch, tmp_path):
     monkeypatch.setenv(installed.ROOT, "machine")  # another user can't pass the folders above
     tmp_path.chmod(0o755)
     closed = data_dir = install().data_dir
@@ -234,7 +234,7 @@ def test_without_the_right_to_the_data_the_error_says_sudo(words, is_link, highw
         data_dir.rename(closed / "highway")
         data_dir.symlink_to("private/highway")
     highway(*words.split(), "--help")  # another user may be unable to import the command
-    with without_right_to(closed):
+    with without_permission_to(closed):
         found, named = highway(*words.split()), highway(*words.split(), "--data-dir", data_dir)
         restored = highway("backup", "restore", "saved", data_dir)
     assert found.err.startswith(using(installed_broker()))

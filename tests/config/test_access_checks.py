@@ -74,7 +74,7 @@ def test_mistakes_in_a_listener_are_reported(load, listener, message):
         load(more=f"listeners: {{a: {{{listener}}}}}")
 
 
-def test_the_option_listen_does_not_move_the_rights_of_a_listener(load):
+def test_the_option_listen_does_not_move_the_permissions_of_a_listener(load):
     with pytest.raises(ConfigError, match="--listen"):
         load("{allow: publish, topic: a, listener: local}", listen="127.0.0.1:1884")
 

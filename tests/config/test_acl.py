@@ -7,7 +7,7 @@ import re
 import pytest
 import yaml
 
-from highway.broker.access.authorisation import AclRule, Right, deciding_rule
+from highway.broker.access.authorisation import AclRule, Permission, deciding_rule
 from highway.config.sources import Source, shipped_text
 from highway.config.yaml_output import to_yaml
 from highway.errors import ConfigError
@@ -38,9 +38,9 @@ def rules(*lines):
 
 def test_rules_are_converted_for_the_broker(load):
     assert load(RULES).broker.acl == (
-        AclRule(True, frozenset({Right.PUBLISH}), b"highway/%c/#"),
-        AclRule(False, frozenset({Right.SUBSCRIBE, Right.REPLAY}), b"highway/+/secret", client="probe"),
-        AclRule(True, frozenset({Right.SUBSCRIBE, Right.FETCH}), b"$SYS/#", user="dashboard"),
+        AclRule(True, frozenset({Permission.PUBLISH}), b"highway/%c/#"),
+        AclRule(False, frozenset({Permission.SUBSCRIBE, Permission.REPLAY}), b"highway/+/secret", client="probe"),
+        AclRule(True, frozenset({Permission.SUBSCRIBE, Permission.FETCH}), b"$SYS/#", user="dashboard"),
     )
 
 
@@ -138,10 +138,10 @@ def test_the_examples_of_the_shipped_file_are_valid(tmp_path):
     acl = Source(path, environ={}).load().broker.acl
     assert acl is not None
     assert len(acl) == 4
-    # A client chooses its client id itself, so it must not get the rights of another device by it.
-    rule = deciding_rule(acl, "A1", "B2", Right.PUBLISH, b"highway/B2/telemetry")
+    # A client chooses its client id itself, so it must not get the permissions of another device by it.
+    rule = deciding_rule(acl, "A1", "B2", Permission.PUBLISH, b"highway/B2/telemetry")
     assert rule is None
-    rule = deciding_rule(acl, "A1", "B2", Right.PUBLISH, b"highway/A1/telemetry")
+    rule = deciding_rule(acl, "A1", "B2", Permission.PUBLISH, b"highway/A1/telemetry")
     assert rule is not None
     assert rule.allow
 
@@ -159,12 +159,12 @@ def test_a_list_of_users_may_have_prefixes_and_a_single_name_has_none(load):
     users = [None, "anna", "annabel", "probe", "probe-", "probe-1", "probe-12", "probe-71", "old-1", "old-*"]
 
     def allowed(client, topic):
-        return [user for user in users if index.rights_of(user, client).may(Right.PUBLISH, topic)]
+        return [user for user in users if index.permissions_of(user, client).may(Permission.PUBLISH, topic)]
 
     assert allowed("c", b"a") == ["anna", "probe-", "probe-12", "old-*"]
     assert allowed("d", b"a") == ["anna", "probe-", "probe-1", "probe-12", "probe-71", "old-*"]
     assert allowed("c", b"b") == users[1:]
-    assert [rule.allow for rule in index.own_rules("probe-71", "c", Right.PUBLISH)] == [False, True, True]
+    assert [rule.allow for rule in index.own_rules("probe-71", "c", Permission.PUBLISH)] == [False, True, True]
     assert any("for a prefix, write [old-*]" in warning for warning in settings.warnings)
 
 

@@ -518,10 +518,10 @@ DELIVERY_MUTANTS = (
         ("tests/storage/test_indexed.py::test_several_frames_appended_during_one_step_of_a_rebuild_are_included",),
     ),
     Mutant(
-        "readers share packets whichever right they need",
+        "readers share packets whichever permission they need",
         "highway/broker/sessions/online_reader.py",
-        "right=reader.right,",
-        "right=Right.SUBSCRIBE,",
+        "permission=reader.permission,",
+        "permission=Permission.SUBSCRIBE,",
         ("tests/broker/test_authorisation.py",),
     ),
     Mutant(
@@ -637,7 +637,7 @@ DELIVERY_MUTANTS = (
     Mutant(
         "a notice names a denied topic",
         "highway/broker/sessions/recipient.py",
-        "if self.rights is None or not topic_name",
+        "if self.permissions is None or not topic_name",
         "if True",
         ("tests/broker/test_true_notices.py::test_a_gap_in_the_log_of_a_denied_topic_is_not_reported",),
     ),

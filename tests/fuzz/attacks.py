@@ -1,4 +1,4 @@
-"""Clients that use few rights and little traffic to make the broker work or hold memory, and what others notice of it.
+"""Clients that use few permissions and little traffic to make the broker work or hold memory, and what others notice of it.
 
     python -m tests.fuzz.attacks [SECONDS] [NAME]...
 

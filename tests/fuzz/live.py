@@ -290,7 +290,7 @@ class _Run:
                     found.append(keeper.message())
             foreign = [message for message in found if self.secret not in message.payload]
             if foreign:
-                self.out.faults.append(f"stored without a right: {foreign[:3]}")
+                self.out.faults.append(f"stored without permission: {foreign[:3]}")
             if not any(message.retain for message in found):
                 self.out.faults.append("a retained secret is gone")
         with RawClient.connected(self.broker.port, f"reader-{self.key}2", clean=True) as anybody:

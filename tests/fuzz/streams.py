@@ -1,7 +1,7 @@
 """Generate packets that a hostile or faulty client could send: random, valid and mutated ones, for every version.
 
 Valid packets are encoded by the test harness, independently of the broker. Many topics are special: those without a
-right, requests to the log, reserved topics, and unusual but valid names.
+permission, requests to the log, reserved topics, and unusual but valid names.
 """
 
 from __future__ import annotations

@@ -144,9 +144,11 @@ def _security(chance, site, kind, number):
 
 def _acl(chance):
     def rules(keyword, filters, most):
-        rights = ("read", "write", "readwrite", "readwrite", "readwrite", "deny")
-        pairs = [(chance.choice(rights), chance.choice(filters)) for _ in range(chance.randint(0, most))]
-        return [f"{keyword} {right} {topic}" for right, topic in pairs if (right, topic) != ("deny", "#")]
+        permissions = ("read", "write", "readwrite", "readwrite", "readwrite", "deny")
+        pairs = [(chance.choice(permissions), chance.choice(filters)) for _ in range(chance.randint(0, most))]
+        return [
+            f"{keyword} {permission} {topic}" for permission, topic in pairs if (permission, topic) != ("deny", "#")
+        ]
 
     lines = rules("topic", FILTERS, 4)
     for user in USERS:

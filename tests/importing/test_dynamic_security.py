@@ -8,7 +8,7 @@ from itertools import product
 
 import pytest
 
-from highway.broker.access.authorisation import AclRule, Right, RuleIndex
+from highway.broker.access.authorisation import AclRule, Permission, RuleIndex
 from highway.errors import ConfigError
 from highway.importing.mosquitto import installation
 from highway.importing.mosquitto.dynamic_security import read_dynamic_security
@@ -62,7 +62,7 @@ def rules_of(*roles, name="anna", defaults=(RECEIVE,), **keys):
     return texts, " ".join(notes), found.needs_wide_subscriptions
 
 
-def test_users_log_in_as_before_and_have_the_rights_of_their_roles_and_groups(tmp_path):
+def test_users_log_in_as_before_and_have_the_permissions_of_their_roles_and_groups(tmp_path):
     clients = [
         {"username": "anna", **PASSWORD, "roles": [{"rolename": "hall"}]},
         user("ben", clientid="ben-1"),
@@ -147,7 +147,7 @@ def test_a_wrong_file_is_refused_with_the_place(tmp_path, content, expected):
     assert not site.target.exists()
 
 
-def rights_in_mosquitto(port, name):
+def permissions_in_mosquitto(port, name):
     """Return the topics that a user may publish on, and those that it gets by any subscription."""
     login = {} if name is None else {"username": name, "password": b"secret"}
     with RawClient5.connected(port, "1", **login) as client:
@@ -175,7 +175,7 @@ def test_random_roles_give_the_topics_that_the_plugin_gives(seed, tmp_path):
     rules = RuleIndex(
         AclRule(
             "allow" in rule,
-            frozenset([Right[(rule.get("allow") or rule["deny"]).upper()]]),
+            frozenset([Permission[(rule.get("allow") or rule["deny"]).upper()]]),
             rule["topic"].encode(),
             rule.get("user"),
             anonymous=rule.get("anonymous"),
@@ -184,10 +184,10 @@ def test_random_roles_give_the_topics_that_the_plugin_gives(seed, tmp_path):
     )
     with running(PROGRAM, tmp_path / "m.conf", port):
         for name in ("anna", "ben", None):
-            published, received = rights_in_mosquitto(port, name)
-            rights = rules.rights_of(name, "1")
-            assert {topic for topic in TOPICS if rights.may(Right.PUBLISH, topic.encode())} == published
-            readable = {topic for topic in TOPICS if rights.may(Right.SUBSCRIBE, topic.encode())}
+            published, received = permissions_in_mosquitto(port, name)
+            permissions = rules.permissions_of(name, "1")
+            assert {topic for topic in TOPICS if permissions.may(Permission.PUBLISH, topic.encode())} == published
+            readable = {topic for topic in TOPICS if permissions.may(Permission.SUBSCRIBE, topic.encode())}
             if not HAS_FILE_PLUGINS:  # in 2.0, a subscribePattern `#` includes `$`, which the import says
                 readable, received = readable - {"$own/1"}, received - {"$own/1"}
             assert readable <= received

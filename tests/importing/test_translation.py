@@ -103,7 +103,7 @@ def test_the_defaults_are_those_of_mosquitto_2(text, addresses, anonymous):
     tree, _ = imported(text)
     assert [f"{item['bind']}:{item['port']}" for item in tree["listeners"].values()] == addresses
     assert tree["auth"]["anonymous"] is anonymous
-    assert {right for rule in tree["auth"]["acl"] for right in rule["allow"]} == {"publish", "subscribe"}
+    assert {permission for rule in tree["auth"]["acl"] for permission in rule["allow"]} == {"publish", "subscribe"}
 
 
 def test_included_files_are_read_in_the_order_of_mosquitto_and_below_the_root():

@@ -162,16 +162,16 @@ def test_a_refused_filter_has_exit_code_6(broker):
 
 
 @pytest.mark.parametrize(
-    ("words", "right"), [(["sub", "-t", "a", "--from", "15m"], "replay"), (["fetch", "a", 0], "fetch")]
+    ("words", "permission"), [(["sub", "-t", "a", "--from", "15m"], "replay"), (["fetch", "a", 0], "fetch")]
 )
-def test_a_missing_right_has_exit_code_6_and_is_named(tmp_path, words, right):
+def test_a_missing_permission_has_exit_code_6_and_is_named(tmp_path, words, permission):
     with BrokerProcess(
         tmp_path, auth={"anonymous": True, "acl": [{"allow": ["publish", "subscribe"], "topic": "#"}]}
     ) as broker:
         highway(broker, "pub", "-t", "a", "-m", "1")
         ran = highway(broker, *words)
     assert (ran.code, ran.out) == (Exit.REFUSED, b"")
-    assert ran.err.endswith(f": no right to {right} 'a'\n")
+    assert ran.err.endswith(f": no right to {permission} 'a'\n")
 
 
 def test_a_command_without_a_login_names_the_options_for_it(tmp_path):

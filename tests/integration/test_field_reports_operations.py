@@ -75,7 +75,7 @@ def become_a_folder(path: Path) -> None:
     ],
     ids=["unreadable", "deleted", "syntax", "filter", "key", "empty"],
 )
-def test_a_failed_reload_changes_no_access_rights(
+def test_a_failed_reload_changes_no_access_permissions(
     broker: BrokerProcess, spoil: Callable[[Path], object], says: str
 ) -> None:
     with broker.client("c") as client:

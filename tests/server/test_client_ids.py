@@ -95,7 +95,7 @@ def test_a_user_gets_the_id_that_its_listener_reserves_for_it(tmp_path, users):
             assert return_code(broker.dial(), name, **login) == 2
 
 
-def test_an_anonymous_client_gets_no_session_that_was_made_with_more_rights(tmp_path):
+def test_an_anonymous_client_gets_no_session_that_was_made_with_more_permissions(tmp_path):
     acl = [{"allow": BOTH, "topic": "jobs", "listener": "local"}, {"allow": BOTH, "topic": "jobs", "user": "admin"}]
     acl += [{"allow": BOTH, "topic": "guests"}]
     with SiteBroker(tmp_path, {"local": {}, "guests": {}, "web": {}}, auth={"anonymous": True, "acl": acl}) as broker:

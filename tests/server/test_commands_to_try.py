@@ -13,7 +13,7 @@ CASES = {
     "open": ({}, ANONYMOUS),
     "rules allow it": ({"auth": {"anonymous": True, "acl": [{"allow": ALL, "topic": "highway/#"}]}}, ANONYMOUS),
     "passwords": ({"auth": {"password_file": "passwd", "acl": OWN_TOPICS}}, LOGIN),
-    "only users have rights": ({"auth": {"anonymous": True, "password_file": "passwd", "acl": OWN_TOPICS}}, LOGIN),
+    "only users have permissions": ({"auth": {"anonymous": True, "password_file": "passwd", "acl": OWN_TOPICS}}, LOGIN),
     "other topics": ({"auth": {"password_file": "passwd", "acl": [{"allow": ALL, "topic": "plant/%u/#"}]}}, None),
     "no replay": ({"auth": {"anonymous": True, "acl": [{"allow": ALL[:2], "topic": "#"}]}}, None),
     "no entry": ({"unmatched": "reject", "topics": [{"topic": "plant/#", "log": "plant"}]}, None),

@@ -51,7 +51,7 @@ def test_each_listener_has_its_own_users_and_rules(tmp_path, users):
 
 
 @pytest.mark.parametrize("proof", ["password", "certificate"])
-def test_a_listener_without_checks_gives_no_rights_of_a_user(tmp_path, users, authority, proof):
+def test_a_listener_without_checks_gives_no_permissions_of_a_user(tmp_path, users, authority, proof):
     tls = {"certfile": str(authority.server("own").both), "cafile": str(authority.cafile)}
     outside = {"auth": {"password_file": "passwd"}} if proof == "password" else {"tls": tls}
     acl = [{"allow": BOTH, "topic": "valve", "user": "admin"}, {"allow": BOTH, "topic": "%u"}]
@@ -61,7 +61,7 @@ def test_a_listener_without_checks_gives_no_rights_of_a_user(tmp_path, users, au
 
 
 @pytest.mark.parametrize("change", ["reload", "restart"])
-def test_new_passwords_give_no_rights_to_an_earlier_claim_or_its_will(tmp_path, users, change):
+def test_new_passwords_give_no_permissions_to_an_earlier_claim_or_its_will(tmp_path, users, change):
     acl = [{"allow": BOTH, "topic": "#", "user": "admin"}]
     with SiteBroker(tmp_path, limits={"will_grace": "0s"}) as broker:
         early = broker.client("early", username="admin", will=WILL)
@@ -80,7 +80,7 @@ def test_anonymous_clients_are_disconnected_where_they_are_no_longer_allowed(tmp
         inside.ping()
 
 
-def test_a_will_keeps_the_rights_of_its_listener_through_a_new_name_and_a_restart(tmp_path):
+def test_a_will_keeps_the_permissions_of_its_listener_through_a_new_name_and_a_restart(tmp_path):
     with SiteBroker(tmp_path, limits={"will_grace": "0s"}) as broker:
         device = broker.client("device", will=WILL)
         broker.ports["hall"] = broker.port

@@ -17,7 +17,7 @@ import pytest
 from aiohttp import web
 
 from highway.broker.access.authentication import Login
-from highway.broker.access.authorisation import Question, Right
+from highway.broker.access.authorisation import Permission, Question
 from highway.clock import SystemClock
 from highway.config.access import AuthSettings, PluginSettings
 from highway.metrics import Histogram
@@ -196,7 +196,7 @@ def test_closed_plugins_decide_nothing_and_raise_no_exception(tmp_path: Path) ->
         await asyncio.to_thread(host.close)
         answer: asyncio.Future[bool | None] = loop.create_future()
         client = host.new_client(Login("c", "u"), "u")
-        client.decide(Question(Right.SUBSCRIBE, b"u/a"), answer.set_result)
+        client.decide(Question(Permission.SUBSCRIBE, b"u/a"), answer.set_result)
         client.disconnected()
         return await asyncio.wait_for(answer, PATIENCE_S)
 

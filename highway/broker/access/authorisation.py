@@ -7,7 +7,7 @@
 
 The first matching rule for a permission decides. If no rule matches, access is denied. Without any rules, everything is
 allowed, and a check costs one attribute look-up. With rules, each decision is computed once and cached by topic, in
-`Rights` and in the delivery options of subscribers. So the cost of a message does not depend on the number of rules.
+`Permissions` and in the delivery options of subscribers. So the cost of a message does not depend on the number of rules.
 
 Replays and fetches reach new messages too. So a rule that denies `subscribe` also overrides later rules that allow
 `replay` or `fetch`; see `RuleSet.deciding`.
@@ -74,7 +74,7 @@ _RULES_OF_A_SET = 2
 _OTHER_LISTENER = "\0"
 
 
-class Right(enum.IntEnum):
+class Permission(enum.IntEnum):
     """The permissions that rules grant or deny."""
 
     PUBLISH = 0
@@ -83,7 +83,7 @@ class Right(enum.IntEnum):
     FETCH = 3
 
 
-_LIVE_RIGHTS = frozenset({Right.PUBLISH, Right.SUBSCRIBE})
+_LIVE_PERMISSIONS = frozenset({Permission.PUBLISH, Permission.SUBSCRIBE})
 
 
 class UserPrefix(NamedTuple):
@@ -100,7 +100,7 @@ class AclRule:
     """One rule: what it allows or denies, and for which clients; None matches all."""
 
     allow: bool
-    rights: frozenset[Right]
+    permissions: frozenset[Permission]
     topic_filter: bytes  # may contain the placeholders %c and %u
     user: User = None
     client: str | None = None
@@ -152,28 +152,32 @@ class RuleSet:
         rules = [pattern.rule for pattern in self.patterns]
         return RuleSet(_Pattern.of(rule, filled) for rule in rules for filled in _fill_in(rule, names))
 
-    def deciding(self, right: Right, topic: bytes, names: Names) -> AclRule | None:
+    def deciding(self, permission: Permission, topic: bytes, names: Names) -> AclRule | None:
         """Return the rule that decides about a topic or topic filter, or None."""
-        found = _first_covering(self.patterns, right, topic, names)
+        found = _first_covering(self.patterns, permission, topic, names)
         if found is None:
             return None
         rule = found.rule
-        if not rule.allow or right in _LIVE_RIGHTS:
+        if not rule.allow or permission in _LIVE_PERMISSIONS:
             return rule
-        earlier = _first_covering(self.patterns[: self.patterns.index(found)], Right.SUBSCRIBE, topic, names)
+        earlier = _first_covering(self.patterns[: self.patterns.index(found)], Permission.SUBSCRIBE, topic, names)
         if earlier is None:
             return rule
         # An earlier denial of `subscribe` normally wins. But a rule that allows only `replay` or `fetch`, and only
         # within the denied filter, would then have no effect. It must be meant as an exception.
-        is_exception = Right.SUBSCRIBE not in rule.rights and matches(earlier.template % names, found.template % names)
+        is_exception = Permission.SUBSCRIBE not in rule.permissions and matches(
+            earlier.template % names, found.template % names
+        )
         return rule if earlier.rule.allow or is_exception else earlier.rule
 
 
-def _first_covering(patterns: Iterable[_Pattern], right: Right, topic: bytes, names: Names) -> _Pattern | None:
+def _first_covering(
+    patterns: Iterable[_Pattern], permission: Permission, topic: bytes, names: Names
+) -> _Pattern | None:
     """Return the first rule for a permission that covers a topic or topic filter, or None."""
     for pattern in patterns:
         rule, template, start = pattern
-        if topic.startswith(start) and right in rule.rights and matches(template % names, topic):
+        if topic.startswith(start) and permission in rule.permissions and matches(template % names, topic):
             return pattern
     return None
 
@@ -183,7 +187,7 @@ class OwnRule(NamedTuple):
 
     place: int  # the number of common rules (those without a user, client id or placeholder) before this rule
     allow: bool
-    rights: frozenset[Right]
+    permissions: frozenset[Permission]
     topic_filter: bytes  # the rule's filter, with %c and %u filled in
     listener: str | None
     anonymous: bool | None
@@ -209,23 +213,23 @@ class RuleIndex:
         # Keyed only by names that occur in access rules, so invented names can't fill this cache.
         self._sets: dict[tuple[User, str | None, bool, str], RuleSet] = {}
         self._cached_rules = 0
-        self._shared: WeakValueDictionary[tuple[RuleSet, str | None], Rights] = WeakValueDictionary()
+        self._shared: WeakValueDictionary[tuple[RuleSet, str | None], Permissions] = WeakValueDictionary()
 
-    def rights_of(
+    def permissions_of(
         self, user: str | None, client_id: str, listener: str = "", authoriser: TopicAuthoriser | None = None
-    ) -> Rights:
+    ) -> Permissions:
         """Return the permissions of a client."""
         names = {b"c": client_id.encode(), b"u": (user or "").encode()}
         rules = self._about(user, client_id, listener).for_names(names)
         if authoriser is not None or rules.uses_client_id:
-            return Rights(rules, authoriser, names, grants_wide=self._grants_wide)
+            return Permissions(rules, authoriser, names, grants_wide=self._grants_wide)
         key = rules, user if rules.uses_user else None
-        rights = self._shared.get(key)
-        if rights is None:
-            rights = self._shared[key] = Rights(rules, None, names, grants_wide=self._grants_wide)
-        return rights
+        permissions = self._shared.get(key)
+        if permissions is None:
+            permissions = self._shared[key] = Permissions(rules, None, names, grants_wide=self._grants_wide)
+        return permissions
 
-    def own_rules(self, user: str | None, client_id: str, right: Right) -> tuple[OwnRule, ...]:
+    def own_rules(self, user: str | None, client_id: str, permission: Permission) -> tuple[OwnRule, ...]:
         """Return the client-specific rules that affect a permission: those that name the client or have placeholders.
 
         Clients with equal results may read the same topics, unless only one of them is anonymous.
@@ -237,19 +241,21 @@ class RuleIndex:
         own: list[OwnRule] = []
         for number in sorted(numbers):
             rule, place = self._rules[number], bisect_left(common, number)
-            if right in rule.rights or Right.SUBSCRIBE in rule.rights:
+            if permission in rule.permissions or Permission.SUBSCRIBE in rule.permissions:
                 filters = _fill_in(rule, names)
-                own += [OwnRule(place, rule.allow, rule.rights, one, rule.listener, rule.anonymous) for one in filters]
+                own += [
+                    OwnRule(place, rule.allow, rule.permissions, one, rule.listener, rule.anonymous) for one in filters
+                ]
         return tuple(own)
 
-    def common_rules_allow(self, right: Right, topic: bytes, *, is_anonymous: bool) -> bool:
+    def common_rules_allow(self, permission: Permission, topic: bytes, *, is_anonymous: bool) -> bool:
         """Return whether a client without `own_rules` has the permission for a topic, on at least one listener."""
-        deciding = [rules.deciding(right, topic, NO_ITEMS) for rules in self._common[is_anonymous]]
+        deciding = [rules.deciding(permission, topic, NO_ITEMS) for rules in self._common[is_anonymous]]
         return any(rule is not None and rule.allow for rule in deciding)
 
-    def last_place(self, right: Right, topic: bytes, *, is_anonymous: bool) -> int:
+    def last_place(self, permission: Permission, topic: bytes, *, is_anonymous: bool) -> int:
         """Return the highest `OwnRule.place` that can affect a topic. Beyond it, a common rule matches first."""
-        found = [_first_covering(rules.patterns, right, topic, NO_ITEMS) for rules in self._common[is_anonymous]]
+        found = [_first_covering(rules.patterns, permission, topic, NO_ITEMS) for rules in self._common[is_anonymous]]
         return max(len(self._rules) if pattern is None else self._places[pattern.rule] for pattern in found)
 
     @cached_property
@@ -329,7 +335,7 @@ class TopicAuthoriser(Protocol):
 class Question(NamedTuple):
     """A permission check for one topic. With `selects`, `topic` is a filter, and the check covers all its topics."""
 
-    right: Right
+    permission: Permission
     topic: bytes
     selects: bool = False
 
@@ -337,12 +343,12 @@ class Question(NamedTuple):
 class Undecided(Exception):  # noqa: N818  this is control flow, not an error
     """Raised if a packet must wait for decisions. `ask(done)` requests them, and calls `done` when they are known."""
 
-    def __init__(self, rights: Rights, *questions: Question) -> None:
+    def __init__(self, permissions: Permissions, *questions: Question) -> None:
         super().__init__()
-        self.ask = partial(rights.ask, questions)
+        self.ask = partial(permissions.ask, questions)
 
 
-class Rights:
+class Permissions:
     """The permissions of a client. The access rules decide first, and then the authoriser, if there is one.
 
     Clients with equal rules and no authoriser share one object, and so the cached decisions.
@@ -380,32 +386,32 @@ class Rights:
         # Limits the size of `_known`; set by `use_caches`, or else created on first use.
         self._caches: ClientCaches | None = None
         # Cached decisions: (permission, `Question.selects`) -> topic -> allowed.
-        self._known: dict[tuple[Right, bool], dict[bytes, bool]] = {}
+        self._known: dict[tuple[Permission, bool], dict[bytes, bool]] = {}
         self._asked: dict[Question, list[Callable[[], None]]] = NO_ITEMS if authoriser is None else {}
 
     def use_caches(self, caches: ClientCaches) -> None:
         """Charge the cached decisions to the memory budget that all clients share."""
         self._caches = caches
 
-    def may(self, right: Right, topic: bytes, *, selects: bool = False) -> bool:
+    def may(self, permission: Permission, topic: bytes, *, selects: bool = False) -> bool:
         """Return the answer to a `Question`. Raises Undecided if the authoriser must decide first."""
-        verdict = self.verdict(right, topic, selects=selects)
+        verdict = self.verdict(permission, topic, selects=selects)
         if verdict is None:
-            raise Undecided(self, Question(right, topic, selects))
+            raise Undecided(self, Question(permission, topic, selects))
         return verdict
 
-    def deciding_rule(self, right: Right, topic: bytes) -> AclRule | None:
+    def deciding_rule(self, permission: Permission, topic: bytes) -> AclRule | None:
         if self._rules is None:
             return None
-        rule, sensor = self._rules.deciding(right, topic, self._names), sensor_of(topic)
-        return self._rules.deciding(right, sensor, self._names) if sensor and rule and rule.allow else rule
+        rule, sensor = self._rules.deciding(permission, topic, self._names), sensor_of(topic)
+        return self._rules.deciding(permission, sensor, self._names) if sensor and rule and rule.allow else rule
 
     def filters(self, *, allow: bool) -> list[bytes]:
         """Return the filters of the rules that allow something, or of those that deny something."""
         patterns = () if self._rules is None else self._rules.patterns
         return [template % self._names for rule, template, _ in patterns if rule.allow == allow]
 
-    def denies_all(self, right: Right, topic_filter: bytes) -> bool:
+    def denies_all(self, permission: Permission, topic_filter: bytes) -> bool:
         """Return whether the rules deny every topic of a filter.
 
         That is the case unless an overlapping allow rule precedes the first deny rule that covers the filter.
@@ -414,29 +420,31 @@ class Rights:
             return False
         for rule, template, _ in self._rules.patterns:
             own = template % self._names
-            if right in rule.rights and (intersection(own, topic_filter) if rule.allow else matches(own, topic_filter)):
+            if permission in rule.permissions and (
+                intersection(own, topic_filter) if rule.allow else matches(own, topic_filter)
+            ):
                 return not rule.allow
         return True
 
     def only_filters(self, topic_filter: bytes) -> bool:
         """Return whether a subscription is granted only by `grants_wide`, and no rule allows its filter."""
-        rule = self.deciding_rule(Right.SUBSCRIBE, topic_filter)
+        rule = self.deciding_rule(Permission.SUBSCRIBE, topic_filter)
         return self._grants_wide and self._rules is not None and (rule is None or not rule.allow)
 
     def answer(self, question: Question) -> bool | None:
-        return self.verdict(question.right, question.topic, selects=question.selects)
+        return self.verdict(question.permission, question.topic, selects=question.selects)
 
-    def verdict(self, right: Right, topic: bytes, *, selects: bool = False) -> bool | None:
+    def verdict(self, permission: Permission, topic: bytes, *, selects: bool = False) -> bool | None:
         """Return the answer to a `Question`, or None if the authoriser must decide first."""
-        known = self._known.get((right, selects))
+        known = self._known.get((permission, selects))
         if known is not None and topic in known:
             return known[topic]
         verdict = True
-        is_granted = self._grants_wide and selects and right is Right.SUBSCRIBE
+        is_granted = self._grants_wide and selects and permission is Permission.SUBSCRIBE
         if self._rules is not None and not is_granted:
-            rule = self._rules.deciding(right, topic, self._names)
-            if right and topic.startswith(ALARMS):  # PUBLISH is 0, so publishers skip this check
-                rule = self.deciding_rule(right, topic)
+            rule = self._rules.deciding(permission, topic, self._names)
+            if permission and topic.startswith(ALARMS):  # PUBLISH is 0, so publishers skip this check
+                rule = self.deciding_rule(permission, topic)
             verdict = rule is not None and rule.allow
         if len(topic) > MAX_NAME_BYTES:
             # The topic is too long to cache. With an authoriser it is denied, because each message would need a new
@@ -444,12 +452,12 @@ class Rights:
             return verdict and not self.has_authoriser
         if verdict and self.has_authoriser:
             return None
-        self._remember(right, topic, selects=selects, verdict=verdict)
+        self._remember(permission, topic, selects=selects, verdict=verdict)
         return verdict
 
-    def _remember(self, right: Right, topic: bytes, *, selects: bool, verdict: bool) -> None:
+    def _remember(self, permission: Permission, topic: bytes, *, selects: bool, verdict: bool) -> None:
         self._caches = self._caches or ClientCaches()
-        self._caches.remember(self._known.setdefault((right, selects), {}), topic, verdict)
+        self._caches.remember(self._known.setdefault((permission, selects), {}), topic, verdict)
 
     def ask(self, questions: Iterable[Question], done: Callable[[], None]) -> None:
         """Ask the authoriser to decide, and call `done` when all answers are cached."""
@@ -485,21 +493,31 @@ class Rights:
 
     def _decided(self, question: Question, verdict: bool | None) -> None:  # noqa: FBT001  a result, not a flag
         waiting, self._asked[question] = self._asked[question], []
-        if verdict is None and not question.selects and question.right in (Right.SUBSCRIBE, Right.REPLAY):
+        if (
+            verdict is None
+            and not question.selects
+            and question.permission in (Permission.SUBSCRIBE, Permission.REPLAY)
+        ):
             # The authoriser failed on a delivery check. A denial would skip stored messages for good, so they wait
             # until the permissions are recomputed. The question stays in `_asked`, so `ask_once` doesn't repeat it.
             return
-        self._remember(question.right, question.topic, selects=question.selects, verdict=bool(verdict))
+        self._remember(question.permission, question.topic, selects=question.selects, verdict=bool(verdict))
         del self._asked[question]
         for done in waiting:
             done()
 
 
 def deciding_rule(
-    rules: Iterable[AclRule], user: str | None, client_id: str, right: Right, topic: bytes, *, listener: str = ""
+    rules: Iterable[AclRule],
+    user: str | None,
+    client_id: str,
+    permission: Permission,
+    topic: bytes,
+    *,
+    listener: str = "",
 ) -> AclRule | None:
     """Return the rule that decides about a topic or topic filter, or None if no rule matches and access is denied."""
-    return RuleIndex(rules).rights_of(user, client_id, listener).deciding_rule(right, topic)
+    return RuleIndex(rules).permissions_of(user, client_id, listener).deciding_rule(permission, topic)
 
 
 def _fill_in(rule: AclRule, names: Names) -> list[bytes]:

@@ -76,7 +76,7 @@ class SharedGroup(Group):
 
     def room(self) -> int:
         """Return how many more messages the group members at this node can accept now."""
-        ready = [member for member in self._online if member.can_take() and not _lacks_right(member)]
+        ready = [member for member in self._online if member.can_take() and not _lacks_permission(member)]
         return sum(member.demand for member in ready)
 
     def has_member_for(self, topic_name: bytes) -> bool:
@@ -133,6 +133,6 @@ class SharedGroup(Group):
         return []
 
 
-def _lacks_right(online: OnlineMember) -> bool:
+def _lacks_permission(online: OnlineMember) -> bool:
     member = online.reader
-    return online.recipient.may(member.right, member.newest.topic_filter, selects=True) is False
+    return online.recipient.may(member.permission, member.newest.topic_filter, selects=True) is False

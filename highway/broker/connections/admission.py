@@ -23,13 +23,13 @@ from collections.abc import Container
 from typing import NamedTuple
 
 from highway.broker.access.authentication import Authenticator, Identity
-from highway.broker.access.authorisation import Rights
+from highway.broker.access.authorisation import Permissions
 from highway.broker.access.bans import Bans
+from highway.broker.access.permission_comparison import has_all_permissions
 from highway.broker.access.rates import ClientRates, rate_key
-from highway.broker.access.rights_comparison import has_all_rights
 from highway.broker.access.token_bucket import TokenBuckets
 from highway.broker.core import Core, serve
-from highway.broker.delivery.paused_subscriptions import change_rights
+from highway.broker.delivery.paused_subscriptions import change_permissions
 from highway.broker.logs.router import Router
 from highway.broker.publishing.wills import Wills
 from highway.broker.sessions.session import Session
@@ -106,12 +106,12 @@ class Admission:
             core.counters.limited["reconnect_rate"] += 1
         return wait_s
 
-    def rights_for(self, client: Client) -> Rights | None:
+    def rights_for(self, client: Client) -> Permissions | None:
         """Return the permissions of a client, or None if it may do everything."""
-        rights = self._core.settings.rights_for(client.identity, client.client_id)
-        if rights is not None:
-            rights.use_caches(self._core.caches)
-        return rights
+        permissions = self._core.settings.rights_for(client.identity, client.client_id)
+        if permissions is not None:
+            permissions.use_caches(self._core.caches)
+        return permissions
 
     def check_order(self, client_id: str, opened_at: float) -> None:
         """Raise ProtocolError if the connection that has a client id was opened after `opened_at`."""
@@ -138,7 +138,7 @@ class Admission:
         if session.owner is not None and session.owner == claim.owner:
             return ""
         if session.owner is None and claim.owner is None:
-            if self._has_rights_of(session, claim):
+            if self._has_permissions_of(session, claim):
                 return ""
             raise refusal("the session of this client id was made with more rights than this anonymous client has")
         if session.owner is None and not self.authenticator.accepts_anonymous:
@@ -169,7 +169,7 @@ class Admission:
 
     def _may_displace(self, session: Session, claim: Claim) -> bool:
         """Return whether a client may evict the session of another client id when `max_sessions` is reached."""
-        return claim.owner is not None or bool(self._lapse_of(session)) or self._has_rights_of(session, claim)
+        return claim.owner is not None or bool(self._lapse_of(session)) or self._has_permissions_of(session, claim)
 
     def _lapse_of(self, session: Session) -> str:
         """Return why a session's user can no longer log in, or "" if nothing prevents that."""
@@ -182,7 +182,7 @@ class Admission:
             return f"user {user!r} was removed"
         return ""
 
-    def _has_rights_of(self, session: Session, claim: Claim) -> bool:
+    def _has_permissions_of(self, session: Session, claim: Claim) -> bool:
         """Return whether a client has at least the permissions of the session's last client."""
         settings = self._core.settings
         if settings.acl is None:
@@ -194,7 +194,7 @@ class Admission:
         else:
             return True  # an earlier release stored the session, and its own client must not be locked out
         own = settings.rights_for(Identity(claim.user, claim.owner, listener=claim.listener), claim.client_id)
-        return all(has_all_rights(own, rights) for rights in earlier)
+        return all(has_all_permissions(own, permissions) for permissions in earlier)
 
     # Clients that are connected when the rules change.
 
@@ -202,16 +202,16 @@ class Admission:
         """Replace the authenticator. The new one also decides the logins that are in progress."""
         self.authenticator = authenticator
 
-    def refresh_rights(self) -> None:
+    def refresh_permissions(self) -> None:
         """Recompute the permissions of all connected clients from the current settings and plugins."""
         for client in self._clients.values():
-            serve(client, self._refresh_rights_of, client)
+            serve(client, self._refresh_permissions_of, client)
         self._router.clear()
 
-    def _refresh_rights_of(self, client: Client) -> None:
+    def _refresh_permissions_of(self, client: Client) -> None:
         if client.recipient is None or client.publisher is None:
             return
-        change_rights(client.recipient, self.rights_for(client))
+        change_permissions(client.recipient, self.rights_for(client))
         # A reload may have renamed the listener.
         client.recipient.session.note_listener(client.identity.listener)
         self._wills.note_listener(client.client_id, client.identity)

@@ -18,7 +18,7 @@ from functools import cache, partial
 from typing import Any
 
 from highway.broker.access.authentication import Answer
-from highway.broker.access.authorisation import Right, Rights, Undecided, is_brokers_own
+from highway.broker.access.authorisation import Permission, Permissions, Undecided, is_brokers_own
 from highway.broker.core import Core, Puts
 from highway.broker.delivery.catch_up import attach
 from highway.broker.delivery.groups.registry import groups_in_flight
@@ -100,18 +100,18 @@ class ConnectHandler:
 
     async def _connect(self, client: Client, packet: ConnectPacket) -> None:
         """Take the six steps of a CONNECT. The client's next packets wait meanwhile."""
-        rights, will = None, packet.will
+        permissions, will = None, packet.will
         if not client.identity.is_internal:  # the broker's own clients may do everything
             try:
                 await self._authenticate(client, packet)
-                rights, will = await self._check(client, packet)
+                permissions, will = await self._check(client, packet)
             except ProtocolError as refusal:
                 self._refuse(client, packet, refusal)
                 return
 
         # There is no `await` between the last check and storing, so no other client can change the session meanwhile.
         session, is_present, puts = self._take_over_session(client, packet)
-        recipient, expiry_s = self._attach(client, packet, session, rights, has_will=will is not None)
+        recipient, expiry_s = self._attach(client, packet, session, permissions, has_will=will is not None)
         puts += self._will_puts(client, packet, will)
         puts += _session_puts(session)
         self._core.store(puts, FAST)
@@ -168,7 +168,7 @@ class ConnectHandler:
 
     # 2. Check.
 
-    async def _check(self, client: Client, packet: ConnectPacket) -> tuple[Rights | None, Will | None]:
+    async def _check(self, client: Client, packet: ConnectPacket) -> tuple[Permissions | None, Will | None]:
         """Check that a client may connect; return its permissions and the will to store. Raises ProtocolError."""
         core, admission = self._core, self._admission
         if wait_s := admission.reconnect_delay_s(_lasting_id(client, packet), client.identity):
@@ -182,14 +182,14 @@ class ConnectHandler:
             await self._take_from_peers(client)  # the session may have moved to another node during the wait
 
         # If a plugin has to decide about the will, all checks are repeated: sessions and rules may have changed meanwhile.
-        settings, rights = core.settings, admission.rights_for(client)
+        settings, permissions = core.settings, admission.rights_for(client)
         while True:
             admission.check_bans(client)
             why_it_gives_way = self._check_owner(client)
             if settings is not core.settings:
-                settings, rights = core.settings, admission.rights_for(client)
+                settings, permissions = core.settings, admission.rights_for(client)
             try:
-                will = packet.will and self._allowed_will(client, packet.will, rights)
+                will = packet.will and self._allowed_will(client, packet.will, permissions)
             except Undecided as undecided:
                 await wait_for(undecided.ask)
                 await self._take_from_peers(client)
@@ -197,7 +197,7 @@ class ConnectHandler:
             self._find_room(client, packet)
             if why_it_gives_way:
                 self._clients.give_way(client.client_id, why_it_gives_way)
-            return rights, will
+            return permissions, will
 
     async def _take_from_peers(self, client: Client) -> None:
         """In a cluster, wait until the session of a client is at this node."""
@@ -242,9 +242,9 @@ class ConnectHandler:
             return ""
         return self._admission.check_claim(_claim_of(client))
 
-    def _allowed_will(self, client: Client, will: Will, rights: Rights | None) -> Will | None:
+    def _allowed_will(self, client: Client, will: Will, permissions: Permissions | None) -> Will | None:
         """Return the will to store. Raises ProtocolError if the client is refused because of it."""
-        allowed = rights is None or rights.may(Right.PUBLISH, will.topic_name)
+        allowed = permissions is None or permissions.may(Permission.PUBLISH, will.topic_name)
         if not allowed or is_brokers_own(will.topic_name):
             if self._core.settings.acl_drops_wills:
                 denial = Denial.UNMATCHED if allowed else Denial.WILL
@@ -285,7 +285,13 @@ class ConnectHandler:
     # 4. Attach.
 
     def _attach(
-        self, client: Client, packet: ConnectPacket, session: Session, rights: Rights | None, *, has_will: bool
+        self,
+        client: Client,
+        packet: ConnectPacket,
+        session: Session,
+        permissions: Permissions | None,
+        *,
+        has_will: bool,
     ) -> tuple[Recipient, int]:
         """Join a client and its session; return its recipient, and the granted session expiry in seconds."""
         core = self._core
@@ -297,7 +303,7 @@ class ConnectHandler:
 
         session.logged_in(client.identity)
         expiry_s = session.set_expiry(packet.session_expiry_interval, core.settings.session_expiry_ms)
-        recipient = Recipient(session, client.link, client.end, packet, rights, bridge)
+        recipient = Recipient(session, client.link, client.end, packet, permissions, bridge)
         publisher = Publisher(client, recipient, packet, core, self._router, self._dispatcher, self._admission.rates)
         client.accept(recipient, publisher, has_will=has_will)
         attach(recipient, core.time.now_ms())

@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from itertools import compress
 
-from highway.broker.access.authorisation import Right, Undecided, is_brokers_own
+from highway.broker.access.authorisation import Permission, Undecided, is_brokers_own
 from highway.broker.access.rates import ClientRates
 from highway.broker.core import Core, serve
 from highway.broker.devices import is_sign_of_life
@@ -66,7 +66,7 @@ from .receive_window import ReceiveWindow
 
 logger = logging.getLogger("highway.broker")
 
-_PUBLISH = Right.PUBLISH  # attributes of an enum are slow
+_PUBLISH = Permission.PUBLISH  # attributes of an enum are slow
 _ACKNOWLEDGEMENTS: dict[int, type[AckPacket]] = {1: PubackPacket, 2: PubrecPacket}  # by QoS
 _USUAL_ALIAS_BYTES = TOPIC_ALIAS_MAXIMUM * MAX_NAME_BYTES
 _USUAL_STAMP_BYTES = 16 * SLOT_BYTES
@@ -186,11 +186,11 @@ class Publisher:
 
     def _check_topic(self, topic_name: bytes) -> bool:
         """Add a topic to the known topics if it passes all checks without waiting; return whether it was added."""
-        router, rights = self._router, self._recipient.rights
+        router, permissions = self._router, self._recipient.permissions
         route = router.route_in_use(topic_name)
         if route is None and not self._may_begin(topic_name):
             return False
-        if rights is not None and not rights.verdict(_PUBLISH, topic_name):
+        if permissions is not None and not permissions.verdict(_PUBLISH, topic_name):
             return False
         if route is None:
             route = self.route(topic_name)
@@ -273,10 +273,10 @@ class Publisher:
 
     def _know_topic(self, route: Route) -> None:
         """Remember that the client may publish on a topic, so that its next messages there can use the fast path."""
-        rights, session = self._recipient.rights, self._recipient.session
+        permissions, session = self._recipient.permissions, self._recipient.session
         if self.acks_offsets or self._recipient.bridge:
             return
-        if rights is not None and rights.has_authoriser:  # a plugin decides about each message
+        if permissions is not None and permissions.has_authoriser:  # a plugin decides about each message
             return
         uses_no_local = session.subscriptions.uses_no_local
         if uses_no_local and session.has_no_local(route.topic_name):
@@ -284,7 +284,7 @@ class Publisher:
         if self._known_topics is None:
             # Clients with equal permissions share a table. A client that uses No Local needs its own, because some of
             # its topics must stay off the fast path.
-            self._known_topics = self._router.known_topics(self if uses_no_local else rights)
+            self._known_topics = self._router.known_topics(self if uses_no_local else permissions)
             if uses_no_local:
                 self._known_topics.clear()
             self._decoder.use_known_topics(self._known_topics)
@@ -339,12 +339,12 @@ class Publisher:
 
     def _may_publish(self, packet: PublishPacket) -> bool:
         """Return whether the access rules and the plugins allow a message. Raises Undecided."""
-        rights = self._recipient.rights
-        if rights is None:
+        permissions = self._recipient.permissions
+        if permissions is None:
             return True
         if packet.topic_name.startswith(b"$fetch/"):
-            return self._dispatcher.fetcher.may_fetch(packet, rights)
-        return rights.may(_PUBLISH, packet.topic_name)
+            return self._dispatcher.fetcher.may_fetch(packet, permissions)
+        return permissions.may(_PUBLISH, packet.topic_name)
 
     def _take_checked(self, packet: PublishPacket, *, is_allowed: bool) -> None:
         """Accept or refuse one message whose permission is decided."""

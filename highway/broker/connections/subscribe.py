@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
-from highway.broker.access.authorisation import Question, Rights
+from highway.broker.access.authorisation import Permissions, Question
 from highway.broker.core import Core
 from highway.broker.extensions.bridge_properties import BridgeKind, as_meant_by
 from highway.broker.extensions.replay_requests import NO_OPTIONS, options_of
@@ -56,15 +56,15 @@ class SubscribeHandler:
     async def _subscribe(self, client: Client, recipient: Recipient, packet: SubscribePacket) -> None:
         """Start handling a SUBSCRIBE. The client's next packets wait for this coroutine, but not for the SUBACK."""
         core = self._core
-        while (rights := recipient.rights) is not None and rights.has_authoriser:
-            questions = _open_questions(recipient.session, packet, rights, core.clock.now_ms())
+        while (permissions := recipient.permissions) is not None and permissions.has_authoriser:
+            questions = _open_questions(recipient.session, packet, permissions, core.clock.now_ms())
             if not questions:
                 break
             if len(questions) > MAX_QUESTIONS:
                 why = f"a SUBSCRIBE has {len(questions)} filters for plugins to decide, the limit is {MAX_QUESTIONS}"
                 client.end_because(why, ReasonCode.QUOTA_EXCEEDED)
                 return
-            await wait_for(partial(rights.ask, questions))
+            await wait_for(partial(permissions.ask, questions))
 
         if self._changes_nothing(client, recipient, packet):
             # Wait for the storage anyway, because an earlier SUBSCRIBE for these filters may not be stored yet.
@@ -125,14 +125,14 @@ class SubscribeHandler:
         return [feed for feed in found if not feed.is_known]
 
 
-def _open_questions(session: Session, packet: SubscribePacket, rights: Rights, now_ms: int) -> list[Question]:
+def _open_questions(session: Session, packet: SubscribePacket, permissions: Permissions, now_ms: int) -> list[Question]:
     """Return the permission checks that a SUBSCRIBE needs, and that plugins haven't answered yet."""
     questions: list[Question] = []
     for request in packet.subscriptions:
         with suppress(ProtocolError):  # the filter will be refused
             options = options_of(packet.properties, now_ms)
-            _, _, question = parse_filter(session, request.topic_filter, options, rights, now_ms)
-            if not request.topic_filter.startswith(NOTICE_TOPICS) and rights.answer(question) is None:
+            _, _, question = parse_filter(session, request.topic_filter, options, permissions, now_ms)
+            if not request.topic_filter.startswith(NOTICE_TOPICS) and permissions.answer(question) is None:
                 questions.append(question)
     return questions
 
@@ -143,7 +143,7 @@ def _is_repeated(recipient: Recipient, reader: SessionReader, request: Request, 
     asked = standard_options(request.qos, request.no_local, request.retain_as_published, identifier)
     if known is None or known.options != asked:
         return False
-    if reader.router.exceeded_by(name) or not recipient.may(reader.right, name, selects=True):
+    if reader.router.exceeded_by(name) or not recipient.may(reader.permission, name, selects=True):
         return False
     return request.retain_handling in _NO_RETAINED_AGAIN or not may_have_retained(recipient.core, name, reader.cursors)
 

@@ -14,12 +14,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from highway.broker.access.authorisation import Question, Right, Rights, is_reserved
+from highway.broker.access.authorisation import Permission, Permissions, Question, is_reserved
 from highway.broker.core import Core, Puts
 from highway.broker.delivery.catch_up import attach_reader
 from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.outlet import send_message
-from highway.broker.delivery.paused_subscriptions import settle_rights
+from highway.broker.delivery.paused_subscriptions import settle_permissions
 from highway.broker.extensions.plain_replays import reply_qos
 from highway.broker.extensions.replay_requests import (
     NO_OPTIONS,
@@ -106,9 +106,9 @@ class SubscribeOperation:
         self._packet = packet
         self._codes: list[int | None] = [None] * len(packet.subscriptions)
         self._options = NO_OPTIONS
-        # Keep this `Rights` object, which has cached the decisions for this packet. A reload may replace the
+        # Keep this `Permissions` object, which has cached the decisions for this packet. A reload may replace the
         # recipient's object during a lookup.
-        self._rights = recipient.rights
+        self._permissions = recipient.permissions
         self._replies: list[tuple[int, int, Message]] = []  # (index of the filter, QoS, reply) of $fetch or $range
         self._joined: list[Group] = []
         self._puts: Puts = []  # changes other than those of the session, its subscriptions and positions
@@ -194,7 +194,7 @@ class SubscribeOperation:
             self._refuse(index, error)
         except StorageError as error:
             self._refuse(index, ProtocolError(error.detail, REFUSED))
-            if self._rights is not None:  # the error may name the log of a denied topic
+            if self._permissions is not None:  # the error may name the log of a denied topic
                 self._reason = self._reason or "a log can't be read now"
         else:
             self._codes[index] = request.qos
@@ -207,16 +207,18 @@ class SubscribeOperation:
         if exceeded := self._router.exceeded_by(name):
             self._core.counters.limited[exceeded] += 1
             raise ProtocolError(f"the topic filter exceeds limits.{exceeded}", ReasonCode.TOPIC_FILTER_INVALID)
-        shared, special, question = parse_filter(self._session, name, self._options, self._rights, now_ms)
-        rights = None if name.startswith(NOTICE_TOPICS) else self._rights
-        while rights is not None and rights.answer(question) is None:  # the cached decision may have been evicted
+        shared, special, question = parse_filter(self._session, name, self._options, self._permissions, now_ms)
+        permissions = None if name.startswith(NOTICE_TOPICS) else self._permissions
+        while (
+            permissions is not None and permissions.answer(question) is None
+        ):  # the cached decision may have been evicted
             await let_others_run()
-            await wait_for(partial(rights.ask, [question]))
-            shared, special, question = parse_filter(self._session, name, self._options, rights, now_ms)
-        if rights is not None and not rights.answer(question):
-            why = f"no right to {question.right.name.lower()} {question.topic.decode()!r}"
+            await wait_for(partial(permissions.ask, [question]))
+            shared, special, question = parse_filter(self._session, name, self._options, permissions, now_ms)
+        if permissions is not None and not permissions.answer(question):
+            why = f"no right to {question.permission.name.lower()} {question.topic.decode()!r}"
             raise ProtocolError(why, ReasonCode.NOT_AUTHORIZED)
-        if special is not None and question.right is Right.FETCH:
+        if special is not None and question.permission is Permission.FETCH:
             await self._fetch(index, request, special)
             return
         self._check_count(name)
@@ -282,7 +284,7 @@ class SubscribeOperation:
         before = reader.subscriptions[subscription.name]
         self._unchanged += before.options == subscription.options
         if before.is_paused:
-            settle_rights(self._recipient)  # resuming all allowed subscriptions together is cheaper
+            settle_permissions(self._recipient)  # resuming all allowed subscriptions together is cheaper
         if before.is_paused:
             self._note_changed(positions.resume(reader, [before]))
         reader.add(subscription)
@@ -588,7 +590,7 @@ def _no_offset(status: str, feeds: set[Feed], special: LogRequest) -> ProtocolEr
 
 
 def parse_filter(
-    session: Session, name: bytes, options: ReplayOptions, rights: Rights | None, now_ms: int
+    session: Session, name: bytes, options: ReplayOptions, permissions: Permissions | None, now_ms: int
 ) -> tuple[SharedFilter | None, LogRequest | None, Question]:
     """Return what a subscription asks for: (parts of `$share`, request to the log, the required permission).
 
@@ -603,23 +605,25 @@ def parse_filter(
         raise ProtocolError(why, ReasonCode.TOPIC_FILTER_INVALID)
     # For a shared subscription, only a start position makes a replay. Other options don't change what the group reads.
     is_replay = options.is_replay if shared is None else bool(options.start_text)
-    if options.with_offset and not is_replay and shared is None and special is None and rights is not None:
-        is_replay = _may_only_replay(rights, inner)
+    if options.with_offset and not is_replay and shared is None and special is None and permissions is not None:
+        is_replay = _may_only_replay(permissions, inner)
     if special is None and is_replay and not is_reserved(inner):
         special = LogRequest(b"$replay", options.start, inner, is_plain)
     if special is None:
-        return shared, None, Question(Right.SUBSCRIBE, inner, selects=True)
-    right = Right.REPLAY if special.keyword in (b"$replay", b"$log") else Right.FETCH
-    return shared, special, Question(right, special.topic_filter, selects=True)
+        return shared, None, Question(Permission.SUBSCRIBE, inner, selects=True)
+    permission = Permission.REPLAY if special.keyword in (b"$replay", b"$log") else Permission.FETCH
+    return shared, special, Question(permission, special.topic_filter, selects=True)
 
 
-def _may_only_replay(rights: Rights, topic_filter: bytes) -> bool:
+def _may_only_replay(permissions: Permissions, topic_filter: bytes) -> bool:
     """Return whether a client may replay a filter but not subscribe to it, so that `with-offset` needs a replay.
 
     Returns True while the decision about the replay permission is pending, so that the caller asks for it.
     """
-    if rights.verdict(Right.SUBSCRIBE, topic_filter, selects=True) is False or rights.only_filters(topic_filter):
-        return rights.verdict(Right.REPLAY, topic_filter, selects=True) is not False
+    if permissions.verdict(Permission.SUBSCRIBE, topic_filter, selects=True) is False or permissions.only_filters(
+        topic_filter
+    ):
+        return permissions.verdict(Permission.REPLAY, topic_filter, selects=True) is not False
     return False
 
 

@@ -42,7 +42,7 @@ from .encoding import SLICE_RECORDS, find_slice
 from .groups.group import Group, Member
 from .groups.registry import return_unacknowledged
 from .outlet import Outlet
-from .paused_subscriptions import settle_rights
+from .paused_subscriptions import settle_permissions
 from .redelivery import resend_unacknowledged
 from .replay_end import end_replay, knows_end
 
@@ -112,8 +112,8 @@ def deliver_pending(target: Recipient | Group) -> bool:
 
 def _deliver_to(recipient: Recipient) -> bool:
     session, subscriptions = recipient.session, recipient.session.subscriptions
-    if recipient.lost_rights is not None:
-        settle_rights(recipient)
+    if recipient.lost_permissions is not None:
+        settle_permissions(recipient)
     if recipient.paused:
         return False
 

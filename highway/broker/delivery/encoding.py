@@ -86,7 +86,7 @@ def encode_packet(
     notices = recipient.session.notices
     if not notices.gaps:
         return packet
-    if recipient.rights is not None:  # don't report gaps in the log of a topic that the client may not read
+    if recipient.permissions is not None:  # don't report gaps in the log of a topic that the client may not read
         notices.drop([one for one in notices.gaps if recipient.may_know(one.log.encode()) is False])
     raw += notices.take(reader.source, packet_id, room - _LONGER_LENGTHS, is_repeated=dup and qos == 2)
     notices.drop_if_too_large(reader.source, recipient.max_packet_bytes)

@@ -9,7 +9,7 @@ from functools import cached_property
 from itertools import chain
 from typing import NamedTuple, TypeAlias
 
-from highway.broker.access.authorisation import Right, Rights
+from highway.broker.access.authorisation import Permission, Permissions
 from highway.broker.logs.cursor import Cursor, Reader
 from highway.broker.logs.feed import Batch, Feed
 from highway.broker.logs.moved_topics import MovedTopics
@@ -81,7 +81,7 @@ class _Delivery:
         self._indexes_of = indexes_of
         self._monotonic = feed.core.clock.monotonic
         self._examining_ends = self._monotonic() + EXAMINING_S
-        self._allowed: dict[tuple[Rights, Right, Matched], bool] = {}
+        self._allowed: dict[tuple[Permissions, Permission, Matched], bool] = {}
         self._slices: dict[tuple[_Kind, Matched] | EncodingKey, Slice | None] = {}
         self._last_key: tuple[_Kind, Matched] | None = None
         self._last: Slice | None = None
@@ -171,16 +171,16 @@ class _Delivery:
     def _common_options(self, online: OnlineReader, matched: Matched, indexes: Sequence[int]) -> DeliveryOptions | None:
         """Return the options for all messages of a reader; None if they depend on the topic."""
         reader = online.reader
-        options, rights = matched[0].online[reader].options, online.recipient.rights
+        options, permissions = matched[0].online[reader].options, online.recipient.permissions
         if len(matched) > 1 and (
             options.identifiers or any(other.online[reader].options != options for other in matched)
         ):
             return None
-        if rights is None:
+        if permissions is None:
             return options
-        key = rights, reader.right, matched
+        key = permissions, reader.permission, matched
         if key not in self._allowed:
-            self._allowed[key] = self._router.allows(rights, reader.right, pick(self._batch.routes, indexes))
+            self._allowed[key] = self._router.allows(permissions, reader.permission, pick(self._batch.routes, indexes))
         return options if self._allowed[key] else None
 
     @cached_property

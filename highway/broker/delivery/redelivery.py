@@ -83,7 +83,7 @@ def _resend_first(outlet: Outlet, packet_id: int, entry: Entry) -> bool:
         record = found
         own = _sender(recipient, cursor)
         online, options = (online, NOTHING) if own is None else (own, own.options_for(record[TOPIC]))
-    allowed = recipient.may(online.reader.right, record[TOPIC])
+    allowed = recipient.may(online.reader.permission, record[TOPIC])
     if allowed is None:
         return False
     if allowed:

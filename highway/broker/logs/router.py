@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
 
-from highway.broker.access.authorisation import ALARMS, Right, Rights
+from highway.broker.access.authorisation import ALARMS, Permission, Permissions
 from highway.broker.core import Core
 from highway.broker.devices import Device
 from highway.broker.settings import TopicEntry
@@ -117,7 +117,7 @@ class Router:
         self._known = mmap(-1, KNOWN_SLOTS)
         self._resolved = TopicTree()  # the routes whose `matching` has been computed, even if it was reset since
         self._matching: dict[tuple[bytes, ...], FilterGroup] = {}
-        self._allowed: WeakKeyDictionary[Rights, dict[Right, set[Route]]] = WeakKeyDictionary()
+        self._allowed: WeakKeyDictionary[Permissions, dict[Permission, set[Route]]] = WeakKeyDictionary()
         self._matching_items = 0
         self._slow_early_s = 0.0  # time spent in slow calls of `resolve_early` since a batch was last routed
         self._forgetting_s = 0.0  # time spent in slow searches of `_forget` since the last `_forget_all_matching`
@@ -227,9 +227,9 @@ class Router:
 
     # Topics that need no checks for each message.
 
-    def known_topics(self, rights: object) -> dict[bytes, Route]:
+    def known_topics(self, permissions: object) -> dict[bytes, Route]:
         """Return the table of already checked topics for a set of permissions, or for a single client."""
-        return self._known_topics.setdefault(self if rights is None else rights, {})
+        return self._known_topics.setdefault(self if permissions is None else permissions, {})
 
     def know_topic(self, table: MutableMapping[bytes, Any], route: Route) -> None:
         """Add a topic to a `known_topics` table, if its messages may use the fast path.
@@ -343,16 +343,16 @@ class Router:
             by_filter[subscribers] = sorted([*by_filter[subscribers], *indexes])
         return by_filter
 
-    def allows(self, rights: Rights, right: Right, routes: Sequence[Route]) -> bool:
+    def allows(self, permissions: Permissions, permission: Permission, routes: Sequence[Route]) -> bool:
         """Return whether a permission is known to cover the topics of all routes.
 
-        The results are cached here, because the cache in `Rights` is too small for a subscriber to a whole fleet.
+        The results are cached here, because the cache in `Permissions` is too small for a subscriber to a whole fleet.
         """
-        allowed = self._allowed.setdefault(rights, {}).setdefault(right, set())
+        allowed = self._allowed.setdefault(permissions, {}).setdefault(permission, set())
         if allowed.issuperset(routes):
             return True
         unknown = set(routes) - allowed
-        granted = [route for route in unknown if rights.verdict(right, route.topic_name)]
+        granted = [route for route in unknown if permissions.verdict(permission, route.topic_name)]
         allowed.update(granted)
         self._count_items(len(granted))
         return len(granted) == len(unknown)

@@ -9,7 +9,7 @@ An offline client is expected to return as the same user, at any listener. Plugi
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from highway.broker.access.authorisation import Rights
+from highway.broker.access.authorisation import Permissions
 from highway.broker.delivery.groups.group import Group, Member
 from highway.broker.logs.backlog import offset_of, unpack
 from highway.broker.logs.cursor import Reader
@@ -127,8 +127,8 @@ def lag_among(reader: Reader, feed: Feed, records: Sequence[Record | None]) -> L
     if isinstance(reader, Group) and len(reader.members) == 1:
         (taker,) = reader.members.values()
     if isinstance(taker, SessionReader):
-        rights = _possible_rights(taker)
-        fates = [_will_get(taker, rights, record) for record in records]
+        permissions = _possible_permissions(taker)
+        fates = [_will_get(taker, permissions, record) for record in records]
     else:  # a group: its members' permissions may differ, so delivery is certain only without access rules
         assert isinstance(taker, Group)
         is_open = taker.core.settings.acl is None
@@ -142,15 +142,15 @@ def _is_plain(record: Record) -> bool:
     return not (flags & FLAG_PUBLISHER or expires(properties))
 
 
-def _possible_rights(reader: SessionReader) -> Sequence[Rights | None]:
+def _possible_permissions(reader: SessionReader) -> Sequence[Permissions | None]:
     """Return a client's permissions or, if it is offline, each set that it may reconnect with; empty if unknown."""
     if reader.online is not None:
-        return [reader.online.recipient.rights]
+        return [reader.online.recipient.permissions]
     session = reader.session
     return session.core.settings.possible_rights(session.owner, session.user, session.client_id)
 
 
-def _will_get(reader: SessionReader, rights: Sequence[Rights | None], record: Record | None) -> bool | None:
+def _will_get(reader: SessionReader, permissions: Sequence[Permissions | None], record: Record | None) -> bool | None:
     """Return whether a reader is going to get a message that matches its filters; None if that is uncertain."""
     if record is None or reader.until_ms:
         return None
@@ -160,16 +160,18 @@ def _will_get(reader: SessionReader, rights: Sequence[Rights | None], record: Re
         return False if reader.session.core.unexpired(properties, commit_ms) is None else None
     if publisher == reader.session.client_id:
         return None  # the client's own message, which No Local may exclude
-    verdicts = {_is_allowed(reader, one, topic_name) for one in rights}
+    verdicts = {_is_allowed(reader, one, topic_name) for one in permissions}
     return verdicts.pop() if len(verdicts) == 1 else None
 
 
-def _is_allowed(reader: SessionReader, rights: Rights | None, topic_name: bytes) -> bool | None:
+def _is_allowed(reader: SessionReader, permissions: Permissions | None, topic_name: bytes) -> bool | None:
     """Return True if a message will be sent, False if it will be skipped, and None if it waits for a permission."""
-    if rights is None:
+    if permissions is None:
         return True
-    verdict = rights.verdict(reader.right, topic_name)
+    verdict = permissions.verdict(reader.permission, topic_name)
     if verdict is False:
         topic_filters = reader.filters_of(topic_name)
-        return False if all(rights.verdict(reader.right, one, selects=True) for one in topic_filters) else None
+        return (
+            False if all(permissions.verdict(reader.permission, one, selects=True) for one in topic_filters) else None
+        )
     return verdict

@@ -5,7 +5,7 @@ import logging
 from collections import Counter
 from collections.abc import Mapping
 
-from highway.broker.access.authorisation import Right
+from highway.broker.access.authorisation import Permission
 from highway.broker.core import Core
 from highway.broker.extensions.bundle import Bundle
 from highway.broker.sessions.recipient import Recipient
@@ -37,12 +37,12 @@ def note_denied(
 
 def note_refused_in_bundle(bundle: Bundle, refused: Mapping[int, int], publisher: Recipient) -> None:
     """Count and log the messages of a bundle whose sequences have a reason code in `refused`."""
-    session, rights = publisher.session, publisher.rights
+    session, permissions = publisher.session, publisher.permissions
     by_sequence = zip(bundle.sequences, bundle.topic_names, strict=True)
     counts = Counter((topic_name, refused[sequence]) for sequence, topic_name in by_sequence if sequence in refused)
     for number, ((topic_name, reason_code), count) in enumerate(counts.items()):
         if reason_code == ReasonCode.NOT_AUTHORIZED:
-            is_denied = rights is not None and not rights.verdict(Right.PUBLISH, topic_name)
+            is_denied = permissions is not None and not permissions.verdict(Permission.PUBLISH, topic_name)
             why = Denial.RULES if is_denied else Denial.UNMATCHED
             _count(session.core, why, count)
             line = why.value

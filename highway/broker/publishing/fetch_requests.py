@@ -8,7 +8,7 @@ Replies are not stored in a log.
 from collections.abc import Callable, Collection
 from functools import partial
 
-from highway.broker.access.authorisation import Right, Rights, is_brokers_own
+from highway.broker.access.authorisation import Permission, Permissions, is_brokers_own
 from highway.broker.core import Core
 from highway.broker.extensions.replay_requests import LogRequest, parse_special
 from highway.broker.logs.feed import Feed
@@ -79,16 +79,18 @@ class Fetcher:
             return None
         return None if special is None else (special, asked, asked.response_topic)
 
-    def may_fetch(self, packet: PublishPacket, rights: Rights) -> bool:
+    def may_fetch(self, packet: PublishPacket, permissions: Permissions) -> bool:
         """Return whether a client may make a `$fetch` request.
 
-        An invalid request gives True, because it gets no reply. Raises Undecided like `Rights.may`.
+        An invalid request gives True, because it gets no reply. Raises Undecided like `Permissions.may`.
         """
         request = self._request_of(packet)
         if request is None:
             return True
         # The client causes the reply, so it needs permission to publish on the Response Topic.
-        return rights.may(Right.FETCH, request[0].topic_filter) and rights.may(Right.PUBLISH, request[2])
+        return permissions.may(Permission.FETCH, request[0].topic_filter) and permissions.may(
+            Permission.PUBLISH, request[2]
+        )
 
     def answer(self, packet: PublishPacket, publisher: Recipient) -> bool:
         """Answer a request, which `may_fetch` has allowed; return False if the PUBLISH is no valid request."""

@@ -19,7 +19,7 @@ from collections.abc import Container, Iterable, Mapping
 from hashlib import blake2b
 
 from highway.broker.access.authentication import Identity
-from highway.broker.access.authorisation import Right
+from highway.broker.access.authorisation import Permission
 from highway.broker.core import Core, Puts
 from highway.broker.extensions.bridge_properties import FLAG_WILL
 from highway.broker.memory_budget import LIMIT
@@ -238,8 +238,8 @@ class Wills:
         # twice.
         puts: Puts = [(_key(client_id), None)]
         subject = about(client=client_id, topic=will.topic_name)
-        rights = core.settings.rights_for(identity, client_id)
-        if rights is not None and not rights.may(Right.PUBLISH, will.topic_name):
+        permissions = core.settings.rights_for(identity, client_id)
+        if permissions is not None and not permissions.may(Permission.PUBLISH, will.topic_name):
             note_denied(core, Denial.WILL, will.topic_name, client_id, identity.user)
             core.store(puts)
             return

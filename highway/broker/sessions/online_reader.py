@@ -6,7 +6,7 @@ import logging
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from highway.broker.access.authorisation import Right, Rights
+from highway.broker.access.authorisation import Permission, Permissions
 from highway.broker.access.token_bucket import Rate, TokenBucket
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Feed
@@ -45,8 +45,8 @@ class EncodingKey(NamedTuple):
 
     is_mqtt_5: bool
     all_options: frozenset[tuple[bytes, DeliveryOptions]]  # by the name of each subscription
-    rights: Rights | None
-    right: Right
+    permissions: Permissions | None
+    permission: Permission
     is_plain: bool
 
 
@@ -178,16 +178,16 @@ class OnlineReader:
         return EncodingKey(
             is_mqtt_5=recipient.version == V5,
             all_options=frozenset([(one.name, POSTPONED if one.is_paused else one.options) for one in subscriptions]),
-            rights=recipient.rights,
-            right=reader.right,
+            permissions=recipient.permissions,
+            permission=reader.permission,
             is_plain=reader.is_plain,
         )
 
     # Delivery options.
 
-    def has_right(self, subscription: Subscription) -> bool | None:
+    def has_permission(self, subscription: Subscription) -> bool | None:
         """Return whether the client may have a subscription; None while the decision is pending."""
-        return self.recipient.may(self.reader.right, subscription.topic_filter, selects=True)
+        return self.recipient.may(self.reader.permission, subscription.topic_filter, selects=True)
 
     def options_for(self, topic_name: bytes) -> DeliveryOptions:
         return self.options_by_topic.get(topic_name) or self.compute_options(topic_name)
@@ -213,8 +213,8 @@ class OnlineReader:
         UNDECIDED means that the messages must wait: a decision about permissions is pending, or a subscription is about
         to be paused. The next delivery is scheduled when this is settled.
         """
-        recipient, right = self.recipient, self.reader.right
-        allowed = recipient.may(right, topic_name)
+        recipient, permission = self.recipient, self.reader.permission
+        allowed = recipient.may(permission, topic_name)
         if allowed:
             return granted[0].options if len(granted) == 1 else combine_options(granted)
         if allowed is None:
@@ -222,7 +222,7 @@ class OnlineReader:
         # `granted` may include a subscription that a replay has replaced, but whose retained messages are still being
         # sent. Exclude it, because it can't be paused any more.
         own = [s for s in granted if s.name in self.reader.subscriptions]
-        verdicts = {s.name: recipient.may(right, s.topic_filter, selects=True) for s in own}
+        verdicts = {s.name: recipient.may(permission, s.topic_filter, selects=True) for s in own}
         lost = {name for name, verdict in verdicts.items() if verdict is False}
         if lost:
             recipient.recheck(lost)
@@ -248,10 +248,10 @@ class OnlineReader:
         return next(filter(self._is_all_denied, paused), topic_name)
 
     def _is_all_denied(self, topic: bytes) -> bool:
-        rights, right = self.recipient.rights, self.reader.right
+        permissions, permission = self.recipient.permissions, self.reader.permission
         if not has_wildcard(topic):
-            return not self.recipient.may(right, topic)
-        return rights is not None and rights.denies_all(right, topic)
+            return not self.recipient.may(permission, topic)
+        return permissions is not None and permissions.denies_all(permission, topic)
 
     def must_postpone(self, cursor: Cursor, topic: bytes) -> bool:
         """Return whether a postponed name or filter is still one that `denied_filter` would choose."""
@@ -277,7 +277,7 @@ class OnlineReader:
         since_ms = min(offsets.history_ms(one) or one.begun_ms for one in selecting)
         if since_ms <= commit_ms + feed.delay_ms:
             return options
-        allowed = self.recipient.may(Right.REPLAY, topic_name)
+        allowed = self.recipient.may(Permission.REPLAY, topic_name)
         if allowed is None:
             return UNDECIDED
         return options if allowed else DENIED

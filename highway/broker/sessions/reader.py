@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from highway.broker.access.authorisation import Right
+from highway.broker.access.authorisation import Permission
 from highway.broker.core import Puts
 from highway.broker.extensions.replay_requests import NO_OPTIONS, ReplayOptions
 from highway.broker.logs.cursor import Cursor, Reader
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 ORDINARY = b""  # the source of the reader of ordinary subscriptions
 
 
-_SUBSCRIBE, _REPLAY = Right.SUBSCRIBE, Right.REPLAY  # attributes of an enum are slow
+_SUBSCRIBE, _REPLAY = Permission.SUBSCRIBE, Permission.REPLAY  # attributes of an enum are slow
 _NOT_POSTPONED: Mapping[bytes, int] = NO_ITEMS
 
 
@@ -139,7 +139,7 @@ class SessionReader(Reader):
         return self.online is not None
 
     @property
-    def right(self) -> Right:
+    def permission(self) -> Permission:
         """Return the permission that the client needs for the messages."""
         return _REPLAY if self.source else _SUBSCRIBE
 

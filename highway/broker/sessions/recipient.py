@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, TypeAlias
 
-from highway.broker.access.authorisation import Question, Right, Rights
+from highway.broker.access.authorisation import Permission, Permissions, Question
 from highway.broker.core import Puts, serve
 from highway.broker.extensions.bridge_properties import BridgeKind
 from highway.broker.logs.feed import Feed
@@ -92,11 +92,11 @@ class Recipient(Consumer):
         "held_answers",
         "inflight",
         "link",
-        "lost_rights",
+        "lost_permissions",
         "max_packet_bytes",
         "passed_over",
         "paused",
-        "rights",
+        "permissions",
         "session",
         "stalled",
         "stopped_logs",
@@ -112,7 +112,7 @@ class Recipient(Consumer):
         link: Link,
         end: Callable[[int], None],
         packet: ConnectPacket,
-        rights: Rights | None,
+        permissions: Permissions | None,
         bridge: BridgeKind,
     ) -> None:
         """Apply the options of a CONNECT, and pause until its CONNACK.
@@ -125,7 +125,7 @@ class Recipient(Consumer):
         self._deliveries = core.deliveries
         self.link = link
         self._end = end
-        self.rights = rights  # None: everything is allowed
+        self.permissions = permissions  # None: everything is allowed
         self.bridge = bridge
         self.version = packet.protocol_version
         self.max_packet_bytes = MAX_PACKET_BYTES  # the largest packet that the client takes
@@ -149,7 +149,7 @@ class Recipient(Consumer):
         # Memberships whose groups must be woken when the pause ends.
         self.passed_over: dict[Membership, None] = NO_ITEMS
         # Names of subscriptions for which the client has lost permission; None if there is nothing to pause or resume.
-        self.lost_rights: set[bytes] | None = None
+        self.lost_permissions: set[bytes] | None = None
         self.stopped_logs: frozenset[Feed] = _NONE  # see `delivery.redelivery`
         self.loaded = ()
         self._resending: Loader | None = None
@@ -211,7 +211,7 @@ class Recipient(Consumer):
             return
         session = self.session
         has_messages = self.due or self.stalled or self.inflight.resend or session.notices.messages
-        if has_messages or session.subscriptions.snapshots or self.lost_rights is not None:
+        if has_messages or session.subscriptions.snapshots or self.lost_permissions is not None:
             self.wake()
         if self.passed_over:
             members, self.passed_over = self.passed_over, NO_ITEMS
@@ -370,17 +370,17 @@ class Recipient(Consumer):
 
     # Permissions.
 
-    def may(self, right: Right, topic: bytes, *, selects: bool = False) -> bool | None:
+    def may(self, permission: Permission, topic: bytes, *, selects: bool = False) -> bool | None:
         """Return whether the client may get messages on a topic, or with `selects`, subscribe to a topic filter.
 
         Returns None while the decision is pending; a delivery is scheduled afterwards.
         """
-        rights = self.rights
-        if rights is None or topic.startswith(NOTICE_TOPICS):
+        permissions = self.permissions
+        if permissions is None or topic.startswith(NOTICE_TOPICS):
             return True
-        verdict = rights.verdict(right, topic, selects=selects)
+        verdict = permissions.verdict(permission, topic, selects=selects)
         if verdict is None:
-            rights.ask_once(Question(right, topic, selects), self.recheck)
+            permissions.ask_once(Question(permission, topic, selects), self.recheck)
         return verdict
 
     def may_know(self, log: bytes) -> bool | None:
@@ -390,32 +390,32 @@ class Recipient(Consumer):
         paused, and continues after the gap when the client regains permission.
         """
         _, _, topic_name = log.partition(b"/")
-        if self.rights is None or not topic_name:
+        if self.permissions is None or not topic_name:
             return True
         # Either permission is enough, because a notice may outlive its subscription, such as an `$end` notice.
-        live = self.may(Right.SUBSCRIBE, topic_name)
-        stored = live or self.may(Right.REPLAY, topic_name)
+        live = self.may(Permission.SUBSCRIBE, topic_name)
+        stored = live or self.may(Permission.REPLAY, topic_name)
         if stored:
             return True
         subscriptions = self.session.subscriptions
         readers = (*subscriptions.readers, *subscriptions.groups.values())
-        wanted = [(reader.right, one.topic_filter) for reader in readers for one in reader.selecting(topic_name)]
-        is_paused = not all(self.may(right, topic_filter, selects=True) for right, topic_filter in wanted)
+        wanted = [(reader.permission, one.topic_filter) for reader in readers for one in reader.selecting(topic_name)]
+        is_paused = not all(self.may(permission, topic_filter, selects=True) for permission, topic_filter in wanted)
         return None if is_paused or None in (live, stored) else False
 
     def recheck(self, lost: Iterable[bytes] = ()) -> None:
         """Schedule deliveries, which first pause the subscriptions `lost`, and resume those that are allowed again."""
-        self.lost_rights = {*(self.lost_rights or ()), *lost}
+        self.lost_permissions = {*(self.lost_permissions or ()), *lost}
         self.session.notices.release()
         self.wake_all()
 
-    def take_lost_rights(self) -> set[bytes] | None:
-        """Return and reset `lost_rights`. The caller must pause or resume the affected subscriptions."""
-        lost, self.lost_rights = self.lost_rights, None
+    def take_lost_permissions(self) -> set[bytes] | None:
+        """Return and reset `lost_permissions`. The caller must pause or resume the affected subscriptions."""
+        lost, self.lost_permissions = self.lost_permissions, None
         return lost
 
-    def use_rights(self, rights: Rights | None) -> None:
-        self.rights = rights
+    def use_permissions(self, permissions: Permissions | None) -> None:
+        self.permissions = permissions
         self._skips_logged = _NONE
 
     def skip(self, reason: str, topic_name: bytes, log: str, offset: int, count: int = 1) -> None:

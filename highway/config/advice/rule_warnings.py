@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import product
 from typing import TypeAlias
 
-from highway.broker.access.authorisation import CLIENT_ID, USERNAME, AclRule, Right, User, UserPrefix
+from highway.broker.access.authorisation import CLIENT_ID, USERNAME, AclRule, Permission, User, UserPrefix
 from highway.broker.topic_tables import TopicMap
 from highway.mqtt.topics import levels_cover, split_levels
 
@@ -38,10 +38,10 @@ class _RuleTable:
         self._allow_replay: TopicMap[list[int]] = TopicMap()
         for number, rule in enumerate(rules):
             _add(self._by_clients[_clients_of(rule)], rule.topic_filter, number)
-            if rule.allow and Right.REPLAY in rule.rights:
+            if rule.allow and Permission.REPLAY in rule.permissions:
                 _add(self._allow_replay, _for_all_names(rule.topic_filter), number)
 
-    def _first_covering(self, rule: AclRule) -> dict[Right, int]:
+    def _first_covering(self, rule: AclRule) -> dict[Permission, int]:
         """Return, for each permission, the index of the first rule that covers all clients and topics of `rule`."""
         levels = split_levels(rule.topic_filter)
         names = (rule.client, CLIENT_ID), (rule.user, USERNAME)
@@ -55,40 +55,44 @@ class _RuleTable:
             for wide in table.find(b"/".join(narrow)):
                 if levels_cover(split_levels(wide), narrow):
                     numbers += table[wide]
-        first: dict[Right, int] = {}
+        first: dict[Permission, int] = {}
         for number in sorted(numbers):
-            for right in self._rules[number].rights:
-                first.setdefault(right, number)
+            for permission in self._rules[number].permissions:
+                first.setdefault(permission, number)
         return first
 
     def hidden(self, number: int) -> str:
         """Return a warning if earlier rules shadow the rule at index `number`, or ""."""
         rule = self._rules[number]
         first = self._first_covering(rule)
-        earlier = {right: self._rules[first[right]] for right in sorted(rule.rights) if first[right] < number}
-        for right, other in earlier.items():
+        earlier = {
+            permission: self._rules[first[permission]]
+            for permission in sorted(rule.permissions)
+            if first[permission] < number
+        }
+        for permission, other in earlier.items():
             if other.allow != rule.allow:
                 return (
-                    f"never matches for {right.name.lower()}: the rule at {other.where} comes first and "
+                    f"never matches for {permission.name.lower()}: the rule at {other.where} comes first and "
                     f"{'allows' if other.allow else 'denies'} {other.topic_filter.decode()}; move this rule above it"
                 )
-        if len(earlier) == len(rule.rights):
+        if len(earlier) == len(rule.permissions):
             return f"never matches: the rule at {earlier[min(earlier)].where} comes first and says the same; remove it"
         return ""
 
     def open_to_replays(self, number: int) -> str:
         """Return a warning if clients can bypass this rule's `deny: subscribe` by requesting a replay, or ""."""
         rule = self._rules[number]
-        if rule.allow or Right.SUBSCRIBE not in rule.rights or Right.REPLAY in rule.rights:
+        if rule.allow or Permission.SUBSCRIBE not in rule.permissions or Permission.REPLAY in rule.permissions:
             return ""
-        last_to_decide = self._first_covering(rule).get(Right.REPLAY, len(self._rules))
+        last_to_decide = self._first_covering(rule).get(Permission.REPLAY, len(self._rules))
         topic_filter = _for_all_names(rule.topic_filter)
         denied = split_levels(topic_filter)
         for numbers in self._allow_replay.match(topic_filter):
             for index in numbers:
                 other = self._rules[index]
                 is_within = levels_cover(denied, split_levels(other.topic_filter))
-                prevails = index < number or (is_within and Right.SUBSCRIBE not in other.rights)
+                prevails = index < number or (is_within and Permission.SUBSCRIBE not in other.permissions)
                 if prevails and index <= last_to_decide and _share_clients(rule, other):
                     return (
                         f"denies subscribe, but the rule at {other.where} allows replay, which also delivers new "
@@ -111,7 +115,7 @@ def _clients_of(rule: AclRule) -> _Clients:
 def _share_clients(one: AclRule, other: AclRule) -> bool:
     share_users = _includes(one.user, other.user) or _includes(other.user, one.user)
     pairs = zip(_clients_of(one)[1:], _clients_of(other)[1:], strict=True)
-    return share_users and all(left is None or right is None or left == right for left, right in pairs)
+    return share_users and all(left is None or permission is None or left == permission for left, permission in pairs)
 
 
 def _includes(wide: User, narrow: User) -> bool:

@@ -55,16 +55,16 @@ def translate_access(draft: Draft, chain: list[Plugin], *, with_anonymous: bool)
     """Return the users and rules defined by `chain`, which lists plugins and files in the order mosquitto consults them."""
     report = draft.conf.report
     logins = _asked(draft, chain, Kind.PASSWORD_FILE)
-    rights = _asked(draft, chain, Kind.ACL_FILE)
-    roles = next((plugin for plugin in logins + rights if plugin.kind is Kind.DYNAMIC_SECURITY), None)
+    permissions = _asked(draft, chain, Kind.ACL_FILE)
+    roles = next((plugin for plugin in logins + permissions if plugin.kind is Kind.DYNAMIC_SECURITY), None)
     security = DynamicSecurity() if roles is None else _read_roles(draft, roles)
     access = Access()
     if logins:
         access.password_file, access.users = _passwords(draft, logins, security)
-    for later in rights[1:]:
-        report.error(later.file, f"can't be combined with {rights[0].line}; keep the rules in one of the two")
-    if rights and rights[0] is not roles:
-        access.rules, access.rules_line = _convert(draft, rights[0], access.users), rights[0].file
+    for later in permissions[1:]:
+        report.error(later.file, f"can't be combined with {permissions[0].line}; keep the rules in one of the two")
+    if permissions and permissions[0] is not roles:
+        access.rules, access.rules_line = _convert(draft, permissions[0], access.users), permissions[0].file
     elif roles is not None and security.defaults:
         note = partial(report.note, roles.file)
         try:

@@ -102,9 +102,10 @@ class RoleRules:
             if received.allow and subscribed.allow and _overlap_for_one_client(received.topic, subscribed.topic):
                 pair = f"{received.topic.decode()!r} and {subscribed.topic.decode()!r}"
                 self._note(f"{pair} overlap only for one client id; add a rule if that client needs these topics")
-        for right, verdicts in ("publish", sending), ("subscribe", _needed(_both(receiving, subscribing))):
+        for permission, verdicts in ("publish", sending), ("subscribe", _needed(_both(receiving, subscribing))):
             self.rules += [
-                {"allow" if allow else "deny": right, "topic": topic.decode()} | clients for topic, allow in verdicts
+                {"allow" if allow else "deny": permission, "topic": topic.decode()} | clients
+                for topic, allow in verdicts
             ]
 
     def _default(self, kind: str) -> list[_Verdict]:

@@ -39,7 +39,7 @@ from amqtt.utils import import_string
 from dacite import Config as Conversion, WrongTypeError, from_dict
 
 from highway.broker.access.authentication import Login
-from highway.broker.access.authorisation import Question, Right, TopicAuthoriser
+from highway.broker.access.authorisation import Permission, Question, TopicAuthoriser
 from highway.config.access import AuthSettings, PluginSettings, reveal_options
 from highway.errors import HighwayError
 from highway.metrics import Histogram
@@ -111,11 +111,11 @@ START_TIMEOUT_S = 20.0  # shorter than the 30 s that `highway reload` waits
 STOP_TIMEOUT_S = 2.0
 
 # Permission -> the amqtt actions that plugins must allow: (actions for a topic name, actions for a topic filter).
-_ACTIONS: dict[Right, tuple[tuple[Action, ...], tuple[Action, ...]]] = {
-    Right.PUBLISH: ((Action.PUBLISH,), (Action.PUBLISH,)),
-    Right.SUBSCRIBE: ((Action.RECEIVE,), (Action.SUBSCRIBE,)),
-    Right.REPLAY: ((Action.RECEIVE,), (Action.SUBSCRIBE,)),
-    Right.FETCH: ((Action.SUBSCRIBE, Action.RECEIVE), (Action.SUBSCRIBE, Action.RECEIVE)),
+_ACTIONS: dict[Permission, tuple[tuple[Action, ...], tuple[Action, ...]]] = {
+    Permission.PUBLISH: ((Action.PUBLISH,), (Action.PUBLISH,)),
+    Permission.SUBSCRIBE: ((Action.RECEIVE,), (Action.SUBSCRIBE,)),
+    Permission.REPLAY: ((Action.RECEIVE,), (Action.SUBSCRIBE,)),
+    Permission.FETCH: ((Action.SUBSCRIBE, Action.RECEIVE), (Action.SUBSCRIBE, Action.RECEIVE)),
 }
 
 
@@ -329,7 +329,7 @@ class PluginHost:
 
         `done` gets the verdict, or None if a plugin fails.
         """
-        actions = _ACTIONS[question.right][question.selects]
+        actions = _ACTIONS[question.permission][question.selects]
         topic = question.topic.decode()
 
         async def ask() -> None:

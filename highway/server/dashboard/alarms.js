@@ -4,7 +4,7 @@ import { getPromptly, request } from "./api.js";
 import { h, hide, put, show, showChanged } from "./dom.js";
 import { selects } from "./filters.js";
 import { toMinute } from "./format.js";
-import { Guard, checkRights } from "./guard.js";
+import { Guard, checkPermissions } from "./guard.js";
 import { alarmText, openAlarmsOf } from "./states.js";
 
 // Sends what the buttons of one page ask for, and knows the mutes.
@@ -25,7 +25,7 @@ export class AlarmDesk {
   async refresh() {
     if (this.isAsking) return;
     this.isAsking = true;
-    const [mutes] = await Promise.all([getPromptly("alarms/mutes").catch(() => this.mutes), checkRights(this.guard)]);
+    const [mutes] = await Promise.all([getPromptly("alarms/mutes").catch(() => this.mutes), checkPermissions(this.guard)]);
     this.isAsking = false;
     if (JSON.stringify(mutes) === JSON.stringify(this.mutes)) return;
     this.mutes = mutes;

@@ -3,7 +3,7 @@
 import { request } from "./api.js";
 import { h, put, show } from "./dom.js";
 import { number } from "./format.js";
-import { Guard, checkRights } from "./guard.js";
+import { Guard, checkPermissions } from "./guard.js";
 import { Refresher } from "./refresher.js";
 
 const LIMIT = 100;
@@ -26,7 +26,7 @@ export class ClientsPage {
         ["Subscriptions", "Behind", ""].map((name) => h("th", { class: "right" }, name)))),
       this.body);
     const guard = new Guard("Disconnect needs", table, ["full token"]);
-    checkRights(guard); // only once, because the page asks for a token that has changed
+    checkPermissions(guard); // only once, because the page asks for a token that has changed
     show(page,
       h("section", { class: "card" },
         h("div", { class: "head" }, h("strong", {}, "Clients"), h("div", { class: "group" }, this.connected, this.offline), h("span", { class: "spacer" }), this.search),

@@ -5,7 +5,7 @@ import { AlarmDesk, OpenAlarms } from "./alarms.js";
 import { request } from "./api.js";
 import { h, put, show } from "./dom.js";
 import { ago, day, number, span } from "./format.js";
-import { checkRights } from "./guard.js";
+import { checkPermissions } from "./guard.js";
 import { PublishCard, RetainedCard } from "./messages.js";
 import { Refresher } from "./refresher.js";
 import { PILLS, stateCounts } from "./states.js";
@@ -72,7 +72,7 @@ export class DevicesPage {
 
   async load(signal) {
     this.desk.refresh();
-    checkRights(...this.guards);
+    checkPermissions(...this.guards);
     try {
       const query = new URLSearchParams({ limit: ROWS, skip: this.skip, ...this.asked() });
       this.set(await (await request(`devices?${query}`, { signal })).json());

@@ -40,7 +40,7 @@ export class Guard {
 }
 
 // Asks the broker. Without an answer the buttons stay as they are; the page shows the lost connection.
-export async function checkRights(...guards) {
-  const rights = await getPromptly("rights").catch(() => null);
-  if (rights) guards.forEach((guard) => guard.set(rights.lacks));
+export async function checkPermissions(...guards) {
+  const permissions = await getPromptly("rights").catch(() => null);
+  if (permissions) guards.forEach((guard) => guard.set(permissions.lacks));
 }

@@ -2,13 +2,13 @@
 
 from typing import NamedTuple
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from tests.broker.model import fleet
 
 
 class Rule(NamedTuple):
     allow: bool
-    right: str
+    permission: str
     topic_filter: str
     client: str | None = None
 
@@ -19,20 +19,20 @@ class Access:
     def __init__(self, denials=()):
         self.denials = denials
         self._rules = []
-        # Replays are decided first, so that each denial concerns one right only.
-        for right in ("replay", "subscribe", "publish"):
-            for _, topic_filter, client, *spared in [denial for denial in denials if denial[0] == right]:
-                self._rules += [Rule(True, right, name, client) for name in spared]
-                self._rules.append(Rule(False, right, topic_filter, client))
-            clients = (fleet.VIEWER, "visitor") if right == "replay" else (None,)
-            self._rules += [Rule(True, right, name, client) for name in ("#", "$aws/#") for client in clients]
+        # Replays are decided first, so that each denial concerns one permission only.
+        for permission in ("replay", "subscribe", "publish"):
+            for _, topic_filter, client, *spared in [denial for denial in denials if denial[0] == permission]:
+                self._rules += [Rule(True, permission, name, client) for name in spared]
+                self._rules.append(Rule(False, permission, topic_filter, client))
+            clients = (fleet.VIEWER, "visitor") if permission == "replay" else (None,)
+            self._rules += [Rule(True, permission, name, client) for name in ("#", "$aws/#") for client in clients]
         self._known = {}
 
-    def denies(self, client, right, name):
+    def denies(self, client, permission, name):
         """Return whether a client is denied a topic, or a filter as a whole."""
-        question = client, right, name
+        question = client, permission, name
         if question not in self._known:
-            rules = (rule for rule in self._rules if rule.right == right and rule.client in (None, client))
+            rules = (rule for rule in self._rules if rule.permission == permission and rule.client in (None, client))
             self._known[question] = not next(rule.allow for rule in rules if fleet.covers(rule.topic_filter, name))
         return self._known[question]
 
@@ -41,6 +41,6 @@ class Access:
         if not self.denials:
             return None
         return tuple(
-            AclRule(allow, frozenset([Right[right.upper()]]), topic_filter.encode(), client=client)
-            for allow, right, topic_filter, client in self._rules
+            AclRule(allow, frozenset([Permission[permission.upper()]]), topic_filter.encode(), client=client)
+            for allow, permission, topic_filter, client in self._rules
         )

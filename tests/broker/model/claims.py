@@ -36,13 +36,13 @@ class Claim:
     message: Published
     # Subscriptions may change while the message waits. These are the values that they had meanwhile.
     levels: set = field(default_factory=set)
-    rights: set = field(default_factory=set)
+    permissions: set = field(default_factory=set)
     options: set = field(default_factory=set)
     is_excused: bool = False  # the broker may leave it out; each place that sets this gives the reason
     is_doubtful: bool = False  # the client can't know whether its subscription began in time
     is_withdrawn: bool = False  # at some moment, no filter matched it
     may_be_due_later: bool = False  # than a new subscription that matches it, although it is withdrawn
-    was_paused: bool = False  # it may have waited for a right, while other topics went on
+    was_paused: bool = False  # it may have waited for a permission, while other topics went on
     keeps_topic_order: bool = True
     # The clients whose connection ended when the broker may have given it a packet id, and not written it yet.
     begun_for: set = field(default_factory=set)

@@ -79,7 +79,7 @@ COVERED = (
     ("monitor", "fleet/#", "fleet/+/cmd"),
 )
 
-# What the access rules may deny, as (right, filter, client or None for all, *filters that stay allowed).
+# What the access rules may deny, as (permission, filter, client or None for all, *filters that stay allowed).
 DENIALS = (
     ("replay", "fleet/1/cmd", None),
     ("subscribe", "fleet/1/cmd", None),

@@ -72,9 +72,9 @@ class Ledger:
         for name in matching.keys() & subscriber.doubted:
             before = subscriber.unconfirmed[name]
             if before and matching[name].begins_replay(before):
-                levels, rights = {min(message.qos, before.qos)}, {before.right}
+                levels, permissions = {min(message.qos, before.qos)}, {before.permission}
                 subscriber.earlier_claims[message.number].append(
-                    Claim(message, levels, rights, keeps_topic_order=False)
+                    Claim(message, levels, permissions, keeps_topic_order=False)
                 )
         return claim
 
@@ -86,8 +86,8 @@ class Ledger:
             variants += [{**variant, name: subscriber.unconfirmed[name]} for variant in variants]
         for variant in variants:
             matching = {name: one for name, one in variant.items() if one}
-            allowed = [one for name, one in matching.items() if not subscriber.is_denied(one.right, name)]
-            claim.rights.update(one.right for one in matching.values())
+            allowed = [one for name, one in matching.items() if not subscriber.is_denied(one.permission, name)]
+            claim.permissions.update(one.permission for one in matching.values())
             claim.options.update(one.option for one in matching.values())
             for some in filter(None, (matching.values(), allowed)):
                 claim.levels.add(min(claim.message.qos, max(one.qos for one in some)))
@@ -126,7 +126,7 @@ class Ledger:
         subscriber.ever_subscribed.add((topic_filter, subscription))
         if subscription.begins_replay(before):
             self._claim_history(subscriber, topic_filter)
-        elif subscription.right == "subscribe" and topic_filter != fleet.SHARE:
+        elif subscription.permission == "subscribe" and topic_filter != fleet.SHARE:
             self._claim_retained(subscriber, topic_filter)
         self._claim_undue(subscriber, topic_filter)
         self.review(subscriber)
@@ -195,7 +195,7 @@ class Ledger:
         self.review(subscriber)
 
     def review(self, subscriber):
-        """Bring the claims in line with the subscriptions and rights of a client."""
+        """Bring the claims in line with the subscriptions and permissions of a client."""
         self._review_claims(subscriber.claims, [subscriber])
         for claims in subscriber.earlier_claims.values():
             for claim in claims:
@@ -215,13 +215,13 @@ class Ledger:
             for subscriber in subscribers if claim.may_be_sent or claim in in_flight else ():
                 self._add_options(subscriber, claim)
 
-    # Rights.
+    # Permissions.
 
-    def change_rights(self, access):
+    def change_permissions(self, access):
         self.accesses = [access]
         for subscriber in self.online():
             for request in subscriber.requests.values():
-                request.refusals.add(subscriber.is_denied(request.subscription.right, request.topic_filter))
+                request.refusals.add(subscriber.is_denied(request.subscription.permission, request.topic_filter))
         for subscriber in self.subscribers.values():
             self.review(subscriber)
 
@@ -239,8 +239,8 @@ class Ledger:
             for claim in [claim for claim in subscriber.claims.unreceived() if claim.message.number >= first]:
                 topic = claim.message.topic
                 claim.was_paused = claim.was_paused or not subscriber.may_get(claim)
-                if subscriber.peer and any(subscriber.is_denied(right, topic) for right in claim.rights):
-                    is_unsure = claim.is_withdrawn or len(claim.rights) > 1
+                if subscriber.peer and any(subscriber.is_denied(permission, topic) for permission in claim.permissions):
+                    is_unsure = claim.is_withdrawn or len(claim.permissions) > 1
                     paused = subscriber.matching(topic).keys() - subscriber.allowed(topic).keys()
                     claim.is_excused |= is_unsure or not any(map(subscriber.is_sure_of, paused))
         if any(subscriber.name in fleet.WORKERS for subscriber in subscribers):

@@ -35,8 +35,10 @@ def check_notice(subscriber, notice, logs):
     """Check that something may really be lost, and that the client may know the topic that the notice names."""
     what = f"{subscriber.name} was told of {notice}"
     if topic := (notice.log or "").partition("/")[2]:
-        rights = {subscription.right for _, subscription in subscriber.ever_subscribed}
-        assert not all(subscriber.is_denied(right, topic) for right in rights), f"denied topic in a notice: {what}"
+        permissions = {subscription.permission for _, subscription in subscriber.ever_subscribed}
+        assert not all(subscriber.is_denied(permission, topic) for permission in permissions), (
+            f"denied topic in a notice: {what}"
+        )
     if notice.reason == "retention":
         log = logs.get(notice.log)
         assert log is None or notice.last < log.log_start_offset, f"false notice: {what}, which is stored"

@@ -158,7 +158,7 @@ class Simulation:
         """Replace the access rules."""
         was_idle, (before,), access = self.harness.is_idle(), self.ledger.accesses, Access(denials)
         self.harness.settings = replace(self.harness.settings, acl=access.acl())
-        self.ledger.change_rights(access)
+        self.ledger.change_permissions(access)
         self.reload()
         if not was_idle and denials:
             # Packets that wait until their ids are stored have passed the old rules, like those in a socket's buffer.
@@ -333,7 +333,7 @@ class Simulation:
 
     def _request(self, subscriber, topic_filter, subscription):
         """Return a SUBSCRIBE, and expect what follows from it."""
-        is_refused = subscriber.is_denied(subscription.right, topic_filter)
+        is_refused = subscriber.is_denied(subscription.permission, topic_filter)
         packet_id = len(subscriber.requests) + 1
         subscriber.requests[packet_id] = Request(topic_filter, subscription, {is_refused})
         if not is_refused:

@@ -21,7 +21,7 @@ class Subscription(NamedTuple):
     option: str | None  # a key of OPTIONS
 
     @property
-    def right(self):
+    def permission(self):
         return "replay" if self.option in REPLAYS else "subscribe"
 
     def begins_replay(self, before):
@@ -96,17 +96,17 @@ class Subscriber:
     def claims_for(self, topic):
         return self.ledger.group if self.name in fleet.WORKERS and topic.startswith("jobs/") else self.claims
 
-    def is_denied(self, right, name):
+    def is_denied(self, permission, name):
         accesses = self.ledger.accesses
-        return accesses[0].denies(self.name, right, name) and accesses[-1].denies(self.name, right, name)
+        return accesses[0].denies(self.name, permission, name) and accesses[-1].denies(self.name, permission, name)
 
     def allowed(self, topic):
         """Return the subscriptions that match a topic and aren't paused."""
-        return {name: one for name, one in self.matching(topic).items() if not self.is_denied(one.right, name)}
+        return {name: one for name, one in self.matching(topic).items() if not self.is_denied(one.permission, name)}
 
     def may_get(self, claim):
         topic = claim.message.topic
-        if any(self.is_denied(right, topic) for right in claim.rights):
+        if any(self.is_denied(permission, topic) for permission in claim.permissions):
             return False
         return any(map(self.is_sure_of, self.allowed(topic)))
 
@@ -161,8 +161,10 @@ class Subscriber:
             assert not message.has_expired or is_completed, f"late: {self.name} got {message} after it had expired"
             if exchange is None:
                 claim = self._written_retained(message) if packet.retain else self._written_new(message, packet)
-            rights = claim.rights if claim else ["subscribe"]
-            assert not all(self.is_denied(right, topic) for right in rights), f"denied: {self.name} got {message}"
+            permissions = claim.permissions if claim else ["subscribe"]
+            assert not all(self.is_denied(permission, topic) for permission in permissions), (
+                f"denied: {self.name} got {message}"
+            )
             if claim:
                 self._check_offset(packet, claim)
             else:
@@ -174,11 +176,11 @@ class Subscriber:
 
     def _check_offset(self, packet, claim):
         offsets = [int(offset) for offset in user_properties(packet, "offset")]
-        right = [claim.message.offset]
+        permission = [claim.message.offset]
         if claim.options == {"with-offset"} and not claim.is_withdrawn:
-            expected = [right]
+            expected = [permission]
         else:
-            expected = [[]] if claim.options == {None} and not packet.dup else [[], right]
+            expected = [[]] if claim.options == {None} and not packet.dup else [[], permission]
         assert offsets in expected, f"wrong offset: {self.name} got {claim.message} with {offsets}"
 
     def _topic_of(self, packet):
@@ -230,11 +232,11 @@ class Subscriber:
             # A resent copy has the options of the present subscription, so it may be either of the two.
             claim.is_doubtful, claim.keeps_topic_order = True, False
             resent[0].levels |= claim.levels
-            resent[0].rights |= claim.rights
+            resent[0].permissions |= claim.permissions
         return next(iter(resent), None)
 
     def _written_retained(self, message):
-        names = [name for name, subscription in self.ever_subscribed if subscription.right == "subscribe"]
+        names = [name for name, subscription in self.ever_subscribed if subscription.permission == "subscribe"]
         is_wanted = any(fleet.matches(name, message.topic) for name in names if name != fleet.SHARE)
         assert message.retain, f"not retained: {self.name} got {message} with RETAIN"
         assert is_wanted, f"unexpected: {self.name} got the retained {message}"

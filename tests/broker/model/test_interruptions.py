@@ -53,7 +53,7 @@ def interruptions(name):
     return {
         "messages": [("publish", TOPICS, 2), ("publish_on_new_topics", 2)],
         "reloads": [("move", "reload", *moves), ("publish", TOPICS, 2), ("move", "reload", *moves[1:])],
-        "rights": [("deny", ("subscribe", "#", name), ("replay", "#", name)), ("publish", TOPICS, 2)],
+        "permissions": [("deny", ("subscribe", "#", name), ("replay", "#", name)), ("publish", TOPICS, 2)],
         "lost connection": [("drop", name), ("publish_on_new_topics", 2)],
         "crash": [("publish_on_new_topics", 2), ("crash",)],
     }

@@ -345,7 +345,7 @@ class Delivery(RuleBasedStateMachine):
         self.go_on(progress)
 
     @rule(denials=DENIALS, progress=PROGRESS)
-    def change_rights(self, denials, progress):
+    def change_permissions(self, denials, progress):
         self.do("deny", *denials)
         self.go_on(progress)
 
@@ -449,7 +449,7 @@ class Delivery(RuleBasedStateMachine):
         self.do("drain", workers[2])
 
     @rule(denial=one_of(*fleet.DENIALS[:2]), qos=QOS, names=st.permutations(["archive", fleet.VIEWER]))
-    def read_the_same_messages_with_other_rights(self, denial, qos, names):
+    def read_the_same_messages_with_other_permissions(self, denial, qos, names):
         self.do("deny", denial)
         for name in names:
             self.do("begin", name, 5)

@@ -1,6 +1,6 @@
 """One rule says where each topic of a session continues: `TopicOffsets.next_offset`.
 
-A seeded history mixes overlapping filters, changing rights, moved topics, slow clients, restarts and kills. Whenever the
+A seeded history mixes overlapping filters, changing permissions, moved topics, slow clients, restarts and kills. Whenever the
 session is offline, the rule predicts from the logs which messages it is owed. On its return it must get exactly those.
 The test also keeps its own account, so that a wrong offset is found even where the rule and the delivery agree on it.
 """
@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.mqtt.topics import matches
 from highway.record_fields import OFFSET, PAYLOAD, TOPIC
 from highway.storage import Durability
@@ -27,8 +27,11 @@ DELAY_S = 100  # of the log `slow`: a topic that leaves it waits, and the sessio
 
 def rules(allowed):
     """Return access rules with which the sensor may read only the filters `allowed`."""
-    publisher = AclRule(allow=True, rights=frozenset({Right.PUBLISH}), topic_filter=b"#")
-    own = [AclRule(allow=True, rights=frozenset({Right.SUBSCRIBE}), topic_filter=name.encode()) for name in allowed]
+    publisher = AclRule(allow=True, permissions=frozenset({Permission.PUBLISH}), topic_filter=b"#")
+    own = [
+        AclRule(allow=True, permissions=frozenset({Permission.SUBSCRIBE}), topic_filter=name.encode())
+        for name in allowed
+    ]
     return publisher, *own
 
 
@@ -53,7 +56,7 @@ class History:
         self.got = []
 
     def step(self):
-        steps = [self.publish] * 4 + [self.change_filter] * 3 + [self.change_rights] * 2
+        steps = [self.publish] * 4 + [self.change_filter] * 3 + [self.change_permissions] * 2
         steps += [self.move_topics, self.stall, self.read, self.wait, self.check_return]
         step = self.random.choice(steps)
         result = step()
@@ -98,7 +101,7 @@ class History:
         self.harness.broker.reconfigure(self.harness.settings)
         self.harness.settle()
 
-    def change_rights(self):
+    def change_permissions(self):
         subscribed = sorted(filter(self.may_subscribe, self.filters - {"+/+"}))
         one_less = self.random.sample(subscribed, max(0, len(subscribed) - 1))
         self.allowed = self.random.choice([["#"], self.random.sample(FILTERS[:-1], 3), one_less, one_less])
@@ -139,7 +142,7 @@ class History:
         return owed
 
     def check_return(self):
-        """Stop somehow, return with all rights when no message is delayed, and compare what comes with the rule."""
+        """Stop somehow, return with all permissions when no message is delayed, and compare what comes with the rule."""
         self.got += [int(message.payload) for message in self.sensor.drain()]  # a stalled client reads what it was sent
         how = self.random.choice(["drop", "restart", "kill"])
         (self.sensor.drop if how == "drop" else getattr(self.harness, how))()

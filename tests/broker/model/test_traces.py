@@ -147,7 +147,7 @@ def test_a_replay_of_two_logs_is_resent_in_order_after_a_crash_and_a_restart():
 
 @pytest.mark.parametrize("stop", ["settle", "crash"])
 @pytest.mark.parametrize("topic_filter", ["own/+", "own/2"])
-def test_retained_messages_need_the_right_to_subscribe_after_a_replay_replaced_their_subscription(stop, topic_filter):
+def test_retained_messages_need_permission_to_subscribe_after_a_replay_replaced_their_subscription(stop, topic_filter):
     repeat(
         {"max_inflight": 1},
         ("begin", "viewer", 5),
@@ -163,7 +163,7 @@ def test_retained_messages_need_the_right_to_subscribe_after_a_replay_replaced_t
     )
 
 
-def test_a_crash_does_not_send_owed_retained_messages_under_the_right_to_replay():
+def test_a_crash_does_not_send_owed_retained_messages_under_permission_to_replay():
     repeat(
         {},
         ("begin", "viewer", 4),
@@ -246,7 +246,7 @@ def test_a_stop_repeats_no_message_that_waits_behind_the_qos_2_message_of_a_grou
     )
 
 
-def test_a_subscription_that_gets_its_right_back_repeats_nothing_that_another_one_got():
+def test_a_subscription_that_gets_its_permission_back_repeats_nothing_that_another_one_got():
     repeat(
         {},
         ("begin", "pump", 4),

@@ -25,7 +25,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cache, partial
 
-from highway.broker.access.authorisation import Right
+from highway.broker.access.authorisation import Permission
 from highway.broker.client_caches import ComputedCache
 from highway.broker.core import Core, Puts
 from highway.broker.delivery.outlet import Outlet, send_message
@@ -77,8 +77,8 @@ class Member(Membership):
         self.group = group
 
     @property
-    def right(self) -> Right:
-        return Right.REPLAY if self.prefix or self.replay_options.start_text else Right.SUBSCRIBE
+    def permission(self) -> Permission:
+        return Permission.REPLAY if self.prefix or self.replay_options.start_text else Permission.SUBSCRIBE
 
     @property
     def requests_history(self) -> bool:
@@ -161,19 +161,19 @@ class OnlineMember(OnlineReader):
 
         The result is DENIED if only the topic is denied, and NOTHING if the whole subscription is denied.
         """
-        allowed = self.recipient.may(self.reader.right, topic_name)
+        allowed = self.recipient.may(self.reader.permission, topic_name)
         if allowed:
             return granted[0].options
         if allowed is None:
             return UNDECIDED
-        selects = self.recipient.may(self.reader.right, self.reader.newest.topic_filter, selects=True)
+        selects = self.recipient.may(self.reader.permission, self.reader.newest.topic_filter, selects=True)
         if selects is None:
             return UNDECIDED
         return DENIED if selects else NOTHING
 
     def may_replay(self, topic_name: bytes) -> bool:
         """Return whether the client has the `replay` permission, which messages older than the group need."""
-        return bool(self.recipient.may(Right.REPLAY, topic_name))
+        return bool(self.recipient.may(Permission.REPLAY, topic_name))
 
     def can_take(self, *, is_logged: bool = True) -> bool:
         """Return whether the member can take a message of any QoS now.
@@ -476,7 +476,7 @@ class Group(Reader, Consumer):
         session, is_member = member.session, bool(member.subscriptions)
         self.is_durable |= session.persistent
         if is_member and member.online is None:
-            self._offline.add(member, Reading(session.user or session.owner, session.client_id, member.right))
+            self._offline.add(member, Reading(session.user or session.owner, session.client_id, member.permission))
         else:
             self._offline.discard(member)
         if is_member and member.requests_history:

@@ -11,7 +11,7 @@ from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from highway.broker.access.authorisation import OwnRule, Right, sensor_of
+from highway.broker.access.authorisation import OwnRule, Permission, sensor_of
 from highway.broker.client_caches import ClientCaches
 from highway.broker.settings import BrokerSettings
 from highway.broker.topic_tables import TopicMap
@@ -25,15 +25,15 @@ class Reading(NamedTuple):
 
     user: str | None
     client_id: str
-    right: Right
+    permission: Permission
 
 
-_Place = tuple[bool, Right, int]  # (is anonymous, needed permission, `OwnRule.place`)
+_Place = tuple[bool, Permission, int]  # (is anonymous, needed permission, `OwnRule.place`)
 
 
 class _Kind(NamedTuple):
     is_anonymous: bool
-    right: Right
+    permission: Permission
     rules: tuple[OwnRule, ...]
 
     @property
@@ -42,8 +42,8 @@ class _Kind(NamedTuple):
 
         For a replay, a deny rule can have that effect too, by hiding another deny rule: see `RuleSet.deciding`.
         """
-        rules = [rule for rule in self.rules if rule.allow or self.right is Right.REPLAY]
-        return {(rule.topic_filter, (self.is_anonymous, self.right, rule.place)) for rule in rules}
+        rules = [rule for rule in self.rules if rule.allow or self.permission is Permission.REPLAY]
+        return {(rule.topic_filter, (self.is_anonymous, self.permission, rule.place)) for rule in rules}
 
 
 @dataclass(slots=True, eq=False)
@@ -63,13 +63,13 @@ class _Index:
     caches: ClientCaches
     of_member: dict[Hashable, _Members] = field(default_factory=dict)
     # Keyed by (is anonymous, needed permission), because the common rules depend on nothing else.
-    kinds: dict[tuple[bool, Right], dict[_Kind, _Members]] = field(default_factory=dict)
+    kinds: dict[tuple[bool, Permission], dict[_Kind, _Members]] = field(default_factory=dict)
     by_filter: TopicMap[dict[_Place, set[_Members]]] = field(default_factory=TopicMap)
     answers: dict[bytes, bool] = field(default_factory=dict)  # cached results of `may_get`, by topic name
 
     def add(self, member: Hashable, reading: Reading) -> None:
-        kind = _Kind(reading.user is None, reading.right, self.settings.rules.own_rules(*reading))
-        kinds = self.kinds.setdefault((kind.is_anonymous, kind.right), {})
+        kind = _Kind(reading.user is None, reading.permission, self.settings.rules.own_rules(*reading))
+        kinds = self.kinds.setdefault((kind.is_anonymous, kind.permission), {})
         members = kinds.get(kind)
         if members is None:
             members = kinds[kind] = _Members(kind, reading)
@@ -87,7 +87,7 @@ class _Index:
         if members.count:
             return
         kind = members.kind
-        del self.kinds[kind.is_anonymous, kind.right][kind]
+        del self.kinds[kind.is_anonymous, kind.permission][kind]
         self.answers.clear()
         for topic_filter, place in kind.exceptions:
             by_place = self.by_filter[topic_filter]
@@ -108,15 +108,17 @@ class _Index:
 
     def _candidates(self, topic_name: bytes) -> Iterator[_Members]:
         rules = self.settings.rules
-        last_places: dict[tuple[bool, Right], int] = {}
-        for (is_anonymous, right), kinds in self.kinds.items():
-            if rules.common_rules_allow(right, topic_name, is_anonymous=is_anonymous):
+        last_places: dict[tuple[bool, Permission], int] = {}
+        for (is_anonymous, permission), kinds in self.kinds.items():
+            if rules.common_rules_allow(permission, topic_name, is_anonymous=is_anonymous):
                 yield from kinds.values()
             else:
-                last_places[is_anonymous, right] = rules.last_place(right, topic_name, is_anonymous=is_anonymous)
+                last_places[is_anonymous, permission] = rules.last_place(
+                    permission, topic_name, is_anonymous=is_anonymous
+                )
         for by_place in self.by_filter.match(topic_name):
-            for (is_anonymous, right, place), matching in by_place.items():
-                if place <= last_places.get((is_anonymous, right), -1):
+            for (is_anonymous, permission, place), matching in by_place.items():
+                if place <= last_places.get((is_anonymous, permission), -1):
                     yield from matching
 
 

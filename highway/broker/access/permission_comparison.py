@@ -2,10 +2,10 @@
 
 from highway.mqtt.topics import intersection
 
-from .authorisation import Right, Rights
+from .authorisation import Permission, Permissions
 
 
-def has_all_rights(own: Rights | None, other: Rights | None) -> bool:
+def has_all_permissions(own: Permissions | None, other: Permissions | None) -> bool:
     """Return whether the rules of `own` allow everything that those of `other` allow. Plugins are not asked.
 
     A topic that only `other` may use matches an allow rule of `other`, and either no rule or a deny rule of `own`. It
@@ -20,11 +20,13 @@ def has_all_rights(own: Rights | None, other: Rights | None) -> bool:
     for allowed in set(other.filters(allow=True)):
         parts = {allowed, *(intersection(allowed, topic_filter) for topic_filter in denied)}
         for part in filter(None, parts):
-            if any(_allows(other, right, part) and not _allows(own, right, part) for right in Right):
+            if any(
+                _allows(other, permission, part) and not _allows(own, permission, part) for permission in Permission
+            ):
                 return False
     return True
 
 
-def _allows(rights: Rights, right: Right, topic_filter: bytes) -> bool:
-    rule = rights.deciding_rule(right, topic_filter)
+def _allows(permissions: Permissions, permission: Permission, topic_filter: bytes) -> bool:
+    rule = permissions.deciding_rule(permission, topic_filter)
     return rule is not None and rule.allow

@@ -23,7 +23,7 @@ _DYNAMIC_IDS = range(61_184, 65_520)
 
 
 @dataclass(frozen=True, slots=True)
-class ServiceRights:
+class ServicePermissions:
     """What the process of one installed broker may read."""
 
     unit: str
@@ -66,7 +66,7 @@ class ServiceRights:
             os.setgroups(groups)
 
 
-def rights_of(broker: Installed) -> ServiceRights | None:
+def permissions_of(broker: Installed) -> ServicePermissions | None:
     """Return the permissions of a broker's service; None if it runs as root or doesn't exist."""
     unit = _read_unit(broker)
     user = _last(unit, "User") or _owner_of(broker.data_dir)
@@ -80,10 +80,10 @@ def rights_of(broker: Installed) -> ServiceRights | None:
     mounted = tuple(_mount_point(bind) for bind in binds)
     added_gids = _gids_of(unit.get("SupplementaryGroups", []))
     if account is None:
-        return ServiceRights(broker.unit, user, user, other_gids=tuple(added_gids), hidden=hidden, mounted=mounted)
+        return ServicePermissions(broker.unit, user, user, other_gids=tuple(added_gids), hidden=hidden, mounted=mounted)
     gid = [account.pw_gid, *_gids_of(unit.get("Group", []))][-1]
     other_gids = (*os.getgrouplist(account.pw_name, gid), *added_gids)
-    return ServiceRights(
+    return ServicePermissions(
         broker.unit, account.pw_name, group_name(gid), account.pw_uid, gid, other_gids, hidden, mounted
     )
 

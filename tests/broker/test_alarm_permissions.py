@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from highway.alarms.silence.raised import SilenceAlarms, silence_alarm
-from highway.broker.access.authorisation import Question, Right, Rights
+from highway.broker.access.authorisation import Permission, Permissions, Question
 from tests.broker.access_rules import NOT_AUTHORIZED, rule
 from tests.broker.bundles import acknowledgement, bundled
 from tests.broker.harness import BrokerHarness
@@ -41,7 +41,7 @@ def test_no_client_publishes_an_alarm(tmp_path, topic):
 
 @pytest.mark.parametrize("prefix", ["", "$replay/earliest/", "$share/pagers/"])
 @pytest.mark.parametrize("is_online", [True, False])
-def test_an_alarm_needs_the_right_to_its_sensor(tmp_path, prefix, is_online):
+def test_an_alarm_needs_permission_for_its_sensor(tmp_path, prefix, is_online):
     harness = BrokerHarness(tmp_path, acl=(rule("deny", "road/secret"), rule("allow", "road/#"), rule("allow", ALARMS)))
     pager = harness.connect("pager", clean=False).send(packets.subscribe(1, (prefix + ALARMS, 1)))
     if not is_online:
@@ -50,7 +50,7 @@ def test_an_alarm_needs_the_right_to_its_sensor(tmp_path, prefix, is_online):
     assert sensors(pager if is_online else harness.connect("pager", clean=False)) == ["road/1"]
 
 
-def test_the_alarm_of_a_denied_sensor_can_not_be_fetched_and_the_sensor_alone_gives_no_right(tmp_path):
+def test_the_alarm_of_a_denied_sensor_can_not_be_fetched_and_the_sensor_alone_gives_no_permission(tmp_path):
     rules = rule("allow", "road/#"), rule("allow", ALARMS, client="pager")
     harness = BrokerHarness(tmp_path, acl=rules)
     raise_alarms(harness, "farm/1", "road/1")
@@ -74,9 +74,9 @@ def test_a_plugin_decides_about_the_alarm_and_its_sensor(denied, expected):
         def decide(self, question, done):
             done(question.topic != denied.encode())
 
-    rights, question = Rights(None, Plugin()), Question(Right.SUBSCRIBE, ALARM.encode())
-    rights.ask([question], lambda: None)
-    assert rights.answer(question) is expected
+    permissions, question = Permissions(None, Plugin()), Question(Permission.SUBSCRIBE, ALARM.encode())
+    permissions.ask([question], lambda: None)
+    assert permissions.answer(question) is expected
 
 
 def test_the_limits_of_topic_names_do_not_stop_an_alarm(tmp_path):
