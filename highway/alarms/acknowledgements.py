@@ -40,8 +40,11 @@ class Acknowledgements:
         return int(time_ms) if (since_ms, serial) == (alarm.since_ms, alarm.serial) else None
 
     async def add(self, all_open: AsyncIterable[Alarm], is_meant: Callable[[Alarm], bool]) -> int:
-        """Acknowledge some of the open alarms; return their number, with those that were before. Raises StorageError."""
-        # An acknowledgement that another request adds in the meantime isn't among these.
+        """Acknowledge the open alarms that `is_meant` selects, and delete the acknowledgements of cleared alarms.
+
+        Returns the number selected, including those already acknowledged. Raises StorageError.
+        """
+        # Listed before the first await, so that an acknowledgement from a concurrent request isn't deleted.
         outdated = set(self._state.names())
         now_ms, count = self._clock.now_ms(), 0
         values: dict[str, bytes | None] = {}
@@ -59,7 +62,7 @@ class Acknowledgements:
         return count
 
     def _store(self, values: dict[str, bytes | None], *, least: int) -> None:
-        """Store and remove the values, if there are so many."""
+        """Store `values` and empty the dict, if it has at least `least` entries."""
         if len(values) >= least:
             self._state.put(values)
             values.clear()

@@ -23,25 +23,25 @@ Subject: TypeAlias = tuple[bytes, str]  # the topic of an alarm's messages, and 
 
 
 class Alarm(NamedTuple):
-    """What a message says of a field or of a sensor's silence. It is stored with its fields in this order."""
+    """One alarm message about a field or a sensor's silence. Stored as a list, so don't reorder the fields."""
 
-    topic_name: bytes  # of the message, such as site7/$highway/alarms/cold/box
+    topic_name: bytes  # the alarm message's topic, such as site7/$highway/alarms/cold/box
     field: str  # "" for silence
     state: str  # a kind, or one of `CLEARED`
     time_ms: int
-    since_ms: int  # the first reading that counted; for silence, the last message
+    since_ms: int  # when the condition started; for silence, the time of the sensor's last message
     value: Any = None
     limit: Any = None
     unit: str | None = None
     urgent: bool = False
     serial: int = 0  # tells alarms apart that have the same `since_ms`; it is in no message
-    last_ms: int | None = None  # of the sensor's last message
-    silent_after_ms: int | None = None  # of its topic entry
+    last_ms: int | None = None  # the time of the sensor's last message
+    silent_after_ms: int | None = None  # the `silent_after` setting of the sensor's topic entry
     stale: bool = False  # the message repeats an open alarm with the value that has fired it, not the current one
 
     @classmethod
     def from_stored(cls, members: Sequence[Any]) -> "Alarm":
-        """Return the alarm that `to_json` has made a list of."""
+        """Rebuild an alarm from its stored JSON list."""
         topic, *others = members
         return cls(topic.encode(), *others)
 
@@ -68,12 +68,15 @@ class Alarm(NamedTuple):
         return condition_of(self.state, self.limit, self.unit)
 
     def continues(self, earlier: "Alarm") -> bool:
-        """Return whether this message says an open alarm again, as the one does that ends `missing`."""
+        """Return whether this message repeats the alarm `earlier`, as happens when a `missing` alarm clears."""
         return (self.state, self.since_ms) == (earlier.state, earlier.since_ms)
 
 
 class Latest(NamedTuple):
-    """The messages that make the state of a subject. `missing` ends no other alarm, and any other message ends it."""
+    """The current alarm state of one topic and field.
+
+    A `missing` alarm can be open alongside the `main` alarm. Any other message replaces `main` and clears `missing`.
+    """
 
     main: Alarm | None = None
     missing: Alarm | None = None
@@ -96,7 +99,7 @@ class Latest(NamedTuple):
 
 
 def sensor_of(topic_name: bytes) -> bytes:
-    """Return the topic that an alarm is about. That of a gateway's sensor has the gateway's prefix."""
+    """Return the sensor topic for an alarm topic. A gateway's prefix is kept."""
     return topic_name.replace(ALARMS, b"", 1)
 
 

@@ -1,6 +1,6 @@
-"""What is open now, whatever its kind and wherever it was raised, and what people have said about it.
+"""All open alarms, local or from gateways, with their acknowledgements and mutes.
 
-Every node of a cluster has all of it. The list of the API and the reminders of the sinks both come from here.
+Every cluster node has the complete state. The API's alarm list and the sinks' reminders both read it.
 
 Owner: the event loop.
 """

@@ -1,4 +1,4 @@
-"""What both kinds of alarms share: one node of a cluster sends them, a few in each turn of the event loop."""
+"""Helpers for value and silence alarms: choose the cluster node that sends them, and split work into short steps."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
@@ -11,11 +11,11 @@ from highway.broker.core import Core
 T = TypeVar("T")
 
 _TASK = "=alarms"  # no bridge or sink can have this name
-STEP_ALARMS = 200  # in one turn of the event loop, about 20 us each
+STEP_ALARMS = 200  # alarms handled per turn of the event loop, at about 20 us each
 
 
 async def is_in_charge(core: Core) -> bool:
-    """Return whether this node sends all alarms. If so, it now has all that the others have stored."""
+    """Try to become the node that sends all alarms. On success, this node has caught up with the others' writes."""
     cluster = core.storage.cluster
     return cluster is None or await cluster.claim(_TASK)
 
@@ -28,7 +28,7 @@ async def sleep_until(event: asyncio.Event, *, at_most_s: float) -> None:
 
 
 async def in_steps(items: Iterable[T]) -> AsyncIterator[T]:
-    """Yield the items, with a turn for the clients after each step. They must not change meanwhile."""
+    """Yield the items, and let other tasks run after every `STEP_ALARMS`. Don't modify `items` meanwhile."""
     for number, item in enumerate(items, 1):
         yield item
         if not number % STEP_ALARMS:

@@ -1,6 +1,6 @@
 """The open alarms of gateways, which a centre gets as messages on topics such as site7/$highway/alarms/cold/box.
 
-One node reads those messages, and stores what they add up to. So an alarm stays open after its message is deleted.
+One node reads those messages and stores the resulting state, so an alarm stays open after its message is deleted.
 
     W/f NUL <topic filter>         where alarms arrive; without such a key, no log is read
     W/o NUL <topic> NUL <field>    JSON: the `Order` of the last message, and the subject's `Latest`
@@ -39,14 +39,15 @@ logger = logging.getLogger("highway.server")
 
 _FILTERS, _OPEN, _ENDED, _POSITIONS = (GATEWAY_ALARMS + kind + b"\0" for kind in (b"f", b"o", b"e", b"p"))
 FOLLOW_S = 1.0
-_CATCH_UP_S = 2.0  # for which a request waits
+_CATCH_UP_S = 2.0  # the longest wait in `catch_up`
 MAX_FILTERS = 64  # all prefixes with the same number of levels share one
 MAX_SUBJECTS = MAX_TOPICS
-_UNSTORED_OFFSETS = 100_000  # without an alarm; they are read again after a restart
+# Without new alarms, the read position is stored only after this many offsets. A restart rereads the rest.
+_UNSTORED_OFFSETS = 100_000
 
 
 class _Known(NamedTuple):
-    """What is stored of one subject."""
+    """The stored alarm state of one topic and field."""
 
     order: Order
     latest: Latest
@@ -69,7 +70,7 @@ def _name_of(subject: Subject) -> bytes:
 
 
 def _filter_for(topic_name: bytes) -> bytes:
-    """Return the topic filter for the alarms of all gateways whose prefixes have the form of this one's."""
+    """Return an alarm topic filter for all gateways with a similar prefix: `site7/` gives `+/$highway/alarms/#`."""
     *levels, glued = topic_name.partition(ALARMS)[0].split(b"/")
     # [MQTT-4.7.2-1] A wildcard at the first level doesn't match a name that starts with `$`.
     general = [level if level.startswith(b"$") else b"+" for level in levels]
@@ -84,13 +85,14 @@ class GatewayAlarms:
         self._core = broker.core
         self._meta = broker.core.storage.meta
         self.topic_filters = frozenset(key.removeprefix(_FILTERS) for key, _ in self._meta.items(_FILTERS))
-        self._subjects: int | None = None  # their number; None unless this node is in charge
-        self._positions: dict[str, int] = {}  # by log, for the current filters
+        # The number of stored (topic, field) pairs; None unless this node is in charge.
+        self._subjects: int | None = None
+        self._positions: dict[str, int] = {}  # the next offset to read, by log; reset when a filter is added
         self._wake = asyncio.Event()
         self._has_followed = asyncio.Event()
         self._core.peers.follow(_FILTERS, lambda key: self._add_filter(key.removeprefix(_FILTERS)))
 
-    # What is stored, at any node.
+    # Access to the stored state, which works on any node.
 
     async def open(self, topic_filter: bytes) -> AsyncIterator[Alarm]:
         """Yield the open alarms of some sensors, a few in each turn of the event loop."""
@@ -100,7 +102,7 @@ class GatewayAlarms:
                     yield alarm
 
     def _is_refuted(self, alarm: Alarm) -> bool:
-        """Return whether a gateway has called a sensor silent whose messages are arriving here now.
+        """Return whether a gateway's silence alarm is contradicted by recent messages from the sensor.
 
         Some replaced gateways can't clear that alarm, such as those of 0.5.0. It counts again if the messages stop.
         """
@@ -135,7 +137,7 @@ class GatewayAlarms:
                 yield (topic_name, field.decode()), _Known.decode(stored)
 
     def is_outdated(self, subject: Subject, order: Order) -> bool:
-        """Return whether a message has come after a newer one of its subject."""
+        """Return whether a newer message about the same topic and field arrived before this one."""
         known = self._known(subject)
         return known is not None and known.order.origin_ms > order.origin_ms and known.order.offset < order.offset
 
@@ -150,14 +152,14 @@ class GatewayAlarms:
         return [(kept + name, to_json(known if known.latest.open else (known.order, ()))), (dropped + name, None)]
 
     async def forget(self, topic_filter: bytes) -> int:
-        """End the alarms of sensors whose gateway won't do that; return their number. Raises StorageError."""
+        """Clear the matching alarms without waiting for their gateway; return their number. Raises StorageError."""
         count = 0
         async for subject, known in self._open_subjects(topic_filter):
             self._core.storage.put(self._puts(subject, _Known(known.order, Latest())))
             count += 1
         return count
 
-    # Where alarms arrive.
+    # The topic filters under which gateway alarms arrive.
 
     def expect(self, topic: bytes) -> None:
         """Follow the alarms below the prefix of a topic name or filter, if it has one."""
@@ -179,7 +181,7 @@ class GatewayAlarms:
             self._wake.set()
 
     async def catch_up(self, topic_names: Iterable[bytes]) -> bool:
-        """Expect the alarms among some topics, and wait a moment until all are read; return whether they are."""
+        """Follow the gateway alarms among `topic_names`, and wait briefly until the logs are read. False on timeout."""
         before = self.topic_filters
         for prefix in {name.partition(ALARMS)[0] for name in topic_names if ALARMS in name}:
             self.expect(prefix + ALARMS)
@@ -190,7 +192,7 @@ class GatewayAlarms:
         with suppress(TimeoutError):
             await asyncio.wait_for(has_followed.wait(), _CATCH_UP_S)
         if self._subjects is None and self.topic_filters != before:
-            await asyncio.sleep(FOLLOW_S)  # another node has only just begun to read them
+            await asyncio.sleep(FOLLOW_S)  # give the node in charge time to read with the new filters
         return has_followed.is_set()
 
     # Reading, at the node in charge.
@@ -227,7 +229,7 @@ class GatewayAlarms:
         for feed in feeds:
             try:
                 await self._follow_log(feed)
-            except StorageError:  # the log reports it, and it stops no other
+            except StorageError:  # the log reports its own fault; continue with the other logs
                 is_whole = False
         return is_whole
 
@@ -256,7 +258,7 @@ class GatewayAlarms:
             self._core.storage.put([(key, position)], sync_ms=feed.log.settings.sync_interval_ms)
 
     async def _make_room(self, count: int) -> None:
-        """Delete the subjects without an open alarm, if so many new ones might not fit. Raises StorageError."""
+        """Delete the state of cleared alarms if `count` new ones could exceed `MAX_SUBJECTS`. Raises StorageError."""
         assert self._subjects is not None
         if self._subjects + count > MAX_SUBJECTS:
             async for key, _ in in_steps(list(self._meta.items(_ENDED))):
@@ -264,7 +266,7 @@ class GatewayAlarms:
                 self._subjects -= 1
 
     def _add(self, records: Iterable[Record]) -> None:
-        """Store what some messages change. Raises StorageError."""
+        """Apply alarm messages to the stored state. Raises StorageError."""
         if (fault := self._core.storage.fault) is not None:
             raise StorageError(str(fault))
         changed: dict[Subject, _Known] = {}
@@ -277,7 +279,7 @@ class GatewayAlarms:
             self._core.storage.put([put for subject, known in changed.items() for put in self._puts(subject, known)])
 
     def _new(self) -> _Known | None:
-        """Return the state of a subject before its first message; None if there is no room for it."""
+        """Count a new (topic, field) pair and return its initial state; None at `MAX_SUBJECTS`."""
         assert self._subjects is not None
         if self._subjects >= MAX_SUBJECTS:
             logger.warning("an alarm of a gateway is not listed: %d topics and fields have one", MAX_SUBJECTS)

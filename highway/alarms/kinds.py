@@ -27,10 +27,10 @@ class Kind(NamedTuple):
 
     label: str  # follows a number in a headline: "3 above a limit"
     condition: str  # follows the field in lists and on pages; it may use {limit}
-    sentence: str  # when the alarm fires
-    reminder: str  # while it is open; {value} is the one that fired it, which may be days old
-    has_field: bool = True  # False if it is about the whole topic
-    no_data: bool = False  # it reports that data is absent, so the last value is stale
+    sentence: str  # the notification text when the alarm fires
+    reminder: str  # the text while the alarm stays open; {value} is the value that fired it, maybe days ago
+    has_field: bool = True  # False if the alarm is about the whole topic
+    no_data: bool = False  # the alarm reports absent data, so the last value is stale
 
 
 _NO_VALUE = "{sensor}: {field} is missing, with no valid value since {since}."

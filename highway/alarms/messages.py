@@ -17,7 +17,7 @@ from .duty import STEP_ALARMS
 
 
 class Order(NamedTuple):
-    """The place of a message among those of its topic. With `live_first`, a gateway sends old ones after new ones."""
+    """The sort key of an alarm message. Offsets aren't enough: with `live_first`, a gateway sends old messages last."""
 
     origin_ms: int  # when a gateway stored it; 0 for this broker's own alarms
     offset: int
@@ -39,7 +39,7 @@ def message_of(core: Core, record: Record) -> AlarmMessage | None:
     if topic_name.startswith(ALARMS):
         return AlarmMessage(Order(0, offset), alarm)
     stored_ms = core.storage.time.wall_ms(commit_ms)
-    # After a message that is dated in the future, all others would be late.
+    # Cap the time at the arrival. Otherwise a message dated in the future would make all later ones look outdated.
     origin_ms = min(original_time_ms(flags, properties) or stored_ms, stored_ms)
     return AlarmMessage(Order(origin_ms, offset), alarm)
 

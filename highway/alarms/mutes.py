@@ -32,7 +32,7 @@ class Mute(NamedTuple):
 
 
 class MutedSensors:
-    """The sensors of some mutes."""
+    """Looks up which sensors a set of mutes covers."""
 
     def __init__(self, mutes: Iterable[Mute]) -> None:
         self._ends_ms: TopicMap[int] = TopicMap()
@@ -70,7 +70,7 @@ class Mutes:
         return [mute for mute in self.all() if mute.until_ms > now_ms]
 
     def add(self, topic_filter: bytes, duration_ms: int) -> Mute:
-        """Begin a mute, which replaces one with the same filter. Raises HighwayError, also StorageError."""
+        """Start a mute, replacing any with the same filter. Raises TooManyMutesError or StorageError."""
         now_ms = self._clock.now_ms()
         others = [mute for mute in self.all() if mute.topic_filter != topic_filter]
         others.sort(key=lambda mute: mute.until_ms, reverse=True)
@@ -97,4 +97,4 @@ class Mutes:
 
 
 class TooManyMutesError(HighwayError):
-    """No other mute can begin before one ends."""
+    """`MAX_MUTES` mutes are already active."""

@@ -26,16 +26,16 @@ from highway.mqtt.topics import has_wildcard
 
 from .gateways import FOLLOW_S, GatewayAlarms
 
-MAX_PREFIXES = 16  # of one bridge
+MAX_PREFIXES = 16  # per bridge connection
 _PACKET_ALARMS = 50
-# The list must cover the gateway's last connection, which another node of a cluster may still be reading.
+# Delay before the list is sent. Another cluster node may still be reading alarms from the gateway's last connection.
 SETTLE_S = 2 * FOLLOW_S
 
 
 class Listed(NamedTuple):
     """An alarm that is open at the centre."""
 
-    topic_name: bytes  # with the prefix
+    topic_name: bytes  # includes the gateway's prefix
     field: str
     state: str
     since_ms: int
@@ -49,7 +49,7 @@ def parse_list(payload: bytes) -> list[Listed]:
 
 
 class OpenLists:
-    """Sends the lists of one broker."""
+    """Sends each connecting gateway the list of its alarms that are open on this broker."""
 
     def __init__(self, broker: Broker, gateways: GatewayAlarms) -> None:
         self._tasks = broker.core.tasks
@@ -57,7 +57,7 @@ class OpenLists:
         self._sending: set[asyncio.Task[None]] = set()
 
     def request(self, recipient: Recipient, prefixes: Sequence[str]) -> None:
-        """Begin to answer the CONNECT of a bridge."""
+        """Start a task that sends a bridge the open alarms below the prefixes from its CONNECT."""
         names = {prefix.encode() for prefix in prefixes[:MAX_PREFIXES]}
         if all(0 < len(name) <= MAX_TOPIC_BYTES and not has_wildcard(name) for name in names):
             roots = [name + ALARMS for name in names]

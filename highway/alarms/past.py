@@ -1,6 +1,6 @@
-"""The alarms that have ended, from the messages that began and ended them.
+"""Rebuild the history of cleared alarms from the messages that fired and cleared them.
 
-Each log is read from its end, in ever larger blocks, until it has given what is asked for.
+Each log is read backwards, in growing blocks, until the query is answered.
 
 Owner: the event loop.
 """
@@ -21,7 +21,7 @@ from .alarm import Alarm, Latest, Subject, selects, sensor_of
 from .duty import in_steps
 from .messages import AlarmMessage, alarm_records, message_of
 
-MAX_MESSAGES = 250_000  # that one request reads; enough for the beginning and the end of 100,000 alarms at once
+MAX_MESSAGES = 250_000  # per request; enough for 100,000 alarms that fire and clear together
 _FIRST_BLOCK_OFFSETS = 1000
 _GROWTH = 4
 
@@ -34,7 +34,7 @@ class PastAlarm(NamedTuple):
 
 
 class Question(NamedTuple):
-    """Which past alarms are wanted: the last `limit` of some sensors that were open at any time in a range."""
+    """A query for the newest `limit` cleared alarms of the matching sensors that were open during a time range."""
 
     topic_filter: bytes
     from_ms: int
@@ -43,16 +43,16 @@ class Question(NamedTuple):
 
 
 class _Pairs(NamedTuple):
-    """What some messages add up to."""
+    """The result of pairing each firing message with the message that cleared it."""
 
-    past: list[PastAlarm]  # in the range of the question
-    lacks_beginnings: bool  # an alarm has ended after the start of the range, and has begun before these messages
+    past: list[PastAlarm]  # only alarms that overlap the requested time range
+    lacks_beginnings: bool  # an alarm cleared after `from_ms`, but its firing message hasn't been read yet
 
 
 async def past_alarms(
     broker: Broker, gateway_filters: frozenset[bytes], question: Question
 ) -> tuple[list[PastAlarm], bool]:
-    """Return the alarms, the last to begin first, and whether there are no others. Raises StorageError."""
+    """Return the cleared alarms, newest start first, and whether the list is complete. Raises StorageError."""
     topic_filters = _filters_for(question.topic_filter, gateway_filters)
     messages: list[AlarmMessage] = []
     is_complete = True

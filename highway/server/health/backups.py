@@ -18,7 +18,7 @@ def overdue_backup(settings: Settings, now_s: float) -> str:
     data_dir = settings.data_dir
     if enabled_s is None or os.path.realpath(data_dir) != os.path.realpath(installed_broker().data_dir):
         return ""
-    # FORMAT is written for a new directory, by a restore and by an upgrade. None of them has a note of the last backup.
+    # A new, restored or upgraded directory may have no record of a backup, so also count from when FORMAT was written.
     since_s = max(enabled_s, _changed_at(data_dir / "FORMAT"), _changed_at(data_dir / LAST_BACKUP))
     days = int((now_s - since_s) // _DAY_S)
     if days < _OVERDUE_DAYS:
@@ -30,13 +30,13 @@ def overdue_backup(settings: Settings, now_s: float) -> str:
 
 
 def room_of_backups(settings: Settings) -> str:
-    """Return advice for a disk that is short of room, or "" if the timer has made no backup of this broker."""
+    """Return advice for a disk that is low on free space, or "" if the timer has made no backup of this broker."""
     try:
         last_backup = os.fsdecode((settings.data_dir / LAST_BACKUP).read_bytes()).removesuffix("\n")
     except OSError:
         return ""
     folder = printable(str(Path(last_backup).parent))
-    # The broker's unit hides the folder from it, so it can't find out which disk that is.
+    # The systemd unit hides the backup folder from the broker, which therefore can't tell which disk it is on.
     return f"The timer keeps its backups in {folder}. If that is on the same disk, delete the oldest to make room"
 
 

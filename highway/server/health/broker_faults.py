@@ -12,9 +12,9 @@ from .finding import MAX_NAMED, Finding
 from .kinds import Kind
 
 _READ_ERROR_MS = 60_000  # readers retry every second, so without an error for a minute the disk works again
-_MAX_ERROR_CHARS = 200  # of a task; the log has all of it
-# The reason of gaps that are lost messages. The other reasons are retention, and offsets that a crash or a restore left
-# unused.
+_MAX_ERROR_CHARS = 200  # a failed task's error is truncated to this length; the log has the full text
+# The only gap reason that means data loss. Other gaps come from retention, or are offsets that a crash or restore
+# skipped.
 _LOST = "corruption"
 
 

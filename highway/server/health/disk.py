@@ -16,7 +16,7 @@ from .finding import Finding
 from .kinds import Kind
 
 WARNING_DAYS = 3.0
-_MEASUREMENTS = 360  # in the trend: one hour
+_MEASUREMENTS = 360  # the trend covers one hour, at one measurement every 10 s
 _MIN_TREND_S = 60.0  # a shorter time can't predict days
 _DAY_S = 86_400.0
 
@@ -36,7 +36,7 @@ class Disk:
         self.free_bytes = storage.free_bytes
         self.totals = {feed.log.name: feed.log.totals() for feed in feeds}
         if self._is_full:
-            return  # the logs can't grow, which is no reason for an all-clear
+            return  # logs can't grow on a full disk, and a flat trend would wrongly clear the warning
         stored = sum(totals.stored_bytes for totals in self.totals.values())
         histories = (storage.logs.get(history_log_of(name)) for name in self.totals)
         stored += sum(history.totals().stored_bytes for history in histories if history is not None)

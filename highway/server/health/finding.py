@@ -6,7 +6,7 @@ from highway.log_lines import printable
 
 from .kinds import Kind
 
-MAX_NAMED = 3  # clients or topics with the same problem; the others share one finding
+MAX_NAMED = 3  # at most this many clients or topics are named per problem; the rest share one finding
 _MAX_NAME_CHARS = 60
 
 
@@ -18,13 +18,14 @@ class Finding(NamedTuple):
     subject: str = ""  # what has the problem, as the all-clear names it; it stays the same while the text changes
     log: str | None = None
     when_ms: int | None = None  # Unix time
-    text_to_tell: str = ""  # if a notification needs another text
-    # If it stands for alarms, only the sinks that subscribe to one of their topics are notified. None means all sinks.
+    text_to_tell: str = ""  # replaces `text` in notifications, if set
+    # For a finding that is sent in place of alarms: only sinks subscribed to one of these topics get it. None means all
+    # sinks.
     alarm_topics: tuple[bytes, ...] | None = None
 
     @property
     def all_clear(self) -> str:
-        """The notification of its end. Findings with the same one are notified as one problem."""
+        """The text sent when the problem is over. Findings with the same all-clear count as one problem."""
         return self.kind.row.all_clear.format(self.subject)
 
     def as_json(self) -> dict[str, Any]:

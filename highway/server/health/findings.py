@@ -35,7 +35,8 @@ class Health:
         self._hidden_rules = HiddenRules(reloader)
         self._roster: Roster | None = None
         self._timer: Regular | None = None
-        # These sources pass all clients or sensors. Each yields one kind, and runs only when that kind is asked for.
+        # These checks scan all clients or sensors. Each yields one kind of finding, and runs only when that kind is
+        # needed.
         self._scans: dict[Kind, Callable[[], Iterator[Finding]]] = {
             Kind.STUCK_CLIENT: lambda: subscribers.stuck(self._broker),
             Kind.SUBSCRIBER_BEHIND: self.backlogs.findings,

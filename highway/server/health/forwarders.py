@@ -12,7 +12,7 @@ from .finding import Finding, as_sentence
 from .kinds import Kind
 
 MIN_REJECTED = 5  # messages in a row; one stray message on a quiet sink means nothing
-REJECTED_FOR_MS = 600_000  # from the first to the last; one burst of unrelated messages means nothing either
+REJECTED_FOR_MS = 600_000  # the rejections must span this long, so that one burst of stray messages isn't reported
 _DAY_MS = 86_400_000
 
 
@@ -45,7 +45,7 @@ def _progress(forwarder: Forwarder, *, has_failing_urls: bool) -> Iterator[Findi
         backlog = f"{behind}, and " if behind else ""
         yield Finding(Kind.FORWARDER_FAILS, f"{title} is {backlog}not connected: {forwarder.error}", title)
     elif is_connected and (refusal := forwarder.refusal()):
-        if not has_failing_urls:  # each of them has its own finding
+        if not has_failing_urls:  # each failing URL already has its own finding
             yield Finding(Kind.FORWARDER_FAILS, f"{title}: {refusal}", title)
     elif behind:
         state = "" if is_connected else f", and not connected: {forwarder.state}"
@@ -86,7 +86,10 @@ def _lack_of_values(broker: Broker, sink: Sink) -> Iterator[Finding]:
 
 
 def _are_foreign(forwarder: Forwarder) -> bool:
-    """Return whether the messages that are set aside belong to others. If none has ever fitted, the sink is wrong."""
+    """Return whether a sink's dead letters are expected, such as messages from a neighbour's radio sensors.
+
+    They aren't if the sink keeps rejecting messages and has never accepted one, which suggests a wrong configuration.
+    """
     if not (isinstance(forwarder, Sink) and forwarder.positions.expects_foreign):
         return False
     if forwarder.refusal():

@@ -1,4 +1,4 @@
-"""Find the sensors that the order of the configuration files takes away from an alarm rule.
+"""Find sensors whose alarm rule is shadowed by a topic entry in an earlier configuration file.
 
 `east/#` in east.yaml comes before `+/plant/cold/+` in freezers.yaml, and the first match applies. Many such filters
 overlap only in theory, so the check waits for a topic that has published. Owner: the event loop.
@@ -38,7 +38,7 @@ class _Entry(NamedTuple):
 
 
 class HiddenRules:
-    """The check of one broker. It passes the topics only if some entry may hide a rule."""
+    """Finds shadowed alarm rules. It scans the topics only if the configuration has suspicious overlaps."""
 
     def __init__(self, reloader: Reloader) -> None:
         self._reloader = reloader
@@ -48,7 +48,7 @@ class HiddenRules:
         self._pairs = TopicCache(2 * MAX_TOPICS, self._find_pair)
 
     def findings(self) -> Iterator[Finding]:
-        """Yield one topic for each of the first few pairs of entries."""
+        """Yield a finding with an example topic for each shadowing pair of entries, up to `MAX_NAMED`."""
         if self._settings is not self._reloader.settings:
             self._use(self._reloader.settings)
         if not self._has_overlaps:

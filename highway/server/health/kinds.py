@@ -12,8 +12,8 @@ NEVER = None
 AT_ONCE = 0.0
 FAILED_FOR_S = 180.0  # so that a restart of the other side of a bridge, a sink or a URL causes no notification
 OUTAGE_FOR_S = 30.0  # the NATS servers need several seconds to choose a new leader
-NODE_GONE_FOR_S = 15.0  # after the others have taken over; systemd restarts a crashed node sooner
-FORECAST_FOR_S = 7200.0  # a single burst leaves the disk's trend after one hour
+NODE_GONE_FOR_S = 15.0  # counted from the other nodes' takeover; systemd restarts a crashed node sooner
+FORECAST_FOR_S = 7200.0  # longer than the one-hour disk trend, so that a single burst causes no notification
 
 # Findings with the same all-clear are one problem: an outage may end in a fault, and a failing bridge may stop.
 _ACCEPTS = "The broker accepts messages again"
@@ -30,9 +30,10 @@ class Row:
     word: str  # `kind` in the API, where related kinds share a word
     level: Level
     notify_after_s: float | None  # how long the problem must last before people are notified
-    all_clear: str = ""  # the notification of its end; the finding's subject replaces the braces
+    all_clear: str = ""  # the text sent when the problem is over; the finding's subject replaces the braces
     is_urgent: bool = False
-    # Notified once, whatever restarts and however many nodes see it. The name of such a kind is stored, so it must stay.
+    # A site-wide problem is notified only once, across restarts and nodes. Its kind's name is stored, so don't rename
+    # it.
     is_of_site: bool = False
 
 

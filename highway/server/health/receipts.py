@@ -19,13 +19,13 @@ _PREFIX = HEALTH_RECEIPT + b"\0"  # with the NUL, a cluster lists the keys witho
 
 
 class Receipts:
-    """The stored part of the open troubles. It converts their monotonic times, which only hold in this process."""
+    """Stores the deliveries of health alerts. Monotonic times are stored as commit times, which survive a restart."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
 
     def load(self) -> Iterator[Trouble]:
-        """Yield the troubles that await their all-clear. Their findings have no text."""
+        """Yield the stored health problems that await their all-clear. Their findings have no text."""
         for key, value in self._core.storage.meta.items(_PREFIX):
             _, kind, subject = key.decode().split("\0", 2)
             began_ms, delivered_ms = json.loads(value)
@@ -33,7 +33,7 @@ class Receipts:
             yield Trouble(Finding(Kind[kind], "", subject), self._monotonic(began_ms), delivered=delivered)
 
     def store(self, trouble: Trouble) -> None:
-        """Store the deliveries of a trouble. Without any, delete its key."""
+        """Store which sinks have delivered the alert for a health problem. If none has, delete the key."""
         key = _PREFIX + f"{trouble.finding.kind.name}\0{trouble.finding.subject}".encode()
         delivered_ms = {sink: self._commit_ms(monotonic) for sink, monotonic in trouble.delivered.items()}
         value = json.dumps([self._commit_ms(trouble.began_at), delivered_ms]).encode()

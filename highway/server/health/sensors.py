@@ -48,7 +48,7 @@ def unchecked(monitor: Monitor, incomplete_logs: Container[str]) -> Iterator[Fin
 
 
 def absent_gateways(monitor: Monitor, kind: Kind) -> Iterator[Finding]:
-    """Yield the gateways whose absence keeps an alarm from firing. The finding stands for it, so it is as urgent."""
+    """Yield the gateways whose absence keeps an alarm from firing. Each finding has the urgency of that alarm."""
     alarm = "an urgent alarm" if kind.row.is_urgent else "a pending alarm"
     muted = MutedSensors(monitor.board.mutes.current())
     for gateway, topics in sorted(monitor.values.absent_gateways(urgent=kind.row.is_urgent).items()):

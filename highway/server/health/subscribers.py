@@ -18,8 +18,8 @@ from .kinds import Kind
 
 WINDOW_FULL_S = 60.0  # a client that acknowledges nothing for this long is stuck, not slow
 FAR_BEHIND = 10_000  # messages
-_SAMPLES = 6  # of the ends of the logs: one minute
-_MAX_POSITIONS = 40  # to examine; the largest lags may be those of replays
+_SAMPLES = 6  # the logs' end offsets are kept for one minute, at one sample every 10 s
+_MAX_POSITIONS = 40  # more positions are examined than reported, because the largest lags may be replays
 
 
 def missed(broker: Broker) -> Iterator[Finding]:
@@ -79,8 +79,8 @@ class Backlogs:
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
-        self._ends: deque[dict[str, int]] = deque(maxlen=_SAMPLES)  # by log
-        self._counting: dict[str, asyncio.Event] = {}  # by log; set at the end of its pass
+        self._ends: deque[dict[str, int]] = deque(maxlen=_SAMPLES)  # recent samples of each log's end offset
+        self._counting: dict[str, asyncio.Event] = {}  # by log; the event is set when its lags have been counted
 
     def sample(self) -> None:
         """Note where the logs end. Call it every ten seconds."""
@@ -88,7 +88,10 @@ class Backlogs:
         self._ends.append({name: feed.visible_end for name, feed in feeds.items()})
 
     async def count(self, max_wait_s: float) -> None:
-        """Wait until the large lags are counted, so that `findings` is complete. A longer pass goes on afterwards."""
+        """Wait up to `max_wait_s` for the large lags to be counted.
+
+        After that, counting continues in the background.
+        """
         self._far_behind(None)
         with suppress(TimeoutError):
             async with asyncio.timeout(max_wait_s):
@@ -107,7 +110,7 @@ class Backlogs:
             yield Finding(Kind.SUBSCRIBER_BEHIND, "More subscribers are far behind")
 
     def _far_behind(self, readers: list[dict[str, Any]] | None) -> list[dict[str, Any]]:
-        """Return the positions whose counted lag is large, and begin to count the lags that may be."""
+        """Return the positions with a confirmed large lag, and start counting the lags that are only estimates."""
         if readers is None:
             readers = administration.positions(self._broker, _MAX_POSITIONS)
         positions = list(filter(self._is_far_behind, readers))

@@ -26,19 +26,19 @@ from .finding import Finding, short_name
 from .kinds import Kind
 
 LOOK_S = 2.0
-UNUSED_LOOK_S = 5.0  # while no entry has a `time_field`
+UNUSED_LOOK_S = 5.0  # the check interval while no entry has a `time_field`
 RECENT_MS = 86_400_000
-MAX_MESSAGES = 1000  # of one log at one look; a busier log is sampled
-_MAX_BYTES = 1024 * 1024  # likewise
-_MAX_TOPICS = 1000  # that are remembered for one log
-_LOOK_S_PER_LOG = 0.001  # a `per_topic` entry may have thousands
+MAX_MESSAGES = 1000  # per log and check; a busier log is only sampled
+_MAX_BYTES = 1024 * 1024  # payload bytes read per log and check
+_MAX_TOPICS = 1000  # undated topics remembered per log
+_LOOK_S_PER_LOG = 0.001  # added to the interval, because a `per_topic` entry may have thousands of logs
 _TASK = "check the timestamps"
 _REST_FACTOR = 100  # so that decoding takes at most 1% of a core
 
 
 @dataclass(slots=True)
 class _Checked:
-    """What is known about one log, under one description."""
+    """The progress and results of the check for one log. Discarded when the log's description changes."""
 
     description: Description
     next_offset: int = 0
@@ -123,7 +123,7 @@ class Timestamps:
         return self._core.clock.now_ms() - self._core.time.wall_ms(commit_ms) < RECENT_MS
 
     def findings(self) -> Iterator[Finding]:
-        """Yield one finding for each entry with such topics."""
+        """Yield one finding for each topic entry that has recent readings without a valid timestamp."""
         by_entry: defaultdict[tuple[str, str | None], dict[bytes, Undated]] = defaultdict(dict)
         for feed, checked in self._logs.items():
             for topic, undated in checked.undated.items():

@@ -4,8 +4,8 @@ A problem of the broker is kept in memory only, because the disk or the cluster 
 each node notifies its own, whichever node runs the sink. A problem of the site, such as lost data, is notified once: by
 the node that is in charge, which stores each delivery.
 
-A notification is never held back for longer than its kind asks. An all-clear is: the more often a problem has come back,
-the longer it must stay away. So a person's last notification never says that a problem is over while it goes on.
+An alert is delayed only by its kind's `notify_after_s`. The all-clear is delayed longer each time the problem returns,
+so a flapping problem causes few notifications, and is never left reported as over.
 
 Owner: the event loop.
 """
@@ -20,9 +20,10 @@ from highway.config.units import format_duration
 
 from .finding import Finding
 
-CALM_S = (10.0, 600.0, 3600.0)  # how long a trouble must stay away: the first time, the second, and from then on
-FORGET_S = 6 * 3600.0  # a trouble that has stayed away for this long is a new one
-MIN_REMIND_S = 86_400.0  # unless the problem is urgent
+# How long a problem must be gone before its all-clear: the first time, the second time, and from then on.
+CALM_S = (10.0, 600.0, 3600.0)
+FORGET_S = 6 * 3600.0  # a problem that returns after this long counts as new
+MIN_REMIND_S = 86_400.0  # minimum reminder interval for problems that aren't urgent
 
 
 class Listener(Protocol):
@@ -43,22 +44,23 @@ Listeners: TypeAlias = Mapping[Hashable, Listener]
 class Trouble:
     """The findings about one problem, from the first until the all-clear. Times are monotonic."""
 
-    finding: Finding  # the newest
+    finding: Finding  # the most recent finding about this problem
     began_at: float
-    gone_at: float | None = None  # of the first look that hasn't found it
+    gone_at: float | None = None  # when a check first found the problem gone
     # When each listener was last notified, by key, level and urgency. So a problem that gets worse is reported again, such
     # as a certificate once it expires.
     told: dict[tuple[Hashable, str, bool], float] = field(default_factory=dict)
-    delivered: dict[str, float] = field(default_factory=dict)  # by sink; only for problems of the site
+    # The time of each sink's last delivered alert; site-wide problems only.
+    delivered: dict[str, float] = field(default_factory=dict)
 
 
 class Troubles:
-    """What people have been told. It outlives the broker of a node that joins its cluster again."""
+    """Tracks which health problems were notified. It survives the broker's restart when a node rejoins its cluster."""
 
     def __init__(self) -> None:
-        self._open: dict[str, Trouble] = {}  # by all-clear
+        self._open: dict[str, Trouble] = {}  # keyed by the all-clear text
         self._ended: dict[str, tuple[float, int]] = {}  # by all-clear: when it was last sent, and how often
-        self._store: Callable[[Trouble], None] | None = None  # while this broker is in charge of the site's problems
+        self._store: Callable[[Trouble], None] | None = None  # set only while this node reports site-wide problems
 
     def take_charge(self, stored: Iterable[Trouble], store: Callable[[Trouble], None]) -> None:
         """Notify the site's problems from now on, and continue those that an earlier run or another node has stored."""
@@ -116,7 +118,7 @@ class Troubles:
             listener.tell(f"{sender}: {text}", urgent=row.is_urgent, on_sent=on_sent)
 
     def _note_delivery(self, trouble: Trouble, sink: str, told_at: float) -> None:
-        """Store a notification only now: the outage that has lost data often holds up the mail too."""
+        """Record a site-wide alert once it is delivered, not when queued: the same outage often delays the alert too."""
         is_open = self._open.get(trouble.finding.all_clear) is trouble
         if is_open and trouble.finding.kind.row.is_of_site and self._store is not None:
             trouble.delivered[sink] = told_at
@@ -128,7 +130,8 @@ class Troubles:
             trouble.gone_at = now
         _, count = self._ended.get(all_clear, (now, 0))
         is_known = bool(trouble.told or trouble.delivered)
-        # An unreported trouble waits too: a bridge that is let in and thrown out again and again has one long failure.
+        # An unreported problem also stays open for a while, so a bridge that keeps reconnecting counts as one long
+        # failure.
         calm_s = CALM_S[min(count, len(CALM_S) - 1)] if is_known else CALM_S[0]
         if now - trouble.gone_at < calm_s:
             return
@@ -162,6 +165,6 @@ def _remind_s(listener: Listener, *, is_urgent: bool) -> float:
 
 
 def _roughly(seconds: float) -> str:
-    """Return a duration in seconds, from a minute on in minutes, and from a day on in hours."""
+    """Format a duration, rounded to seconds below a minute, to minutes below a day, and otherwise to hours."""
     step_s = 1 if seconds < 60 else 60 if seconds < 86_400 else 3600
     return format_duration(max(1, round(seconds / step_s)) * step_s * 1000)

@@ -13,11 +13,11 @@ from .findings import Health
 from .receipts import Receipts
 from .troubles import Listener, Troubles
 
-LOOK_S = 5.0  # between two looks, each of which passes all logs
+LOOK_S = 5.0  # interval between health checks, each of which scans all logs
 
 
 class TroubleWatch:
-    """Looks for the troubles of one broker, if it has a sink to tell."""
+    """Checks the broker's health periodically, if there is a sink to notify."""
 
     def __init__(self, reloader: Reloader, health: Health, troubles: Troubles) -> None:
         self._health = health
@@ -25,14 +25,14 @@ class TroubleWatch:
         self._troubles = troubles
         self._core = reloader.broker.core
         self._receipts = Receipts(self._core)
-        self._is_in_charge: bool | None = None  # of the site's problems, at the last look
+        self._is_in_charge: bool | None = None  # whether this node reported site-wide problems at the last check
         self._looks: Regular | None = None
-        # Several brokers may notify the same person.
+        # Alerts name their sender, because several brokers may notify the same person.
         host, node = socket.gethostname(), self._core.storage.node
         self._sender = f"{host}, node {node}" if node else host
 
     def start(self) -> None:
-        """Begin to look. Call it when the sinks are configured."""
+        """Start the periodic checks. Call it when the sinks are configured."""
         loop = asyncio.get_running_loop()
         self._looks = self._core.tasks.every(
             loop, "look for troubles", LOOK_S, self._look, first_in_s=0, is_aligned=True
@@ -41,13 +41,13 @@ class TroubleWatch:
         storage.on_fault = partial(self._note_fault, storage.on_fault)
 
     def _note_fault(self, earlier_hook: Callable[[StorageError], None], error: StorageError) -> None:
-        """Look at once if the broker has become read-only."""
+        """Run a health check at once if the broker has become read-only."""
         earlier_hook(error)
         if self._looks is not None and self._core.storage.fault is not None:
             self._looks.call_in(0)
 
     def close(self) -> None:
-        """Look a last time, because a trouble may be why the broker stops. Call it before the sinks are closed."""
+        """Run a last check, because a health problem may be why the broker stops. Call it before closing the sinks."""
         if self._looks is not None:
             self._looks.call_now()
             self._looks.cancel()

@@ -1,12 +1,13 @@
-"""How often a URL is notified: of anything, and of one field of one sensor. The callers pass the time."""
+"""Rate limits for notifications: per URL (`Pace`) and per sensor field (`Repeats`). Callers pass in the time."""
 
 from typing import NamedTuple
 
 from highway.alarms.alarm import Alarm, Latest, Subject
 
-QUIET_S = 1.5  # without a new message, so that a burst is over; the broker looks for silent sensors once a second
+# A burst is over after this long without a message. It exceeds the one-second interval of the silence check.
+QUIET_S = 1.5
 FREE_CHANGES = 5  # tokens in a full bucket: an alarm may fire and clear twice, and fire again
-REPEAT_MS = 20 * 60_000  # in which a bucket gains a token
+REPEAT_MS = 20 * 60_000  # a bucket gains one token per interval
 
 
 class Pace:
@@ -18,7 +19,7 @@ class Pace:
         self._pause_ends = -float("inf")
 
     def due_at(self, first_at: float, last_at: float) -> float:
-        """Return when to send messages that have come between two times."""
+        """Return when to send the pending messages, given the arrival times of the first and the last."""
         gathered_at = min(last_at + QUIET_S, first_at + self._first_s)
         return max(gathered_at, self._pause_ends)
 
@@ -30,11 +31,11 @@ class Pace:
 
 
 class _Bucket(NamedTuple):
-    """The tokens of one subject, and what the URL has lately got of it."""
+    """The token bucket of one topic and field, and the alarm states recently sent for it."""
 
     full_at_ms: int = 0
-    is_open: bool = False  # by the last notification
-    kinds: tuple[str, ...] = ()  # that were notified since the bucket was last full
+    is_open: bool = False  # the last notification reported an open alarm
+    kinds: tuple[str, ...] = ()  # the alarm kinds sent since the bucket was last full
 
     @property
     def has_token_at_ms(self) -> int:
@@ -45,10 +46,10 @@ class _Bucket(NamedTuple):
 
 
 class Repeats:
-    """Holds back the changes of a flapping subject, with a token bucket that never goes into debt.
+    """Rate-limits the notifications of a flapping alarm, with a token bucket for each topic and field.
 
-    A firing alarm that the recipient doesn't know of needs no token. So a person may take an alarm for open up to
-    `REPEAT_MS` after it has cleared, but never the other way round. The times are monotonic.
+    A firing alarm that is new to the recipient needs no token. An all-clear may therefore be up to `REPEAT_MS` late,
+    but an open alarm never appears cleared. The times are monotonic.
     """
 
     def __init__(self) -> None:
@@ -66,7 +67,7 @@ class Repeats:
         return self._after(subject, latest, now_ms).has_token_at_ms > now_ms
 
     def note_sent(self, subject: Subject, latest: Latest, now_ms: int) -> None:
-        """Count a change that the URL has got."""
+        """Take a token for a change that was delivered."""
         self._buckets[subject] = self._after(subject, latest, now_ms)
 
     def _after(self, subject: Subject, latest: Latest, now_ms: int) -> _Bucket:

@@ -6,7 +6,7 @@ A notification has these sources:
 - The changes that were held back, because their sensor was muted or changed often, once that is over.
 - The open alarms of the board, as a reminder, at the end of a mute, or before an all-clear.
 
-Each attempt puts it together anew, so a URL that has failed for a night gets the state of the morning.
+Each attempt builds the notification afresh, so after an outage the URL gets the current state instead of a backlog.
 
 Owner: the event loop.
 """
@@ -36,7 +36,7 @@ _NEVER = float("inf")
 
 @dataclass
 class _Draft:
-    """A notification, and what follows once the URL has it."""
+    """A notification to send, and the state changes to apply after its delivery."""
 
     now_ms: int  # Unix time
     muted: MutedSensors
@@ -44,13 +44,13 @@ class _Draft:
     is_reminder: bool
     summary: Summary = field(default_factory=Summary)
     sent: dict[Subject, Change] = field(default_factory=dict)
-    held: dict[Subject, Change | None] = field(default_factory=dict)  # None for one that is dropped
-    review_at_ms: float = _NEVER  # when the first repeat may be sent
-    leaves_out_reminders: bool = False  # an alarm that needs reminders is not in it
+    held: dict[Subject, Change | None] = field(default_factory=dict)  # changes to hold back; None discards a change
+    review_at_ms: float = _NEVER  # monotonic time at which the first rate-limited change may be sent
+    leaves_out_reminders: bool = False  # the notification omits an open alarm that needs reminders
 
 
 class UrlRecipient:
-    """One URL of a sink, with what it has yet to get."""
+    """One notification URL of a sink, with its pending messages and reminders."""
 
     def __init__(
         self, core: Core, board: Board, url: Url, notify: NotifySection, wants: Callable[[Alarm], bool]
@@ -58,7 +58,7 @@ class UrlRecipient:
         """`wants` returns whether the sink sends an alarm at all."""
         self.url = url
         self.unsent = Unsent()
-        self._attempted: Unsent | None = None  # during an attempt; `unsent` then has the later messages
+        self._attempted: Unsent | None = None  # the messages being sent now; newer ones collect in `unsent`
         self._clock = core.clock
         self._board = board
         self._wants = wants
@@ -73,7 +73,7 @@ class UrlRecipient:
 
     @property
     def waiting(self) -> int:
-        """The number of messages that hold the position of the sink."""
+        """The number of undelivered messages, including those being sent."""
         return self.unsent.count + (0 if self._attempted is None else self._attempted.count)
 
     def due_in_s(self, mutes: Sequence[Mute]) -> float:
@@ -100,14 +100,14 @@ class UrlRecipient:
         if self._remind_ms is None:
             return _NEVER
         elapsed_ms = now_ms - self._remembered.reminded.time_ms
-        return self._remind_ms - elapsed_ms if elapsed_ms >= 0 else 0  # a clock that is set back must not put it off
+        return self._remind_ms - elapsed_ms if elapsed_ms >= 0 else 0  # due at once if the clock was set back
 
     def _without_notified_end(self, mutes: Sequence[Mute]) -> list[Mute]:
         known = set(self._remembered.reminded.mutes_until_ms)
         return [mute for mute in mutes if mute.until_ms not in known]
 
     async def attempt(self) -> Unsent | None:
-        """Try once to send all that is due; return the messages that are done with, or None if it has failed."""
+        """Try once to send everything that is due. Return the handled messages, or None if sending failed."""
         messages = self._attempted = self.unsent
         self.unsent = Unsent()
         try:
@@ -150,7 +150,7 @@ class UrlRecipient:
     def _add_change(self, draft: _Draft, subject: Subject, change: Change) -> None:
         latest, monotonic_ms = change.latest, self._monotonic_ms()
         if draft.muted.until_ms(change.last.sensor):
-            # The board will have it too. But its alarms of gateways may be behind just when the mute ends.
+            # Keep an open alarm until the mute ends. The board lists it too, but may lag behind for gateway alarms.
             draft.held[subject] = change if latest.open else None
         elif (until_ms := self._repeats.held_until_ms(subject, latest)) > monotonic_ms:
             draft.held[subject] = change
@@ -181,10 +181,11 @@ class UrlRecipient:
                 counted += 1
                 if needs_reminders:
                     unattended.append(alarm)
-                if only_counts and counted > MAX_COUNTED + MAX_LISTED:  # or a new alarm would wait for the count
+                if only_counts and counted > MAX_COUNTED + MAX_LISTED:  # counting them all would delay a new alarm
                     draft.leaves_out_reminders = True
                     break
-        # An all-clear alone would read as if all were well. Few are named, so that there is still room for it.
+        # An all-clear alone would suggest that all is well, so list some open alarms too, but not enough to displace
+        # it.
         named = nlargest(MAX_LISTED if summary.has_all_clear else 0, unattended, key=attrgetter("urgent", "since_ms"))
         for alarm in named:
             summary.add_lasting(alarm)
@@ -209,5 +210,5 @@ class UrlRecipient:
 
 
 def _is_covered(alarm: Alarm, sent: Change | None) -> bool:
-    """Return whether a change in the same notification speaks for an alarm of the board, which may be older or newer."""
+    """Return whether the change `sent`, which is in the same notification, supersedes an open alarm from the board."""
     return sent is not None and (sent.latest.main is not None or alarm.state == sent.last.state)

@@ -9,7 +9,7 @@ from highway.alarms.kinds import OK
 from highway.log_lines import printable
 
 MAX_PAYLOAD_CHARS = 1000
-_MAX_NAME_CHARS = 200  # of a topic, a field or a value
+_MAX_NAME_CHARS = 200  # longer topics, field names and values are truncated
 _STILL_OPEN = (
     '{sensor}: {field} no longer counts as missing ({time}). Its alarm "{condition}" has been open since {since}.'
 )
@@ -89,7 +89,7 @@ def _line(text: str, max_chars: int) -> str:
 
 
 def about_the_broker(sentences: Sequence[str]) -> list[str]:
-    """Return the broker's own sentences as one text, in ever shorter forms. The newest sentences stay."""
+    """Join health alerts into one text, and return it with shorter versions that drop the oldest alerts first."""
     lines = [_line(sentence, MAX_PAYLOAD_CHARS) for sentence in sentences]
     shorter = ([*lines[left_out:], f"Not listed: {left_out:,} earlier."] for left_out in range(1, len(lines)))
     return ["\n".join(form) for form in (lines, *shorter)]

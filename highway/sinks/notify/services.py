@@ -23,17 +23,18 @@ _MAX_SUBJECT_CHARS = 150
 _MAX_BODY_BYTES = 3000  # ntfy makes a file of more than 4,096 bytes, and Telegram counts the title too
 # For ntfy, Apprise makes a file of more than 8,000 bytes of JSON, in which a character beyond ASCII takes 6 or 12.
 _MAX_JSON_BYTES = 7000
-# The answer to a text that is too long has no status of its own: ntfy and Telegram say 400, and mail servers 552.
+# No single status means "text too long": ntfy and Telegram answer 400, and mail servers 552.
 _STATUS = re.compile(r"(?:error=|Exception: \()(\d{3})")  # ntfy's own codes begin with the status
 _MAY_BE_TOO_LONG = {"400", "413", "414", "422", "431", "552"}
 _NOT_TOO_LONG = {"401", "403", "404", "429"}
 _SHORTEST_BYTES = 140  # an SMS
-# Any other answer mostly says that the service is down, and a short text must not be the one that it takes when it is back.
+# Other errors usually mean an outage, and the full text should arrive after it. So the text is shortened only after
+# this many failures, and only down to this size.
 _DOUBTFUL_FAILURES, _DOUBTFUL_BYTES = 3, 500
 _MAX_REASON_CHARS = 300
-# Apprise passes mentions on: @all, <@123>, <!channel>. A space without width breaks them, and links with a label too.
+# Apprise doesn't escape mentions (@all, <@123>, <!channel>) or labelled links. A zero-width space here disables them.
 _INSIDE_MARKUP = re.compile(r"(?<=[@<])(?=\S)|(?<=\])(?=\()")
-# These show Markdown, although Apprise sends them text as it is.
+# These services render Markdown, but Apprise doesn't escape plain text for them.
 _ALWAYS_MARKDOWN = ("Discord", "Guilded", "Mattermost")
 _CAUSE = "Socket Exception: "  # begins the debug lines that say why a connection or a login has failed
 _REFUSED_COPY = "SMTP recipient "  # begins the warning that a mail has reached only some of its addresses
@@ -45,7 +46,7 @@ _LOADING = threading.Lock()  # Apprise imports its services at the first URL
 
 
 class _NotTakenError(TargetError):
-    """No recipient of a URL has got a text. `said` has Apprise's lines about that, which may show secrets."""
+    """No recipient of a URL received the text. `said` holds Apprise's log lines, which may contain secrets."""
 
     def __init__(self, detail: str, said: str) -> None:
         super().__init__(detail)
@@ -53,14 +54,14 @@ class _NotTakenError(TargetError):
 
 
 class Service:
-    """One line of the file with URLs. It sends one text at a time."""
+    """The notification service behind one line of the URL file. It sends one text at a time."""
 
     def __init__(self, line: int, url: str, timeout_ms: int) -> None:
         self.name = f"line {line} ({url.partition('://')[0]})"
         self._url = url
         self._timeout_s = timeout_ms / 1000
         self._plugin: Any = None
-        self._failures = 0  # attempts in a row
+        self._failures = 0  # consecutive failed attempts
 
     async def load(self) -> None:
         """Let Apprise check the URL, which sends nothing. Raises TargetError."""
@@ -69,7 +70,8 @@ class Service:
     async def send(self, texts: Sequence[str]) -> str:
         """Send the first of the texts that fits, or the beginning of the last. Raises TargetError.
 
-        If the service refuses it, send one of half the size, and so on. If the URL has several recipients and only some have got the text, return why; otherwise "".
+        If the service may have refused the text for its length, retry at half the size, repeatedly. Returns the reason
+        if only some of the URL's recipients were reached, and otherwise "".
         """
         return await _in_own_thread(lambda: self._send(texts))
 
@@ -92,7 +94,7 @@ class Service:
                 return partial_failure
 
     def _shortest_after(self, said: str) -> int | None:
-        """Return down to which size shorter texts are worth a try after a failure; None if they aren't."""
+        """Return the smallest size in bytes to retry with, given Apprise's error lines; None if shortening won't help."""
         statuses = set(_STATUS.findall(said))
         if statuses & _MAY_BE_TOO_LONG:
             return _SHORTEST_BYTES
@@ -122,7 +124,7 @@ class Service:
             if result:
                 return ""
             said = [one.message for one in result.logs() if _explains(one.level, one.message)]
-        # The library requests names the real cause last, behind the address.
+        # The `requests` library puts the root cause at the end of its message, after the URL.
         causes = (line.removeprefix(_CAUSE).rpartition("(Caused by ")[2].rstrip(".") for line in said)
         reason = self._without_secrets("; ".join(dict.fromkeys(causes)))
         if reached or any(line.startswith(_REFUSED_COPY) for line in said):
@@ -131,7 +133,7 @@ class Service:
 
     def _load(self) -> Any:
         """Return Apprise's object for the URL. Raises TargetError."""
-        # Apprise logs URLs, tokens and payloads. Only `_send` reads these lines.
+        # Apprise logs URLs, tokens and payloads, so keep its lines out of the broker's log. Only `_notify` reads them.
         logging.getLogger("apprise").propagate = False
         logging.getLogger("apprise").setLevel(logging.DEBUG)
         logging.getLogger("urllib3").propagate = False  # it logs the paths of requests
@@ -162,7 +164,7 @@ class Service:
             plugin.overflow_mode = apprise.OverflowMode.TRUNCATE
         if len(plugin) > 1:
             plugin.retry = max(plugin.retry, 1)  # only for the recipients that the first attempt has missed
-        # With Apprise's 4 s, a slow service would get the text again at each attempt.
+        # Apprise's default timeout is 4 s. A slower service would count as failed, and get a duplicate with each retry.
         for limit in {"socket_connect_timeout", "socket_read_timeout"} - vars(plugin).keys():  # unless the URL sets it
             setattr(plugin, limit, self._timeout_s)
         return plugin
@@ -178,7 +180,7 @@ class Service:
 
     def _fitting(self, texts: Sequence[str], room: int) -> str:
         """Return the first of the texts whose size is at most `room`, or the beginning of the last."""
-        # Only few of the texts are short enough to be worth the escaping.
+        # Test the length first, because `_size` has to escape the text, and most candidates are too long anyway.
         found = next((text for text in texts if len(text) <= room and self._size(text) <= room), None)
         if found is not None:
             return found
@@ -198,7 +200,7 @@ class Service:
         return max(len(sent.encode()), int(share_of_json * _MAX_BODY_BYTES))
 
     def _body(self, text: str) -> str:
-        """Return a text so that the service shows it as it is."""
+        """Escape mentions and markup, so that the service displays the text literally."""
         from apprise import NotifyFormat, conversion  # noqa: PLC0415  optional
 
         if self._is_mail:
@@ -236,7 +238,7 @@ def _explains(level: str, line: str) -> bool:
 
 
 async def _in_own_thread(work: Callable[[], T]) -> T:
-    """Return the result of `work`. A service that hangs must hold up neither a pool of threads nor the broker's exit."""
+    """Run `work` in a new daemon thread, so that a hung service blocks neither a thread pool nor the broker's exit."""
     result: Future[T] = Future()
     result.set_running_or_notify_cancel()
 

@@ -1,8 +1,8 @@
-"""Tell people of messages, at each URL of a file.
+"""The `notify` sink: send notifications about messages to each URL in a file.
 
-Each URL is a `UrlRecipient` with the messages that it hasn't got, and its own pauses, so one that fails affects no other.
-These messages hold the sink's position at the first of them, so a restart loses nothing. The URLs that are ahead of that
-position have *marks*, so a restart doesn't repeat to them what another URL still waits for.
+Each URL has a `UrlRecipient` with its own pending messages and pauses, so a failing URL doesn't affect the others. The
+sink's position stays at the oldest undelivered message, so a restart loses nothing. A URL that is ahead of that
+position stores its own offsets (*marks*), so it gets no duplicates after a restart.
 
 Owner: the event loop.
 """
@@ -68,7 +68,7 @@ class NotifySink(Sink):
 
     async def _serve(self) -> None:
         urls = self._urls.current
-        if not urls:  # their file hasn't been read yet
+        if not urls:  # the URL file hasn't been read yet
             await self._sleep(self._tick_s / 10)
             return
         core, keys = self._broker.core, [url.key for url in urls]
@@ -93,7 +93,7 @@ class NotifySink(Sink):
                         attempts[recipient] = asyncio.create_task(self._send(recipient), name=name)
                 await self._sleep(0 if self.positions.ready else self._tick_s)
                 for recipient in [recipient for recipient, task in attempts.items() if task.done()]:
-                    attempts.pop(recipient).result()  # raises an internal error
+                    attempts.pop(recipient).result()  # re-raises any unexpected exception from the attempt
                 if not attempts and not self.positions.ready:
                     waits_s = [recipient.due_in_s(mutes) for recipient in self._recipients]
                     await sleep_until(wake, at_most_s=min(_LONGEST_SLEEP_S, *waits_s))
@@ -104,7 +104,7 @@ class NotifySink(Sink):
                 task.cancel()
 
     async def _read(self) -> None:
-        """Add the new messages to those of each URL, for a second at most."""
+        """Read new messages and queue them for each URL, for at most one second."""
         ends_at = time.monotonic() + TICK_S
         while self.positions.ready and time.monotonic() < ends_at:
             reader = next(iter(self.positions.ready))
@@ -135,7 +135,7 @@ class NotifySink(Sink):
                 recipient.unsent.add(reader, new)
 
     async def _send(self, recipient: UrlRecipient) -> None:
-        """Make one attempt, and store how far the URL has come."""
+        """Make one delivery attempt, and store the offsets that the URL has reached."""
         done = await recipient.attempt()
         if done is None or not done.count:
             return

@@ -10,19 +10,20 @@ from highway.log_lines import counted
 from .sentences import lasting_sentence, sentence_of
 
 MAX_OPEN_LINES = 100
-MAX_LISTED = 20  # each of the cleared alarms, of the open ones that accompany them, and of other messages
-MAX_COUNTED = 1000  # open alarms that a notification is not about
+MAX_LISTED = 20  # lines per section: cleared alarms, open alarms listed with an all-clear, and other messages
+MAX_COUNTED = 1000  # beyond this many other open alarms, the headline says "over 1,000"
 _HOLDING = " It changes often, so its next changes are held back."
 
 
 class Summary:
-    """Any number of alarms and messages, in little memory."""
+    """Builds one notification. It counts all alarms and messages, but keeps only a bounded number of lines."""
 
     def __init__(self) -> None:
         self.others_open = 0  # alarms that only the headline counts, up to one more than MAX_COUNTED
-        self._begun: Counter[str] = Counter()  # by the label of the kind
+        self._begun: Counter[str] = Counter()  # newly fired alarms, by `Kind.label`
         self._lasting = self._ended = self._messages = 0
-        # By rank and kind. The kinds take turns, so a single warm freezer is still listed among 500 silent sensors.
+        # Keyed by (not urgent, is reminder), then by kind. The kinds alternate in the output, so a single warm freezer
+        # is still listed among 500 silent sensors.
         self._open_lines: dict[tuple[bool, bool], dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
         self._last_ended: deque[tuple[Alarm, Alarm | None]] = deque(maxlen=MAX_LISTED)
         self._message_lines: deque[str] = deque(maxlen=MAX_LISTED)
@@ -35,7 +36,7 @@ class Summary:
         return self._ended > 0
 
     def add_begun(self, alarm: Alarm, *, begins_hold: bool = False) -> None:
-        """Add an open alarm that is news."""
+        """Add a newly fired alarm."""
         self._begun[alarm.kind.label] += 1
         lines = self._open_lines[not alarm.urgent, False][alarm.kind.label]
         if len(lines) < MAX_OPEN_LINES:
@@ -59,7 +60,7 @@ class Summary:
         self._message_lines += newest_lines
 
     def texts(self) -> list[str]:
-        """Return the summary in ever shorter forms, for services that take little. It must not be empty."""
+        """Return versions of the summary from longest to shortest, for size-limited services. Requires an entry."""
         open_lines = [line for rank in sorted(self._open_lines) for line in _in_turns(self._open_lines[rank].values())]
         ended_lines = [_ended_line(*pair) for pair in self._last_ended]
         if len(self) == 1 and (open_lines or not self.others_open):
@@ -68,7 +69,7 @@ class Summary:
         del open_lines[MAX_OPEN_LINES:]
         parts = [open_lines, ended_lines, list(self._message_lines)]
         if len(open_lines) < self._open:
-            parts = [open_lines]  # nothing takes the place of an open alarm
+            parts = [open_lines]  # list nothing else while some open alarms are omitted
         forms = [_first_lines(parts, count) for count in range(sum(map(len, parts)), 0, -1)]
         # For a service that takes only a line, a sensor's name is worth more than the headline.
         one_line = f"{forms[-1][0]} (+{len(self) - 1:,})" if len(self) > 1 else forms[-1][0]

@@ -1,7 +1,7 @@
 """What a URL hasn't got yet: the messages that the sink has read, and the changes that it holds back.
 
-Messages hold the position of the sink, so a restart reads them again. A change may be held back for days, so it is
-stored instead, and the position goes on.
+Undelivered messages keep the sink's position from advancing, so a restart reads them again. A muted or rate-limited
+alarm change may wait for days, so it is stored instead, and the position advances.
 
     H/<sink> NUL <URL's key> NUL                            JSON: `Reminded`
     H/<sink> NUL <URL's key> NUL <topic> NUL <field>        JSON: a `Change` that is held back
@@ -30,11 +30,11 @@ MAX_SUBJECTS = 500_000
 
 
 class Change(NamedTuple):
-    """All messages of one subject that a URL hasn't got."""
+    """The undelivered alarm messages of one topic and field, merged into their net effect."""
 
-    order: Order  # of the last one
+    order: Order  # the sort key of the newest message
     latest: Latest
-    last_begun: Alarm | None  # the last one that said that an alarm is open
+    last_begun: Alarm | None  # the newest message that reported an open alarm
 
     @classmethod
     def of(cls, message: AlarmMessage) -> "Change":
@@ -53,7 +53,7 @@ class Change(NamedTuple):
         return last
 
     def joined(self, earlier: "Change | None") -> "Change":
-        """Return the sum of this change and one that was read before it."""
+        """Merge this change with one that was read earlier. `order` decides which of them is newer."""
         if earlier is None:
             return self
         first, second = (earlier, self) if earlier.order <= self.order else (self, earlier)
@@ -69,7 +69,7 @@ class Read(NamedTuple):
 
 
 class Unsent:
-    """Messages that a URL hasn't got. They hold the positions of their readers."""
+    """Messages not yet delivered to a URL. Their readers' positions can't pass them until `release`."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -85,7 +85,8 @@ class Unsent:
         self.count += len(messages)
         for _, line, change in messages:
             if change is not None and self._has_room_for(subject := change.last.subject):
-                self.changes[subject] = change.joined(self.changes.pop(subject, None))  # the newest stays the last
+                # Pop, so that the key moves to the end.
+                self.changes[subject] = change.joined(self.changes.pop(subject, None))
             else:
                 self.other_count += 1
                 self.other_lines.append(line if change is None else sentence_of(change.last))
@@ -112,23 +113,23 @@ class Unsent:
             self.changes[subject] = change.joined(self.changes.pop(subject, None))
 
     def release(self) -> None:
-        """Let the positions go on."""
+        """Allow the readers' positions to advance past these messages."""
         for reader in self.offsets:
             reader.release(self)
 
 
 class Reminded(NamedTuple):
-    """Which open alarms a URL has got again. The times are Unix times."""
+    """The reminder state of one URL. The times are Unix times."""
 
     time_ms: int  # the next reminder counts from here
-    mutes_until_ms: list[int]  # of the stored mutes that have ended, and whose open alarms were sent
+    mutes_until_ms: list[int]  # the end times of the expired mutes whose open alarms were already sent
 
 
 class Remembered:
     """What is stored for one URL of one sink."""
 
     def __init__(self, core: Core, sink_name: str, url_key: str, at_first: Reminded) -> None:
-        """Load it; a new URL begins with `at_first`."""
+        """Load the stored state. A new URL starts with the reminder state `at_first`."""
         self._core = core
         self._key = b"%b%b\0" % (_prefix_of(sink_name), url_key.encode())
         stored = dict(core.storage.meta.items(self._key))
@@ -139,14 +140,14 @@ class Remembered:
             core.store([(self._key, to_json(at_first))])
 
     def note_reminded(self, reminded: Reminded, *, has_sent: bool) -> None:
-        """Note an attempt. The time of a reminder that found nothing open isn't worth a write."""
+        """Update the reminder state. To save writes, a new time alone is stored only if something was sent."""
         before = self.reminded
         self.reminded = reminded
         if reminded.mutes_until_ms != before.mutes_until_ms or (has_sent and reminded != before):
             self._core.store([(self._key, to_json(reminded))])
 
     def hold(self, changes: Mapping[Subject, Change | None]) -> None:
-        """Hold back some changes; None says that a subject has none any more."""
+        """Store changes that are held back. A value of None deletes the held change of its topic and field."""
         puts: Puts = []
         for subject, change in changes.items():
             if change == self.held.get(subject):

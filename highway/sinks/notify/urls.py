@@ -1,6 +1,6 @@
-"""The URLs of a `notify` sink: follow their file, know which of them fail, and tell them of the broker's own trouble.
+"""The URLs of a `notify` sink: reload their file, track their failures, and send them the broker's health alerts.
 
-Nothing here needs the storage or the cluster, so it works when those are the trouble.
+Nothing here depends on the storage or the cluster, so alerts still go out when those fail.
 
 Owner: the event loop.
 """
@@ -29,15 +29,15 @@ from .services import Service
 
 logger = logging.getLogger("highway.bridge")
 
-MAX_TOLD = 100  # sentences that wait; the oldest one is dropped
-_IDLE_READ_S = 10.0  # between two reads of the file while nothing is sent, so that `status` shows a broken one
-LAST_ATTEMPT_S = 5.0  # how long they may delay a stop or a reload
-# In a topic filter for the alarms of this broker, or for those of a gateway below its prefix.
+MAX_TOLD = 100  # the most health alerts that can be queued; beyond it, the oldest is dropped
+_IDLE_READ_S = 10.0  # the URL file is reread this often while idle, so that `status` reports a broken file
+LAST_ATTEMPT_S = 5.0  # how long unsent health alerts may delay a shutdown or reload
+# Recognises a topic filter that subscribes to alarms, either local or below a gateway's prefix.
 _NAMES_ALARMS = re.compile(r"\$highway/(alarms/|\+/|#)")
 
 
 class FailingUrl(NamedTuple):
-    """A URL that doesn't work, or the file of all URLs. No field shows a secret."""
+    """A failing URL, or an unreadable URL file. No field contains a secret."""
 
     name: str  # such as "line 2 (mailto)"; it stays the same while the error changes
     description: str  # the name and the error
@@ -45,7 +45,7 @@ class FailingUrl(NamedTuple):
 
 
 class _Told(NamedTuple):
-    """A sentence of `Urls.tell`."""
+    """A queued health alert."""
 
     number: int
     text: str
@@ -58,7 +58,7 @@ class Url:
     def __init__(self, sink_name: str, line: int, url: str, section: SinkSection) -> None:
         self.key = hashlib.sha256(url.encode()).hexdigest()[:8]  # for stored keys, which must not show the URL
         self.service = Service(line, url, section.timeout)
-        self.failure: FailingUrl | None = None  # of the last attempt
+        self.failure: FailingUrl | None = None  # None unless the last attempt failed, at least for some recipients
         self.retry_at = 0.0
         self.sink_name = sink_name
         self._backoff = Backoff(*section.backoff)
@@ -73,7 +73,7 @@ class Url:
                 self._note(str(error))
 
     async def send(self, texts: Sequence[str]) -> bool:
-        """Make one attempt to send the longest of the texts that the service takes; return whether it has."""
+        """Try once to send the longest of `texts` that the service accepts; return whether it was delivered."""
         async with self._sending:
             try:
                 self._note(await self.service.send(texts))
@@ -108,15 +108,15 @@ class Urls:
         self.remind_ms = section.notify.remind
         self.section = section
         self._notify = section.notify
-        self._lines: dict[str, int] = {}  # of the file, by URL
+        self._lines: dict[str, int] = {}  # each URL's line number in the file
         self._file_failure: FailingUrl | None = None
-        self._told: deque[_Told] = deque(maxlen=MAX_TOLD)  # those that some URL hasn't got
+        self._told: deque[_Told] = deque(maxlen=MAX_TOLD)  # health alerts that at least one URL hasn't received
         self._told_count = 0
-        self._has_got: dict[str, int] = {}  # by the key of a URL: the number of the last sentence
+        self._has_got: dict[str, int] = {}  # by `Url.key`: the number of the last alert delivered
         self._tellers: dict[Url, asyncio.Task[None]] = {}
         self._has_urgent = asyncio.Event()
         self._is_needed = asyncio.Event()
-        self.on_change: Callable[[], None] = lambda: None  # of `current`
+        self.on_change: Callable[[], None] = lambda: None  # called after `current` is replaced
         self._tasks = tasks
         self._task = tasks.keep(f"sink {name}: URLs", self._run)
 
@@ -130,7 +130,7 @@ class Urls:
         return any(matches(topic_filter.encode(), topic_name) for topic_filter in self.section.topics)
 
     def tell(self, sentence: str, *, urgent: bool, on_sent: Callable[[], None] = lambda: None) -> None:
-        """Send a sentence to all URLs, and call `on_sent` when each has it. An urgent one doesn't wait for others."""
+        """Queue a health alert for all URLs, and call `on_sent` once all have it. Urgent alerts aren't batched."""
         if self._notify.only == "urgent" and not urgent:
             return
         self._told_count += 1
@@ -157,7 +157,7 @@ class Urls:
 
     async def _tell_once_more(self) -> None:
         async def tell(url: Url) -> None:
-            if url in self._tellers:  # its attempt may lack the newest sentences
+            if url in self._tellers:  # an attempt is running, but may not include the newest alerts
                 await asyncio.wait([self._tellers[url]])
             if lacking := self._lacking(url):
                 await self._send(url, lacking)
@@ -187,7 +187,7 @@ class Urls:
         try:
             lines = await asyncio.to_thread(self._notify.read_urls)
         except SecretError as error:
-            # The last URLs stay in use: an alarm matters more than the file.
+            # Keep the previous URLs, so that a broken file doesn't stop alarm notifications.
             if self._file_failure is None:
                 logger.warning("sink %s: %s", self.name, error)
             self._file_failure = _failure_after(self._file_failure, "the file of URLs", str(error))
@@ -205,7 +205,7 @@ class Urls:
         self.on_change()
 
     def _start_tellers(self) -> None:
-        """Begin an attempt at each URL that lacks sentences. One that hangs holds up no other."""
+        """Start a task for each URL with pending alerts, so that a hanging URL doesn't delay the others."""
         self._tellers = {url: task for url, task in self._tellers.items() if not task.done()}
         self._remove_sent()
         for url in self.current:

@@ -31,11 +31,12 @@ from highway.stored_keys import SPARKPLUG_BIRTHS
 
 from .readings import Arrival
 
-# Publishers choose the names, so both have limits. In memory, the metrics take up to ten times their stored size.
+# Publishers control the size and number of births, so both are limited. Decoded metrics take up to ten times their
+# stored size in memory.
 MAX_BYTES = 32 * 1024 * 1024
-MAX_BIRTHS = 1000  # of one node or device; more than a read of the log returns
-_BIRTH_BYTES = 200  # beside its names
-_MAX_REQUESTS = 1000  # nodes that need a rebirth, which share one stored value
+MAX_BIRTHS = 1000  # per node or device; more than one read of the log returns
+_BIRTH_BYTES = 200  # estimated size of a birth, excluding the node and device names
+_MAX_REQUESTS = 1000  # limits the list of nodes that need a rebirth, because it is stored as one value
 
 TIMEOUT_KEYS = "t"
 
@@ -50,9 +51,9 @@ class Birth(NamedTuple):
     offset: int
     log: str
     bd_seq: int | None
-    digest: str  # of its metrics; "" if it couldn't be read, which still ends the birth before it
-    end: int | None = None  # of a DBIRTH: the offset of the message that ended it, see `life_cycle`
-    arrival: Arrival | None = None  # of an NBIRTH; without it, no device times out
+    digest: str  # hash of the declared metrics; "" for an unreadable birth, which still supersedes the previous one
+    end: int | None = None  # DBIRTH only: the offset of the message that ended this birth, see `life_cycle`
+    arrival: Arrival | None = None  # NBIRTH only: the start of its devices' timeout; None means no timeout
 
 
 class Metrics(NamedTuple):
@@ -73,7 +74,7 @@ class Progress:
 
     topic_filters: list[str]
     end: int = 0
-    holes: list[int] = field(default_factory=list)  # the ends of the messages that were gone before the search
+    holes: list[int] = field(default_factory=list)  # end offsets of ranges lost before they were searched
     has_deaths: bool = False  # 0.5.0 searched only for births
 
 
@@ -93,12 +94,12 @@ def encode_declarations(declarations: Sequence[Declaration]) -> bytes:
 
 
 class Births:
-    """The births of one sink. A node is named by its topic without the message type, and is its own device ""."""
+    """The births of one sink. `node` is the node's topic without the message type; device "" is the node itself."""
 
     def __init__(self, meta: KeyValues, sink_name: str) -> None:
         """Load what is stored."""
         self.progress: dict[str, Progress] = {}  # by log
-        self.is_full = False  # the last birth found no room
+        self.is_full = False  # the last birth was dropped because of `MAX_BYTES`
         self.needing_rebirth: set[str] = set()
         self._has_new_requests = False
         self._meta = meta
@@ -200,7 +201,7 @@ class Births:
         is_new = bool(digest) and digest not in self._encoded
         self.is_full = self._bytes + _size(node, device) + is_new * len(metrics) > MAX_BYTES
         if self.is_full:
-            self._remove(node, device, len(births))  # their aliases may be wrong from here on
+            self._remove(node, device, len(births))  # the dropped birth may have reassigned the older births' aliases
             return False
         if is_new:
             self._encoded[digest] = self._changes[self._key("m", digest)] = metrics

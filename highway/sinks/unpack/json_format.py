@@ -51,6 +51,6 @@ class JsonFormat(Format):
         if name == KEY:
             return key
         path = self._paths[name]
-        if len(path) == 1 and isinstance(content, dict):  # the usual case, in a third of the time
+        if len(path) == 1 and isinstance(content, dict):  # fast path for a top-level field, three times quicker
             return content.get(name)
         return value_at(content, path)

@@ -50,7 +50,8 @@ class LifeCycle:
     def is_late(self, node: str, log: str, offset: int, bd_seq: int | None) -> bool:
         """Return whether an NDEATH is the will of an earlier connection than that of the last NBIRTH.
 
-        In doubt, a death must not go unnoticed: some libraries give a will and its birth different numbers.
+        When in doubt, return False so that no death is missed: some libraries give a will and its birth different
+        `bdSeq` values.
         """
         birth = self._births.last(node, "", offset)
         if birth is None or bd_seq is None or birth.bd_seq in (None, bd_seq):
@@ -62,7 +63,7 @@ class LifeCycle:
         return birth is not None and birth.end == offset
 
     def awaited(self, node: str, offset: int) -> list[str]:
-        """Return the devices that were online before the NBIRTH at an offset, and haven't followed it in time so far."""
+        """Return the devices that were online before the NBIRTH at `offset`, and have sent no timely DBIRTH since."""
         births = {device: self._births.last(node, device, offset) for device in self._births.devices_of(node)}
         return [device for device, birth in births.items() if birth is not None and birth.end in (None, offset)]
 

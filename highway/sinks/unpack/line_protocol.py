@@ -24,8 +24,8 @@ MEASUREMENT = "measurement"
 
 MAX_LINE_CHARS = 256 * 1024  # matching takes memory for each escape and field; InfluxDB allows 64 KiB for a string
 
-# Atomic groups give nothing back, so a hostile line takes no longer than a valid one. Possessive repetitions of groups
-# would say the same, but match wrongly before Python 3.11.5.
+# Atomic groups prevent backtracking, so a hostile line takes no longer than a valid one. Possessive quantifiers are
+# equivalent, but match groups wrongly before Python 3.11.5.
 _MEASUREMENT = r"(?>(?:[^, \n\\]+|\\[, ]?)+)"
 _NAME = r"(?>(?:[^,= \n\\]+|\\[,= ]?)+)"
 _VALUE = r'(?>"(?>(?:[^"\\]+|\\.)*)"|[^,"\s]+)'
@@ -131,7 +131,8 @@ def _reading(point: Point, message_ms: int | None) -> dict[str, Value]:
     if TIME_FIELD in reading:
         reading[f"{TIME_FIELD}_"] = reading.pop(TIME_FIELD)
     if point.timestamp is not None:
-        # A message can't name its precision, as a request to InfluxDB does. But only one gives a plausible date.
+        # Unlike an InfluxDB request, a message doesn't state its precision, so use the unit that gives a plausible
+        # date.
         reading[TIME_FIELD] = to_time_ms(point.timestamp) or point.timestamp // _NS_PER_MS
     elif message_ms is not None:
         reading[TIME_FIELD] = message_ms

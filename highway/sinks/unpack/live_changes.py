@@ -1,9 +1,11 @@
 """Recognise the live changes among the Sparkplug values that are marked as historical.
 
-An edge node that empties its store in order sends new changes through that store too, so they carry the mark. A metric
-that reports by exception may never repeat such a change. Only timestamps of the edge node are compared with each other.
+An edge node that flushes its store-and-forward buffer in order sends new changes through that buffer too, so they are
+marked as historical. A metric that reports by exception may never repeat such a change. Only the edge node's own
+timestamps are compared.
 
-Owner: the event loop. Nothing is stored: until the sink has unpacked a device's next birth, its marks stay.
+Owner: the event loop. Nothing is stored, so after a restart marked values stay historical until the device's next
+birth.
 """
 
 from collections.abc import Iterable
@@ -24,7 +26,10 @@ class LiveChanges:
             self.newest_ms[name] = time_ms
 
     def take_live(self, historical: Iterable[tuple[int, str]], payload_ms: int) -> set[tuple[int, str]]:
-        """Return the live changes among a message's (timestamp, field) pairs. Note its unmarked values first."""
+        """Return the historical (timestamp, field) pairs that are really live.
+
+        Call `note_unmarked` for the rest first.
+        """
         live = set()
         for time_ms, name in sorted(historical):
             newest_ms = self.newest_ms.get(name, 0)

@@ -1,7 +1,8 @@
 """Keep the order of a topic's readings recognisable once each is a message of its own.
 
-The last stored reading is current. So the readings of one message are sorted for entries with `alarm_time: arrival`, and
-a reading that a newer source message may have overtaken is marked. Commit times decide that, because they never decrease.
+The last stored reading counts as the current value. For entries with `alarm_time: arrival`, the readings of one message
+are therefore sorted. A reading is marked as late if a newer source message may have been unpacked before it. Source
+messages are compared by commit time, which never decreases.
 """
 
 from collections import defaultdict
@@ -37,7 +38,7 @@ class LateReadings:
 
 
 def sort_by_timestamp(routed: list[Routed], description_of: Callable[[str], Description], arrival_ms: int) -> None:
-    """Sort the values of each such topic in place. One without a valid timestamp counts at its arrival."""
+    """Sort the readings of each topic with `alarm_time: arrival` in place. Undated readings use `arrival_ms`."""
     if len({reading.topic_name for _, reading in routed}) == len(routed):
         return
     rows_by_topic: defaultdict[bytes, list[int]] = defaultdict(list)

@@ -10,8 +10,8 @@ from highway.storage import FLAG_QOS_MASK
 
 from .readings import Arrival, Kind
 
-_ANY_PAYLOAD = b"?"  # one origin serves many messages, and the sink skips those without a payload
-_FRESH_MS = 5000  # the readings of such a message get almost its commit time
+_ANY_PAYLOAD = b"?"  # placeholder for `is_sign_of_life`; the sink has already skipped empty messages
+_FRESH_MS = 5000  # for a source message younger than this, the readings' own commit time is accurate enough
 
 
 class Origin(NamedTuple):
@@ -29,8 +29,8 @@ class Origin(NamedTuple):
     def for_kind(self, kind: Kind) -> "Origin":
         """Return the origin of one reading.
 
-        A state has no time of the sensor's clock. So it is marked like a will, which counts at its arrival and makes no
-        other reading late, however wrong that clock is.
+        An online or offline state has no sensor timestamp. It is flagged like a will, which is dated at its arrival and
+        never makes other readings late, even if the sensor's clock is wrong.
         """
         if kind is Kind.VALUES:
             return self
@@ -38,7 +38,7 @@ class Origin(NamedTuple):
         return state if kind is Kind.ONLINE else state.without_life()
 
     def without_life(self) -> "Origin":
-        """Return the origin with the mark by which the watch for silence skips a stored message."""
+        """Return a copy whose readings the silence check doesn't count as a sign of life."""
         if self.heard_ms is None:
             return self
         flags, properties = mark_no_publisher(self.flags, self.properties)
@@ -51,7 +51,7 @@ def origin_of(core: Core, flags: int, commit_ms: int, stored: bytes) -> Origin:
     trail = Trail() if flags & FLAG_COPIED_TRAIL else split_trail(block)[1]
     time_ms: int | None = trail.original_ms or core.time.original_ms(commit_ms)
     if not trail.original_ms and core.time.doubt and core.time.age_ms(commit_ms) < _FRESH_MS:
-        time_ms = None  # when the clock is set, commit times are corrected, but trails are not
+        time_ms = None  # setting the clock corrects commit times, but not a time stored in the properties
     properties = b"" if time_ms is None else Trail(trail.hops, time_ms, trail.max_hops).encode()
 
     now_ms = core.clock.now_ms()

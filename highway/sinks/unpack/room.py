@@ -7,13 +7,13 @@ from highway.config.unpack import UnpackSection
 
 
 class Room:
-    """The topics of one sink in the list of devices. Owner: the event loop."""
+    """Counts a sink's topics in the device list, and enforces `max_topics`. Owner: the event loop."""
 
     def __init__(self, devices: Devices, section: UnpackSection) -> None:
-        self.trouble = ""  # why a topic was refused, until there is room again
+        self.trouble = ""  # why a topic was refused; cleared when capacity is free again
         self._devices = devices
         self._section = section
-        self._topics: set[bytes] | None = None  # counted for the first new topic, when the list has been loaded
+        self._topics: set[bytes] | None = None  # filled at the first new topic, by which time the device list is loaded
 
     def admits(self, topic_name: bytes) -> bool:
         """Return whether a topic is known, or can be added."""
@@ -35,7 +35,7 @@ class Room:
         return set(filter(re.compile(b"|".join(patterns)).fullmatch, self._devices.topics))
 
     def release_forgotten(self) -> None:
-        """Make room for the topics that have left the list. Those that a full list couldn't take still count."""
+        """Stop counting forgotten devices. Skipped while the device list is full, as it may then omit active topics."""
         if self._topics is None or len(self._topics) < self._section.max_topics or self._devices.is_full:
             return
         self._topics = set(filter(self._devices.topics.__contains__, self._topics))

@@ -1,7 +1,7 @@
 """Read the source messages, and store their readings.
 
-The position passes a message only when its readings are stored. After a crash, a reload or a seek the sink reads messages
-again, and `UnpackWriter` leaves out what the logs have.
+The position passes a message only when its readings are stored. After a crash, a reload or a seek the sink reads
+messages again, and `UnpackWriter` skips the readings that are already stored.
 
 Owner: the event loop.
 """
@@ -44,16 +44,16 @@ from .writer import Routed, UnpackWriter
 
 logger = logging.getLogger("highway.bridge")
 
-_ROUND_S = 0.1  # of reading, after which the sink waits until the readings are stored
-_TURN_S = 0.005  # of unpacking, after which clients get their turn
+_ROUND_S = 0.1  # the sink reads for this long, then waits until the readings are stored
+_TURN_S = 0.005  # the sink unpacks for this long, then yields to the event loop
 # How often the sink starts on new messages. Each start costs a write to the journal and one to each subscriber, so the
 # messages of a steady stream gather for half a second. A single message, or a short burst, doesn't wait.
 _STARTS = Rate(10, 5)
-_REPORT_S = 60.0  # between two log lines about what is left out
+_REPORT_S = 60.0  # minimum interval between warnings about skipped items
 
 
 class Outcome(NamedTuple):
-    """What has become of a message. It counts when the readings are stored."""
+    """The result of unpacking one message. It is added to the counters once the readings are stored."""
 
     track: SourceTrack
     offset: int
@@ -70,18 +70,18 @@ class UnpackSink(Sink):
     def __init__(self, broker: Broker, name: str, section: SinkSection, client_id: str) -> None:
         assert section.unpack is not None
         super().__init__(broker, name, section, client_id, section.unpack.to)
-        self.positions.expects_foreign = True  # a radio also hears the neighbours' sensors
+        self.positions.expects_foreign = True  # rejections are normal: a radio also hears the neighbours' sensors
         self._core = broker.core
-        self._format: Format | None = None  # until the sink runs, because its library may be missing
+        self._format: Format | None = None  # created when the sink runs, because the format's library may be missing
         self._room = Room(broker.core.devices, section.unpack)
         self._timeouts = Timeouts(self.positions, name)
         self._late = LateReadings(broker.core)
-        self._expired: set[Timeout] = set()  # in this round
+        self._expired: set[Timeout] = set()  # the timeouts that expired in the current `_unpack_round`
         self._is_source = TopicCache(MAX_CACHED_TOPICS, self._has_readings)
         self._reported_at = -_REPORT_S
         self._knows_its_lag = False
         self._starts = TokenBucket(_STARTS, time.monotonic())
-        self._caught_up_at = -math.inf  # when it last had no lag, and began to gather messages
+        self._caught_up_at = -math.inf  # when the sink last paused to batch messages while it had no lag
         self._core.devices.relays[client_id] = self._unpacked_until_ms
 
     async def close(self) -> None:
@@ -115,7 +115,7 @@ class UnpackSink(Sink):
         return super().results() | ({} if self._format is None else self._format.counts())
 
     def _unpacked_until_ms(self) -> int:
-        """Return the time up to which no reading waits in a source message."""
+        """Return the Unix time up to which all source messages are unpacked; 0 if that isn't known yet."""
         if not self._knows_its_lag:
             return 0
         behind_s = self.lag_seconds + 2 * TICK_S if self.lag_records else 0  # the lag is as old as the last tick
@@ -149,7 +149,7 @@ class UnpackSink(Sink):
                 await wake.wait()
 
     def _store(self, decoder: Format) -> None:
-        decoder.store()  # first, because a timeout must outlast a crash until its deaths are recorded
+        decoder.store()  # first, so that a crash can't remove a timeout before the deaths that it caused are stored
         self._timeouts.store()
 
     async def _unpack_round(self, decoder: Format) -> None:
@@ -199,7 +199,7 @@ class UnpackSink(Sink):
         return self.sends(topic_name) and self._format is not None and self._format.wants(topic_name)
 
     def _family(self, log: str, commit_ms: int) -> str:
-        """Return the name that makes the offset of a source message unique, also after a restore."""
+        """Return the producer name for deduplication. With an offset, it identifies a message even after a restore."""
         return f"{self.client_id}/{self._generations.name_at(commit_ms)}/{log}"
 
     async def _unpack(
@@ -209,7 +209,7 @@ class UnpackSink(Sink):
         track = reader.track
         topics = {record[TOPIC] for record in records if self._is_source[record[TOPIC]]}
         if self._core.devices.has_bundles and not self._core.devices.topics.keys() >= topics:
-            await result_of(self._broker.dispatcher.note_bundles)  # for `_publisher_of`
+            await result_of(self._broker.dispatcher.note_bundles)  # update the device list for `_publisher_of`
         # The messages of one append mostly have the same flags, time and properties.
         origin_for = lru_cache(1)(partial(origin_of, self._core))
         family_at = lru_cache(1)(partial(self._family, track.source.name))
@@ -264,7 +264,7 @@ class UnpackSink(Sink):
             await asyncio.sleep(0)
 
     def _route(self, unpacked: Unpacked) -> list[Routed]:
-        """Return the readings that a log takes, and count the others as misfits. Raises StorageError."""
+        """Return the readings that can be stored, with their routes, and count the rest. Raises StorageError."""
         routed = []
         for reading in unpacked.readings:
             topic_name = reading.topic_name
@@ -283,7 +283,10 @@ class UnpackSink(Sink):
         return routed
 
     def _publisher_of(self, source_topic: bytes, origin: Origin) -> str:
-        """Return the name for the list of devices. Alarms ask it whether older readings are still on their way."""
+        """Return the client id for the device list.
+
+        Forwarded readings get their gateway's id, so that alarms can wait for its backlog.
+        """
         source = self._core.devices.topics.get(source_topic) if origin.is_forwarded else None
         return source.client_id if source is not None and source.client_id else self.client_id
 

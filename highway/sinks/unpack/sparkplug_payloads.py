@@ -17,21 +17,22 @@ from google.protobuf.message import DecodeError
 from .readings import UnfitError
 from .template import MisfitError
 
-MAX_METRICS = 50_000  # of one message, with the members of templates; a birth with so many takes up to a second
+MAX_METRICS = 50_000  # per message, including template members; a birth of this size takes up to a second
 MAX_NAME_CHARS = 1024
 _MAX_TEMPLATE_DEPTH = 8
 _LEAST_METRIC_BYTES = 2
 _GOOD_QUALITY = 192
-_COMPRESSED = b"SPBV1.0_COMPRESSED"  # as the `uuid`; a habit of some libraries, which the specification lacks
+_COMPRESSED = b"SPBV1.0_COMPRESSED"  # the `uuid` with which some libraries mark compression; not in the specification
 _TOO_MANY = f"the message has more than {MAX_METRICS:,} metrics"
 
 TEMPLATE = 19  # the data type of a metric that has other metrics as its members
 
-# By message: the name, number and type of each field. `*` marks a repeated field, and `|` one of the choice `value`.
+# By protobuf message: each field's name, number and type. `*` marks a repeated field, `|` a member of the oneof
+# `value`.
 _MESSAGES = {
     "Payload": [("timestamp", 1, "uint64"), ("metrics", 2, "*Metric"), ("seq", 3, "uint64"), ("uuid", 4, "bytes")],
     "Template": [("metrics", 2, "*Metric"), ("is_definition", 5, "bool")],
-    "Outline": [("metrics", 2, "*bytes")],  # of a payload or a template
+    "Outline": [("metrics", 2, "*bytes")],  # for counting the metrics of a payload or template without parsing them
     "Metric": [
         ("name", 1, "bytes"),
         ("alias", 2, "uint64"),
@@ -73,7 +74,7 @@ def _message_classes() -> dict[str, Any]:
                 field.oneof_index = 0
         if any(field.HasField("oneof_index") for field in message.field):
             message.oneof_decl.add(name="value")
-    pool = descriptor_pool.DescriptorPool()  # of our own, because a plugin may use the same names
+    pool = descriptor_pool.DescriptorPool()  # a private pool, because a plugin may register the same names
     types = pool.AddSerializedFile(file.SerializeToString()).message_types_by_name
     return {name: message_factory.GetMessageClass(types[name]) for name in _MESSAGES}
 
@@ -105,9 +106,9 @@ def parse_payload(data: bytes) -> Any:
 def metrics_in(payload: Any, names: dict[int, str], *, with_all: bool = False) -> Iterator[tuple[str | None, Any, int]]:
     """Yield each metric with its name, and its own or its template's timestamp, or 0. Raises UnfitError.
 
-    `names` has the names by alias; the name is None if it isn't known. The members of a template follow it, with names
-    such as `motor/speed`; those of a template that is left out only `with_all`. The members of a historical template
-    are historical too.
+    `names` maps aliases to names; an unknown alias gives the name None. A template's members follow it, with names such
+    as `motor/speed`, and inherit its historical flag. If `is_left_out` is true for a template, its members are yielded
+    only if `with_all` is set.
     """
     for count, found in enumerate(_named(payload.metrics, names, "", 0, 0, with_all=with_all), 1):
         if count > MAX_METRICS:

@@ -12,7 +12,7 @@ BIRTH, DATA, DEATH = "BIRTH", "DATA", "DEATH"
 
 
 class Address(NamedTuple):
-    """What a topic says."""
+    """The parts of a Sparkplug topic."""
 
     levels: list[str]
     node_key: str  # the topic of the node without the message type

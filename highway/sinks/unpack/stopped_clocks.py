@@ -10,7 +10,8 @@ from dataclasses import dataclass
 
 from highway.broker.devices import MAX_TOPICS
 
-# A clock with whole seconds, or a burst of messages, repeats a timestamp too.
+# Both thresholds must be reached, because a working clock with one-second resolution also repeats timestamps in a
+# burst.
 MIN_CHANGES = 5
 MIN_SPAN_MS = 5000
 
@@ -21,7 +22,7 @@ class _Run:
 
     time_ms: int
     first_arrival_ms: int
-    hashes: dict[str, int]  # of the last values, which may be long texts
+    hashes: dict[str, int]  # the hash of each field's last value, because values may be long texts
     changes: int
 
 
@@ -29,7 +30,7 @@ class StoppedClocks:
     """The clocks of the sensors of one sink."""
 
     def __init__(self) -> None:
-        self.topics: set[bytes] = set()  # whose clock stands still
+        self.topics: set[bytes] = set()  # the topics whose timestamp has stopped advancing
         self._runs: dict[bytes, _Run] = {}
 
     def note(

@@ -7,7 +7,7 @@ from functools import lru_cache
 from highway.broker.devices import MAX_TOPIC_BYTES
 from highway.config.unpack import SOURCE_LEVEL, placeholder_in
 
-OMITTED = object()  # as the value of a placeholder: the topic lacks that level
+OMITTED = object()  # a placeholder with this value is left out of the topic
 
 _RESERVED = re.compile("[%/+#]")
 _TOO_MANY_DIGITS = 10**MAX_TOPIC_BYTES
@@ -19,10 +19,11 @@ class MisfitError(Exception):
 
 
 class Template:
-    """The levels of `to`."""
+    """The parsed topic template of the `to` setting."""
 
     def __init__(self, text: str) -> None:
-        # Each level with the name of its placeholder, and the number of the source's level if it stands for one.
+        # For each level: its text, its placeholder name if any, and the index of the source topic level that it copies
+        # if any.
         self._levels: list[tuple[bytes, str | None, int | None]] = []
         for level in text.split("/"):
             name = placeholder_in(level)
@@ -68,7 +69,7 @@ def _percent_encoded(text: str) -> bytes:
         return text.encode()
     parts = []
     for character in text:
-        encoded = character.encode(errors="surrogatepass")  # JSON can spell half of a pair
+        encoded = character.encode(errors="surrogatepass")  # JSON can contain a lone surrogate
         is_plain = character.isprintable() and not _RESERVED.match(character)
         parts.append(encoded if is_plain else b"".join(b"%%%02X" % byte for byte in encoded))
     return b"".join(parts)

@@ -27,12 +27,12 @@ from .origins import Origin
 from .readings import Arrival, Message
 
 TIMEOUT_MS = 30_000
-_MIN_PAUSE_MS = 1000  # between two checks, because each passes all timeouts
-_GATEWAY_PAUSE_MS = 5000  # before asking again about a gateway that is away or behind
+_MIN_PAUSE_MS = 1000  # minimum interval between checks, because each check scans all timeouts
+_GATEWAY_PAUSE_MS = 5000  # check interval while a gateway is disconnected or has a backlog
 
 
 class Timeout(NamedTuple):
-    """An NBIRTH whose devices are awaited."""
+    """An NBIRTH that is waiting for the DBIRTH messages of its devices."""
 
     node: str
     offset: int
@@ -40,8 +40,8 @@ class Timeout(NamedTuple):
     topic: str
     commit_ms: int
     gateway_ms: int | None
-    flags: int  # of its readings
-    properties: str  # of its readings, in hex
+    flags: int  # record flags for the offline readings that are stored on expiry
+    properties: str  # MQTT properties for the offline readings, in hex
 
     @property
     def origin(self) -> Origin:
@@ -54,13 +54,14 @@ class Timeouts:
 
     def __init__(self, positions: Positions, sink_name: str) -> None:
         """Load what is stored."""
-        self.by_node: dict[str, dict[int, Timeout]] = {}  # and by offset
+        self.by_node: dict[str, dict[int, Timeout]] = {}  # keyed by node, then by the NBIRTH's offset
         self._positions = positions
         self._core = positions.broker.core
         self._prefix = key_prefix(sink_name) + TIMEOUT_KEYS.encode()
         self._changes: dict[bytes, bytes | None] = {}
-        self._check_at_ms = 0  # a commit time
-        self._ends: dict[Timeout, dict[Feed, int]] = {}  # of the logs, once they had all messages up to the deadline
+        self._check_at_ms = 0  # when the next check is due, on the commit clock
+        # For each overdue timeout: the offset in each log that the sink must reach before the timeout expires.
+        self._ends: dict[Timeout, dict[Feed, int]] = {}
         for key, value in self._core.storage.meta.items(self._prefix):
             node, offset = key.removeprefix(self._prefix).decode().split("\0")
             self.by_node.setdefault(node, {})[int(offset)] = Timeout(node, int(offset), *json.loads(value))
@@ -99,7 +100,7 @@ class Timeouts:
     # Expiry.
 
     def expired_before(self, node: str, offset: int, arrival: Arrival) -> list[Timeout]:
-        """Return the timeouts whose deadline a message of their node has missed."""
+        """Return the timeouts of `node` that had expired when its message at `offset` arrived."""
         earlier = (one for one in self.by_node.get(node, {}).values() if one.offset < offset)
         return [one for one in earlier if arrival.ms_after(Arrival(one.commit_ms, one.gateway_ms)) > TIMEOUT_MS]
 
@@ -125,7 +126,7 @@ class Timeouts:
         """Note how far the sink has to read for each timeout, unless a gateway may still have messages for it."""
         core = self._core
         if core.is_storage_blocking:
-            return  # publishers have to wait
+            return  # publishers are blocked, so a DBIRTH may still be waiting
         origins = {one.topic.encode(): 0 if one.gateway_ms is None else FORWARDED for one in due}
         heard_ms = {} if core.devices.forwarded_until is None else await core.devices.forwarded_until(origins)
         is_current = asyncio.Event()

@@ -25,7 +25,7 @@ class Trial(NamedTuple):
 
 
 async def try_unpacking(broker: Broker, name: str, section: SinkSection) -> Trial | None:
-    """Return the trial of a sink, which needn't run; None if its topics have no message. Raises HighwayError."""
+    """Unpack a sink's newest source message as a dry run; None if there is no message. Raises HighwayError."""
     core = broker.core
     decoder = format_of(core, name, section)
     topic_filters = frozenset(topic_filter.encode() for topic_filter in section.topics)
