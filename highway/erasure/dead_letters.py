@@ -1,6 +1,7 @@
 """Removes erased messages from the dead letters and the waiting messages of bridges and sinks.
 
-Those lists have only offsets. An offset that stayed would count as a lost message once retention passes it.
+Bridges and sinks store only the offsets of such messages. If an erased offset stayed in their lists, it would count as
+a lost message once retention passed it.
 """
 
 from collections import defaultdict
@@ -15,11 +16,11 @@ from .topics import ErasedTopics
 
 
 class ErasedDeadLetters:
-    """A `Selection` of `offline_erasure` that also notes which refused messages are among the selected records."""
+    """An `offline_erasure.Selection` that also drops each selected record from the lists of refused messages."""
 
     def __init__(self, state: KeyValues, topics: ErasedTopics) -> None:
         self._topics = topics
-        # By log and page: the stored key and the offsets of each list.
+        # Maps each log name and page number to a (stored key, offsets) pair for each list of refused messages.
         self._lists: defaultdict[str, dict[int, list[tuple[bytes, OffsetSet]]]] = defaultdict(dict)
         for key, log, page, offsets in refused_pages(state):
             self._lists[log].setdefault(page, []).append((key, offsets))

@@ -1,8 +1,8 @@
 """Erase topics from a whole data directory, or count what that would erase.
 
-    logs/, journal/, meta/   see `offline_erasure`; `state` and `dead_letters` decide on the keys
+    logs/, journal/, meta/   see `offline_erasure`; `state.py` and `dead_letters.py` choose the keys to change
     DEVICES                  rewritten without the topics
-    quarantine/              only named: its bytes can't be decoded, and may be the last copy of other messages
+    quarantine/              only reported: its bytes can't be decoded, and may be the last copy of other messages
 
 The other files have offsets, client ids or the configuration, and no messages.
 """
@@ -28,7 +28,7 @@ class Erasure(NamedTuple):
     """What was erased, or would be, and the files that may still have the topics."""
 
     topics: Mapping[bytes, Counts]
-    damaged: list[Path]  # segments
+    damaged: list[Path]  # damaged segment files, which can't be rewritten
     quarantined: list[Path]
 
 
@@ -57,12 +57,14 @@ def erase(
     layout = Layout(directory)
     with erasing(layout, filesystem) as storage:
         lost = storage.report.lost_state
-        if lost.keys or lost.unknown:  # the next start won't know that the journal was damaged
+        # The erasure replaces the damaged journal, so the next start couldn't take these precautions.
+        if lost.keys or lost.unknown:
             storage.put(cautious_puts(storage.meta, lost))
         storage.put(list(erasing_puts(storage.meta, topics, fetching)))
         selection = ErasedDeadLetters(storage.meta, topics)
         damaged = erase_records(storage, filesystem, selection, selection.puts, show)
-        # This also replaces a damaged list, and the temporary file that a crash has left.
+        # Rewrite the device list even if no row matched: a damaged file, or a temporary file left by a crash, may still
+        # contain the topics.
         if any(name.startswith(DEVICES) for name in filesystem.listdir(directory)):
             write_devices(directory / DEVICES, _remaining_devices(directory, topics))
     return Erasure(topics.found, damaged, _quarantined(layout, filesystem))

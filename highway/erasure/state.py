@@ -24,14 +24,18 @@ from highway.storage import KeyValues
 from .topics import ErasedTopics
 
 Put: TypeAlias = tuple[bytes, bytes | None]
-_TopicOf: TypeAlias = Callable[[bytes, bytes], bytes | None]  # takes a key and its value; None if they have no topic
+# Returns the topic that a stored key and its value are about, or None.
+_TopicOf: TypeAlias = Callable[[bytes, bytes], bytes | None]
 
 # A client may get a message under the name of its request, such as `$fetch/17/flat/7`.
 _REQUEST = re.compile(rb"\A\$(?:fetch|replay)/[^/]*/")
 
 
 def _in_key(place: int, kinds: Sequence[bytes] = ()) -> _TopicOf:
-    """Return the reader for keys with the topic after so many NULs; with `kinds`, only if one of them comes first."""
+    """Return a function that reads the topic from field `place` of a key with NUL-separated fields.
+
+    If `kinds` is given, only keys whose first field is one of `kinds` have a topic.
+    """
 
     def topic_of(key: bytes, _: bytes) -> bytes | None:
         parts = key.partition(b"/")[2].split(b"\0")
@@ -41,7 +45,7 @@ def _in_key(place: int, kinds: Sequence[bytes] = ()) -> _TopicOf:
     return topic_of
 
 
-# These keys are deleted with their topic.
+# Maps a key prefix to the function that finds such a key's topic. The key is deleted if that topic is erased.
 DELETED: dict[bytes, _TopicOf] = {
     keys.RETAINED_MESSAGE: _in_key(0),
     keys.DELAYED_RETAINED: lambda key, value: decode_delayed(key, value)[2].topic_name,
@@ -52,12 +56,12 @@ DELETED: dict[bytes, _TopicOf] = {
     keys.GATEWAY_ALARMS: _in_key(1, kinds=(b"o", b"e")),  # open and ended alarms
     keys.ACKNOWLEDGEMENT: _in_key(1),
     keys.NOTIFICATIONS: _in_key(2),
-    keys.BRIDGE_SENT_VALUES: _in_key(2),  # a digest of a short payload gives it away
+    keys.BRIDGE_SENT_VALUES: _in_key(2),  # a short payload could be guessed from its stored digest
     keys.BRIDGE_FETCHED_VALUE: _in_key(1),
     keys.OLD_BRIDGE_QUEUE: lambda _, value: decode_queued(value)[2],
 }
 
-# Each of these has its own step, in `erasing_puts` or in `dead_letters.py`.
+# Keys with these prefixes have their own handling, in `erasing_puts` or in `dead_letters.py`.
 SPECIAL = (keys.IN_FLIGHT, keys.BRIDGE_FETCHED, keys.DEVICE_LIST, keys.FORWARDING_REFUSALS)
 
 KEPT = (
@@ -70,7 +74,7 @@ KEPT = (
     keys.GROUP_HISTORY,
     keys.COMPARED,
     keys.SETTLED,
-    # Without its sequences, a producer that resends an erased message would store it again.
+    # Without the stored sequence numbers, an erased message would be stored again if its producer resent it.
     keys.PRODUCER,
     keys.OLD_PRODUCER,
     # Offsets in logs, which an erasure doesn't change.
@@ -125,11 +129,15 @@ def erasing_puts(state: KeyValues, topics: ErasedTopics, fetching: Mapping[str, 
 
 
 def _in_flight_puts(state: KeyValues, topics: ErasedTopics) -> Iterator[Put]:
-    """End the deliveries that have a copy of their message. The broker ends those that refer to a log."""
+    """Yield the changes that end in-flight deliveries which store a copy of an erased message.
+
+    Deliveries that store only a log offset need no change: the broker ends them when it finds no record there.
+    """
     for key, value in state.items(keys.IN_FLIGHT):
         stage, message = decode_entry(value)
         if not isinstance(message, Message) or not message.topic_name:
             continue
         if topics.count_item(_REQUEST.sub(b"", message.topic_name)):
-            # With QoS 2, the client keeps the packet id until a PUBREL, and would ignore the next message that has it.
+            # A QoS 2 delivery still needs its PUBREL. Until then the client keeps the packet id, and would ignore the
+            # next message with that id as a duplicate.
             yield key, None if stage == SENT_1 else encode_entry((None, NO_CONTENT, RELEASED))

@@ -1,4 +1,4 @@
-"""Which topics an erasure means, and how much it has found of each."""
+"""Selects the topics to erase, and counts the data found for each topic."""
 
 from collections import defaultdict
 from dataclasses import dataclass
@@ -13,18 +13,19 @@ from highway.readings.blocks import head_of
 from highway.readings.imports import imported_readings, is_import
 from highway.storage import RecordBatch
 
-_BOOKKEEPING = b"$log/"  # such as the marks of a history, without which the readings of all topics would be lost
+# These internal topics are never erased: without its marks, a history would lose the readings of all topics.
+_BOOKKEEPING = b"$log/"
 _CACHED_TOPICS = 1 << 18
 
 
 @dataclass(slots=True)
 class Counts:
-    """What the disk has of one topic. That includes expired messages and superseded readings."""
+    """The amount of stored data of one topic, including expired messages and superseded readings."""
 
     messages: int = 0
-    history: int = 0  # readings, like the next
-    imported: int = 0
-    alarms: int = 0  # messages about the topic
+    history: int = 0  # published readings in histories
+    imported: int = 0  # imported readings in histories
+    alarms: int = 0  # alarm messages about the topic
     retained: int = 0
     other: int = 0  # items of the stored state, and rows of the device list
 
@@ -36,14 +37,14 @@ def _is_meant(topic_filter: bytes, topic_name: bytes) -> bool:
 
 
 class ErasedTopics:
-    """The topics that match a filter, and those of their alarms. It is the `Selection` of `offline_erasure`."""
+    """The topics that match a filter, and their alarm topics. Implements `offline_erasure.Selection`."""
 
     def __init__(self, topic_filter: bytes) -> None:
         self.has = lru_cache(_CACHED_TOPICS)(partial(_is_meant, topic_filter))
-        self.found: defaultdict[bytes, Counts] = defaultdict(Counts)  # by sensor
+        self.found: defaultdict[bytes, Counts] = defaultdict(Counts)  # an alarm counts under its sensor's topic
 
     def count_item(self, topic_name: bytes, *, is_retained: bool = False) -> bool:
-        """Return whether something outside the logs is erased with its topic, and count it if so."""
+        """Return whether a stored key or device row with this topic must be erased, and count it if so."""
         if not self.has(topic_name):
             return False
         counts = self.found[sensor_of(topic_name)]
