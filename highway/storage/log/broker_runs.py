@@ -1,9 +1,9 @@
 """The runs of the broker, and what their clocks say about the date and the age of a commit time.
 
-Each run has a shift: the difference between its wall clock and its commit times. Its clock is believed or doubted;
-`commit_time` decides that. A believed run keeps its dates for good, even if a later run contradicts it: either may be
-the wrong one. So dates can decrease from one run to the next. A doubted run gets other dates only if its own are
-impossible.
+Each run has a shift: its wall-clock time minus its commit time. `commit_time.py` decides whether a run's wall clock is
+believed or doubted. A believed run keeps its dates permanently, even if a later run contradicts them, because either
+clock may be wrong. Dates can therefore decrease from one run to the next. A doubted run is given other dates only if
+its own dates are impossible.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ RUNS_KEY = TIME_KEYS + b"runs"
 TRUST_KEY = TIME_KEYS + b"trust"
 
 FIRST_MS = 1_735_689_600_000  # 2025: a clock that shows an earlier time is wrong
-TOLERANCE_MS = 60_000  # clocks that differ by less agree
-FAR_MS = 24 * 60 * 60 * 1000  # the longest stop that is believed at once
+TOLERANCE_MS = 60_000  # two clocks count as agreeing if they differ by at most this much
+FAR_MS = 24 * 60 * 60 * 1000  # a wall clock that implies a longer downtime than this is doubted at first
 NEVER_MS = 1 << 62
 
 _RUN = struct.Struct(">qqq")
@@ -35,9 +35,10 @@ class Run(NamedTuple):
 
     began_ms: int
     last_ms: int  # the last commit time of the run before
-    shift_ms: int  # to add to a commit time of this run to get the time of the wall clock
-    doubted_until_ms: int = 0  # 0 if its clock is believed
-    is_measured: bool = False  # the machine stayed up since the run before, so commit times have counted the stop
+    shift_ms: int  # wall-clock time minus commit time, during this run
+    doubted_until_ms: int = 0  # the run's wall clock is doubted until this time; 0 if it is believed
+    # There was no reboot since the previous run, so the monotonic clock has measured the downtime.
+    is_measured: bool = False
 
     @property
     def skipped_ms(self) -> int:
@@ -49,12 +50,12 @@ class Boot(NamedTuple):
     """The boot of the machine in which the last run took place."""
 
     name: str = ""  # "" if it isn't known
-    zero_ms: int = 0  # the commit time at which its monotonic clock was 0
-    first_ms: int = 0  # the commit time from which on that clock has measured all time
+    zero_ms: int = 0  # the commit time at which this boot's monotonic clock was 0
+    first_ms: int = 0  # since this commit time, the monotonic clock has run without interruption
 
 
 class Calendar:
-    """Converts commit times to the time of the wall clock and back.
+    """Converts commit times to wall-clock times and back.
 
     `interface.Times` describes the methods without a docstring.
     """
@@ -85,13 +86,16 @@ class Calendar:
     def encode(self) -> list[tuple[bytes, bytes | None]]:
         """Return the keys and values that store the last runs."""
         runs = self.runs[-_MAX_RUNS:]
-        runs[0] = runs[0]._replace(last_ms=0)  # the forgotten runs become a part of this one
+        runs[0] = runs[0]._replace(last_ms=0)  # the oldest stored run also covers the dropped runs before it
         trust = {"boot": self.boot, "runs": [(run.began_ms, run.doubted_until_ms, run.is_measured) for run in runs]}
         rows = b"".join(_RUN.pack(run.began_ms, run.last_ms, run.shift_ms) for run in runs)
         return [(RUNS_KEY, rows), (TRUST_KEY, json.dumps(trust, separators=(",", ":")).encode())]
 
     def _fit(self) -> None:
-        """Compute the shift by which each run is dated. One with impossible dates is moved up to its neighbour."""
+        """Compute the shift that converts each run's commit times to dates.
+
+        A run with impossible dates is dated as if there had been no unmeasured downtime between it and its neighbour.
+        """
         runs = self.runs
         shifts = [run.shift_ms for run in runs]
         dated = [at for at, run in enumerate(runs) if not run.doubted_until_ms or self._is_possible(at)]
@@ -101,14 +105,15 @@ class Calendar:
                 shifts[at] = shifts[at + 1] + runs[at + 1].skipped_ms
         for at in range(last_dated + 1, len(runs)):
             shifts[at] = shifts[at - 1] - runs[at].skipped_ms
-        self._shifts = shifts  # first, so that another thread never finds a new run without its shift
-        self._begins = [run.began_ms for run in runs[1:]]  # the first run has all earlier times
+        self._shifts = shifts  # set before `_begins`, so that another thread never finds a run without its shift
+        self._begins = [run.began_ms for run in runs[1:]]  # the first run covers all earlier commit times
         self._has_shifts = any(shifts)
 
     def _is_possible(self, at: int) -> bool:
-        """Return whether a doubted run may have had the time that its clock showed.
+        """Return whether the wall clock of the doubted run at index `at` may have been right.
 
-        It can't if that was before 2025, or if the believed runs around it agree with each other and leave no room.
+        The clock was wrong if it showed a date before 2025, or if the believed runs before and after it are in order
+        and its dates don't fit between them.
         """
         runs, run = self.runs, self.runs[at]
         if run.doubted_until_ms == NEVER_MS:
@@ -130,10 +135,10 @@ class Calendar:
         return next((at for at in reversed(range(end)) if not self.runs[at].doubted_until_ms), None)
 
     def age_corrections(self) -> list[int]:
-        """Return for each run what to add to the difference of commit times to get the age of its records.
+        """Return a correction in ms for each run: a record's age is now, minus its commit time, plus the correction.
 
-        Time counts if the monotonic clock has measured it. A stop that wasn't measured counts only if a believed run
-        has followed it, and then by the dates: a wrong clock between the record and that run has no effect.
+        Time that the monotonic clock has measured always counts. Unmeasured downtime counts only if a believed run has
+        followed it. The dates of the record and of that run then decide, so a wrong clock in between has no effect.
         """
         runs, shifts = self.runs, self._shifts
         measured = [0] * len(runs)
@@ -145,7 +150,8 @@ class Calendar:
         for at in range(first, witness):
             if measured[at] != measured[witness]:
                 corrections[at] = max(measured[at], measured[witness] + shifts[witness] - shifts[at])
-        for at in range(first):  # no believed run before them limits how wrong their dates are
+        # Runs before the first believed run may have any wrong date, so their dates are not used.
+        for at in range(first):
             corrections[at] += corrections[first] - measured[first]
         return corrections
 
@@ -163,11 +169,11 @@ class Calendar:
         return offset, flags, self.wall_ms(commit_ms), topic, properties, payload
 
     def commit_ms(self, wall_ms: int) -> int:
-        """Return the first commit time at or after a time of the wall clock."""
+        """Return the first commit time at or after a wall-clock time."""
         return self.first_from([wall_ms - shift for shift in self._shifts])
 
     def first_from(self, bounds: Sequence[int]) -> int:
-        """Return the first commit time that has reached the bound of its run; `bounds` has one for each run."""
+        """Return the first commit time that is at least its run's bound. `bounds` has one commit time per run."""
         began_ms = 0
         for bound_ms, following in zip(bounds, self.runs[1:], strict=False):
             if bound_ms <= following.last_ms:
@@ -177,7 +183,10 @@ class Calendar:
 
 
 def _without_judgement(run: Run, following: Run | None, last_ms: int) -> Run:
-    """Return a run that release 0.2.0 has stored, or that needed no record, with the dates that this release shows."""
+    """Return a run that has no entry under TRUST_KEY, adjusted to the dates that release 0.2.0 would show.
+
+    Such a run was stored by 0.2.0, or was never stored because it had no shift.
+    """
     ended_ms = run.shift_ms + (last_ms if following is None else following.last_ms)
     if ended_ms < FIRST_MS:
         return run._replace(doubted_until_ms=NEVER_MS)

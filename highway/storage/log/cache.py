@@ -11,7 +11,7 @@ _DECODED_RECORD_BYTES = 340
 
 
 class BatchCache:
-    """Batches by log and offset; the least recently used ones are removed first. Only the loop thread uses it."""
+    """An LRU cache of batches, keyed by log id and base offset. Only the loop thread uses it."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit

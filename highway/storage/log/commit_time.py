@@ -1,18 +1,18 @@
-"""The clock for commit times, and the judgement of the wall clock. Three rules apply:
+"""The clock for commit times, and the decision whether to believe the wall clock. Three rules apply:
 
 1. A wall clock that the kernel calls synchronised is believed at once.
 2. In doubt, take the age that does less harm: `age_ms` to delete a message, and `older_age_ms` to deliver one.
 3. A step of the wall clock never moves dates that have been believed for a day, or were confirmed: it begins a new run.
    A later run never moves the dates of a believed one, see `broker_runs`.
 
-Commit times come from a clock of their own, which advances by elapsed time. While the machine stays up, it also runs on
-between two runs of the broker. After a boot it is set to the time of the wall clock. If that is before the last commit
-time, it uses the shift of the run before, and if that isn't possible either, it continues at the last commit time. So
-commit times never decrease.
+Commit times advance with the monotonic clock, including between two runs of the broker if the machine stays up. After a
+reboot, they restart at the wall-clock time. If that is before the last commit time, the previous run's shift
+(wall-clock time minus commit time) is subtracted. If the result is still too early, they continue from the last commit
+time. So commit times never decrease.
 
-Without the kernel's word, the wall clock is believed if it fits the last run whose clock was believed: it has advanced
-by the time that was measured since then, and by at most a day more if the machine was off. Otherwise it is doubted,
-until it is set right, another broker confirms it, or it has advanced by a day.
+An unsynchronised wall clock is believed if it is consistent with the last believed run: it has advanced by the time
+measured since then, plus at most a day if the machine was off. Otherwise the clock is doubted until it is corrected,
+another broker confirms it, or it has advanced by a day.
 """
 
 from __future__ import annotations
@@ -25,14 +25,18 @@ from highway.stored_keys import TIME_KEYS
 
 from .broker_runs import FAR_MS, FIRST_MS, NEVER_MS, TOLERANCE_MS, Boot, Calendar, Run
 
-LAST_KEY = TIME_KEYS + b"last"  # key in Meta: a commit time that no time in the stored state is later than
+LAST_KEY = TIME_KEYS + b"last"  # this key in Meta holds an upper bound for all commit times in the stored state
 
 _LAST_MS = 10**13  # the year 2286: `original-time` has at most 13 digits
-_STEP_MS = 100  # a smaller difference may come from the time between reading two clocks
-_PROBATION_MS = 24 * 60 * 60 * 1000  # long enough for NTP or an operator to correct a clock
-_FIRMWARE_MS = 7 * 24 * 60 * 60 * 1000  # the least age of a firmware at the first start of its machine
-_ASK_KERNEL_MS = 1000  # the interval, because each age would otherwise cost a system call
-_HEARTBEAT_MS = 60 * 60 * 1000  # so that the time in which a broker was idle doesn't look like a stop after a power cut
+_STEP_MS = 100  # the smallest change that counts as a clock step; less may be the delay between reading two clocks
+# How long a suspicious wall clock is doubted, which gives NTP or an operator time to correct it.
+_PROBATION_MS = 24 * 60 * 60 * 1000
+# A machine's firmware is assumed to be at least this old when the broker first starts.
+_FIRMWARE_MS = 7 * 24 * 60 * 60 * 1000
+# The kernel's synchronisation status is cached for this long, to avoid a system call for each computed age.
+_ASK_KERNEL_MS = 1000
+# An idle broker stores the time this often, so that after a power cut its idle time doesn't look like downtime.
+_HEARTBEAT_MS = 60 * 60 * 1000
 
 
 class CommitTime(Calendar):
@@ -55,13 +59,15 @@ class CommitTime(Calendar):
         shift = wall_ms - began_ms
         shift = next((usual for usual in (before.shift_ms, 0) if abs(shift - usual) < _STEP_MS), shift)
         self._zero_ms = began_ms - monotonic_ms
-        self._first_shift = self._own_shift = shift  # by the clock of this machine: at the start, and now
-        self._heard_shift: int | None = None  # by the clock of another broker
+        # This machine's wall-clock time minus the commit time: at startup, and now.
+        self._first_shift = self._own_shift = shift
+        self._heard_shift: int | None = None  # another broker's wall-clock time minus the commit time, if known
         self._synchronised_ms: Callable[[], int | None] = getattr(clock, "synchronised_ms", lambda: None)
         self._last_read_ms = began_ms
         self._is_synchronised = False
         self._is_confirmed = False  # the kernel or another broker has agreed with the dates of this run
-        self._believed_ms = began_ms  # since when they are believed, if they are
+        # The commit time since which this run's dates are believed; unused while they are doubted.
+        self._believed_ms = began_ms
         self.overrules_clock = False  # this run is not dated by the clock of this machine
         self._stored_ms = last_ms
         self._heartbeat_ms = began_ms + _HEARTBEAT_MS
@@ -70,13 +76,16 @@ class CommitTime(Calendar):
         super().__init__([*earlier, Run(began_ms, last_ms, shift, 0, is_measured)], boot)
         self._adopt(shift, self._judge(shift))
         self._ask_kernel()
-        # A run that only continues the one before needs no record, so a broker that keeps crashing writes nothing.
+        # A run with the same clock as the previous run needn't be stored, so a broker in a crash loop writes nothing.
         until_ms = self.runs[-1].doubted_until_ms
         is_alike = (shift, until_ms) == (before.shift_ms, before.doubted_until_ms if last_ms else 0)
         self._is_saved = is_alike and (is_measured or not (boot_name or calendar.boot.name or until_ms))
 
     def _read_both_clocks(self, attempts: int = 3) -> tuple[int, int]:
-        """Return the wall clock and the monotonic one. An interruption between the two would shift the whole run."""
+        """Return the wall-clock time and the monotonic time of the same moment, in milliseconds.
+
+        Retries if the process was paused between the readings, because that error would shift all dates of the run.
+        """
         before_ms, wall_ms, monotonic_ms = self.monotonic_ms(), self._clock.now_ms(), self.monotonic_ms()
         if monotonic_ms - before_ms > 1 and attempts > 1:
             return self._read_both_clocks(attempts - 1)
@@ -89,7 +98,7 @@ class CommitTime(Calendar):
     def now_ms(self) -> int:
         now_ms, last_ms = self._zero_ms + round(self._clock.monotonic() * 1000), self._last_read_ms
         if now_ms == last_ms:
-            return last_ms  # one object for all sessions and subscriptions that keep this time
+            return last_ms  # sharing one int object saves memory in the sessions and subscriptions that store it
         self._last_read_ms = now_ms
         return now_ms
 
@@ -102,7 +111,7 @@ class CommitTime(Calendar):
         return self.now_ms()
 
     def look(self) -> None:
-        """Notice that the wall clock was set or synchronised, or that the doubt about it has ended."""
+        """Update the current run if the wall clock was set or synchronised, or if its period of doubt has ended."""
         run, now_ms = self.runs[-1], self.now_ms()
         if 0 < run.doubted_until_ms <= now_ms:
             self._adopt(run.shift_ms, 0)
@@ -117,7 +126,8 @@ class CommitTime(Calendar):
     def _ask_kernel(self) -> None:
         now_ms, kernel_ms = self.now_ms(), self._synchronised_ms() or 0
         self._ask_kernel_ms = now_ms + _ASK_KERNEL_MS
-        # The kernel's word is only about its own time. The clock may have just been set, or the process may see another.
+        # The kernel's status applies only if its time agrees with the wall clock as last read. The two differ if the
+        # clock has just been set, or if this process sees a different clock.
         self._is_synchronised = kernel_ms >= FIRST_MS and _agree(kernel_ms - now_ms, self._own_shift)
         if self._is_synchronised:
             self._confirm()
@@ -130,7 +140,7 @@ class CommitTime(Calendar):
             self._adopt(self._own_shift, 0)
         self._is_confirmed = True
 
-    # Rule 2: the two ages.
+    # Rule 2: in doubt, deletion uses the lower age of a message, and delivery uses the higher age.
 
     def age_ms(self, commit_ms: int) -> int:
         age_ms = self.now_ms() - commit_ms
@@ -140,19 +150,19 @@ class CommitTime(Calendar):
         return max(0, age_ms)
 
     def older_age_ms(self, commit_ms: int) -> int:
-        self.look()  # a step may have ended the run of the message
+        self.look()  # a clock step may have begun a new run since the message was committed
         now_ms = self.now_ms()
         if commit_ms >= self.runs[-1].began_ms:
             return max(0, now_ms - commit_ms)
         return max(self.age_ms(commit_ms), self.wall_ms(now_ms) - self.wall_ms(commit_ms))
 
     def younger_than(self, age_ms: int) -> int:
-        """Return the first commit time whose `age_ms` is less than this one."""
+        """Return the earliest commit time whose age, as used for deletion, is less than `age_ms`."""
         self.look()
         bound_ms = self.now_ms() - age_ms + 1
         return self.first_from([bound_ms + correction for correction in self._corrections])
 
-    # Rule 3: which dates a step moves.
+    # Rule 3: a step of the wall clock doesn't move dates that were confirmed, or believed for a day.
 
     def _follow_step(self) -> None:
         now_ms = self.now_ms()
@@ -170,16 +180,18 @@ class CommitTime(Calendar):
             self._date_by(shift)
 
     def _date_by(self, shift: int) -> None:
-        """Date new messages by a clock with this shift.
+        """Date new messages by a clock that is `shift` ms ahead of the commit time.
 
-        The earlier messages of the run move too, because the same wrong clock has dated them, unless their dates are final.
+        The run's earlier messages are re-dated too, because the wrong clock has dated them. But if their dates were
+        believed for a day, or were confirmed and now disagree, they keep those dates and a new run begins.
         """
         run = self.runs[-1]
         is_same_clock = _agree(shift, run.shift_ms)
         is_long_believed = not run.doubted_until_ms and self.now_ms() - self._believed_ms >= _PROBATION_MS
         is_contradicted = self._is_confirmed and not is_same_clock
         if is_contradicted:
-            # If both clocks are right, a virtual machine was paused, and the monotonic clock has missed that time.
+            # The wall clock may be right both before and after the step, as when a virtual machine was paused. The
+            # monotonic clock has then missed time, so it is reliable only from now on.
             self.boot = self.boot._replace(first_ms=self.now_ms() + 1)
             self._is_confirmed = False
         if is_contradicted or (is_long_believed and shift != run.shift_ms):
@@ -188,7 +200,10 @@ class CommitTime(Calendar):
         self._adopt(shift, run.doubted_until_ms if is_same_clock else self._judge(shift))
 
     def _begin_run(self) -> None:
-        """End this run, and begin the next. Commit times skip 1 ms so that none is in both, and shifts get 1 ms less."""
+        """End the current run, and begin the next.
+
+        Commit times skip 1 ms, so that no commit time belongs to both runs. The shifts shrink by 1 ms to compensate.
+        """
         last_ms = self.now_ms()
         self._zero_ms += 1
         self._own_shift -= 1
@@ -202,7 +217,7 @@ class CommitTime(Calendar):
     # The clock of another broker.
 
     def _was_heard(self, shift: int) -> bool:
-        """Return whether the clock of another broker has this shift."""
+        """Return whether the time last reported by another broker agrees with a clock that has this shift."""
         return self._heard_shift is not None and _agree(self._heard_shift, shift)
 
     def original_ms(self, commit_ms: int) -> int:
@@ -219,16 +234,18 @@ class CommitTime(Calendar):
         heard = self._heard_shift = wall_ms - self.now_ms()
         if self._is_synchronised or _agree(heard, own):
             self._confirm()
-        elif not _agree(heard, run.shift_ms):  # the delay of the link must not move the dates each time
+        # Ignore small differences, or network latency would move the dates at each comparison.
+        elif not _agree(heard, run.shift_ms):
             is_believed = (_agree(own, run.shift_ms) and not run.doubted_until_ms) or not self._judge(own)
-            # A machine without a battery starts at the last time that it has saved, or at the date of its firmware.
+            # A clock that is behind is probably the wrong one: a machine without a clock battery boots with the last
+            # time that it saved or, on its first run, with the date of its firmware.
             is_behind = heard - own > (_FIRMWARE_MS if len(self.runs) == 1 else 0)
             self._date_by(heard if is_behind or not is_believed else own)
 
     def corrected(self, clock: Clock) -> Clock:
         return _CorrectedClock(clock, self)
 
-    # The doubt.
+    # Deciding whether to doubt the wall clock.
 
     @property
     def doubt(self) -> str:
@@ -247,7 +264,7 @@ class CommitTime(Calendar):
         return ""
 
     def _judge(self, shift: int) -> int:
-        """Return until when to doubt a clock with this shift; 0 to believe it."""
+        """Return the commit time until which to doubt a wall clock with this shift, or 0 to believe it now."""
         runs, now_ms = self.runs, self.now_ms()
         if now_ms + shift < FIRST_MS:
             return NEVER_MS
@@ -259,13 +276,13 @@ class CommitTime(Calendar):
         if believed is not None and self._fits(shift, believed):
             return 0
         if self._fits(shift, possible[-1]):
-            same = runs[possible[-1]]  # the probation of that clock goes on
+            same = runs[possible[-1]]  # that run had the same doubted clock, so its period of doubt continues
             until_ms = same.doubted_until_ms + same.shift_ms - shift
             return until_ms if until_ms > now_ms else 0
         return now_ms + _PROBATION_MS
 
     def _fits(self, shift: int, at: int) -> bool:
-        """Return whether a clock with this shift may be the same as that of an earlier run."""
+        """Return whether a wall clock with this shift is consistent with the clock of the run at index `at`."""
         later = self.runs[at + 1 :]
         unexplained_ms = shift - self.runs[at].shift_ms + sum(run.skipped_ms for run in later)
         longest_ms = 0 if all(run.is_measured for run in later) else FAR_MS
@@ -282,7 +299,7 @@ class CommitTime(Calendar):
         self._corrections = self.age_corrections()
         self.overrules_clock = self._shifts[-1] != self._own_shift
 
-    # What later runs need.
+    # Storing the clock's state for later runs.
 
     @property
     def needs_saving(self) -> bool:
@@ -291,7 +308,10 @@ class CommitTime(Calendar):
         return not self._is_saved or self.now_ms() >= self._heartbeat_ms
 
     def puts(self) -> list[tuple[bytes, bytes | None]]:
-        """Return what to store with any change of the state, which may contain the current commit time."""
+        """Return the keys and values that store the current commit time, and the runs if they have changed.
+
+        Store them with every change of the broker's state, because that change may contain the current commit time.
+        """
         runs = [] if self._is_saved else self.encode()
         return [*runs, (LAST_KEY, self.now_ms().to_bytes(8, "big"))]
 
@@ -305,7 +325,10 @@ class CommitTime(Calendar):
         return puts
 
     def checkpoint_ms(self) -> int:
-        """Return the time for a checkpoint. Without the record of this run, its times would count as the last one's."""
+        """Return the commit time to store in a checkpoint.
+
+        Until this run is saved, that is the last stored time: recovery would assign a later time to the previous run.
+        """
         return self.now_ms() if self._is_saved else self._stored_ms
 
 
@@ -335,6 +358,6 @@ def _agree(shift: int, other: int) -> bool:
 
 
 def _merged(runs: list[Run]) -> list[Run]:
-    """Return the runs without the last one if it has the same believed clock as the one before."""
+    """Return `runs`, without the last run if it and the previous run are both believed and have the same shift."""
     clocks = {(run.shift_ms, run.doubted_until_ms) for run in runs[-2:]}
     return runs[:-1] if len(runs) > 1 and clocks == {(runs[-1].shift_ms, 0)} else runs

@@ -16,7 +16,7 @@ from highway.stored_keys import HISTORY_LOG_PREFIX
 from .log import Log
 from .segment_facts import SegmentFacts
 
-_MARGIN = 1.03  # for the header of the copy, and for the checkpoints that precede it
+_MARGIN = 1.03  # a copy needs 3% extra free space for its header, and for the checkpoints that precede it
 
 
 class Cut(NamedTuple):
@@ -25,9 +25,9 @@ class Cut(NamedTuple):
     log: Log
     segment: Segment
     offset: int  # the first offset to keep
-    parts: range  # the indexes of all parts of the segment in the log's facts
+    parts: range  # the positions of this segment's parts in the log's list of `SegmentFacts`
     freed_bytes: int
-    needed_bytes: int  # free disk space for the copy
+    needed_bytes: int  # free disk space needed to copy the remaining parts
 
     @property
     def is_pending(self) -> bool:
@@ -54,7 +54,10 @@ class Cut(NamedTuple):
 
 
 def find_cut(log: Log, facts: Sequence[SegmentFacts], deleted: int) -> Cut | None:
-    """Return the cut that is left after deleting `facts[:deleted]`. It may stem from an earlier round or run."""
+    """Return the partly deleted segment that needs a copy after deleting `facts[:deleted]`, or None.
+
+    Its first parts may have been deleted in an earlier round, or before a restart.
+    """
     if deleted == len(facts) or (segment := facts[deleted].part_of) is None:
         return None
     indexes = [index for index, fact in enumerate(facts) if fact.part_of is segment]
@@ -76,4 +79,4 @@ def space_for_copies(core: Core, segments: Iterable[Segment]) -> float:
                 copied_bytes += file_size(core.filesystem, segment.path.with_suffix(COPY_SUFFIX))
         return copied_bytes + core.filesystem.free_bytes(core.layout.logs)
     except OSError:
-        return math.inf  # in doubt, delete no more than the limit asks for
+        return math.inf  # assume that copies fit, so that no segment is deleted whole without need

@@ -1,4 +1,4 @@
-"""What every deletion of messages goes through: the broker learns of it before, and it is counted afterwards.
+"""Announces deletions of messages to the broker beforehand, and counts them afterwards.
 
 Only the loop thread uses this module.
 """
@@ -32,13 +32,16 @@ class Deletions:
         self.before_retention: BeforeRetention | None = None
         self.closed = False  # no further deletion may begin
         self.moved_starts = 0  # how often the start of a log has moved
-        # Since the start of the broker, by (topic entry, reason).
+        # Deleted messages and bytes since the broker started, keyed by (topic entry, reason).
         self.messages: Counter[tuple[str, str]] = Counter()
         self.bytes: Counter[tuple[str, str]] = Counter()
         self._committer = committer
 
     async def announce(self, moves: Sequence[tuple[str, int, str]]) -> bool:
-        """Tell the broker (log, new start, reason), and wait for it and its puts; return whether the starts may move."""
+        """Announce each (log name, new start offset, reason) to the broker, and return whether the starts may move.
+
+        Waits until the broker is ready, and the state that it has stored in response is durable.
+        """
         hook = self.before_retention
         if hook is None or not moves:
             return True
@@ -49,7 +52,8 @@ class Deletions:
         # A checkpoint that is already running stores a new log start too, so the puts must be durable before it moves.
         error = await answer_to(self._committer.when_puts_synced)
         if isinstance(error, DiskFullError):
-            # Only deleting frees space. The puts stay queued, and are the first to use that space.
+            # Delete anyway, because nothing else frees space. The puts stay queued, and are the first to use that
+            # space.
             if not isinstance(error, ReadOnlyError):
                 _logger.warning("retention deletes before the state of sessions is stored: %s", error)
         elif error is not None:

@@ -1,4 +1,4 @@
-"""Moving the tail of a log to its segments: one job of its writer at a time, and what follows from its outcome.
+"""Moves the tail of a log to its segments, by running one `LogWriter` job at a time and handling its result.
 
 A batch is written to a segment ("drained") when it is visible and the journal is synced up to it, so that after a power
 cut no segment has a record that the journal has lost.
@@ -48,10 +48,10 @@ class Drained(Protocol):
 
 
 class Drainer:
-    """Decides when the writer of one log writes, rolls, or rests for a sync."""
+    """Decides when the writer of one log writes, rolls, or pauses for a sync."""
 
     def __init__(self, core: Core, log: Drained, state: LogState) -> None:
-        # Base offset and length of the active segment, and the offset after its last record, as far as they are synced.
+        # The synced state of the active segment: (base offset, length in bytes, offset after its last record).
         self.durable = (state.active_base, state.durable_length, state.durable_end)
         # Weak, so that a removed log is freed without the garbage collector. Only a log without a job is removed.
         self._log: Drained = weakref.proxy(log)
@@ -61,7 +61,8 @@ class Drainer:
         self._core = core
         self._committer = core.committer
         self._flush: tuple[int, Callable[[], None]] | None = None  # (offset, callback) of the running flush
-        self._copied_block = (NO_SEGMENT, 0)  # (base offset, durable length) for which the journal has the last block
+        # (base offset, durable length) of the segment whose last block was most recently copied to the journal.
+        self._copied_block = (NO_SEGMENT, 0)
 
     @property
     def is_busy(self) -> bool:
@@ -90,19 +91,26 @@ class Drainer:
         self._core.pool.submit(partial(self._writer.write, batches, self._core.time.now_ms(), roll=roll), self._drained)
 
     async def _protect_last_block(self) -> bool:
-        """Return whether a write to the active segment puts no durable frame at risk; see `last_block`."""
+        """Copy the active segment's last block to the journal if needed; return whether appending is now safe.
+
+        See `last_block.py` for the reason.
+        """
         base, length, _ = self.durable
         active = self._writer.segments[-1] if self._writer.segments else None
         if active is None or active.sealed or active.base_offset != base or self._copied_block == (base, length):
             return True
         if not await copy_last_block(self._core, self._log.log_id, active, length):
             return False
-        if self._tail.undurable_entry:  # then checkpoints keep the copy, because it comes after this entry
+        # Checkpoints keep the journal from this entry on, including the copy, so later writes can rely on the copy.
+        if self._tail.undurable_entry:
             self._copied_block = base, length
         return True
 
     def _is_active_damaged(self) -> bool:
-        """Return whether the active segment has lost records. It must get no new ones: a backup may replace the file."""
+        """Return whether the active segment has lost records to damage.
+
+        Such a segment must get no new records, because an operator may replace its file with one from a backup.
+        """
         base = self._writer.segments[-1].base_offset if self._writer.segments else self._tail.segment_end
         lost = [gap for gap in self._log.gaps if gap.reason == CORRUPTION]
         return any(gap.to_offset > base and gap.from_offset < self._tail.segment_end for gap in lost)
@@ -120,7 +128,8 @@ class Drainer:
         self._take_active(outcome.segment)
         self._tail.remove(count, size)
         if self._faults.writing is not None:
-            self._log.update_fault()  # a sync failed during this job, so these batches count as stuck
+            # A sync failed during this job; recount the unwritable tail, which has just shrunk.
+            self._log.update_fault()
         for frame in outcome.frames:
             if frame.end_offset > self._log.log_start_offset:
                 self._core.cache.add(self._log.log_id, frame)
@@ -131,12 +140,13 @@ class Drainer:
         self._committer.drained(count, size)
 
     def _take_active(self, segment: Segment) -> None:
-        """Add the active segment if it is new. Before it was created, the segment before it was synced."""
+        """Append `segment` to the log's segments if it is new. The writer has already synced the previous segment."""
         segments = self._writer.segments
         if segments and segments[-1] is segment:
             return
         if segments and segments[-1].path == segment.path:
-            # The new segment has replaced an empty one. If that stayed in the list, retention would delete the file.
+            # The new segment has the path of an empty segment that it has replaced. If the empty segment stayed in the
+            # list, retention would delete the new file.
             segments.pop()
         elif segments:
             segments[-1].settled_at = self._committer.checkpoints + SETTLING_CHECKPOINTS
@@ -145,7 +155,7 @@ class Drainer:
     def roll(self, done: Callable[[], None], *, at_once: bool = False) -> None:
         """Create a new active segment if the active one has records, then call `done`.
 
-        Without `at_once`, a log with a tail leaves this to its next write.
+        Without `at_once`, do nothing if the log has a tail: the next write rolls the segment if that is due.
         """
         segments = self._writer.segments
         has_records = segments and segments[-1].next_offset > segments[-1].base_offset
@@ -165,7 +175,7 @@ class Drainer:
         self._writer.busy = True
         base_offset = max(self._tail.segment_end, segments[-1].next_offset)
         work = partial(self._writer.roll, base_offset, self._core.time.now_ms())
-        # Sealing cuts the remains of a crash, which changes the last block.
+        # Sealing truncates any bytes left by a crash. That rewrites the last block, so protect the block first.
         run(self._protect_last_block(), lambda _: self._core.pool.submit(work, rolled))
 
     @property
@@ -179,7 +189,7 @@ class Drainer:
     def flush(self, done: Callable[[], None], *, everything: bool) -> None:
         """Prepare the active segment for a sync; with `everything`, write the visible part of the tail to it first.
 
-        `done` is called at the end, also after a disk error. From then on, no frame is written until `synced`.
+        `done` is called at the end, even after a disk error. From then on, no frame is written until `synced`.
         """
         self._flush = self._log.high_watermark if everything else self._tail.segment_end, done
         self._continue_flush()
@@ -205,7 +215,7 @@ class Drainer:
             self._tail.undurable_entry = self._tail.entries[0] if self._tail.entries else 0
             self._log.note_change()
         if self._tail.bytes >= self._writer.settings.flush_bytes:
-            self.drain()  # publishers may wait for it
+            self.drain()  # publishers may be throttled until the tail shrinks
 
     def segment_failed(self, error: Exception) -> None:
         """Handle a failed job. The tail stays in memory and the journal until another job or start writes it."""

@@ -1,4 +1,4 @@
-"""A short retention: it moves the log start on time, long before the files can be deleted."""
+"""Enforces a short retention by moving the log start on time, long before the segment files can be deleted."""
 
 from typing import Protocol
 
@@ -12,8 +12,9 @@ from .deletions import AGE
 from .search import Search, Searched
 from .writer import roll_age_ms
 
-_SHORT_MS = 600_000  # with a longer retention, an eighth of it is more than the delay of deleting files
-_MIN_WAIT_MS = 50  # between two runs of the timer for expired messages
+# A longer retention needs no timer: deleting whole segments is late by only a small fraction of the retention.
+_SHORT_MS = 600_000
+_MIN_WAIT_MS = 50  # minimum interval between two runs of the expiry timer
 
 
 class Expiring(Searched, Protocol):
@@ -68,7 +69,8 @@ class Expiry:
         try:
             offset = min(await Search(self._core, log).find(expired_ms), log.high_watermark)
             if offset > log.expirable_end:
-                offset, expired_ms = log.expirable_end, 1  # expired records remain, so their age isn't known
+                # Some expired records must be kept, so `expired_ms` is no lower bound for the remaining commit times.
+                offset, expired_ms = log.expirable_end, 1
             if offset > log.log_start_offset and await self._core.deletions.announce([(log.name, offset, AGE)]):
                 log.move_start(offset, expired_ms)
         except StorageError:

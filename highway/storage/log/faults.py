@@ -17,7 +17,7 @@ _RESTART = "then restart the broker"
 
 
 def is_local(error: Exception) -> bool:
-    """Return whether an error with the files of a log says nothing about the other logs."""
+    """Return whether a file error affects only one log, unlike a full or read-only disk, for example."""
     if isinstance(error, SyncError):
         return not error.is_shared
     is_read_only = isinstance(error, OSError) and error.errno == errno.EROFS
@@ -25,7 +25,10 @@ def is_local(error: Exception) -> bool:
 
 
 def refusal_key(name: str) -> bytes:
-    """Return the key for the damage that a log found with `on_corruption: refuse`. A repair accepts it, and deletes the key."""
+    """Return the Meta key that lists the damaged offsets of a log with `on_corruption: refuse`.
+
+    `highway log repair` accepts the loss by deleting this key.
+    """
     return REFUSED_DAMAGE + name.encode()
 
 
@@ -51,7 +54,8 @@ class LogFaults:
         if open_error is not None:
             self._unopened = self._error(f"can't open it: {open_error}", f"{hint_for(open_error)}; {_RESTART}")
         self.reading = self._unopened  # readers get this error, and try again later
-        self.writing = self._unopened  # its files aren't changed; its newest records stay in the journal
+        # While this error is set, the log's files aren't changed, and its newest records stay in the journal.
+        self.writing = self._unopened
         self.needs_restart = open_error is not None
 
     def write_failed(self, error: Exception) -> StorageError:

@@ -3,15 +3,15 @@
     log_start_offset   the first offset that may be readable. Only retention moves it.
     high_watermark     readers see the records below it. Appends (FAST), skips and commits move it.
     log_end_offset     the offset of the next record. Only `append` and `skip_to` move it.
-    recovery_point     the first offset that isn't synced: a power cut now could take it.
+    recovery_point     the first offset that isn't synced: a power cut now could lose it.
 
     log_start_offset <= high_watermark <= log_end_offset, and recovery_point <= log_end_offset.
 
 A record becomes visible when all records before it are visible and it has reached its own durability: FAST after the
-append, BALANCED when the journal is written, SAFE when the journal is synced. A power cut can take FAST and BALANCED
+append, BALANCED when the journal is written, SAFE when the journal is synced. A power cut can lose FAST and BALANCED
 records that readers have seen, so these are visible only below a durable ceiling: see `offset_ceiling`.
 
-Its parts do the rest: `tail` has the newest batches, `drainer` moves them to segments, `search` finds what isn't in
+The log has helpers: `tail` has the newest batches, `drainer` moves them to segments, `search` finds what isn't in
 memory, and `expiry` applies a short retention.
 
 Only the loop thread uses this module.
@@ -44,7 +44,8 @@ from .tail import Tail
 from .totals import LogTotals, bytes_below, totals_of
 from .writer import LogWriter
 
-_BASE_AGE_MS = 1000  # a base time is used for this long, because batches in one frame must have the same
+# Appends share a base time for at least this long, because only batches with the same base time can share a frame.
+_BASE_AGE_MS = 1000
 
 _logger = logging.getLogger(__name__)
 
@@ -80,8 +81,8 @@ class Log:
         self.on_visible: Callable[[], None] | None = None
         # (end offset, journal entry, durability) of the appends that aren't visible yet.
         self._pending: deque[tuple[int, int, Durability]] = deque()
-        self._pending_ends = [0, 0, 0]  # end offset of the last one of them, by durability
-        self.waiting = False  # whether the log needs the next commit
+        self._pending_ends = [0, 0, 0]  # for each durability level, the end offset of its latest append in `_pending`
+        self.waiting = False  # whether the committer must call `committed` after the next journal commit
         self.last_ms = state.last_ms
         self._base_ms = 0  # base time of the next append; 0: begin a new one
         self._ceiling = OffsetCeiling(
@@ -92,7 +93,7 @@ class Log:
         self.drainer = Drainer(core, self, state)
         self._expiry = Expiry(core)
         self.fault: StorageError | None = None
-        self._stuck_bytes = 0  # memory of a tail that can't be written
+        self._stuck_bytes = 0  # memory used by the tail while a fault prevents writing it
         self.update_fault()
         self._expiry.run(self)  # a crash may have restored messages that had expired
 
@@ -118,7 +119,7 @@ class Log:
         payloads: Sequence[bytes],
         durability: Durability = Durability.FAST,
         puts: Sequence[tuple[bytes, bytes | None]] = (),
-        placed: Callable[[int], None] | None = None,  # noqa: ARG002  the result has the offset
+        placed: Callable[[int], None] | None = None,  # noqa: ARG002  the return value already gives the offset
     ) -> int:
         committer = self._committer
         if committer.fault is not None:
@@ -149,7 +150,7 @@ class Log:
         self.skip_to(batch.base_offset)
         if is_first:
             self.move_start(batch.base_offset)
-            self.gaps = []  # the source of the copy has deleted the messages before this batch
+            self.gaps = []  # the source log has deleted the earlier messages, so the skipped offsets are no gap
         self.last_ms = batch.last_ms
         if batch.count:
             self._take(batch, Durability.FAST, ())
@@ -169,7 +170,7 @@ class Log:
         committer.backlog_bytes += size
         committer.tail_bytes += size + BATCH_BYTES
         self._state_bytes = None
-        tail = self.tail  # changed here, because a call would cost every message
+        tail = self.tail  # updated inline, to save a method call for each append
         tail.bytes += size
         tail.batches.append(batch)
         tail.entries.append(entry)
@@ -231,8 +232,8 @@ class Log:
     def acknowledge_at(self) -> Durability:
         """The durability after which the last append may be acknowledged.
 
-        It is higher than the log's while the last append waits for a reservation of offsets or behind more durable
-        records: a client that has an acknowledgement must find its message below the high watermark.
+        This exceeds the log's own durability while the last append waits for an offset reservation, or behind records
+        with a higher durability. A client that has an acknowledgement must find its message below the high watermark.
         """
         visible, (_, balanced_end, safe_end) = self.high_watermark, self._pending_ends
         durability = self.settings.durability
@@ -273,11 +274,11 @@ class Log:
 
     @property
     def recovery_point(self) -> int:
-        """The first offset that isn't synced, so that a power cut now could take it."""
+        """The first offset that isn't synced yet. A power cut could lose the records from this offset on."""
         unsynced = self.tail.first_after(self._committer.synced)
         return self.log_end_offset if unsynced is None else unsynced.base_offset
 
-    # Into segments.
+    # Writing to segments.
 
     def drain(self) -> bool:
         """See `Drainer.drain`."""
@@ -376,7 +377,7 @@ class Log:
                 self._refuse(from_offset, to_offset)
 
     def _refuse(self, from_offset: int, to_offset: int) -> None:
-        """Stop the log because of damage, also after a restart."""
+        """Stop the log because of damage, and store the damaged range so that the log stays stopped after a restart."""
         committer = self._committer
         put = refusal_put(committer.meta, self.name, from_offset, to_offset)
         if committer.can_write:
@@ -386,7 +387,7 @@ class Log:
         self.update_fault()
         _logger.error("%s", self.fault)
 
-    def first_match(self, offset: int, topics: Topics) -> int:  # noqa: ARG002  `load` has the index
+    def first_match(self, offset: int, topics: Topics) -> int:  # noqa: ARG002  `load` uses the topic index
         return offset
 
     def finds_quickly(self, offset: int) -> bool:  # noqa: ARG002  a frame has the messages of many topics
@@ -413,7 +414,7 @@ class Log:
     def fetch(self, offset: int, done: Callable[[Record | StorageError], None]) -> None:
         run(Search(self._core, self).fetch(offset), done)
 
-    # For Storage.
+    # Methods that the storage engine uses for settings, retention and checkpoints.
 
     @property
     def is_empty(self) -> bool:
@@ -436,7 +437,7 @@ class Log:
         """Use other settings from the next append on; running jobs keep the old ones."""
         if settings.cleanup != self.settings.cleanup:
             for segment in self.writer.segments:
-                segment.tidy = False  # compaction and merging of frames each decide this for themselves
+                segment.tidy = False  # `tidy` means "compacted" or "frames merged", depending on `cleanup`
         if not self.settings.is_held:
             self.kept_from = 0
         self.settings = self.writer.settings = settings
@@ -446,14 +447,17 @@ class Log:
 
     @property
     def expirable_end(self) -> int:
-        """The offset below which retention may delete by age. Only deleting frees a full disk, so then nothing is held."""
+        """The offset below which retention may delete by age.
+
+        During a storage fault, `kept_from` is ignored, because only deletion can free a full disk.
+        """
         is_held = self.settings.is_held and self._committer.fault is None
         return min(self.kept_from, self.high_watermark) if is_held else self.log_end_offset
 
     def move_start(self, offset: int, last_ms: int = 0) -> None:
         """Move the log start up to `offset`, so that records below it can't be read any more.
 
-        `last_ms` is a commit time that no remaining record is older than.
+        `last_ms` is a lower bound for the commit times of the remaining records.
         """
         if offset <= self.log_start_offset:
             return
@@ -477,10 +481,10 @@ class Log:
         return gone
 
     def replace_segment(self, new: Segment) -> None:
-        """Use a segment whose file has replaced that of an old one."""
+        """Put a rewritten segment in the place of the old segment with the same path."""
         segments = self.writer.segments
         for index, old in enumerate(segments):
-            if old.path == new.path:  # otherwise retention has removed it meanwhile, and will delete the file
+            if old.path == new.path:  # if no path matches, retention has removed the segment and will delete the file
                 segments[index] = new
         self._cache.discard_below(self.log_id, new.next_offset)
 

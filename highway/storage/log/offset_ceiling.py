@@ -1,6 +1,6 @@
 """Reservation of offsets: readers may see records below the ceiling of a log before these records are synced.
 
-A power cut can take FAST and BALANCED records that readers have already seen. Their offsets must not be given to other
+A power cut can lose FAST and BALANCED records that readers have already seen. Their offsets must not be given to other
 messages. So such records are visible only below a ceiling that is durable in the journal, and after an unclean stop the
 log continues at the ceiling. Offsets are reserved in blocks, and the next reservation is requested when half of the
 last one is used, so that appends don't wait for it. A log that has only SAFE records needs no ceiling.
@@ -25,7 +25,7 @@ class OffsetCeiling:
     def __init__(self, log_id: int, offset: int, committer: Committer, time: CommitTime, *, needed: bool) -> None:
         self.offset = offset
         self.reserve_at = offset if needed else _NEVER
-        self.reservations: list[tuple[int, int]] = []  # (journal entry, ceiling) that aren't durable yet
+        self.reservations: list[tuple[int, int]] = []  # (journal entry, ceiling) of each unsynced reservation
         self._log_id = log_id
         self._committer = committer
         self._time = time

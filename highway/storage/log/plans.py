@@ -27,10 +27,10 @@ class Round(NamedTuple):
 
     plans: list[Plan]
     meets_max_bytes: bool
-    copied: list[Cut]  # in the order in which their copies fit on the disk
-    postponed: list[Cut]  # their copies don't fit, so no size limit may delete their parts yet
+    copied: list[Cut]  # the cuts whose copies fit on the disk, in the order in which to write them
+    postponed: list[Cut]  # cuts whose copies don't fit, so no size limit may delete their parts yet
     spared_histories: list[Cut]  # the postponed cuts that leave a history above a size limit
-    deleted_whole: list[Cut]  # their copies don't fit, so the plans include all their parts
+    deleted_whole: list[Cut]  # cuts whose copies don't fit, so the plans include all their parts
 
 
 def plan(
@@ -38,8 +38,8 @@ def plan(
 ) -> list[str]:
     """Return one reason for each segment to delete, from the oldest on; the last segment is never deleted.
 
-    By size, the last segment with records isn't deleted either. Records committed before `expired_ms` have expired,
-    but only those below the offset `expirable_end` are deleted for that.
+    A size limit also spares the last segment that has records. Records committed before `expired_ms` have expired, but
+    they are deleted by age only below the offset `expirable_end`.
     """
     total = sum(fact.length for fact in facts)
     reasons = []
@@ -57,7 +57,7 @@ def plan(
 def plan_round(
     own_plans: Sequence[Plan], retention_bytes: Mapping[Log, int | None], max_bytes: int | None, free_bytes: float
 ) -> Round:
-    """Combine the plans that the logs have by their own limits.
+    """Extend each log's own plan to meet `max_bytes`, and decide which cuts fit into `free_bytes` of disk space.
 
     A message segment is deleted whole if its copy doesn't fit, and the files would otherwise stay above a size limit.
     That may free enough space for other copies, or meet `max_bytes`, so the round is then planned again.
@@ -115,7 +115,7 @@ def _file_bytes(facts: Sequence[SegmentFacts]) -> int:
 
 
 def _plan_total(plans: Sequence[Plan], limit: int) -> tuple[Counter[str], bool]:
-    """Return how many more segments of each log `max_bytes` takes, and whether that meets the limit."""
+    """Return how many more segments each log must delete for `max_bytes`, and whether that meets the limit."""
     lengths = {}
     kept_bytes = 0
     for log, facts, reasons in plans:
@@ -123,7 +123,7 @@ def _plan_total(plans: Sequence[Plan], limit: int) -> tuple[Counter[str], bool]:
         if log.settings.cleanup == "compact":
             kept_bytes += sum(left)  # the oldest records of a compacted log may be the only ones of their topics
         elif left:
-            # An empty segment takes the place of the active one.
+            # A deleted active segment is replaced by an empty segment, so the size of one header is never freed.
             header_bytes = min(SEGMENT_HEADER_BYTES, left[-1])
             kept_bytes += header_bytes
             left[-1] -= header_bytes

@@ -14,11 +14,11 @@ from highway.storage.segment.records import RecordBatch
 from highway.storage.segment.search import search_for
 from highway.storage.segment.segment import Segment
 
-# Read in one task of the pool, for which other readers may have to wait.
+# Limits on the bytes that one `load_run` reads, because other readers may be waiting for its thread.
 _RUN_FILE_BYTES = 512 * 1024
-_RUN_BYTES = 4 * 1024 * 1024  # decompressed
-# The result of such a task. The allocator would return the memory of larger ones to the system each time, and page
-# faults would take a fifth of the time of a scan.
+_RUN_BYTES = 4 * 1024 * 1024  # measured after decompression
+# Limit on the size of one `load_run` result. The allocator would return the memory of larger results to the system each
+# time, and the resulting page faults would take a fifth of a scan's time.
 _RESULT_BYTES = 512 * 1024
 
 
@@ -52,7 +52,7 @@ def load_at(
     for index, segment in enumerate(segments):
         following = segments[index + 1].base_offset if index + 1 < len(segments) else end_offset
         if offset < segment.base_offset:
-            lost.append(hole(segment, 0, segment.base_offset))  # only before the first segment
+            lost.append(hole(segment, 0, segment.base_offset))  # this can happen only before the first segment
             offset = segment.base_offset
         while offset < following:
             try:
@@ -68,7 +68,8 @@ def load_at(
                 offset = following
             else:
                 if batch is None:
-                    lost += _after_last_frame(segment, following)  # the skipped frames aren't missing
+                    # Frames skipped because of `topics` are no loss; only offsets after the last frame are.
+                    lost += _after_last_frame(segment, following)
                     offset = following
                     break
                 if batch.base_offset > offset and not topics:
@@ -84,8 +85,8 @@ def load_at(
 def load_run(segments: Sequence[Segment], offset: int, end_offset: int, topics: Collection[bytes]) -> list[Loaded]:
     """Return the results of `load_at` for the next few batches, which are not decoded.
 
-    If `topics` is one topic name, they may lack the records of other topics. Dropping these at once makes long runs
-    possible, and so saves most hand-overs between the threads.
+    If `topics` is a single topic name, the batches may omit the records of other topics. More batches then fit into one
+    result, which saves most hand-overs between the threads.
     """
     name = next((one for one in topics if not has_wildcard(one)), None) if len(topics) == 1 else None
     run = [load_at(segments, offset, end_offset, topics, decode=False)]
@@ -93,7 +94,7 @@ def load_run(segments: Sequence[Segment], offset: int, end_offset: int, topics: 
     if first is None:
         return run
     segment = next(segment for segment in reversed(segments) if segment.base_offset <= first.base_offset)
-    with suppress(CorruptionError, OSError):  # the next run begins there, and reports it
+    with suppress(CorruptionError, OSError):  # the next call starts at the failed frame, and reports the error
         for batch in segment.read_on(first.end_offset, topics, _RUN_FILE_BYTES):
             size += len(batch.data)
             if size > _RUN_BYTES or batch.end_offset > end_offset or not batch.count:
@@ -109,12 +110,12 @@ def load_run(segments: Sequence[Segment], offset: int, end_offset: int, topics: 
 def _adjacent_match(
     segment: Segment, read: Callable[[Segment, int], RecordBatch | None], offset: int, topics: Collection[bytes]
 ) -> RecordBatch | None:
-    """Return the frame next to `offset` if it has a match, and searching the postings could take longer than reading it.
+    """Try the frame next to `offset` before a slow search of the topic postings; return it if it may match `topics`.
 
-    So a reader that needs every frame never resolves its filters, and never waits for postings to be rebuilt.
+    With this shortcut, a reader that needs every frame never searches the postings, or waits for them to be rebuilt.
     """
     search = search_for(topics)
-    with suppress(CorruptionError, OSError):  # the read that follows reports it, if the reader needs this frame
+    with suppress(CorruptionError, OSError):  # the caller's normal read reports the error if it needs this frame
         if search is not None and not search.is_quick(segment.index.topics):
             batch = read(segment, offset)
             if batch is not None and search.filters.may_match_any(batch.columns().topics):
@@ -163,9 +164,9 @@ def load_before(segments: Sequence[Segment], offset: int, end_offset: int, topic
 def find_time(segments: Sequence[Segment], timestamp_ms: int) -> int | None:
     """Return the first offset committed at or after `timestamp_ms`, or None if no segment has one.
 
-    If damage comes directly before that record, return its first offset: it may have held such records too.
+    If a damaged range directly precedes that record, return the start of the range, which may have held such records.
     """
-    lost = None  # at the end of the last segment
+    lost = None  # first offset of a damaged range at the end of the previous segment, if any
     for segment in segments:
         try:
             # A linear search, because empty and damaged segments have no time. Indexes are small and stay in memory.
@@ -188,13 +189,13 @@ def _damage(segment: Segment, error: CorruptionError, following: int) -> Lost:
 
 
 def _after_last_frame(segment: Segment, following: int) -> list[Lost]:
-    """Return the offsets between a segment and the next one: the file may be cut short, or a segment is missing."""
+    """Return any offsets between the segment's last frame and `following` as lost: a file is truncated or missing."""
     end = segment.index.end_offset
     return [hole(segment, end, following)] if end < following else []
 
 
 def hole(segment: Segment, from_offset: int, to_offset: int) -> Lost:
-    """Return a range without frames in or beside a segment. The log ignores what is below its start or in a known gap."""
+    """Return a `Lost` for offsets that no frame has. `Log.lose` ignores those below the log start or in a known gap."""
     reason = f"no segment has offsets {from_offset} to {to_offset - 1}"
     return Lost(from_offset, to_offset, CorruptionError(str(segment.path), 0, reason))
 

@@ -2,19 +2,19 @@
 
 Only an oversized segment is deleted in parts (`segment_facts`, `cuts`). The `plans` treat each part like a segment.
 
-The time of a segment is the commit time of its newest record, never the time of the file. It is never later than the
-time of the segments after it, so that a single wrong time can't keep old segments. Its age is the one that
-`CommitTime` trusts.
+A segment's time is the commit time of its newest record, not the file's modification time. It is capped at the time of
+the later segments, so that one wrong time can't keep old segments. `CommitTime.age_ms` defines its age.
 
 The time of an unreadable segment is that of the segment after it, and its size is the size of the file. If a file of a
 log can't even be opened, because descriptors have run out, the whole log is skipped until the next round.
 
-The order is: tell the broker (`deletions`), move the log start in memory, write a checkpoint to make this durable,
-delete the files. The active segment is never deleted. If it is old, or `max_bytes` needs its space, it is sealed first,
-and an empty one follows it. So a message is deleted at the
-latest after the retention, plus the age at which segments are sealed, a few checkpoints during which a quiet log keeps
-it in memory, and one `reaper_interval`. With a retention of up to ten minutes, `Log` makes messages
-unreadable earlier.
+A deletion has four steps: notify the broker (`deletions`), move the log start in memory, write a checkpoint to make the
+new start durable, and delete the files. The active segment is never deleted. If it is old, or a size limit needs its
+space, it is sealed first, and an empty segment follows it.
+
+A message can therefore outlive its retention by the age at which segments are sealed, plus a few checkpoints during
+which a quiet log keeps it in memory, plus one `reaper_interval`. With a retention of up to ten minutes, `expiry.py`
+makes messages unreadable earlier.
 """
 
 import logging
@@ -40,7 +40,7 @@ from .writer import SETTLING_CHECKPOINTS, roll_bytes
 # The preview of a new retention includes messages that will expire within this time: an operator who notices a mistake
 # could not correct it earlier.
 SOON_MS = 60_000
-_LOGS_AT_ONCE = 256  # with more, planning would block the loop thread
+_LOGS_AT_ONCE = 256  # logs are planned in groups of this size, so that the loop thread isn't blocked for long
 
 T = TypeVar("T")
 
@@ -67,7 +67,7 @@ class Deletion(NamedTuple):
 
 
 class _DeletionWithWarning(Deletion):
-    """A deletion whose warning is no seventh field, because programs may unpack the tuple."""
+    """A `Deletion` with a warning. The warning is not a tuple field, because programs may unpack the six fields."""
 
     warning = ""
 
@@ -81,7 +81,7 @@ def _deletion(log: Log, facts: Sequence[SegmentFacts], first: int, until: int) -
     start = max(log.log_start_offset, gone[0].base_offset)
     return Deletion(
         log.name,
-        sum(1 for fact in joined_parts(gone) if fact.length),  # the tail has none
+        sum(1 for fact in joined_parts(gone) if fact.length),  # length 0 marks the tail, which is no file
         sum(fact.records for fact in gone),
         sum(fact.length for fact in gone),
         start,
@@ -106,20 +106,23 @@ class Reaper:
     def __init__(
         self, core: Core, logs: Mapping[str, Log], checkpointer: Checkpointer, copy: Callable[[Sequence[Cut]], None]
     ) -> None:
-        """After each round, `copy` gets the durable cuts whose copies fit on the disk."""
+        """`copy` is called after each round with the partly deleted segments that are ready to be rewritten."""
         self.warnings: list[str] = []  # see `interface.Engine`
         self.running = False
         self._core = core
         self._logs = logs
         self._checkpointer = checkpointer
         self._copy = copy
-        self._cuts: list[Cut] = []  # those of the latest round whose copies fit
+        self._cuts: list[Cut] = []  # the latest round's cuts whose copies fit on the disk
         self._time = core.time
         self._announcing = 0  # number of deletions that wait for the broker
 
     @property
     def is_working(self) -> bool:
-        """Whether a close must wait for the round. It doesn't wait for the broker, which may have stopped."""
+        """Whether closing the storage must wait for a running round.
+
+        False while the round waits for the broker's answer, because the broker may already have stopped.
+        """
         return self.running and not self._announcing
 
     @property
@@ -130,7 +133,7 @@ class Reaper:
 
     @property
     def copy_bytes(self) -> int:
-        """The free disk space that the pending cuts rely on."""
+        """The free disk space in bytes that the largest pending copy of a cut segment needs."""
         return max((cut.needed_bytes for cut in self._cuts if cut.is_pending), default=0)
 
     def run(self) -> None:
@@ -182,7 +185,8 @@ class Reaper:
             before_ms, retention_ms = log.settings.retention_ms, settings.retention_ms
             is_shorter = retention_ms is not None and (before_ms is None or retention_ms < before_ms)
             expired_ms = self._expired_ms(retention_ms, soon_ms if is_shorter else 0)
-            # By age it deletes the last segment too, because it seals that first.
+            # `plan` spares the last segment, but retention seals an expired active segment and then deletes it. The
+            # empty item stands for the segment that would follow.
             return plan([*facts, SegmentFacts(0, 0, 0, 0)], expired_ms, settings.retention_bytes)
 
         stored = await self._facts(changes, max_bytes or self._core.settings.max_bytes)
@@ -237,7 +241,8 @@ class Reaper:
         for log, facts in await pool.call(read_units):
             expired_ms = self._expired_ms(log.settings.retention_ms)
             reasons = plan(facts, expired_ms, log.settings.retention_bytes, log.expirable_end)
-            # `Log` has made them unreadable, or an operator's deletion had to wait for a checkpoint.
+            # Also delete segments that are already below the log start: `Expiry` has moved the start, or the checkpoint
+            # of an operator's trim has failed.
             below = sum(fact.base_offset <= log.log_start_offset for fact in facts[1:])
             reasons += [AGE if log.start_ms else ORDER] * (below - len(reasons))
             plans.append((log, facts, reasons))
@@ -260,7 +265,10 @@ class Reaper:
                 reasons.pop()
 
     def _warn(self, planned: Round) -> None:
-        """Update `warnings`, and log each one once. A deleted segment is only logged, because it is no lasting state."""
+        """Update the health `warnings`, and log those that are new.
+
+        A segment deleted whole for lack of space is only logged, because that is an event and not a lasting problem.
+        """
         warnings = [cut.no_space_warning() for cut in planned.spared_histories]
         if not planned.meets_max_bytes:
             warnings.append(
@@ -272,7 +280,7 @@ class Reaper:
         self.warnings = warnings
 
     async def _move_starts(self, plans: Sequence[Plan]) -> bool:
-        """Move the log starts when the broker is ready for that; return whether all have moved."""
+        """Announce the new log starts to the broker, then move them. Return whether all have moved."""
         self._announcing += 1
         try:
             # A log may lose its oldest segments by age and the next ones by size. The broker learns of both, in order.
@@ -293,8 +301,8 @@ class Reaper:
     async def _delete(self, plans: Sequence[Plan]) -> bool:
         """Delete the planned segments after a checkpoint has made the new log starts durable.
 
-        Return False if the checkpoint failed. Then the next round tries again; after a crash before it, the segments
-        are readable again.
+        Return False if the starts couldn't be moved, or the checkpoint failed. The next round then tries again. If the
+        broker crashes before that round, the segments are readable again.
         """
         if not await self._move_starts(plans):
             return False
@@ -358,7 +366,7 @@ def _spare_postponed(planned: Round) -> None:
 
 
 def _read_each(logs: Sequence[Log], read: Callable[[Log, list[Segment]], T]) -> Callable[[], list[tuple[Log, T]]]:
-    """Return work for the pool: `read` the segments of each log, and return the results of those that are readable."""
+    """Return a function for the thread pool that calls `read` for each log, skipping the logs for which it fails."""
     segments = [(log, list(log.writer.segments)) for log in logs if log.writer.segments]
 
     def work() -> list[tuple[Log, T]]:

@@ -182,4 +182,4 @@ class Search:
 
 
 def _nothing() -> None:
-    """Do nothing in the pool. An answer from memory waits for this, so that no callback runs during the call."""
+    """Do nothing. A search that is answered from memory awaits this in the pool, so that its callback runs later."""

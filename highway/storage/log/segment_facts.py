@@ -1,6 +1,6 @@
 """The units in which retention deletes: whole segments, and the parts of oversized ones.
 
-A segment is oversized if it was written before a size limit was lowered. Deleting it whole could take a whole log for a
+A segment is oversized if it was written before a size limit was lowered. Deleting it whole could empty a whole log for a
 small excess. So retention sees it as several parts, and moves the log start into it. Maintenance then rewrites the file
 without the deleted records (`cuts`).
 
@@ -24,11 +24,11 @@ class SegmentFacts(NamedTuple):
 
     base_offset: int
     length: int
-    records: int  # of a part: estimated from its length
+    records: int  # for a part, this is an estimate based on its length
     last_ms: int  # commit time of the segment's newest record, but never later than that of the segments after it
-    continues: bool = False  # it is a later part of the segment before it
+    continues: bool = False  # True for each part of an oversized segment except the first
     part_of: Segment | None = None  # the oversized segment, if this is a part
-    unfreed_bytes: int = 0  # of a first part: the deleted frames before it, which are still in the file
+    unfreed_bytes: int = 0  # for a first part, the size of the deleted frames that still precede it in the file
 
 
 def facts_of(segments: Sequence[Segment], last_ms: int) -> list[SegmentFacts]:
@@ -57,7 +57,7 @@ def is_oversized(segment: Segment, settings: LogSettings, max_bytes: int | None)
     has_limit = settings.retention_bytes is not None or max_bytes is not None
     if not has_limit or settings.cleanup == "compact" or segment.damaged:
         return False
-    # The last write may take any segment beyond the size at which it is sealed.
+    # Allow a margin, because the last write can take an ordinary segment beyond `roll_bytes`.
     return segment.length > 2 * roll_bytes(settings, max_bytes) + settings.flush_bytes
 
 

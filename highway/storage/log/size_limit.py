@@ -15,8 +15,8 @@ from collections.abc import Mapping, Sequence
 from highway.stored_keys import HISTORY_LOG_PREFIX
 
 # Compacted logs that fill the limit must not empty the others, which haven't caused the excess.
-_LEAST_SHARE = 4  # so these may always use a quarter of the limit
-_LEAST_SHARE_OF_MESSAGES = 16  # and messages a sixteenth, even if histories take that quarter
+_LEAST_SHARE = 4  # the other logs may always use 1/4 of the limit
+_LEAST_SHARE_OF_MESSAGES = 16  # message logs may always use 1/16 of the limit, however large the histories are
 
 
 def spared_history_bytes(limit_bytes: int) -> int:

@@ -37,7 +37,7 @@ class Tail:
 
     @property
     def memory_bytes(self) -> int:
-        """What the tail counts towards the memory budget."""
+        """The tail's estimated memory use, which counts towards the storage's memory budget."""
         return self.bytes + len(self.batches) * BATCH_BYTES
 
     def count_records(self) -> int:
@@ -67,7 +67,7 @@ class Tail:
         self.bytes -= size
 
     def read(self, offset: int) -> RecordBatch:
-        """Return the first batch that ends after `offset`, which is from `segment_end` on and before the last batch.
+        """Return the first batch that ends after `offset`, which must lie in the tail, before its last batch.
 
         Small batches are joined. Otherwise a thousand readers that read a tail of thousands of messages would need
         millions of calls.
@@ -102,7 +102,7 @@ class Tail:
 
 
 def _small_ones(batches: Sequence[RecordBatch]) -> list[RecordBatch]:
-    """Return the first batches as long as their offsets are consecutive and they are small together."""
+    """Return the longest prefix of `batches` that has consecutive offsets and is small enough to be joined."""
     found: list[RecordBatch] = []
     count = size = 0
     for batch in batches:

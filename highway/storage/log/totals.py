@@ -31,7 +31,7 @@ def totals_of(segments: list[Segment], tail: Tail, start_ms: int) -> LogTotals:
         try:
             index = segment.index
         except (CorruptionError, OSError):
-            continue  # damaged or unreadable, which readers report, or deleted meanwhile
+            continue  # the segment was just deleted, or has a fault that readers will report
         end_offset = segment.next_offset
         records += index.records
         raw_bytes += index.raw_bytes

@@ -22,15 +22,16 @@ from highway.storage.settings import LogSettings
 _logger = logging.getLogger(__name__)
 
 
-# A checkpoint names the active segment and its durable length, so a sealed segment may only be rewritten when neither
-# slot names it any more. A checkpoint that is being written during the roll may name it; the two after that don't.
+# Number of checkpoints after which a newly sealed segment may be rewritten. A checkpoint stores the active segment's
+# length, so both checkpoint slots must be overwritten first. That takes two checkpoints, plus one that may already have
+# been running when the segment was sealed.
 SETTLING_CHECKPOINTS = 3
 
 # An active segment with this many small frames is sealed, because only sealed segments are rewritten with larger
 # frames.
 _MAX_SMALL_FRAMES = 4096
 
-# `max_bytes` has room for at least this many segments, so that deleting one leaves most messages.
+# Segments are sized so that at least this many fit into `max_bytes`. Deleting one segment then leaves most messages.
 _SEGMENTS_IN_LIMIT = 8
 
 
@@ -74,7 +75,7 @@ class LogWriter:
         self.segments = segments  # oldest first; the last one is active
         self.busy = False
         for segment in segments:
-            segment.settled_at = SETTLING_CHECKPOINTS  # the older checkpoint may name any of them as the active one
+            segment.settled_at = SETTLING_CHECKPOINTS  # the older checkpoint may list any segment as active
 
     def close(self) -> None:
         """Close the active segment, without a sync."""
@@ -85,7 +86,8 @@ class LogWriter:
         """Seal a long active segment at a clean stop, so that the next start finds its index."""
         if self._active is not None and not self._active.sealed and self._active.is_long:
             try:
-                if self._active.file_size() == self._active.length:  # cutting the rest would write to the last block
+                # Sealing a longer file would truncate it, which rewrites its last block without a copy in the journal.
+                if self._active.file_size() == self._active.length:
                     self._active.seal()
             except (OSError, StorageError) as error:
                 _logger.warning("can't seal a segment: path=%s error=%s", self._active.path, error)
@@ -133,7 +135,7 @@ class LogWriter:
     def is_old(self, active: Segment, now_ms: int) -> bool:
         """Return whether a segment is old enough to be sealed."""
         if active.header.version == 1:
-            return True  # it has its header only once, until its index has a copy
+            return True  # a version 1 segment has no spare copy of its header until sealing writes the index
         return now_ms - active.header.created_ms >= roll_age_ms(self.settings)
 
     def _roll(self, base_offset: int, now_ms: int) -> Segment:
@@ -152,7 +154,7 @@ class LogWriter:
 
 
 def _group_batches(batches: Sequence[RecordBatch], limit: int) -> Iterator[list[RecordBatch]]:
-    """Yield the batches of one frame after the other.
+    """Split `batches` into groups, and yield one group for each frame.
 
     The batches of a frame have consecutive offsets and the same base time. A frame ends at about `limit` bytes.
     """
