@@ -1,20 +1,20 @@
-"""Background work of the storage, done in small steps so that it takes little of the disk and the processor."""
+"""Background work of the storage, done in small steps to limit its disk bandwidth and CPU time."""
 
 from collections.abc import Callable, Generator
 from typing import TypeAlias
 
 from highway.storage.core import Core
 
-# A task runs in the pool up to its next `yield`. It yields the number of bytes that it has read since the last one, or a
-# function that the loop thread calls before the task continues.
+# Each step of a task runs in the thread pool, up to the next `yield`. The task yields either the number of bytes that
+# the step has read, or a function that the loop thread calls before the next step.
 Task: TypeAlias = Generator[int | Callable[[], None], None, None]
 
 
 class Background:
-    """Runs one task at a time, and rests after each of its steps. Only the loop thread uses it."""
+    """Runs one task at a time, and pauses after each of its steps. Only the loop thread uses it."""
 
     def __init__(self, core: Core, rate: int, rest: float = 0.0) -> None:
-        """Read at most `rate` bytes per second, and rest at least `rest` times as long as the last step took."""
+        """Read at most `rate` bytes per second, and pause at least `rest` times as long as the last step took."""
         self.stepping = False  # a step is running in the pool
         self.closed = False
         self.read_bytes = 0
@@ -28,7 +28,7 @@ class Background:
         return self._task is not None
 
     def run(self, task: Task) -> None:
-        """Start a task. No other one may be running."""
+        """Start a task. No other task may be running."""
         assert self._task is None
         self._task = task
         self._step()
@@ -41,7 +41,7 @@ class Background:
 
     def _step(self) -> None:
         task, time = self._task, self._core.time
-        if task is None:  # closed during the rest
+        if task is None:  # `close` was called during the pause between two steps
             return
 
         def work() -> tuple[int | Callable[[], None] | None, float]:

@@ -21,9 +21,9 @@ from highway.storage.segment.segment import Segment
 
 from .segment_rewriter import Rewriting, rewrite
 
-# The most topics in one round, which take about 100 MB of memory. The records of other topics are kept.
+# Maximum number of topics that one compaction tracks, in about 100 MB of memory. Further topics keep all records.
 MAX_TOPICS = 500_000
-_DIRTY = 0.5  # a round starts when new segments have this share of the bytes of the compacted ones
+_DIRTY = 0.5  # compaction is due once the new segments reach this fraction of the size of the compacted segments
 _STEP_RECORDS = 4096
 
 _logger = logging.getLogger(__name__)
@@ -36,7 +36,7 @@ def is_due(segments: Sequence[Segment]) -> bool:
 
 
 class Compactor:
-    """Compacts one log, and knows what it has read about the log's records."""
+    """Compacts one log: first finds the newest record of each topic, then rewrites the segments with older records."""
 
     def __init__(self, core: Core, log: Log) -> None:
         self._core = core

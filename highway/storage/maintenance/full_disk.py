@@ -108,7 +108,8 @@ class SpaceGuard:
                     await self._try(self._give_up, "delete")
         committer.resume()
         self._core.pool.submit(self._files.prepare)
-        self._reaper.run()  # its checkpoint may have failed until now
+        # Retention needs a checkpoint to delete files, which may have failed while the disk was full.
+        self._reaper.run()
         _logger.warning("disk space available again: publishes are accepted")
 
     async def _try(self, work: Callable[[], bool], verb: str) -> bool:

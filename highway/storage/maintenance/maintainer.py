@@ -23,9 +23,10 @@ from .background import Background, Task
 from .compaction import Compactor, is_due
 from .segment_rewriter import Rewriting, Rewritten, rewrite
 
-RATE = 16 * MIB  # bytes per second that are read at most
-_REST = 3  # so that maintenance takes at most a quarter of a processor
-_LONG_BYTES = 256 * KIB  # the postings of a shorter active segment are rebuilt when a reader needs them
+RATE = 16 * MIB  # maximum read rate, in bytes per second
+_REST = 3  # pause for three times each step's duration, so that maintenance uses at most a quarter of a CPU
+# An active segment below this size gets its topic postings rebuilt only when a reader needs them.
+_LONG_BYTES = 256 * KIB
 
 _logger = logging.getLogger(__name__)
 
@@ -37,10 +38,13 @@ class Maintainer(Background):
         super().__init__(core, RATE, _REST)
         self._logs = logs
         self._checkpointer = checkpointer
-        self._cuts: Sequence[Cut] = ()  # these wait for the running task
+        self._cuts: Sequence[Cut] = ()  # cuts to copy once the running task has ended
 
     def copy_cuts(self, cuts: Sequence[Cut]) -> None:
-        """Free the deleted parts of sealed segments, even on a full disk: now, or else as the next round."""
+        """Rewrite cut segments without their deleted parts, even on a full disk.
+
+        If another task is running, a later `begin_round` starts the copies.
+        """
         self._cuts = [cut for cut in cuts if cut.is_pending and cut.log.fault is None]
         if self._cuts and not (self.closed or self.running) and self._core.committer.can_write:
             cuts, self._cuts = self._cuts, ()
@@ -48,7 +52,10 @@ class Maintainer(Background):
             self.run(self._copy_all(cuts))
 
     def begin_round(self) -> None:
-        """Look for work in all logs; request a checkpoint if a sealed segment still has to wait for one."""
+        """Start the maintenance that is due in any log.
+
+        A newly sealed segment can be rewritten only after some checkpoints, so this also requests a checkpoint for it.
+        """
         committer = self._core.committer
         self.copy_cuts(self._cuts)
         if self.closed or self.running or committer.fault is not None:
@@ -65,7 +72,10 @@ class Maintainer(Background):
             self.run(self._round(work, unchecked))
 
     def index_active_segments(self) -> None:
-        """Rebuild the postings that a crash has taken. It doesn't rest, because returning clients wait for them."""
+        """Rebuild the topic postings of large active segments, which are lost in a crash.
+
+        The task runs without pauses, because reconnecting clients wait for the postings.
+        """
         newest = [segment for log in self._logs.values() for segment in log.writer.segments[-1:]]
         active = [segment for segment in newest if not segment.sealed and segment.length >= _LONG_BYTES]
         if active and not self.running:
@@ -84,7 +94,8 @@ class Maintainer(Background):
                 continue
             try:
                 yield from segment.rebuild_postings()
-            except (CorruptionError, OSError) as error:  # a reader that needs them tries again, and reports damage
+            # A reader that needs the postings retries, and reports any damage.
+            except (CorruptionError, OSError) as error:
                 _logger.info("topic postings not rebuilt: path=%s error=%s", segment.path, error)
             segment.postings_checked = True
             yield 0
@@ -121,7 +132,8 @@ class Maintainer(Background):
                             return
             except OSError as error:
                 _logger.warning("deleted part of a segment not freed: path=%s error=%s", cut.segment.path, error)
-                if is_full(error):  # for example, because of a quota, or a change of `compression`
+                # The copy didn't fit as planned, perhaps because of a disk quota or a changed `compression`.
+                if is_full(error):
                     cut.segment.min_copy_bytes = self._core.filesystem.free_bytes(self._core.layout.logs)
 
     def _drop_deleted(self, cut: Cut) -> Rewriting:
@@ -142,9 +154,9 @@ class Maintainer(Background):
                         if self._core.committer.fault is not None:
                             return  # the disk may be full, and the new file of a segment takes space
                         if log.settings is not settings:
-                            break  # it may not be compacted any more; the next round decides
+                            break  # a reload may have turned compaction off; the next round decides again
             except Exception as error:  # noqa: BLE001 - the other logs need maintenance too
                 _logger.warning(
                     "maintenance of a log failed; its segments are unchanged: log=%s error=%r", log.name, error
                 )
-                yield RATE  # rest for a second
+                yield RATE  # reporting one second's worth of bytes pauses the task for a second

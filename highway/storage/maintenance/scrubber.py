@@ -2,7 +2,7 @@
 
 The page cache of a segment is dropped first, so that its frames are read from the medium and checked. Damaged ranges
 are recorded as gaps and reported, as if a reader had found them. A new round begins `scrub_interval_ms` after the start
-of the last one, or when that has ended.
+of the previous round, but not before that round has ended.
 """
 
 import logging
@@ -20,7 +20,7 @@ from highway.storage.settings import KIB
 from .background import Background, Task
 
 _STEP_BYTES = 256 * KIB
-_FIRST_MS = 600_000  # time after the open before the first round, so that it doesn't slow down the start
+_FIRST_MS = 600_000  # maximum delay of the first round, which waits so that it doesn't slow down startup
 
 _logger = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ class Scrubber(Background):
     def _scrub(self, segments: Sequence[tuple[Log, Segment, int]]) -> Task:
         for log, segment, following in segments:
             try:
-                segment.file_size()  # unlike the next call, it tells a missing directory from a missing file
+                segment.file_size()  # unlike `drop_cache`, this distinguishes a missing directory from a missing file
                 self._core.filesystem.drop_cache(segment.path)
                 yield from _check(log, segment, following)
             except FileNotFoundError:
@@ -64,14 +64,15 @@ def _segments_of(log: Log) -> list[tuple[Log, Segment, int]]:
 
 
 def _check(log: Log, segment: Segment, following: int) -> Task:
-    """Read a segment; `following` is the base offset of the next one."""
+    """Read a segment, and report damaged or missing offsets. `following` is the offset where it should end."""
     try:
         walk = segment.walk()
     except CorruptionError as error:  # without a header the whole segment is lost
         yield partial(_report, log, segment, Lost(segment.base_offset, following, error))
         return
     start = walk.position
-    expected = 0 if log.writer.segments[:1] == [segment] else segment.base_offset  # older files may be missing
+    # Start at 0 for a log's first segment, to detect missing files before it.
+    expected = 0 if log.writer.segments[:1] == [segment] else segment.base_offset
     for found in walk:
         if _is_gone(segment):
             break

@@ -37,20 +37,21 @@ class Rewritten(NamedTuple):
     saved_bytes: int
 
 
-# Yields the number of bytes that were read since the last step, or a segment that has replaced an old one, and must be
-# used before the next step.
+# A rewrite in progress. Each step yields the number of bytes read, or a `Rewritten`. The caller must put the new
+# segment of a `Rewritten` into its log before the next step.
 Rewriting: TypeAlias = Generator[int | Rewritten, None, None]
 
-_STEP_BYTES = 256 * 1024  # read in one step
+_STEP_BYTES = 256 * 1024  # a step ends after reading this many bytes, or `_STEP_FRAMES` frames
 _STEP_FRAMES = 256
-_MAX_BYTES = 1024 * 1024  # of the topics, properties and payloads in a joined frame
-_MAX_DISTANCE = 0xFFFF_FFFF  # between two records of a frame with sparse offsets
-_WHOLE_RECORDS = FRAME_RECORDS // 2  # a frame of this many records or bytes is copied unchanged if it keeps all records
+_MAX_BYTES = 1024 * 1024  # maximum total size of the topics, properties and payloads in a merged frame
+_MAX_DISTANCE = 0xFFFF_FFFF  # a frame with sparse offsets stores each offset difference in 32 bits
+# A frame with at least this many records, or `_WHOLE_BYTES`, is not merged with others unless it loses records.
+_WHOLE_RECORDS = FRAME_RECORDS // 2
 _WHOLE_BYTES = 64 * 1024
 _MIN_FRAMES = 16
 _SMALL_RECORDS = 256  # average number of records per frame below which frames are small
 _SMALL_BYTES = 16 * 1024  # average number of bytes per frame below which frames are small
-_WORTH_IT = 0.9  # a file with the same records replaces the old one if it is smaller than this share of it
+_WORTH_IT = 0.9  # a copy that removes no records is used only if it is below this fraction of the original size
 
 _logger = logging.getLogger(__name__)
 
@@ -66,9 +67,10 @@ def has_small_frames(index: SparseIndex) -> bool:
 def rewrite(
     segment: Segment, filesystem: FileSystem, settings: LogSettings, keep: Callable[[Record], bool] | None = None
 ) -> Generator[int | Rewritten, None, bool]:
-    """Rewrite a sealed segment: with the records for which `keep` returns True, or with all if it has small frames.
+    """Rewrite a sealed segment with the records that `keep` accepts. Without `keep`, only merge small frames.
 
-    The segment stays as it is if that saves little. If it is damaged, deleted or has an old format, return False.
+    The file is unchanged if no record is removed and merging saves little. Return False if the segment is damaged,
+    deleted or in an old format.
     """
     is_readable = True
     try:
@@ -89,7 +91,7 @@ def _replace(
     if filesystem.exists(path):
         filesystem.unlink(path)
     old = segment.header
-    header = SegmentHeader(old.log_uuid, old.base_offset, old.created_ms, old.epoch)  # with another salt
+    header = SegmentHeader(old.log_uuid, old.base_offset, old.created_ms, old.epoch)  # gets a new salt
     successor = Segment.create(path.parent, filesystem, header, COPY_SUFFIX)
     try:
         copy = _Copy(successor, settings)
@@ -105,8 +107,8 @@ def _replace(
         records, length = segment.index.records, segment.length
         if successor.index.records == records and successor.length >= length * _WORTH_IT:
             return
-        # Delete the old index first: if the header of the new file is damaged later, its copy comes from the index
-        # file.
+        # Delete the old index first. A damaged segment header is restored from the index file, and the old index has
+        # the wrong header for the new file.
         with suppress(FileNotFoundError):
             filesystem.unlink(segment.path.with_suffix(INDEX_SUFFIX))
             filesystem.sync_dir(path.parent)
@@ -130,18 +132,18 @@ def _replace(
 
 
 class _Copy:
-    """Copies frames to a new segment, and joins the records of consecutive small ones.
+    """Copies frames to a new segment, and joins the records of consecutive small frames.
 
-    The new frames cover exactly the offsets that the old frames covered, also where a record was removed. Holes between
+    The new frames cover exactly the offsets that the old frames covered, even where a record was removed. Holes between
     the old frames stay holes.
     """
 
     def __init__(self, segment: Segment, settings: LogSettings) -> None:
         self._segment = segment
         self._settings = settings
-        self._records: list[Record] = []  # of the next frame
-        self._bytes = 0  # of their topics, properties and payloads
-        self._start = self._end = -1  # the offsets that the next frame covers; -1: none yet
+        self._records: list[Record] = []  # collected for the next output frame
+        self._bytes = 0  # size of the topics, properties and payloads in `_records`
+        self._start = self._end = -1  # offset range of the next output frame; -1 until an input frame is added
         self._epoch = self._last_ms = 0
 
     def add(self, header: FrameHeader, batch: RecordBatch, keep: Callable[[Record], bool] | None) -> None:
@@ -166,7 +168,7 @@ class _Copy:
         self._bytes += size
 
     def _fits(self, header: FrameHeader, records: list[Record], size: int) -> bool:
-        """Return whether the next frame can hold these records of a frame, too."""
+        """Return whether `records`, of `size` bytes and from the frame `header`, fit into the next output frame."""
         if self._start >= 0 and (header.base_offset != self._end or header.end_offset - self._start > _MAX_DISTANCE):
             return False
         if not self._records or not records:
