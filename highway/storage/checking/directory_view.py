@@ -28,7 +28,7 @@ _PAUSE_S = 0.1
 
 @dataclass(slots=True)
 class DirectoryView:
-    """The recovered state."""
+    """The state of a data directory after a read-only recovery."""
 
     layout: Layout
     checkpoints: list[Checkpoint]  # the valid checkpoints on the disk, newest first
@@ -104,14 +104,15 @@ def look_at(directory: Path, filesystem: FileSystem = DISK) -> DirectoryView:
             )
             for log in recovered.logs.values():
                 if log.error is not None:
-                    raise log.error  # otherwise all of its records would seem to be missing
+                    raise log.error  # a log that can't be opened would otherwise seem to have lost all its records
         except FileNotFoundError as error:  # the broker has recycled or deleted the file
             reason = error
             time.sleep(_PAUSE_S)
             continue
         except OSError as error:
             raise DataDirectoryError(f"can't read {directory}: {error}", hint_for(error)) from error
-        # The journal files that a checkpoint needs are kept until the second checkpoint after it is written.
+        # A running broker keeps the journal files of a checkpoint until it has written two more checkpoints. So the
+        # view is consistent if at most one checkpoint was written during the recovery.
         newest = max([checkpoint.sequence for checkpoint in CheckpointSlots(filesystem, directory).load()], default=0)
         if newest <= recovered.slots.sequence + 1:
             return DirectoryView(Layout(directory), checkpoints, slots.damaged, recovered)

@@ -13,7 +13,7 @@ class LostOffsets(NamedTuple):
     log: str
     from_offset: int
     to_offset: int  # exclusive
-    recorded: bool = False  # the checkpoint already has them as a gap
+    recorded: bool = False  # whether the checkpoint already lists these offsets as a gap
 
     @property
     def total(self) -> int:
@@ -68,7 +68,7 @@ class CheckedLog:
     bytes: int = 0
     log_start_offset: int = 0
     log_end_offset: int = 0
-    records_in_journal: int = 0  # those that aren't in a segment yet
+    records_in_journal: int = 0  # records that aren't in a segment yet
 
     @property
     def offsets(self) -> str:

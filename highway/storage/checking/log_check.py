@@ -24,13 +24,13 @@ class SegmentCheck:
     segment: Segment
     size: int
     end_offset: int = 0  # where the next segment begins
-    frames: dict[int, FrameHeader] = field(default_factory=dict)  # by position
-    header_damaged: bool = False  # but a copy of the header is intact
+    frames: dict[int, FrameHeader] = field(default_factory=dict)  # keyed by byte position in the file
+    header_damaged: bool = False  # the header is damaged, but an intact copy exists
     damaged: list[DamagedRange] = field(default_factory=list)
 
 
 def check_segment(segment: Segment, on_bytes: Callable[[int], None] = lambda _: None) -> SegmentCheck:
-    """Read every byte of a segment; of the active one only up to its durable length.
+    """Read and check a whole segment. An active segment is read only up to its durable length.
 
     `on_bytes` is called with the number of bytes read since the last call. Raises FileNotFoundError if the segment was
     deleted.
@@ -72,7 +72,7 @@ def check_log(
         try:
             check = check_segment(segment, on_bytes)
         except FileNotFoundError:
-            continue  # a missing one, or retention has deleted it
+            continue  # retention may have just deleted the file; any missing offsets are reported below
         except OSError as error:
             result.findings.append(unreadable(error, segment.path, name))
             readable.append((segment.base_offset, end))
@@ -120,7 +120,10 @@ def _find_losses(
 
 
 def _check_index(segment: Segment, log: str, filesystem: FileSystem) -> list[Finding]:
-    """Return the fault of an index file. For an active segment it is no damage, because that needs no index."""
+    """Return a finding if the segment's index file is corrupt or unreadable.
+
+    The finding counts as damage only for a sealed segment, because an active segment needs no index file.
+    """
     path = segment.path.with_suffix(INDEX_SUFFIX)
     try:
         SparseIndex.decode(read_file(filesystem, path), str(path))

@@ -1,6 +1,6 @@
 """Compaction of logs by a command, while no broker has the directory open.
 
-`plan` computes the result without changing anything, also while a broker is running. `compact` opens the directory,
+`plan` computes the result without changing anything, even while a broker is running. `compact` opens the directory,
 seals the active segments, and compacts the logs at once, as the broker does for logs with `cleanup: compact`.
 """
 
@@ -25,13 +25,13 @@ from .stored_records import iterate_records
 
 
 class Compaction(NamedTuple):
-    """The result of a compaction of one log, or the expected one."""
+    """The actual or predicted result of compacting one log."""
 
     log: str
     topics: int
     records: int
     records_left: int
-    bytes: int  # size of its segments before
+    bytes: int  # size of the log's segments before the compaction
     bytes_left: int | None  # None: the log wasn't compacted
 
 
@@ -76,7 +76,10 @@ def write_tails(storage: Storage, logs: Iterable[Log]) -> None:
 
 
 def seal(storage: Storage, logs: Sequence[Log]) -> None:
-    """Write all records to sealed segments, then write checkpoints until none names these segments as active."""
+    """Move all records of `logs` into sealed segments, and write the checkpoints that allow rewriting them.
+
+    The checkpoints also make earlier puts durable. They are written even if `logs` is empty.
+    """
     write_tails(storage, logs)
     for log in logs:
         log.roll(lambda: None)

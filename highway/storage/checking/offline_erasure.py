@@ -6,8 +6,8 @@
    recycle one, and a recycled file keeps its old bytes.
 4. Open the directory and repeat step 3. Now both snapshots are new, and both checkpoints need only a new journal file.
 
-A broker takes each of these steps too, so it starts after a crash at any of them. No progress is stored: another erasure
-finds the records that are left, and takes steps 3 and 4 even if there are none.
+A running broker performs the same operations, so it can start after a crash at any step. No progress is stored: a
+repeated erasure finds the remaining records, and performs steps 3 and 4 even if there are none.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -34,12 +34,12 @@ from .directory_view import DirectoryView, look_at
 from .offline_compaction import seal, write_tails
 from .offline_repair import open_quietly
 
-# Takes a label and a number of bytes, and provides a function that advances the progress.
+# Opens a progress bar, given a label and the total bytes. Its context yields a function that advances the bar.
 Show: TypeAlias = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
 
 # Large journal files and a new RESERVE would take the space that the copy of a segment needs.
 _FRUGAL = StorageSettings(journal_file_bytes=256 * KIB, reserve_bytes=0)
-_SAME_FRAMES = LogSettings("", merges_frames=False)  # a history needs its small frames
+_SAME_FRAMES = LogSettings("", merges_frames=False)  # don't merge frames: a history log relies on its small frames
 _AGAIN = "no other message is lost; check the disk and its free space, and run the command again"
 
 
@@ -65,9 +65,9 @@ def count_records(view: DirectoryView, selection: Selection, show: Show) -> list
 def _search(
     segments: Sequence[tuple[str, Segment]], selection: Selection, show: Show
 ) -> tuple[list[tuple[str, Segment]], list[Path]]:
-    """Return the intact segments that have selected records, each with its log, and the damaged ones.
+    """Return (log name, segment) for each intact segment with selected records, and the paths of damaged segments.
 
-    It reads whole files, because they may still have records below the log start.
+    Whole files are read, because they may still contain records below the log start.
     """
     found = []
     damaged = []
@@ -80,7 +80,7 @@ def _search(
                     has_selected |= selection.count(log, batch)
                     advance(frame.frame_length)
             except FileNotFoundError:
-                continue  # a running broker has deleted it
+                continue  # a running broker has deleted the segment
             except CorruptionError:
                 if segment.renewed() is None:
                     damaged.append(segment.path)
@@ -161,7 +161,7 @@ def erasing(layout: Layout, filesystem: FileSystem) -> Iterator[Storage]:
             if old_files.issuperset(list_journal(filesystem, layout.journal)):
                 # The disk is full, and the first write would recycle an old file.
                 raise StorageError("the erasure is incomplete: can't create a journal file", _AGAIN)
-        # Neither recovery nor a killed erasure has made its deletions durable.
+        # Recovery, or an earlier erasure that was killed, may have deleted files without syncing their directories.
         for directory in {path.parent for path in layout.files(filesystem)}:
             filesystem.sync_dir(directory)
     except OSError as error:
@@ -180,11 +180,12 @@ def _renewing(layout: Layout, filesystem: FileSystem) -> Iterator[Storage]:
         storage.put([(REPAIR, None)])
         storage.close()
     finally:
-        storage.abandon()  # Ctrl-C may interrupt a write of the journal, for which a close would wait for ever
+        storage.abandon()  # not `close`, which would wait for ever if Ctrl-C has interrupted a journal write
     with locked(filesystem, layout, SystemClock()):
         view = look_at(layout.directory, filesystem)
         recovered = view.recovered
-        # A close raises no errors. If it has failed, the old snapshots and journal files are still needed.
+        # `Storage.close` raises no errors, so check its result. If it failed, the old snapshots and journal files are
+        # still needed.
         if faults or not recovered.report.clean or recovered.frames:
             raise StorageError("the erasure is incomplete: can't write a snapshot and a checkpoint", _AGAIN)
         for sequence, path in list_journal(filesystem, layout.journal):

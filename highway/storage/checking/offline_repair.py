@@ -56,11 +56,11 @@ class RepairResult:
 
     before: Verification
     after: Verification
-    report: RecoveryReport | None  # of the recovery; None: there was nothing to repair
+    report: RecoveryReport | None  # the recovery's report, or None if there was nothing to repair
 
 
 def to_repair(found: Verification) -> list[Finding]:
-    """Return the findings that `repair` would fix, without recorded losses and what the disk can't read now."""
+    """Return the findings that `repair` would fix: all except recorded losses and files with read errors."""
     return [
         finding
         for finding in found.findings
@@ -165,7 +165,7 @@ def open_quietly(
 
 
 def _keep(finding: Finding, filesystem: FileSystem, quarantine: Quarantine) -> None:
-    """Copy the bytes that a repair replaces to the quarantine; raises StorageError if it is full."""
+    """Copy the bytes that a repair replaces to the quarantine. Raises StorageError if the quarantine is full."""
     path = finding.path
     if not filesystem.exists(path):
         return
@@ -181,7 +181,7 @@ def _keep(finding: Finding, filesystem: FileSystem, quarantine: Quarantine) -> N
 def _write_header(path: Path, filesystem: FileSystem, log_uuid: bytes | None) -> None:
     """Replace a segment by one with an intact header; raises CorruptionError if there is no copy of the header.
 
-    The old file stays as it is, because a backup may link to it.
+    The file is not changed in place, because a backup may have a hard link to it.
     """
     header = Segment.open_sealed(path, filesystem).header
     if log_uuid is not None:
@@ -196,7 +196,7 @@ def _fix(storage: Storage, todo: list[Finding], filesystem: FileSystem) -> None:
         for name, from_offset, to_offset, _ in finding.lost:
             if name in storage.logs:
                 log = storage.logs[name]
-                # The open may have mended the segment from the journal.
+                # Recovery may have restored some of these offsets from the journal.
                 intact = intact_ranges(log.writer.segments, from_offset, to_offset)
                 log.lose([Lost(start, end, error) for start, end in subtract([(from_offset, to_offset)], intact)])
         if finding.kind == "index":

@@ -21,7 +21,7 @@ def iterate_records(
     on_lost: Callable[[Lost], None],
     topics: frozenset[bytes] = frozenset(),
 ) -> Iterator[Record]:
-    """Yield the records in [`from_offset`, `until_offset`), with the time of the wall clock instead of commit times.
+    """Yield the records in [`from_offset`, `until_offset`), with commit times converted to wall-clock times.
 
     `on_lost` is called for each damaged range. With `topics`, records of other topics may be skipped, and so may damage
     that doesn't affect these topics. Raises StorageError if the disk can't read the data now.
@@ -36,7 +36,7 @@ def iterate_records(
 def iterate_batches(
     log: RecoveredLog, offset: int, end: int, on_lost: Callable[[Lost], None], topics: frozenset[bytes]
 ) -> Iterator[RecordBatch]:
-    """Yield the batches for `iterate_records`. The first and the last one may have other offsets too."""
+    """Yield the batches that cover [`offset`, `end`). The first and last batch may extend beyond that range."""
     segments = list(log.segments)
     while offset < min(end, log.segment_end):
         first = max(bisect_right(segments, offset, key=_base_offset) - 1, 0)
@@ -63,7 +63,7 @@ def iterate_batches(
 
 
 def offset_at(log: RecoveredLog, timestamp_ms: int) -> int:
-    """Return the first offset committed at or after a time of the wall clock; the end of the log if there is none."""
+    """Return the first offset committed at or after a wall-clock time, or the end of the log if there is none."""
     timestamp_ms = log.calendar.commit_ms(timestamp_ms)
     found = find_time(log.segments, timestamp_ms)
     if found is not None:

@@ -140,7 +140,7 @@ def _snapshots(view: DirectoryView, filesystem: FileSystem) -> Iterator[Finding]
 
 
 def _journal(view: DirectoryView) -> Iterator[Finding]:
-    """Yield the damage of the journal. The first finding has everything that a start would record as lost."""
+    """Yield a finding for each damaged place in the journal. The first finding lists all lost offsets and keys."""
     report, directory = view.recovered.report, view.layout.journal
     lost, state = _lost_records(view), report.lost_state
     for error in report.damaged:
