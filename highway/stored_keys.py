@@ -117,7 +117,7 @@ NOTIFICATIONS = _add(b"H/", "reminder or held notification of sink {}")  # see `
 SPARKPLUG_BIRTHS = _add(b"S/", "birth certificates that sink {} has read")  # see `sinks.unpack.births`
 
 # Keys that only bridges use. The modules named below are in `highway.bridge`.
-BRIDGE_FETCHED = _add(b"C/", "bookmarks or refused message of bridge {}")  # see `bookmarks`, `set_aside`
+BRIDGE_FETCHED = _add(b"C/", "bookmarks or refused message of bridge {}")  # see `bookmarks`, `dead_letters`
 BRIDGE_SENT_VALUES = _add(b"R/", "retained values that bridge {} has sent")  # see `remote_values`
 BRIDGE_FETCHED_VALUE = _add(b"v/", "retained value that bridge {} has fetched on {}")  # see `value_records`
 BRIDGE_OUTDATED = _add(b"U/", "outdated retained values of bridge {}")  # see `retained_refresh`

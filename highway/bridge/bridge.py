@@ -48,6 +48,7 @@ from highway.storage import Record
 
 from .bookmarks import Bookmarks
 from .connection import Connection, ConnectionFailedError, open_tcp
+from .dead_letters import DeadLetters
 from .dead_links import Watchdog
 from .handshake import Handshake, Peer
 from .inbound import Inbound
@@ -59,7 +60,6 @@ from .queues import OwnValues, RetainedQueue
 from .remote_values import RemoteValues
 from .retained_refresh import RetainedRefresh
 from .send_rate import Pace
-from .set_aside import SetAside
 from .subscriptions import Subscriptions
 from .suspect_messages import RefusalDetector
 from .upgrades import LeftOver, UnrecordedValues
@@ -104,7 +104,7 @@ class Bridge(Forwarder):
         self._pace = Pace(section.max_inflight, section.ack_timeout / 1000)
         self._inbound_rules = [rule for rule in section.rules() if rule.inbound]
         self._bookmarks = Bookmarks(broker.core, name)
-        self._aside = SetAside(broker, name, self.positions, self.counters)
+        self._dead_letters = DeadLetters(broker, name, self.positions, self.counters)
         refresh = RetainedRefresh(broker.core, name, section)
         self._subscriptions = Subscriptions(section, self.positions, self._bookmarks, refresh)
         self._lacks_ages = False  # `max_age` can't apply to the messages of the other broker
@@ -146,12 +146,12 @@ class Bridge(Forwarder):
     async def retry(self) -> int:
         self._bookmarks.notice_losses()
         async with self._restarting:
-            commands = 0 if self._is_closed else len(self._aside)
+            commands = 0 if self._is_closed else len(self._dead_letters)
             if commands:
-                await self._aside.retry(self._inbound_rules)
+                await self._dead_letters.retry(self._inbound_rules)
             # Reconnect, because only a new CONNACK shows whether the packet limit was raised. The exception is `start:
             # latest`, with which a reconnect would skip messages.
-            is_limited = self.state == "connected" and self._has_packet_limit and super().set_aside > 0
+            is_limited = self.state == "connected" and self._has_packet_limit and super().dead_letter_count > 0
             if not is_limited or self._is_closed or self.section.start == "latest":
                 return commands + await super().retry()
             await self._stop()
@@ -185,14 +185,14 @@ class Bridge(Forwarder):
         return NO_AGES if self._lacks_ages else ""
 
     @property
-    def set_aside(self) -> int:
-        return super().set_aside + len(self._aside)
+    def dead_letter_count(self) -> int:
+        return super().dead_letter_count + len(self._dead_letters)
 
     def status(self) -> dict[str, Any]:
         return {
             **super().status(),
             "sessions_lost": self._bookmarks.sessions_lost,
-            "set_aside_incoming": list(islice(self._aside.shown(), MAX_SHOWN_TOPICS)),
+            "set_aside_incoming": list(islice(self._dead_letters.shown(), MAX_SHOWN_TOPICS)),
         }
 
     def _is_scheduled(self) -> bool:
@@ -250,7 +250,7 @@ class Bridge(Forwarder):
         return Outbound(core.storage, section, self.positions, self.counters, connection, peer, encoder, *lasting)
 
     def _new_inbound(self, connection: Connection, peer: Peer) -> Inbound:
-        lasting = self._aside, self._is_sent_out, self._is_overtaken, self._values.has, self._value_records
+        lasting = self._dead_letters, self._is_sent_out, self._is_overtaken, self._values.has, self._value_records
         return Inbound(self._broker, self.name, self.section, connection, self.counters, peer, *lasting)
 
     def _needs_session(self) -> bool:

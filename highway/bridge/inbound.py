@@ -2,7 +2,7 @@
 
 The other broker resends what was not acknowledged. Another Highway also sends the origin of each message, see
 `highway.broker.extensions.bridge_properties`. Within a generation, the sequences of a topic never repeat, so each message is stored
-once. A message that this broker refuses is acknowledged when its copy in `set_aside` is synced.
+once. A message that this broker refuses is acknowledged when its copy in `dead_letters` is synced.
 
 Owner: the event loop.
 """
@@ -41,11 +41,11 @@ from highway.mqtt.topics import matches
 from highway.storage import Durability
 
 from .connection import Connection, words
+from .dead_letters import DeadLetters
 from .fetched_values import FetchedValues
 from .handshake import Peer
 from .local_client import CANNOT_STORE, FORGOTTEN, Command, LocalClient
 from .retained_copies import RemoteQueue, RetainedCopies
-from .set_aside import SetAside
 from .upgrades import was_stored_before_upgrade
 from .value_records import SLOWEST_CLOCK, ValueRecords
 
@@ -140,7 +140,7 @@ class Inbound:
         connection: Connection,
         counters: Counters,
         remote: Peer,
-        aside: SetAside,
+        dead_letters: DeadLetters,
         is_sent_out: Callable[[bytes], bool],
         is_overtaken: Callable[[bytes], bool] = lambda _: False,
         is_known: Callable[[bytes, bytes], bool] = lambda _topic_name, _payload: False,
@@ -159,7 +159,7 @@ class Inbound:
         self._connection = connection
         self._counters = counters
         self._remote = remote
-        self._aside = aside
+        self._dead_letters = dead_letters
         self._is_sent_out = is_sent_out
         self._is_overtaken = is_overtaken
         self._is_known = is_known
@@ -345,7 +345,9 @@ class Inbound:
         if code == CANNOT_STORE:
             self._not_stored(command)
         elif code in MQTT_ACCEPTED:
-            self._aside.discard(command.identity)  # a dead letter is obsolete once its message was resent and accepted
+            self._dead_letters.discard(
+                command.identity
+            )  # a dead letter is obsolete once its message was resent and accepted
             self._finish(due)
         elif code == FORGOTTEN and self._remote.highway:
             self._finish(due)
@@ -361,13 +363,13 @@ class Inbound:
             if command.qos:  # only an unacknowledged QoS 1 message stays at the other broker
                 return  # `due` holds back all later acknowledgements
         try:
-            self._aside.add(command, reason)
+            self._dead_letters.add(command, reason)
         except StorageError:
             self._not_stored(command)
         else:
-            self._broker.core.storage.after(Durability.SAFE, partial(self._was_set_aside, due))
+            self._broker.core.storage.after(Durability.SAFE, partial(self._on_dead_letter_synced, due))
 
-    def _was_set_aside(self, due: _Due, error: StorageError | None) -> None:
+    def _on_dead_letter_synced(self, due: _Due, error: StorageError | None) -> None:
         if error is None:
             self._finish(due)
         else:
@@ -377,7 +379,7 @@ class Inbound:
         if command.qos:
             self._await_resending()
         else:
-            self._aside.lose(command.remote_name)
+            self._dead_letters.lose(command.remote_name)
 
     def _await_resending(self) -> None:
         """Schedule a reconnect, so that the other broker resends a message. Outgoing messages continue until then."""

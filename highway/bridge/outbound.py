@@ -434,7 +434,7 @@ class Outbound:
         """Keep a refused message for a retry or as a dead letter, or stop the bridge if `on_refused` says so."""
         refusals = reader.track.refusals
         action = refusals.action_for(offset, route.local_name, failure)
-        if action is Action.SET_ASIDE and self._section.on_refused == "stop":
+        if action is Action.DEAD_LETTER and self._section.on_refused == "stop":
             self.stopped = self.stopped or f"offset {offset} of log {reader.track.source.name}: {reason}"
             self._positions.wake.set()
         else:

@@ -197,4 +197,4 @@ def done_offsets(queue: QueueSource, track: SourceTrack) -> list[int]:
     """Return the offsets of the messages that a queue no longer needs."""
     position, refusals = track.ranges[0].position, track.refusals
     answered = takewhile(lambda offset: offset < position, queue.records)
-    return [offset for offset in answered if offset not in refusals.waiting and offset not in refusals.aside]
+    return [offset for offset in answered if offset not in refusals.waiting and offset not in refusals.dead_letters]

@@ -18,7 +18,7 @@ MAX_APPEND_MS = 1000  # a message's commit time is at most this much later than 
 
 def is_unsent(track: SourceTrack, offset: int) -> bool:
     """Return whether a message exists, and is unread, in flight, waiting for a retry, or a dead letter."""
-    return offset >= track.source.start and (track.is_pending(offset) or offset in track.refusals.aside)
+    return offset >= track.source.start and (track.is_pending(offset) or offset in track.refusals.dead_letters)
 
 
 class UnsentValues:
@@ -85,7 +85,7 @@ async def _unsent_batches(track: SourceTrack) -> AsyncIterator[Sequence[Record]]
     """Yield the unsent messages of a log in order, and some of their neighbours."""
     offset, end, refusals = track.source.start, track.source.end, track.refusals
     while True:
-        starts = [refusals.waiting.first_from(offset), refusals.aside.first_from(offset)]
+        starts = [refusals.waiting.first_from(offset), refusals.dead_letters.first_from(offset)]
         starts += [max(offset, reader.position) for reader in track.ranges if offset < reader.end]
         offset = max(min((one for one in starts if one is not None), default=end), track.source.start)
         if offset >= end:

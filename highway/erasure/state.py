@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from highway import stored_keys as keys
 from highway.alarms.silence.device_store import filtered_parts
-from highway.bridge.set_aside import refused_topics
+from highway.bridge.dead_letters import refused_topics
 from highway.bridge.upgrades import decode_queued
 from highway.broker.logs.message_copies import Copy
 from highway.broker.message import Message

@@ -122,7 +122,7 @@ class Forwarder(ABC):
         await self.positions.look_for_logs()
         for track in self.positions.tracks:
             if track.refusals:
-                track.refusals.aside.move_to(track.refusals.waiting)
+                track.refusals.dead_letters.move_to(track.refusals.waiting)
                 track.retry.send_everything()
         waiting = self.waiting
         self._probes.reset()
@@ -296,9 +296,9 @@ class Forwarder(ABC):
         return sum(len(track.refusals.waiting) for track in self.positions.tracks)
 
     @property
-    def set_aside(self) -> int:
+    def dead_letter_count(self) -> int:
         """Return the number of dead letters."""
-        return sum(len(track.refusals.aside) for track in self.positions.tracks)
+        return sum(len(track.refusals.dead_letters) for track in self.positions.tracks)
 
     @property
     def is_failing(self) -> bool:
@@ -319,9 +319,9 @@ class Forwarder(ABC):
                 topic = topic_name.decode(errors="replace")
                 yield {"log": track.source.name, "topic": topic, "from": offset, "reason": track.refusals.reason}
 
-    def _set_aside_offsets(self) -> Iterator[dict[str, Any]]:
+    def _dead_letter_offsets(self) -> Iterator[dict[str, Any]]:
         for track in self.positions.tracks:
-            for first, last, reason in track.refusals.aside.runs():
+            for first, last, reason in track.refusals.dead_letters.runs():
                 yield {"log": track.source.name, "from": first, "to": last, "reason": reason}
 
     @property
@@ -374,9 +374,9 @@ class Forwarder(ABC):
             "catch_up_seconds": round(lag / self._rate, 1) if lag and self._rate >= 1 else None,
             **self.results(),
             "waiting": self.waiting,
-            "set_aside": self.set_aside,
+            "set_aside": self.dead_letter_count,
             "waiting_topics": list(islice(self._waiting_topics(), MAX_SHOWN_TOPICS)),
-            "set_aside_offsets": list(islice(self._set_aside_offsets(), MAX_SHOWN_RUNS)),
+            "set_aside_offsets": list(islice(self._dead_letter_offsets(), MAX_SHOWN_RUNS)),
             "logs": [
                 {"log": track.source.name, "position": reader.position, "end": reader.visible_end, "lag": reader.lag}
                 for track in sorted(self.positions.logs.values(), key=lambda track: track.source.name)

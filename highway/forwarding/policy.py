@@ -24,15 +24,15 @@ class Action(enum.Enum):
 
     RECONNECT = "retry"  # connect again, and continue at the first message that isn't done
     WAIT = "wait"  # the topic waits, and its first message is tried again from time to time; other topics go on
-    SET_ASIDE = "set aside"  # the message becomes a dead letter for `highway bridge retry`; its topic continues
+    DEAD_LETTER = "dead letter"  # the message is kept for `highway bridge retry`; its topic continues
 
 
 # The action after the first, second and later failures of a message. The last action applies to all further failures.
 POLICY = {
     Failure.UNAVAILABLE: (Action.RECONNECT,),
     Failure.CORRECTABLE: (Action.WAIT,),
-    Failure.UNEXPLAINED: (Action.WAIT, Action.WAIT, Action.SET_ASIDE),
-    Failure.UNFIT: (Action.SET_ASIDE,),
+    Failure.UNEXPLAINED: (Action.WAIT, Action.WAIT, Action.DEAD_LETTER),
+    Failure.UNFIT: (Action.DEAD_LETTER,),
 }
 
 # The reason codes of PUBACK that mean success.

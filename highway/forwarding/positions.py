@@ -352,8 +352,8 @@ class Positions:
         oldest.end = NO_END
         oldest.skip_to(offset)
         oldest.reclaim_waiting()
-        track.refusals.waiting.move_to(track.refusals.aside)
-        if track.refusals.aside:
+        track.refusals.waiting.move_to(track.refusals.dead_letters)
+        if track.refusals.dead_letters:
             self.memory.sought_offsets[track.source.name] = offset
             track.unwanted_below = self._unwanted_below(track.source.name)
         track.retry.send_everything()  # unblocks all topics
@@ -436,7 +436,7 @@ class Positions:
             track.is_upper_bound &= track.lost != track.stored_lost
             self.owe_retained()
         refusals = track.refusals
-        if not (refusals.waiting.has_changes or refusals.aside.has_changes or refusals.late.has_changes):
+        if not (refusals.waiting.has_changes or refusals.dead_letters.has_changes or refusals.late.has_changes):
             return puts  # a shortcut, because this runs once a second for each of thousands of logs
         for kind, offsets in _refused(track).items():
             for page, value in offsets.take_changes():
@@ -466,4 +466,4 @@ def refused_pages(state: KeyValues) -> Iterator[tuple[bytes, str, int, OffsetSet
 
 def _refused(track: SourceTrack) -> dict[bytes, OffsetSet]:
     """Return a track's offset sets, each under the letter that its stored keys use."""
-    return {b"w": track.refusals.waiting, b"a": track.refusals.aside, b"l": track.refusals.late}
+    return {b"w": track.refusals.waiting, b"a": track.refusals.dead_letters, b"l": track.refusals.late}

@@ -93,7 +93,7 @@ class SourceTrack:
 
     def lose_refused(self, start: int, end: int) -> None:
         """Remove the waiting messages and dead letters between two offsets, and count them as lost."""
-        self.unwanted += self.refusals.aside.count_range(start, min(end, self.unwanted_below))
+        self.unwanted += self.refusals.dead_letters.count_range(start, min(end, self.unwanted_below))
         if count := self.refusals.remove_range(start, end):
             self.lost += count
             what = "%d refused messages below offset %d are gone before they were sent"

@@ -16,7 +16,7 @@ MAX_CLOSINGS = 3  # a topic is blocked after this many consecutive messages were
 
 
 class Refusals:
-    """A log's messages that wait for a retry, its dead letters (`aside`), and its blocked topics.
+    """A log's messages that wait for a retry, its dead letters, and its blocked topics.
 
     All later messages of a blocked topic wait too, so that the topic stays in order. When its first waiting message is
     done, the topic is released, and `readers.RetryReader` sends the others. Only the sets of offsets are stored:
@@ -27,7 +27,7 @@ class Refusals:
 
     def __init__(self, log: str) -> None:
         self.waiting = OffsetSet()
-        self.aside = OffsetSet()
+        self.dead_letters = OffsetSet()
         # Messages written to a database out of order, which a restore of that database may undo.
         self.late = OffsetSet()
         self.blocked: dict[bytes, int] = {}  # maps each blocked topic to the offset from which its messages wait
@@ -42,7 +42,7 @@ class Refusals:
         self._closings: dict[bytes, int] = {}
 
     def __bool__(self) -> bool:
-        return bool(self.waiting or self.aside or self.blocked)
+        return bool(self.waiting or self.dead_letters or self.blocked)
 
     def action_for(self, offset: int, topic_name: bytes, failure: Failure) -> Action:
         """Return the policy's action for a message that has just failed, given its earlier failures."""
@@ -52,21 +52,21 @@ class Refusals:
     def refuse(self, offset: int, topic_name: bytes, failure: Failure, reason: str) -> bool:
         """Keep a refused message for a retry, or as a dead letter. Return whether it is a new dead letter."""
         reason = reason[:MAX_REASON_CHARS]
-        if self.action_for(offset, topic_name, failure) is Action.SET_ASIDE:
+        if self.action_for(offset, topic_name, failure) is Action.DEAD_LETTER:
             logger.warning("message set aside: offset %d: %s", offset, reason, extra=about(log=self._log))
-            return self.set_aside(offset, topic_name, reason)
-        self.aside.discard(offset)
+            return self.add_dead_letter(offset, topic_name, reason)
+        self.dead_letters.discard(offset)
         self.waiting.add(offset, reason)
         self.block(offset, topic_name, reason)
         if failure is Failure.UNEXPLAINED and self.blocked.get(topic_name) == offset:
             self._unexplained[topic_name] = self._unexplained.get(topic_name, 0) + 1
         return False
 
-    def set_aside(self, offset: int, topic_name: bytes, reason: str) -> bool:
+    def add_dead_letter(self, offset: int, topic_name: bytes, reason: str) -> bool:
         """Turn a message into a dead letter. Return False if it already was one."""
-        is_new = offset not in self.aside
+        is_new = offset not in self.dead_letters
         self.done(offset, topic_name)
-        self.aside.add(offset, reason)
+        self.dead_letters.add(offset, reason)
         return is_new
 
     def block(self, offset: int, topic_name: bytes, reason: str) -> None:
@@ -96,7 +96,7 @@ class Refusals:
         """Return whether a message must wait. A message of a blocked topic is added to the waiting messages."""
         if topic_name not in self.blocked:
             return offset in self.waiting
-        self.aside.discard(offset)
+        self.dead_letters.discard(offset)
         self.waiting.add(offset, self.reason)
         self.blocked[topic_name] = min(offset, self.blocked[topic_name])
         return True
@@ -109,13 +109,13 @@ class Refusals:
     def done(self, offset: int, topic_name: bytes) -> None:
         """Record that a message needn't be sent any more."""
         self.waiting.discard(offset)
-        self.aside.discard(offset)
+        self.dead_letters.discard(offset)
         if self.blocked.get(topic_name) == offset:
             self.released.append(topic_name)
 
     def remove_range(self, start: int, end: int) -> int:
         """Forget the refused messages from `start` on and below `end`; return their number."""
-        return self.waiting.remove_range(start, end) + self.aside.remove_range(start, end)
+        return self.waiting.remove_range(start, end) + self.dead_letters.remove_range(start, end)
 
     def unblock(self, *, everything: bool = False) -> None:
         """Unblock the released topics, or all. The caller must send their waiting messages before newer ones."""

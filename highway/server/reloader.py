@@ -292,7 +292,7 @@ class Reloader:
         Positions are stored by name, so a renamed bridge doesn't send the backlog of its old name.
         """
         for name, bridge in self.bridges.by_name.items():
-            unsent = bridge.lag_records + bridge.set_aside
+            unsent = bridge.lag_records + bridge.dead_letter_count
             if unsent and name not in settings.file.bridges and name not in settings.file.sinks:
                 what = "%s %s is removed with up to %s; to send them, add it again with the same name"
                 logger.warning(what, bridge.kind, name, counted(unsent, "unsent message"))

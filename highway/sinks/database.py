@@ -168,9 +168,9 @@ class DatabaseSink(Sink):
             tried.update(row.place for row in portion.rows)
             incomplete += portion.incomplete
         self._forget_rowless(batch, tried)
-        await self._set_aside(incomplete)
+        await self._add_dead_letters(incomplete)
         async for portion in self._portions(new):
-            await self._set_aside(portion.incomplete)
+            await self._add_dead_letters(portion.incomplete)
             await self._put(progress, by_message(portion.rows))
         await progress.finish(new)
         self._report_unconverted()
@@ -183,7 +183,7 @@ class DatabaseSink(Sink):
         while (portion := await asyncio.to_thread(lambda: next(portions, None))) is not None:
             yield portion
 
-    async def _set_aside(self, incomplete: Sequence[tuple[str, int]]) -> None:
+    async def _add_dead_letters(self, incomplete: Sequence[tuple[str, int]]) -> None:
         """Durably record messages that lack a required value as dead letters, before the database's position advances.
 
         The database gets no per-message marks for them: most of a topic's messages may be incomplete, and marks are
@@ -191,9 +191,9 @@ class DatabaseSink(Sink):
         """
         if not incomplete:
             return
-        new = [(log, offset) for log, offset in incomplete if offset not in self._tracks[log].refusals.aside]
+        new = [(log, offset) for log, offset in incomplete if offset not in self._tracks[log].refusals.dead_letters]
         for log, offset in new:
-            self._tracks[log].refusals.aside.add(offset, INCOMPLETE)
+            self._tracks[log].refusals.dead_letters.add(offset, INCOMPLETE)
         self._report_incomplete(new, "set aside")
         logs = {log for log, _ in incomplete}
         await self.positions.store_durably([feed for feed in self.positions.logs if feed.log.name in logs])
@@ -214,8 +214,8 @@ class DatabaseSink(Sink):
         troubled = {log for log in {rows[0].log for rows in messages} if self._tracks[log].refusals}
         if troubled:
             messages = [rows for rows in messages if not self._holds_back(progress, rows[0])]
-            progress.note_aside(
-                row for row, *_ in messages if row.record[OFFSET] in self._tracks[row.log].refusals.aside
+            progress.note_dead_letters(
+                row for row, *_ in messages if row.record[OFFSET] in self._tracks[row.log].refusals.dead_letters
             )
         if not messages:
             return
@@ -225,7 +225,7 @@ class DatabaseSink(Sink):
             for row, *_ in messages if troubled else ():
                 self._tracks[row.log].refusals.accepted(row.record[OFFSET], row.record[TOPIC])
         elif refusal.unfit:
-            unfit = self._set_unfit_aside(progress, refusal)
+            unfit = self._reject_unfit(progress, refusal)
             await self._put(progress, [rows for rows in messages if rows[0].place not in unfit])
         elif len(messages) > 1:
             half = len(messages) // 2
@@ -237,12 +237,12 @@ class DatabaseSink(Sink):
             refusals = self._tracks[row.log].refusals
             self._count_rejected(refusals.refuse(row.record[OFFSET], row.record[TOPIC], refusal.failure, str(refusal)))
 
-    def _set_unfit_aside(self, progress: Progress, refusal: RefusedError) -> Container[tuple[str, int]]:
+    def _reject_unfit(self, progress: Progress, refusal: RefusedError) -> Container[tuple[str, int]]:
         """Turn the messages in `refusal.unfit` into dead letters, log one warning, and return their (log, offset)."""
         unfit = {row.place: row for row in refusal.unfit}
         for (log, offset), row in unfit.items():
             progress.refuse(row)
-            self._count_rejected(self._tracks[log].refusals.set_aside(offset, row.record[TOPIC], str(refusal)))
+            self._count_rejected(self._tracks[log].refusals.add_dead_letter(offset, row.record[TOPIC], str(refusal)))
         logger.warning("sink %s: messages are set aside: %s", self.name, refusal)
         return unfit
 

@@ -81,7 +81,7 @@ class Progress:
         self._positions: dict[Key, int] = {}  # the positions as stored in the database
         self._newest: dict[str, str] = {}  # for each log, the `sink` column of the newest generation with a position
         self._repeated: set[tuple[str, int]] = set()  # (log, offset) of rejected messages that are being retried
-        self._aside: set[tuple[str, int]] = set()  # (log, offset) of dead letters that are being read again
+        self._dead_letters: set[tuple[str, int]] = set()  # (log, offset) of dead letters that are being read again
         self._refusals: dict[Key, Change] = {}  # rejection marks to write with the next transaction
 
     async def is_restored(self) -> bool:
@@ -178,12 +178,12 @@ class Progress:
         if (row.log, row.record[OFFSET]) not in self._repeated:
             self._refusals[self._key_of(row.log, row.record[OFFSET], row.commit_ms)] = Change(None, _REFUSED)
 
-    def note_aside(self, rows: Iterable[Row]) -> None:
+    def note_dead_letters(self, rows: Iterable[Row]) -> None:
         """Note that these rows are dead letters, so that writing them also marks each one as written.
 
         The mark prevents a duplicate if a crash or restore makes the message a dead letter again.
         """
-        self._aside.update((row.log, row.record[OFFSET]) for row in rows)
+        self._dead_letters.update((row.log, row.record[OFFSET]) for row in rows)
 
     async def write(self, rows: Sequence[Row]) -> None:
         """Write rows. All earlier messages of their logs must be written or refused. Raises like `Target.write`."""
@@ -194,7 +194,7 @@ class Progress:
         ends = ((log, part[-1][OFFSET], part[-1][COMMIT_MS]) for log, part in records.items() if part)
         await self._commit([], self._behind(ends))
         self._repeated.clear()
-        self._aside.clear()
+        self._dead_letters.clear()
 
     def _behind(self, messages: Iterable[tuple[str, int, int]]) -> dict[Key, int]:
         """Return the position updates needed to advance past `messages`, given as (log, offset, commit time)."""
@@ -213,9 +213,9 @@ class Progress:
     async def _commit(self, rows: Sequence[Row], positions: dict[Key, int]) -> None:
         changes = {key: Change(self._positions.get(key, 0), offset) for key, offset in positions.items()}
         late = []
-        for row in rows if self._repeated or self._aside else ():
+        for row in rows if self._repeated or self._dead_letters else ():
             place = row.log, row.record[OFFSET]
-            if place in self._repeated or place in self._aside:
+            if place in self._repeated or place in self._dead_letters:
                 before = _REFUSED if place in self._repeated else None
                 changes[self._key_of(*place, row.commit_ms)] = Change(before, _WRITTEN)
                 late.append(place)

@@ -10,9 +10,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from highway.bridge.bridge import Bridge
+from highway.bridge.dead_letters import DeadLetters
 from highway.bridge.handshake import Peer, _peer_of
 from highway.bridge.inbound import Inbound
-from highway.bridge.set_aside import SetAside
 from highway.config.bridges import BridgeSection
 from highway.forwarding.forwarder import Counters
 from highway.forwarding.positions import Positions
@@ -101,8 +101,8 @@ def new_inbound(
     gateway: BrokerHarness, name: str, section: BridgeSection, link: Any, counters: Counters, peer: Peer, *more: Any
 ) -> Inbound:
     positions = Positions(gateway.broker, name, [], from_earliest=False)
-    aside = SetAside(gateway.broker, name, positions, counters)
-    return Inbound(gateway.broker, name, section, link, counters, peer, aside, *more)
+    dead_letters = DeadLetters(gateway.broker, name, positions, counters)
+    return Inbound(gateway.broker, name, section, link, counters, peer, dead_letters, *more)
 
 
 class Fetching:

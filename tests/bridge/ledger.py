@@ -5,8 +5,8 @@ log of each durability, and there is a topic for each pair of them. Commands go 
 in the order that the seed decides. The test suite leaves out the faults that take long.
 
 In the end, each reading must be in the central log once and in the Parquet files once. It must be in PostgreSQL once,
-or be set aside and named. After `highway bridge retry`, PostgreSQL must have these, too. Each command must be on the
-gateway once and in the order of its topic, or be set aside until a retry.
+or be a listed dead letter. After `highway bridge retry`, PostgreSQL must have these, too. Each command must be on the
+gateway once and in the order of its topic, or be a dead letter until a retry.
 
 With `--gateway PYTHON` or `--centre PYTHON`, that side is the release that is installed for another Python. Otherwise some
 commands have QoS 0, which earlier releases may lose.
@@ -393,7 +393,7 @@ class Ledger:
         runs = self.central.status()["set_aside_offsets"]
         named = [stored[run["log"], offset] for run in runs for offset in range(run["from"], run["to"] + 1)]
         assert sorted(named) == list(range(0, self.count, REFUSED_EVERY))
-        self.check_once("PostgreSQL, or set aside", [*self.rows(), *named])
+        self.check_once("PostgreSQL, or a dead letter", [*self.rows(), *named])
         self.database.query("ALTER TABLE ledger DROP CONSTRAINT ledger_n_check")
         self.central.command("retry", "up")
         assert self.central.wait_until_sent()["set_aside"] == 0
@@ -450,8 +450,8 @@ def main():
             Path(directory), database, options.seed, gateway_python=options.gateway, centre_python=options.centre
         )
         refused = ledger.run(options.rounds, has_long_faults=True)
-    print(f"each of {ledger.count} readings once; {refused} were set aside, named and retried")  # noqa: T201
-    print(f"each of {len(ledger.commands)} commands once; {len(ledger.too_large)} were set aside and retried")  # noqa: T201
+    print(f"each of {ledger.count} readings once; {refused} dead letters were listed and retried")  # noqa: T201
+    print(f"each of {len(ledger.commands)} commands once; {len(ledger.too_large)} dead letters were retried")  # noqa: T201
 
 
 if __name__ == "__main__":

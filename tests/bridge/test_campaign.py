@@ -13,7 +13,7 @@ from tests.harness.databases import Postgresql
 
 
 @pytest.mark.slow
-def test_each_reading_is_in_postgresql_and_parquet_once_or_is_set_aside_and_named(tmp_path):
+def test_each_reading_is_in_postgresql_and_parquet_once_or_is_a_listed_dead_letter(tmp_path):
     with Postgresql() as database:
         assert Ledger(tmp_path, database, seed=3).run(rounds=1) > 20
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.bridge import set_aside
+from highway.bridge import dead_letters
 from highway.bridge.subscriptions import QUICK_RENEWALS
 from highway.broker.extensions.bookmarks import BOOKMARK, REFUSED
 from highway.broker.logs import removed_logs
@@ -202,7 +202,7 @@ def test_a_bookmark_serves_only_the_owner_of_its_session(centre, user):
 
 @pytest.mark.parametrize("on_refused", ["skip", "stop"])
 @in_loop
-async def test_a_refused_command_that_cannot_wait_at_the_centre_is_set_aside(gateway, centre, on_refused):
+async def test_a_refused_command_that_cannot_wait_at_the_centre_is_a_dead_letter(gateway, centre, on_refused):
     settings = {"on_refused": "stop"} if on_refused == "stop" else {}
     bridge = await new_bridge(gateway, topics=['commands/# in 0 $SYS/ ""'], **settings)
     connection = Fetching(gateway, bridge, centre, has_version_3=False)
@@ -413,7 +413,7 @@ async def refuse(gateway, centre, *payloads, topics=ALL, **settings):
 
 @pytest.mark.parametrize("later", [1, 30], ids=["remembered", "sequence forgotten"])
 @in_loop
-async def test_a_refused_command_is_set_aside_until_the_operator_retries(gateway, centre, later):
+async def test_a_refused_command_is_a_dead_letter_until_the_operator_retries(gateway, centre, later):
     await fetch(gateway, centre, ALL)
     bridge = await refuse(gateway, centre, bytes(2000), b"small", retain=True)
     (shown,) = bridge.status()["set_aside_incoming"]
@@ -437,7 +437,7 @@ async def test_a_command_that_has_become_too_old_is_not_retried(gateway, centre)
 
 @in_loop
 async def test_refused_commands_beyond_the_limit_are_counted_as_lost(gateway, centre, monkeypatch):
-    monkeypatch.setattr(set_aside, "MAX_BYTES", 5000)
+    monkeypatch.setattr(dead_letters, "MAX_BYTES", 5000)
     bridge = await refuse(gateway, centre, bytes(2000), bytes(2001), bytes(2002), bytes(6000))
     assert losses(bridge) == {"skipped": 4, "set_aside": 2, "lost": 2}
 

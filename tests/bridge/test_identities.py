@@ -65,7 +65,7 @@ async def forward(gateway, positions, link):
     await asyncio.wait_for(outbound.run(), PATIENCE_S)
 
 
-def test_a_seek_sets_aside_what_an_earlier_release_may_have_skipped(tmp_path_factory):
+def test_a_seek_makes_dead_letters_of_what_an_earlier_release_may_have_skipped(tmp_path_factory):
     gateway, centre = (BrokerHarness(tmp_path_factory.mktemp(name)) for name in ("gateway", "centre"))
     link = centre.connect5("up", user_property=[("bridge", "2")])
     # That release skipped denied messages, which left more gaps than the centre remembers.
@@ -84,8 +84,8 @@ def test_a_seek_sets_aside_what_an_earlier_release_may_have_skipped(tmp_path_fac
         (track,) = positions.tracks
         positions.seek(track, 0)
         await forward(gateway, positions, link)
-        assert [run[:2] for run in track.refusals.aside.runs()] == [(0, 1)]
-        track.refusals.aside.move_to(track.refusals.waiting)
+        assert [run[:2] for run in track.refusals.dead_letters.runs()] == [(0, 1)]
+        track.refusals.dead_letters.move_to(track.refusals.waiting)
         track.retry.send_everything()
         await forward(gateway, positions, link)
 

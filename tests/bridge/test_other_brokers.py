@@ -27,7 +27,9 @@ from tests.harness.raw_client5 import RawClient5
     ("code", "attempts", "reason"),
     [(0x99, 1, "payload format invalid"), (0x95, 1, "packet too large"), (0x80, 3, "unspecified error")],
 )
-def test_a_message_that_can_never_be_taken_is_set_aside_until_the_operator_retries(new_gateway, code, attempts, reason):
+def test_a_message_that_can_never_be_taken_is_a_dead_letter_until_the_operator_retries(
+    new_gateway, code, attempts, reason
+):
     with FakeBroker(lambda payload: code if payload == b"3" else 0) as other:
         gateway = new_gateway(other.port)
         publish(gateway, *numbers(10))

@@ -76,7 +76,7 @@ def test_the_bridge_keeps_to_the_limits_in_the_connack(new_gateway, tmp_path):
 
 
 @pytest.mark.parametrize(("limit", "protocol"), [("message_size_limit 1000", 5), ("max_packet_size 1000", "3.1.1")])
-def test_a_message_above_a_limit_that_was_not_announced_is_set_aside(new_gateway, tmp_path, limit, protocol):
+def test_a_message_above_a_limit_that_was_not_announced_is_a_dead_letter(new_gateway, tmp_path, limit, protocol):
     port = free_port()
     with running("mosquitto", tmp_path, port, limit):
         office = subscriber(port, "site7/#")

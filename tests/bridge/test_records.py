@@ -21,12 +21,12 @@ def centre(tmp_path_factory):
     return Centre(tmp_path_factory.mktemp("centre"))
 
 
-def test_messages_that_were_set_aside_are_lost_when_retention_deletes_them(gateway, centre):
+def test_dead_letters_are_lost_when_retention_deletes_them(gateway, centre):
     async def run():
         bridge = await new_bridge(gateway)
         publish(gateway, "photo", bytes(2000), bytes(2000), b"small")
         await forward(gateway, bridge, centre, replace(CENTRE, max_packet_bytes=1000))
-        assert (bridge.set_aside, bridge.results()["lost"]) == (2, 0)
+        assert (bridge.dead_letter_count, bridge.results()["lost"]) == (2, 0)
         delete_everything(gateway)
         await settled(gateway, bridge.tick())
         for _ in range(2):

@@ -129,7 +129,7 @@ def test_a_value_that_has_arrived_never_replaces_a_newer_one_of_the_centre(gatew
 
 
 @pytest.mark.parametrize("last", [b"3", b""], ids=["value", "deletion"])
-def test_a_value_that_is_set_aside_comes_only_from_its_log(gateway, centre, last):
+def test_a_value_that_is_a_dead_letter_comes_only_from_its_log(gateway, centre, last):
     async def run():
         bridge = await new_bridge(gateway)
         publish(gateway, "p/a", b"1", retain=True)
@@ -138,7 +138,7 @@ def test_a_value_that_is_set_aside_comes_only_from_its_log(gateway, centre, last
         (track,) = bridge.positions.logs.values()
         seek_to_latest(gateway, bridge)
         for offset in (1, 2):
-            track.refusals.aside.add(offset, "refused")
+            track.refusals.dead_letters.add(offset, "refused")
         await bridge.close()
         gateway.restart()
         bridge = await new_bridge(gateway, topics=["p/# out 1"])

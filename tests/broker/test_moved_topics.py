@@ -166,7 +166,7 @@ def test_a_message_on_another_topic_costs_the_same_however_many_former_logs_wait
 
 
 def test_a_group_that_holds_too_many_messages_waits_and_loses_none(harness, monkeypatch):
-    monkeypatch.setattr(group_cursor, "MAX_SET_ASIDE", 2)
+    monkeypatch.setattr(group_cursor, "MAX_HELD_BACK", 2)
     peer = archive(harness, "$share/g/#")
     publish(harness, 0, topic="public/a")
     remove_the_entry(harness)

@@ -8,8 +8,8 @@ from highway import stored_keys
 from highway.alarms.silence.device_file import StoredDevices, decode_lines
 from highway.alarms.silence.device_store import _parts_of
 from highway.alarms.values.open_alarms import open_key
+from highway.bridge.dead_letters import _Copy
 from highway.bridge.local_client import Command
-from highway.bridge.set_aside import _Copy
 from highway.broker.devices import Device
 from highway.broker.logs.message_copies import Copy
 from highway.broker.message import Message

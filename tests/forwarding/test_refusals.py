@@ -1,4 +1,4 @@
-"""Refused messages wait or are set aside, in any number, and each topic stays in order."""
+"""Refused messages wait or become dead letters, in any number, and each topic stays in order."""
 
 import asyncio
 import random

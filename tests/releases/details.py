@@ -1,4 +1,4 @@
-"""A second set of stored data, since 0.2.0: many kinds of sessions, kept and set-aside messages, bans and devices.
+"""A second set of stored data, since 0.2.0: many kinds of sessions, kept messages, dead letters, bans and devices.
 
 Each `leave_` function runs against the broker of a release. The `check_` function after it has what every later version
 must make of that. Both use only MQTT and the HTTP API. A recorded release fixes the names and payloads here.

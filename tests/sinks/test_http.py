@@ -60,7 +60,7 @@ def test_messages_wait_through_errors_redirects_and_a_kill(new_sink, web):
 
 
 @pytest.mark.slow
-def test_only_the_refused_messages_are_set_aside_and_the_order_stays(new_sink, web):
+def test_only_the_refused_messages_become_dead_letters_and_the_order_stays(new_sink, web):
     refused = {3: 400, 5: 422}
 
     def answer(request):

@@ -80,7 +80,7 @@ def test_a_binary_payload_is_kept_whatever_precision_the_url_names(database, tar
     assert [row[1] for row in database.query('SELECT payload_bytes FROM "plant"')] == ["CJb/"]
 
 
-def test_a_url_without_a_database_sets_no_message_aside(database):
+def test_a_url_without_a_database_creates_no_dead_letter(database):
     with pytest.raises(TargetError, match=r"400.*database is required"):
         asyncio.run(write(database.url.partition("?")[0], b"1"))
 
@@ -161,7 +161,7 @@ def test_each_version_shows_which_points_are_too_old(reason, offsets):
     assert [row.place[1] for row in too_old(rows, reason)] == offsets
 
 
-def test_old_points_are_set_aside_together_and_written_by_a_retry(new_sink, database, target):
+def test_old_points_become_dead_letters_together_and_written_by_a_retry(new_sink, database, target):
     database.query("CREATE RETENTION POLICY week ON plant DURATION 7d REPLICATION 1 DEFAULT")
     sink = new_sink(**target, time_field="t")
     sink.command("pause", "up")

@@ -78,7 +78,7 @@ def test_columns_have_the_values_of_the_payload(
     assert 0 <= age < 60
 
 
-def test_a_refused_message_is_set_aside_and_stops_no_other(
+def test_a_refused_message_is_a_dead_letter_and_stops_no_other(
     new_sink: Callable[..., Sinking], database: Postgresql, target: dict[str, Any]
 ):
     database.query(
@@ -109,7 +109,7 @@ def test_a_table_that_refuses_everything_loses_nothing(
     sink.publish("plant/a", *({"speed": number} for number in range(1, 200)))
     sink.publish("plant/a", {"speed": -1})
     sink.wait_until_sent()
-    sink.process.restart()  # before or after it has stored what it has set aside
+    sink.process.restart()  # before or after it has stored its dead letters
     assert sink.wait_until_sent()["set_aside"] == 199
     database.query("ALTER TABLE readings DROP CONSTRAINT readings_speed_check")
     sink.command("retry", "up")
@@ -217,7 +217,7 @@ def test_the_broker_stops_although_the_database_does_not_answer(
     assert database.query("SELECT speed FROM readings ORDER BY log_offset") == [(1,), (2,)]
 
 
-def test_a_message_without_a_required_value_is_set_aside_until_its_column_is_corrected(new_sink, database, target):
+def test_a_message_without_a_required_value_is_a_dead_letter_until_its_column_is_corrected(new_sink, database, target):
     sink = new_sink(**target | {"columns": {"speed": {"type": "float", "required": True}}})
     sink.publish("plant/a", {"speed": 0}, {"kmh": 1}, {"kmh": 2}, b"no JSON", {"speed": 4})
     assert sink.wait_until_sent()["skipped"] == 3
@@ -310,7 +310,7 @@ def test_a_table_that_is_slower_than_its_time_limits_gets_smaller_batches_and_mo
     sink.process.wait_for_line("no progress for 0.1 s")
 
 
-def test_the_readings_of_a_message_are_written_or_set_aside_together(
+def test_the_readings_of_a_message_are_written_or_rejected_together(
     new_sink: Callable[..., Sinking], database: Postgresql, target: dict[str, Any]
 ):
     database.query(f"CREATE TABLE readings ({TABLE}, CONSTRAINT slow CHECK (speed < 100))")

@@ -21,7 +21,7 @@ from itertools import chain, compress, count
 from typing import NamedTuple, cast
 
 from highway.broker.core import Puts, serve
-from highway.broker.delivery.groups.cursor import MAX_SET_ASIDE, GroupCursor
+from highway.broker.delivery.groups.cursor import MAX_HELD_BACK, GroupCursor
 from highway.broker.delivery.groups.group import Group
 from highway.broker.logs.feed import Feed
 from highway.broker.sessions.inflight import SENT_1
@@ -334,12 +334,12 @@ class SharedCursor(GroupCursor):
         if self.reader.members and not self.reader.is_online:
             self.store_soon()
 
-    def set_aside(self, offset: int) -> bool:
+    def hold_back(self, offset: int) -> bool:
         """Leave a message to other nodes, because no group member connected here may read its topic.
 
-        Return False if this node has already passed on `MAX_SET_ASIDE` messages in this way.
+        Return False if this node has already passed on `MAX_HELD_BACK` messages in this way.
         """
-        if len(self._declined) >= MAX_SET_ASIDE:
+        if len(self._declined) >= MAX_HELD_BACK:
             return False
         if not self._declined:
             self.reader.core.scheduler.call_later(_DECLINED_S, self.reader.reconsider)

@@ -15,24 +15,24 @@ _numbers = count()
 class CursorQueue(dict[Cursor, int]):
     """The CATCHUP cursors of one reader. Each maps to the number of its current heap item; other items are stale.
 
-    A cursor is either queued, by a lower bound of the arrival order of its next message, or parked in `_aside` because
+    A cursor is either queued, by a lower bound of the arrival order of its next message, or parked because
     it waits for something that must not delay the other logs.
     """
 
-    __slots__ = ("_aside", "_heap", "has_moved")
+    __slots__ = ("_heap", "_parked", "has_moved")
 
     def __init__(self) -> None:
         self._heap: list[tuple[int, int, Cursor]] = []  # (order, number, cursor)
-        self._aside: dict[Cursor, None] = {}
+        self._parked: dict[Cursor, None] = {}
         self.has_moved = False  # whether any cursor has moved since the last `retry`
 
     @property
     def is_queued(self) -> bool:
         """Return whether any cursor is queued."""
-        return len(self) > len(self._aside)
+        return len(self) > len(self._parked)
 
     def queue(self, cursor: Cursor, order: int = UNKNOWN) -> None:
-        self._aside.pop(cursor, None)
+        self._parked.pop(cursor, None)
         number = self[cursor] = next(_numbers)
         heappush(self._heap, (order, number, cursor))
         if len(self._heap) > 2 * len(self):
@@ -41,22 +41,22 @@ class CursorQueue(dict[Cursor, int]):
 
     def discard(self, cursor: Cursor) -> None:
         self.pop(cursor, None)
-        self._aside.pop(cursor, None)
+        self._parked.pop(cursor, None)
 
     def note_move(self) -> None:
-        """Record that a cursor has advanced, which may unblock the cursors parked in `_aside`."""
+        """Record that a cursor has advanced, which may unblock the cursors parked."""
         self.has_moved = True
 
     def retry(self) -> None:
         """Requeue the parked cursors, if any cursor has advanced since the last retry or the queue is empty."""
         if self.has_moved or not self.is_queued:
             self.has_moved = False
-            for cursor in list(self._aside):
+            for cursor in list(self._parked):
                 self.queue(cursor)
 
     def wake(self, cursor: Cursor) -> None:
-        """Requeue a cursor if it is parked in `_aside`."""
-        if cursor in self._aside:
+        """Requeue a cursor if it is parked."""
+        if cursor in self._parked:
             self.queue(cursor)
 
     def first_order(self) -> int:
@@ -69,11 +69,11 @@ class CursorQueue(dict[Cursor, int]):
         return NO_BOUND
 
     def take(self, before: int) -> Cursor | None:
-        """Move the first queued cursor to `_aside` and return it; return None if no order is below `before`."""
+        """Park the first queued cursor and return it; return None if no order is below `before`."""
         if self.first_order() >= before:
             return None
         _, _, cursor = heappop(self._heap)
-        self._aside[cursor] = None
+        self._parked[cursor] = None
         return cursor
 
 

@@ -59,15 +59,15 @@ def _rejections(broker: Broker, forwarder: Forwarder) -> Iterator[Finding]:
         rejections = forwarder.rejections
         text = f"{title} has rejected all of its last {rejections.messages:,} messages; {advice}"
         yield Finding(Kind.SINK_REJECTS_ALL, text, title, when_ms=broker.core.time.wall_ms(rejections.first_ms))
-    elif (count := forwarder.set_aside) and not _are_foreign(forwarder):
-        yield Finding(Kind.SET_ASIDE, f"{title} has set {counted(count, 'message')} aside; {advice}")
+    elif (count := forwarder.dead_letter_count) and not _are_foreign(forwarder):
+        yield Finding(Kind.DEAD_LETTERS, f"{title} has set {counted(count, 'message')} aside; {advice}")
 
 
 def _rejects_all(broker: Broker, sink: Sink) -> bool:
     messages, first_ms, last_ms, _ = sink.rejections
     if messages < MIN_REJECTED:
         return False
-    if broker.core.time.age_ms(last_ms) >= _DAY_MS and not sink.set_aside:
+    if broker.core.time.age_ms(last_ms) >= _DAY_MS and not sink.dead_letter_count:
         return False  # the sender is gone, and nothing is left to retry
     return last_ms - first_ms >= REJECTED_FOR_MS
 

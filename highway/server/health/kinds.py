@@ -68,7 +68,7 @@ class Kind(Enum):
     FORWARDER_FAILS = Row("bridge", "warning", FAILED_FOR_S, _WORKS)
     FORWARDER_BEHIND = Row("bridge", "warning", NEVER)
     SINK_REJECTS_ALL = Row("bridge", "warning", AT_ONCE, "{} no longer rejects all messages")
-    SET_ASIDE = Row("bridge", "warning", NEVER)
+    DEAD_LETTERS = Row("bridge", "warning", NEVER)
     SINK_WITHOUT_VALUES = Row("bridge", "warning", NEVER)
     REBIRTH_NEEDED = Row("bridge", "warning", NEVER)
     STOPPED_CLOCK = Row("bridge", "warning", NEVER)

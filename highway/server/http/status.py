@@ -131,7 +131,7 @@ async def bridge(api: Api, request: web.Request) -> web.Response:
 
 @operation("post", "/api/v1/bridges/{bridge}/retry", json_of("Retried"))
 async def retry_bridge(api: Api, request: web.Request) -> web.Response:
-    """Send the refused messages of a bridge or sink again, also those that were set aside."""
+    """Send the refused messages of a bridge or sink again, including its dead letters."""
     bridge = _named(api, request)
     return web.json_response({"bridge": bridge.name, "waiting": await bridge.retry()})
 

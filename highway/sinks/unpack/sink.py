@@ -293,8 +293,8 @@ class UnpackSink(Sink):
     def _count(self, outcome: Outcome) -> None:
         track, offset, topic_name, misfits, reason, is_refused, is_repeated = outcome
         if is_refused:
-            was_refused = offset in track.refusals.waiting or offset in track.refusals.aside
-            track.refusals.set_aside(offset, topic_name, reason)
+            was_refused = offset in track.refusals.waiting or offset in track.refusals.dead_letters
+            track.refusals.add_dead_letter(offset, topic_name, reason)
             if was_refused:
                 return
             self._count_rejected(1)

@@ -214,7 +214,7 @@ class Committer:
         self.on_drained()
         self._resume_publishers()
 
-    def set_aside(self, size: int) -> None:
+    def exclude_from_budget(self, size: int) -> None:
         """Stop counting `size` bytes of a tail towards the memory budget; with a negative size, count them again."""
         self.tail_bytes -= size
         self._resume_publishers()

@@ -300,7 +300,7 @@ class Log:
         change = stuck_bytes - self._stuck_bytes
         self._stuck_bytes = stuck_bytes
         if change:
-            self._committer.set_aside(change)
+            self._committer.exclude_from_budget(change)
 
     # Reading: at once from the tail and the cache, or through the pool from segments.
 

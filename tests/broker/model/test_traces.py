@@ -199,7 +199,7 @@ def test_returned_messages_do_not_make_a_group_repeat_one_that_is_stored_as_in_f
     )
 
 
-def test_a_group_repeats_nothing_after_a_message_that_was_set_aside():
+def test_a_group_repeats_nothing_after_a_message_that_was_held_back():
     repeat(
         {},
         ("move", "reload", ("jobs/+", "settings")),

@@ -250,8 +250,8 @@ def sink_rejects_all(site):
     site.publish(GOOD)
 
 
-@example(Kind.SET_ASIDE)
-def set_aside(site):
+@example(Kind.DEAD_LETTERS)
+def dead_letters(site):
     site.answer(rows=422)
     site.start(sinks={"billing": site.http_sink()})
     site.publish(GOOD)

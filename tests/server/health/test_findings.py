@@ -130,9 +130,9 @@ def test_a_bridge_far_behind_is_reported(
 ) -> None:
     lag = {"lag_records": 1200, "lag_seconds": seconds, "max_lag_s": 60.0}
     bridge = SimpleNamespace(kind="bridge", name="up", state="connecting", error="", **lag)
-    bridge.set_aside, bridge.title, bridge.is_failing = 0, "bridge up", False
+    bridge.dead_letter_count, bridge.title, bridge.is_failing = 0, "bridge up", False
     assert kinds(harness.broker, server(up=bridge)) == expected
-    bridge.set_aside = 3
+    bridge.dead_letter_count = 3
     assert kinds(harness.broker, server(up=bridge)) == [*expected, ("warning", "bridge")]
 
 

@@ -220,10 +220,10 @@ def test_an_unpack_sink_warns_from_the_fifth_message_if_nothing_fits(radio):
     assert not radio.found()
     radio.publish(FOREIGN)
     radio.wait_for_counter("radio", "set_aside", 5)
-    assert [one.kind for one in radio.found()] == [Kind.SET_ASIDE]
+    assert [one.kind for one in radio.found()] == [Kind.DEAD_LETTERS]
     radio.restart()
     radio.pass_time(200)
-    assert [one.kind for one in radio.found()] == [Kind.SET_ASIDE]
+    assert [one.kind for one in radio.found()] == [Kind.DEAD_LETTERS]
     radio.publish(FOREIGN)
     radio.wait_for_counter("radio", "set_aside", 6)
     assert [one.kind for one in radio.found()] == [Kind.SINK_REJECTS_ALL]

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 TURN_RECORDS = 1024
 # Limit per log for the messages that a group holds back for offline members, and separately for moved topics. Each
 # takes 8 stored bytes. At the limit, the whole group waits.
-MAX_SET_ASIDE = 10_000
+MAX_HELD_BACK = 10_000
 
 
 class GroupCursor(Cursor):
@@ -36,8 +36,8 @@ class GroupCursor(Cursor):
     """
 
     __slots__ = (
-        "_aside",
         "_behind_former",
+        "_held_back",
         "_postponed",
         "_refused",
         "_returned",
@@ -62,7 +62,7 @@ class GroupCursor(Cursor):
         # permission for them.
         self.history_until = 0
         self._returned = list(returned)  # offsets that members did not acknowledge, ascending
-        self._aside: list[int] = []  # offsets that only offline members may get
+        self._held_back: list[int] = []  # offsets that only offline members may get
         # The skipped offsets of moved topics that wait for their former log (see `moved_topics`). `_postponed` has the
         # first such offset for each filter.
         self._behind_former: list[int] = []
@@ -110,7 +110,7 @@ class GroupCursor(Cursor):
     @property
     def without_member(self) -> list[int]:
         """Return the offsets below the position that still have to be given to a member."""
-        return self._returned + self._aside + self._behind_former
+        return self._returned + self._held_back + self._behind_former
 
     @property
     def owed(self) -> list[int]:
@@ -135,11 +135,11 @@ class GroupCursor(Cursor):
     def note_stored(self, offsets: list[int]) -> None:
         self.stored = offsets
 
-    def set_aside(self, offset: int) -> bool:
+    def hold_back(self, offset: int) -> bool:
         """Hold a message back for an offline member while the group continues; return False at MAX_SET_ASIDE."""
-        if len(self._aside) >= MAX_SET_ASIDE:
+        if len(self._held_back) >= MAX_HELD_BACK:
             return False
-        self._aside.append(offset)
+        self._held_back.append(offset)
         return True
 
     @property
@@ -148,7 +148,7 @@ class GroupCursor(Cursor):
 
     def postpone(self, topic_filter: bytes, offset: int) -> bool:
         """Keep a message until the group has read the former log of its topic; return False if too many are kept."""
-        if len(self._behind_former) >= MAX_SET_ASIDE:
+        if len(self._behind_former) >= MAX_HELD_BACK:
             return False
         self._behind_former.append(offset)
         if offset < self._postponed.get(topic_filter, NO_LIMIT):
@@ -161,9 +161,9 @@ class GroupCursor(Cursor):
         self._behind_former, self._postponed = [], NO_ITEMS
 
     def reconsider(self) -> None:
-        if self._aside:
+        if self._held_back:
             self.exact_until = self.next_offset  # a crash must not repeat all messages since the first held-back one
-        self._returned, self._aside = sorted(self._returned + self._aside), []
+        self._returned, self._held_back = sorted(self._returned + self._held_back), []
         self.wake()
 
     def redeliver(self, offset: int) -> None:
@@ -175,7 +175,7 @@ class GroupCursor(Cursor):
     def _add_returned(self, offset: int) -> None:
         """Queue an offset for redelivery, unless it is waiting already. After a crash, two members may return it."""
         index = bisect_left(self._returned, offset)
-        if self._returned[index : index + 1] != [offset] and offset not in chain(self._aside, self._behind_former):
+        if self._returned[index : index + 1] != [offset] and offset not in chain(self._held_back, self._behind_former):
             self._returned.insert(index, offset)
 
     def to_store(self, lowest_in_flight: int, unstored: Callable[[], Mapping[Cursor, list[int]]]) -> list[int]:
@@ -185,10 +185,10 @@ class GroupCursor(Cursor):
         nor stored as in flight. `lowest_in_flight` is the lowest one that a member holds, and `unstored` returns those that
         go to other members after a crash.
         """
-        if self._returned or self._aside or self._behind_former:
+        if self._returned or self._held_back or self._behind_former:
             # Otherwise a crash would repeat all messages since the oldest waiting one.
             self.exact_until = self.next_offset
-        lowest = min([self.first_waiting, lowest_in_flight, *self._aside, *self._postponed.values()])
+        lowest = min([self.first_waiting, lowest_in_flight, *self._held_back, *self._postponed.values()])
         if lowest >= self.exact_until:
             return [lowest]
         position = min(self.next_offset, self.exact_until)

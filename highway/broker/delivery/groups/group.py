@@ -233,7 +233,7 @@ class Group(Reader, Consumer):
         self._due: OrderedDict[GroupCursor, None] = OrderedDict()  # cursors with work to do, in round-robin order
         self._following: set[GroupCursor] = set()  # idle cursors that move with the end of their log
         self._moved: dict[GroupCursor, None] = {}  # cursors whose stored position may be out of date
-        self._with_aside: set[GroupCursor] = set()  # cursors that hold messages back for offline members
+        self._holding_back: set[GroupCursor] = set()  # cursors that hold messages back for offline members
         self._offline = OfflineMembers(core.caches)
         self._wanting_history: set[Member] = set()  # members that asked for messages older than the group
         # The one subscription that represents all members in the router.
@@ -296,7 +296,7 @@ class Group(Reader, Consumer):
         self._due.pop(cursor, None)
         self._moved.pop(cursor, None)
         self._following.discard(cursor)
-        self._with_aside.discard(cursor)
+        self._holding_back.discard(cursor)
 
     def place(self, feed: Feed, next_offset: int, returned: Sequence[int] = ()) -> GroupCursor:
         """Create the cursor in a log at `next_offset`; `returned` offsets are delivered first."""
@@ -527,8 +527,8 @@ class Group(Reader, Consumer):
 
     def reconsider(self) -> None:
         """Retry the messages held back for offline members, because the members or their permissions have changed."""
-        while self._with_aside:
-            self._with_aside.pop().reconsider()
+        while self._holding_back:
+            self._holding_back.pop().reconsider()
 
     def _next_member(
         self, topic_name: bytes, cursor: GroupCursor | None = None, offset: int = 0
@@ -647,8 +647,8 @@ class Group(Reader, Consumer):
         if is_awaited is None:
             return False
         if is_awaited:
-            self._with_aside.add(cursor)
-            return cursor.set_aside(offset)
+            self._holding_back.add(cursor)
+            return cursor.hold_back(offset)
         all_options[DENIED].recipient.skip("denied", topic_name, cursor.feed.log.name, offset)
         return True
 

@@ -72,7 +72,7 @@ def _new_identity() -> bytes:
     return identity(f"set aside/{secrets.token_hex(8)}", 0)
 
 
-class SetAside:
+class DeadLetters:
     """The incoming dead letters of one bridge."""
 
     def __init__(self, broker: Broker, bridge: str, positions: Positions, counters: Counters) -> None:
