@@ -37,7 +37,7 @@ _ALL_OFFSETS = 1 << 63
 
 @dataclass(eq=False)
 class _History:
-    """A writer, and what is known about its troubles."""
+    """A writer, and what is known about its problems."""
 
     writer: Writer
     wake: asyncio.Event

@@ -28,7 +28,7 @@ from highway.process import (
 )
 
 from .garbage_collector import Collector
-from .health.troubles import Troubles
+from .health.problems import HealthProblems
 from .late_addresses import wait_for_addresses
 from .lifecycle import serving
 from .limits import max_mqtt_connections
@@ -62,14 +62,14 @@ def run(settings: Settings, source: Source) -> int:
     log_handler.install()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     _raise_open_file_limit(settings.broker.max_connections)
-    troubles = Troubles()
+    health_problems = HealthProblems()
     while True:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)  # ignore SIGHUP until the reload handler is installed
         wait_for_addresses(settings, SystemdNotifier(os.environ))
         gc.disable()  # until the broker is ready: loading many sessions makes many objects, and hardly any garbage
         try:
             with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-                code, settings = runner.run(_serve(settings, source, log_handler, troubles))
+                code, settings = runner.run(_serve(settings, source, log_handler, health_problems))
         finally:
             gc.enable()
         if code != _JOIN_AGAIN:
@@ -132,7 +132,7 @@ class _Stop:
 
 
 async def _serve(
-    settings: Settings, source: Source, log_handler: LogHandler, troubles: Troubles
+    settings: Settings, source: Source, log_handler: LogHandler, health_problems: HealthProblems
 ) -> tuple[int, Settings]:
     """Run one broker; return the exit code, and the settings with which it joins its cluster again."""
     loop = asyncio.get_running_loop()
@@ -148,7 +148,10 @@ async def _serve(
     systemd = SystemdNotifier(os.environ)
     systemd.notify(f"EXTEND_TIMEOUT_USEC={MAX_START_S * 1_000_000}", f"STATUS=recovering {settings.data_dir}")
     try:
-        async with serving(settings, source, storage_failed, log_handler, handle_signals, troubles) as (reloader, _):
+        async with serving(settings, source, storage_failed, log_handler, handle_signals, health_problems) as (
+            reloader,
+            _,
+        ):
             broker = reloader.broker
             tasks = broker.core.tasks
             loop.add_signal_handler(signal.SIGHUP, reloader.schedule)

@@ -30,8 +30,8 @@ from .cluster.shared_topics import SharedTopics
 from .connection import Connections
 from .engines import close_storage, open_engine
 from .health.findings import Health
-from .health.troubles import Troubles
-from .health.watch import TroubleWatch
+from .health.problems import HealthProblems
+from .health.watch import HealthWatch
 from .history_check import check_histories, logs_with_messages
 from .history_holds import HistoryHolds
 from .http.node_server import NodeHttpServer
@@ -146,12 +146,12 @@ async def serving(
     on_failure: Callable[[StorageError], None],
     log_handler: LogHandler | None = None,
     on_open: Callable[[], None] = lambda: None,
-    troubles: Troubles | None = None,
+    health_problems: HealthProblems | None = None,
 ) -> AsyncIterator[tuple[Reloader, HttpServer]]:
     """Serve clients during the block. Raises HighwayError if the broker can't start.
 
     `on_failure` is called when the broker must stop: its disk has failed, or its cluster has expelled it. `on_open` is
-    called once the storage is open and therefore needs an orderly shutdown. `troubles` carries over the health problems
+    called once the storage is open and therefore needs an orderly shutdown. `health_problems` carries over the problems
     of the previous broker in the same process.
     """
     loop, clock, plugin_seconds = asyncio.get_running_loop(), SystemClock(), Histogram()
@@ -190,7 +190,7 @@ async def serving(
     monitor = _monitor_for(reloader)
     health = Health(reloader, monitor)
     http = _http_server_for(storage)(reloader, health, loop, announce)
-    watch = TroubleWatch(reloader, health, troubles or Troubles())
+    watch = HealthWatch(reloader, health, health_problems or HealthProblems())
     excusing = tasks.every(loop, "excuse waiting clients", 1, connections.excuse_waiting_clients, is_aligned=True)
     try:
         await bridges.configure(settings.file.bridges, settings.file.sinks)

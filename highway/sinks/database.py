@@ -211,8 +211,8 @@ class DatabaseSink(Sink):
 
         Messages on blocked topics wait.
         """
-        troubled = {log for log in {rows[0].log for rows in messages} if self._tracks[log].refusals}
-        if troubled:
+        logs_with_refusals = {log for log in {rows[0].log for rows in messages} if self._tracks[log].refusals}
+        if logs_with_refusals:
             messages = [rows for rows in messages if not self._holds_back(progress, rows[0])]
             progress.note_dead_letters(
                 row for row, *_ in messages if row.record[OFFSET] in self._tracks[row.log].refusals.dead_letters
@@ -222,7 +222,7 @@ class DatabaseSink(Sink):
         refusal = await self._try(progress, [row for rows in messages for row in rows])
         if refusal is None:
             self._count_written(len(messages))
-            for row, *_ in messages if troubled else ():
+            for row, *_ in messages if logs_with_refusals else ():
                 self._tracks[row.log].refusals.accepted(row.record[OFFSET], row.record[TOPIC])
         elif refusal.unfit:
             unfit = self._reject_unfit(progress, refusal)

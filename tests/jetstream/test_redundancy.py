@@ -84,7 +84,7 @@ def test_only_a_killed_node_that_stays_away_is_lost_and_for_a_day_at_most(site, 
 
 def test_the_restart_of_another_node_neither_clears_a_loss_nor_repeats_it(site, monkeypatch):
     monkeypatch.setattr(Kind.LOST_NODE.row, "notify_after_s", 0)
-    monkeypatch.setattr("highway.server.health.troubles.CALM_S", (600,))
+    monkeypatch.setattr("highway.server.health.problems.CALM_S", (600,))
     with examples.lost_node(site) as words:
         wait_until(lambda: site.settled_mails(words))
         site.restart()

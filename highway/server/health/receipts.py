@@ -13,7 +13,7 @@ from highway.stored_keys import HEALTH_RECEIPT
 
 from .finding import Finding
 from .kinds import Kind
-from .troubles import Trouble
+from .problems import HealthProblem
 
 _PREFIX = HEALTH_RECEIPT + b"\0"  # with the NUL, a cluster lists the keys without a scan
 
@@ -24,19 +24,19 @@ class Receipts:
     def __init__(self, core: Core) -> None:
         self._core = core
 
-    def load(self) -> Iterator[Trouble]:
+    def load(self) -> Iterator[HealthProblem]:
         """Yield the stored health problems that await their all-clear. Their findings have no text."""
         for key, value in self._core.storage.meta.items(_PREFIX):
             _, kind, subject = key.decode().split("\0", 2)
             began_ms, delivered_ms = json.loads(value)
             delivered = {sink: self._monotonic(commit_ms) for sink, commit_ms in delivered_ms.items()}
-            yield Trouble(Finding(Kind[kind], "", subject), self._monotonic(began_ms), delivered=delivered)
+            yield HealthProblem(Finding(Kind[kind], "", subject), self._monotonic(began_ms), delivered=delivered)
 
-    def store(self, trouble: Trouble) -> None:
+    def store(self, problem: HealthProblem) -> None:
         """Store which sinks have delivered the alert for a health problem. If none has, delete the key."""
-        key = _PREFIX + f"{trouble.finding.kind.name}\0{trouble.finding.subject}".encode()
-        delivered_ms = {sink: self._commit_ms(monotonic) for sink, monotonic in trouble.delivered.items()}
-        value = json.dumps([self._commit_ms(trouble.began_at), delivered_ms]).encode()
+        key = _PREFIX + f"{problem.finding.kind.name}\0{problem.finding.subject}".encode()
+        delivered_ms = {sink: self._commit_ms(monotonic) for sink, monotonic in problem.delivered.items()}
+        value = json.dumps([self._commit_ms(problem.began_at), delivered_ms]).encode()
         self._core.store([(key, value if delivered_ms else None)])
 
     def _monotonic(self, commit_ms: int) -> float:

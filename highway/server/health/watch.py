@@ -1,4 +1,4 @@
-"""Pass the findings of a running broker to `Troubles`, with the sinks that notify of alarms. Owner: the event loop."""
+"""Pass a broker's findings to `HealthProblems`, with the sinks that notify of alarms. Owner: the event loop."""
 
 import asyncio
 import socket
@@ -10,19 +10,19 @@ from highway.server.reloader import Reloader
 from highway.tasks import Regular
 
 from .findings import Health
+from .problems import HealthProblems, Listener
 from .receipts import Receipts
-from .troubles import Listener, Troubles
 
 LOOK_S = 5.0  # interval between health checks, each of which scans all logs
 
 
-class TroubleWatch:
+class HealthWatch:
     """Checks the broker's health periodically, if there is a sink to notify."""
 
-    def __init__(self, reloader: Reloader, health: Health, troubles: Troubles) -> None:
+    def __init__(self, reloader: Reloader, health: Health, problems: HealthProblems) -> None:
         self._health = health
         self._reloader = reloader
-        self._troubles = troubles
+        self._problems = problems
         self._core = reloader.broker.core
         self._receipts = Receipts(self._core)
         self._is_in_charge: bool | None = None  # whether this node reported site-wide problems at the last check
@@ -62,7 +62,7 @@ class TroubleWatch:
         if listeners:
             self._follow_leader()
             found = self._health.to_notify()
-            self._troubles.update(found, listeners, self._core.clock.monotonic(), self._sender)
+            self._problems.update(found, listeners, self._core.clock.monotonic(), self._sender)
 
     def _follow_leader(self) -> None:
         cluster = self._core.storage.cluster
@@ -72,6 +72,6 @@ class TroubleWatch:
             return
         self._is_in_charge = is_in_charge
         if is_in_charge:
-            self._troubles.take_charge(self._receipts.load(), self._receipts.store)
+            self._problems.take_charge(self._receipts.load(), self._receipts.store)
         else:
-            self._troubles.give_up_charge()
+            self._problems.give_up_charge()

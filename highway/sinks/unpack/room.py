@@ -10,7 +10,7 @@ class Room:
     """Counts a sink's topics in the device list, and enforces `max_topics`. Owner: the event loop."""
 
     def __init__(self, devices: Devices, section: UnpackSection) -> None:
-        self.trouble = ""  # why a topic was refused; cleared when capacity is free again
+        self.problem = ""  # why a topic was refused; cleared when capacity is free again
         self._devices = devices
         self._section = section
         self._topics: set[bytes] | None = None  # filled at the first new topic, by which time the device list is loaded
@@ -27,7 +27,7 @@ class Room:
             self._topics.add(topic_name)
             return True
         remedy = "raise it, or make room with `highway devices --forget`"
-        self.trouble = f"new sensors are left out, because `max_topics` is {self._section.max_topics:,}: {remedy}"
+        self.problem = f"new sensors are left out, because `max_topics` is {self._section.max_topics:,}: {remedy}"
         return False
 
     def _listed(self) -> set[bytes]:
@@ -40,4 +40,4 @@ class Room:
             return
         self._topics = set(filter(self._devices.topics.__contains__, self._topics))
         if len(self._topics) < self._section.max_topics:
-            self.trouble = ""
+            self.problem = ""

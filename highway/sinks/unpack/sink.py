@@ -109,7 +109,7 @@ class UnpackSink(Sink):
         return () if self._format is None else self._format.stopped_clocks()
 
     def refusal(self) -> str:
-        return self._room.trouble or (self._format and self._format.trouble()) or super().refusal()
+        return self._room.problem or (self._format and self._format.problem()) or super().refusal()
 
     def results(self) -> dict[str, int]:
         return super().results() | ({} if self._format is None else self._format.counts())

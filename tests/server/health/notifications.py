@@ -1,11 +1,11 @@
-"""Cause trouble, and collect the notifications about it."""
+"""Cause health problems, and collect the notifications about them."""
 
 import json
 import os
 import socket
 from collections import defaultdict
 
-from highway.server.health.troubles import Troubles
+from highway.server.health.problems import HealthProblems
 from highway.server.health.watch import LOOK_S
 from tests.sinks.conftest import secret_file
 
@@ -19,14 +19,14 @@ class Phone(list):
 
 class Looks:
     def __init__(self):
-        self.troubles, self.now = Troubles(), 0.0
+        self.problems, self.now = HealthProblems(), 0.0
         self.phones = defaultdict(Phone, first=Phone())
 
     def during(self, seconds, *found):
         """Return what the first phone gets."""
         before = len(self.phones["first"])
         for _ in range(round(seconds / LOOK_S)):
-            self.troubles.update(found, self.phones, self.now, "here")
+            self.problems.update(found, self.phones, self.now, "here")
             self.now += LOOK_S
         return self.phones["first"][before:]
 

@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 
 from highway import Broker
 from highway.clock import SystemClock
-from highway.server.health.watch import TroubleWatch
+from highway.server.health.watch import HealthWatch
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
 from tests.harness.http import request
@@ -42,7 +42,7 @@ class Site(ExitStack):
         self._ahead_s = 0
         self._servers = self.enter_context(ExitStack())
         self.callback(self.stop)
-        monotonic, now_ms, start = SystemClock.monotonic, SystemClock.now_ms, TroubleWatch.start
+        monotonic, now_ms, start = SystemClock.monotonic, SystemClock.now_ms, HealthWatch.start
 
         def capture(watch):
             start(watch)
@@ -50,11 +50,11 @@ class Site(ExitStack):
                 self.watch, self.health, self.reloader = watch, watch._health, watch._reloader
                 self.core, self._loop = watch._core, asyncio.get_running_loop()
 
-        monkeypatch.setattr(TroubleWatch, "start", capture)
+        monkeypatch.setattr(HealthWatch, "start", capture)
         monkeypatch.setattr(SystemClock, "monotonic", staticmethod(lambda: monotonic() + self._ahead_s))
         monkeypatch.setattr(SystemClock, "now_ms", lambda clock: now_ms(clock) + self._ahead_s * 1000)
         monkeypatch.setattr(SystemClock, "synchronised_ms", lambda _: None)
-        monkeypatch.setattr("highway.server.health.troubles.CALM_S", (0.1,))
+        monkeypatch.setattr("highway.server.health.problems.CALM_S", (0.1,))
         for tick in TICKS:
             monkeypatch.setattr(f"highway.{tick}", 0.05)
 

@@ -45,7 +45,7 @@ def test_a_finding_is_shown_notified_and_cleared(kind, site, monkeypatch):
 @pytest.mark.parametrize("kind", [kind for kind in Kind if kind.is_notified])
 def test_a_notification_waits_as_long_as_its_kind_says(kind):
     looks, finding = Looks(), Finding(kind, "wrong")
-    looks.troubles.take_charge([], lambda _: None)
+    looks.problems.take_charge([], lambda _: None)
     assert looks.during(kind.row.notify_after_s, finding) == []
     assert looks.during(LOOK_S, finding) == ["wrong!" if kind.row.is_urgent else "wrong"]
 

@@ -272,7 +272,7 @@ def test_attention_list_has_a_failed_reload(tmp_path: Path, show: Callable[..., 
         expect(page.locator(".calm")).to_be_visible()
 
 
-def test_attention_list_names_every_kind_of_trouble(broker, http_port, show):
+def test_attention_list_names_every_kind_of_health_problem(broker, http_port, show):
     with Events(http_port, "/api/v1/events") as stream:
         _, state = [stream.next() for _ in range(3)][-1]
     text = f"The task 'watch' has failed 3 times: KeyError: {HOSTILE.decode()}{'x' * 150}"

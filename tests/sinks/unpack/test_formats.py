@@ -228,7 +228,7 @@ def test_huge_sparkplug_payloads_are_refused(node):
 def test_a_birth_without_room_is_shown_and_ends_the_one_before(node, monkeypatch):
     monkeypatch.setattr(births, "MAX_BYTES", 1000)
     node.unpack("DBIRTH/n/d", payload(metric("x" * 900, INT16, 1, alias=1)))
-    assert "birth certificates exceed" in node.format.trouble()
+    assert "birth certificates exceed" in node.format.problem()
     assert "no birth certificate" in node.unpack("DDATA/n/d", payload(metric(None, INT16, 2, alias=1))).reason
 
 

@@ -41,7 +41,7 @@ Listeners: TypeAlias = Mapping[Hashable, Listener]
 
 
 @dataclass(eq=False)
-class Trouble:
+class HealthProblem:
     """The findings about one problem, from the first until the all-clear. Times are monotonic."""
 
     finding: Finding  # the most recent finding about this problem
@@ -54,27 +54,29 @@ class Trouble:
     delivered: dict[str, float] = field(default_factory=dict)
 
 
-class Troubles:
+class HealthProblems:
     """Tracks which health problems were notified. It survives the broker's restart when a node rejoins its cluster."""
 
     def __init__(self) -> None:
-        self._open: dict[str, Trouble] = {}  # keyed by the all-clear text
+        self._open: dict[str, HealthProblem] = {}  # keyed by the all-clear text
         self._ended: dict[str, tuple[float, int]] = {}  # by all-clear: when it was last sent, and how often
-        self._store: Callable[[Trouble], None] | None = None  # set only while this node reports site-wide problems
+        self._store: Callable[[HealthProblem], None] | None = (
+            None  # set only while this node reports site-wide problems
+        )
 
-    def take_charge(self, stored: Iterable[Trouble], store: Callable[[Trouble], None]) -> None:
+    def take_charge(self, stored: Iterable[HealthProblem], store: Callable[[HealthProblem], None]) -> None:
         """Notify the site's problems from now on, and continue those that an earlier run or another node has stored."""
         self.give_up_charge()
-        self._open |= {trouble.finding.all_clear: trouble for trouble in stored}
+        self._open |= {problem.finding.all_clear: problem for problem in stored}
         self._store = store
 
     def give_up_charge(self) -> None:
         """Leave the site's problems to another node. Their start is still tracked, in case that node dies."""
         self._store = None
-        for trouble in self._open.values():
-            if trouble.finding.kind.row.is_of_site:
-                trouble.told.clear()
-                trouble.delivered.clear()
+        for problem in self._open.values():
+            if problem.finding.kind.row.is_of_site:
+                problem.told.clear()
+                problem.delivered.clear()
 
     def update(self, found: Iterable[Finding], listeners: Listeners, now: float, sender: str) -> None:
         """Send what is due. A listener with a new key also learns of the broker's problems that are already open."""
@@ -86,71 +88,73 @@ class Troubles:
                 del self._ended[all_clear]
 
         for all_clear, findings in current.items():
-            trouble = self._open.setdefault(all_clear, Trouble(findings[0], began_at=now))
-            trouble.finding = findings[0]
-            trouble.gone_at = None
-            if self._is_due(trouble, now):
-                self._notify(trouble, findings, listeners, now, sender)
+            problem = self._open.setdefault(all_clear, HealthProblem(findings[0], began_at=now))
+            problem.finding = findings[0]
+            problem.gone_at = None
+            if self._is_due(problem, now):
+                self._notify(problem, findings, listeners, now, sender)
 
         for all_clear in [all_clear for all_clear in self._open if all_clear not in current]:
             self._note_absence(self._open[all_clear], listeners, now, sender)
 
-    def _is_due(self, trouble: Trouble, now: float) -> bool:
-        row = trouble.finding.kind.row
+    def _is_due(self, problem: HealthProblem, now: float) -> bool:
+        row = problem.finding.kind.row
         if row.is_of_site and self._store is None:
             return False
-        return row.notify_after_s is not None and now - trouble.began_at >= row.notify_after_s
+        return row.notify_after_s is not None and now - problem.began_at >= row.notify_after_s
 
-    def _notify(self, trouble: Trouble, findings: list[Finding], listeners: Listeners, now: float, sender: str) -> None:
+    def _notify(
+        self, problem: HealthProblem, findings: list[Finding], listeners: Listeners, now: float, sender: str
+    ) -> None:
         for key, listener in listeners.items():
             finding = next((one for one in findings if _concerns(one, listener)), None)
             if finding is None:
                 continue
             row = finding.kind.row
             text = finding.text_to_tell or finding.text
-            told_at = trouble.told.get((key, row.level, row.is_urgent), trouble.delivered.get(listener.name))
+            told_at = problem.told.get((key, row.level, row.is_urgent), problem.delivered.get(listener.name))
             if told_at is not None:
                 if now - told_at < _remind_s(listener, is_urgent=row.is_urgent):
                     continue
-                text += f" (reminder, after {_roughly(now - trouble.began_at)})"
-            trouble.told[key, row.level, row.is_urgent] = now
-            on_sent = partial(self._note_delivery, trouble, listener.name, now)
+                text += f" (reminder, after {_roughly(now - problem.began_at)})"
+            problem.told[key, row.level, row.is_urgent] = now
+            on_sent = partial(self._note_delivery, problem, listener.name, now)
             listener.tell(f"{sender}: {text}", urgent=row.is_urgent, on_sent=on_sent)
 
-    def _note_delivery(self, trouble: Trouble, sink: str, told_at: float) -> None:
+    def _note_delivery(self, problem: HealthProblem, sink: str, told_at: float) -> None:
         """Record a site-wide alert once it is delivered, not when queued: the same outage often delays the alert too."""
-        is_open = self._open.get(trouble.finding.all_clear) is trouble
-        if is_open and trouble.finding.kind.row.is_of_site and self._store is not None:
-            trouble.delivered[sink] = told_at
-            self._store(trouble)
+        is_open = self._open.get(problem.finding.all_clear) is problem
+        if is_open and problem.finding.kind.row.is_of_site and self._store is not None:
+            problem.delivered[sink] = told_at
+            self._store(problem)
 
-    def _note_absence(self, trouble: Trouble, listeners: Listeners, now: float, sender: str) -> None:
-        all_clear = trouble.finding.all_clear
-        if trouble.gone_at is None:
-            trouble.gone_at = now
+    def _note_absence(self, problem: HealthProblem, listeners: Listeners, now: float, sender: str) -> None:
+        all_clear = problem.finding.all_clear
+        if problem.gone_at is None:
+            problem.gone_at = now
         _, count = self._ended.get(all_clear, (now, 0))
-        is_known = bool(trouble.told or trouble.delivered)
+        is_known = bool(problem.told or problem.delivered)
         # An unreported problem also stays open for a while, so a bridge that keeps reconnecting counts as one long
         # failure.
         calm_s = CALM_S[min(count, len(CALM_S) - 1)] if is_known else CALM_S[0]
-        if now - trouble.gone_at < calm_s:
+        if now - problem.gone_at < calm_s:
             return
 
         del self._open[all_clear]
         if is_known:
             self._ended[all_clear] = now, count + 1
-            sentence = f"{sender}: {all_clear}, after {_roughly(trouble.gone_at - trouble.began_at)}"
-            self._send_all_clear(trouble, listeners, sentence)
+            sentence = f"{sender}: {all_clear}, after {_roughly(problem.gone_at - problem.began_at)}"
+            self._send_all_clear(problem, listeners, sentence)
 
-    def _send_all_clear(self, trouble: Trouble, listeners: Listeners, sentence: str) -> None:
-        told = {key for key, _, _ in trouble.told}
-        told_urgently = {key for key, _, is_urgent in trouble.told if is_urgent}
+    def _send_all_clear(self, problem: HealthProblem, listeners: Listeners, sentence: str) -> None:
+        told = {key for key, _, _ in problem.told}
+        told_urgently = {key for key, _, is_urgent in problem.told if is_urgent}
         for key, listener in listeners.items():
-            if key in told or listener.name in trouble.delivered:
+            if key in told or listener.name in problem.delivered:
                 listener.tell(sentence, urgent=key in told_urgently)
-        if trouble.delivered and self._store is not None:
-            trouble.delivered.clear()
-            self._store(trouble)
+        if problem.delivered and self._store is not None:
+            problem.delivered.clear()
+            self._store(problem)
 
 
 def _concerns(finding: Finding, listener: Listener) -> bool:

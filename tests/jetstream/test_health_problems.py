@@ -1,4 +1,4 @@
-"""Each node tells of its own trouble, also without its NATS servers."""
+"""Each node reports its own health problems, also without its NATS servers."""
 
 import json
 from contextlib import ExitStack
@@ -18,7 +18,7 @@ pytestmark = IGNORE_PGPY
 
 def test_each_node_tells_of_an_outage_and_its_end_although_only_one_runs_the_sink(server, tmp_path, monkeypatch):
     monkeypatch.setattr("highway.server.health.watch.LOOK_S", 0.05)
-    monkeypatch.setattr("highway.server.health.troubles.CALM_S", (0.2,))
+    monkeypatch.setattr("highway.server.health.problems.CALM_S", (0.2,))
     monkeypatch.setattr(Kind.OUTAGE.row, "notify_after_s", 0)
 
     def senders_of(words):

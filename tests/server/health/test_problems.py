@@ -1,4 +1,4 @@
-"""The broker tells of its own trouble: first the rules alone, then a broker that has no HTTP port to query."""
+"""The broker reports its own health problems: first the rules alone, then a broker that has no HTTP port to query."""
 
 import errno
 import random
@@ -11,7 +11,7 @@ from highway import Broker
 from highway.errors import DiskFailedError
 from highway.server.health.finding import Finding
 from highway.server.health.kinds import FAILED_FOR_S, Kind
-from highway.server.health.troubles import CALM_S, FORGET_S, Troubles
+from highway.server.health.problems import CALM_S, FORGET_S, HealthProblems
 from highway.server.health.watch import LOOK_S
 from tests.harness import packets
 from tests.harness.broker_process import free_port, wait_until
@@ -30,7 +30,7 @@ FREE = "The broker accepts messages again"
 DOWN = Finding(Kind.FORWARDER_FAILS, "down", "Bridge up")
 
 
-def test_a_trouble_is_told_at_its_beginning_and_at_its_end():
+def test_a_health_problem_is_told_at_its_beginning_and_at_its_end():
     looks = Looks()
     assert looks.during(LOOK_S, FULL) == ["full!"]
     assert looks.during(3600, FULL._replace(text="still full")) == []
@@ -64,10 +64,10 @@ def test_a_warning_that_becomes_an_error_is_told_again():
     [(DOWN, None, []), (DOWN, 1, ["1d", "2d"]), (DOWN, 48, ["2d"]), (FULL, 20, ["20h", "1d16h"])],
 )
 def test_a_lasting_problem_is_repeated_with_remind_at_most_daily_unless_urgent(finding, remind_h, after):
-    troubles, phone = Troubles(), Phone()
+    problems, phone = HealthProblems(), Phone()
     phone.remind_ms = remind_h and remind_h * 3_600_000
     for now in range(0, 50 * 3600, 60):
-        troubles.update([finding], {"phone": phone}, now, "here")
+        problems.update([finding], {"phone": phone}, now, "here")
     reminders = [f"{finding.text} (reminder, after {time})" for time in after]
     assert [text.removesuffix("!") for text in phone] == [finding.text, *reminders]
 
@@ -83,7 +83,7 @@ def test_a_new_sink_learns_what_is_open_and_gets_no_end_without_a_beginning():
 
 
 @pytest.mark.parametrize("seed", seeds(10))
-def test_a_flapping_trouble_causes_no_flood_and_never_looks_over_while_it_lasts(seed):
+def test_a_flapping_health_problem_causes_no_flood_and_never_looks_over_while_it_lasts(seed):
     generator, looks = random.Random(seed), Looks()
     longest_s = generator.choice([20, 200, 2000, 10_000])
     ends = []
@@ -106,7 +106,7 @@ def test_a_flapping_trouble_causes_no_flood_and_never_looks_over_while_it_lasts(
 @pytest.fixture
 def web(monkeypatch):
     monkeypatch.setattr("highway.server.health.watch.LOOK_S", 0.05)
-    monkeypatch.setattr("highway.server.health.troubles.CALM_S", (0.2, 600))
+    monkeypatch.setattr("highway.server.health.problems.CALM_S", (0.2, 600))
     with WebServer() as server:
         yield server
 
