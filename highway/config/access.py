@@ -13,7 +13,7 @@ from typing import Any
 from highway.broker.access.authorisation import USERNAME, AclRule, Permission, User, UserPrefix
 from highway.config.advice.rule_warnings import rule_warnings
 from highway.config.passwords import PasswordFileError, Passwords, load_passwords
-from highway.config.problems import KeyPath, Mark
+from highway.config.problems import KeyPath, Mark, is_secret_name
 from highway.config.schema import AclRuleSection, AuthSection, ConfigFile, HttpSection, ListenerSection
 from highway.config.secret_files import Secret, SecretError, find_secret_file, read_secret, read_token
 from highway.config.yaml_loader import Document
@@ -21,9 +21,9 @@ from highway.log_lines import counted
 
 _AUTH: KeyPath = ("auth",)
 _FLOAT = re.compile(r"-?[0-9]+\.[0-9]+")
-# These patterns find secrets that must not be shown: options by their name, and passwords in URLs.
+# An option with such a name, followed by `_file`, names a file that holds a secret.
 _SECRET_NAME = re.compile(r"secret|passw|token|private|(^|_)key$", re.IGNORECASE)
-_IN_ADDRESS = re.compile(r"(://[^/@:]*:)[^/@]*@")
+_IN_ADDRESS = re.compile(r"(://[^/@:]*:)[^/@]*@")  # a password in a URL
 HIDDEN = "(hidden)"
 
 
@@ -249,9 +249,7 @@ def shown_options(options: Any, name: str = "") -> Any:
         return [shown_options(value, name) for value in options]
     if isinstance(options, str):
         return (
-            HIDDEN
-            if _SECRET_NAME.search(name) and not name.endswith("_file")
-            else _IN_ADDRESS.sub(rf"\1{HIDDEN}@", options)
+            HIDDEN if is_secret_name(name) and not name.endswith("_file") else _IN_ADDRESS.sub(rf"\1{HIDDEN}@", options)
         )
     return options
 
