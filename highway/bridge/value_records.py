@@ -25,10 +25,8 @@ ROUNDING_MS = 2000  # both intervals of a comparison were rounded to whole secon
 # Two clocks may drift apart by 200 ppm. Elapsed times are multiplied by this factor, so that no age is overestimated.
 SLOWEST_CLOCK = 0.9998
 
-_UNKNOWN, _NEVER = (
-    0,
-    0xFFFF_FFFF,
-)  # special intervals: MQTT 3.1.1 reports no expiry, and an MQTT 5 message may have none
+# Special expiry intervals: MQTT 3.1.1 doesn't report the expiry, and an MQTT 5 message may never expire.
+_UNKNOWN, _NEVER = 0, 0xFFFF_FFFF
 _LIFETIME = Struct(">QI")
 
 

@@ -56,9 +56,9 @@ from highway.tasks import Tasks
 _POOL_THREADS = 2
 _PUT_FLUSH_MS = 100  # a FAST put is written to the journal after this time at the latest
 _PUT_SYNC_MS = 1000  # a FAST or BALANCED put is synced after this time at the latest
-_DRAIN_FROM = 0.75  # share of the memory budget from which on the largest tails are written to segments
+_DRAIN_FROM = 0.75  # above this share of the memory budget, the largest tails are written to segments
 _DRAINED_TOGETHER = 32  # write several tails, because finding the largest of 10,000 takes as long as writing a few
-_STILL_THERE = 1 << 62  # instead of the number of a journal entry: the directory of a removed log still exists
+_STILL_THERE = 1 << 62  # placeholder in `Checkpointer.removed` while a removed log's directory still exists
 _VERIFY = ("off", "cache", "direct")  # the strictest one last
 _CLOSE_TIMEOUT_S = 60.0  # a close stops waiting for the disk after this time without progress
 _PACKING_AFTER_S, _PACKING_PAUSE_S = 1.0, 0.002
@@ -97,7 +97,7 @@ class Storage:
         self.time = CommitTime(clock, recovered.last_ms, recovered.calendar)
         self._resources = ExitStack()  # closes all files
         self._threads = threads
-        self._is_clock_doubted = False  # when it was last looked at for the log
+        self._is_clock_doubted = False  # the state at the last check, so that the warning is logged only once
         self._run_mark: RunMark | None = None  # None on a read-only file system
         self._largest: list[Log] = []  # the logs that `_save_memory` has drained last
         self._mailbox = Mailbox(scheduler, inline=not threads)
@@ -134,7 +134,7 @@ class Storage:
         self.when_caught_up = self._committer.when_caught_up
         self._configured = {item.name: item for item in configured}
         self._next_log_id = recovered.highest_log_id + 1
-        self._first_offset = recovered.floors.new_logs  # of the messages in a new log
+        self._first_offset = recovered.floors.new_logs  # the offset at which a new log starts
         self._open_logs(recovered)
         self._update_bounds()
         self._checkpointer = Checkpointer(core, self.logs, recovered, self._journal_files)
@@ -145,7 +145,7 @@ class Storage:
         self._listen_to_committer()
 
     def _pack_state_later(self) -> None:
-        """Compress the keys of sessions when the broker has loaded them, a few in each turn."""
+        """Schedule the compression of the session keys in small steps, after the broker has loaded the sessions."""
         steps = self.meta.pack()
 
         def step() -> None:
@@ -166,7 +166,7 @@ class Storage:
 
     def _listen_to_committer(self) -> None:
         self._committer.on_fault = lambda error: self.on_fault(error)  # noqa: PLW0108  the server sets it later
-        self._committer.before_timed_sync = lambda: self.before_timed_sync()  # noqa: PLW0108  likewise
+        self._committer.before_timed_sync = lambda: self.before_timed_sync()  # noqa: PLW0108  the hook is set later
         self._committer.on_committed = self._committed
         self._committer.on_drained = self._save_memory
         self._committer.on_full = self._space.hit
@@ -189,9 +189,9 @@ class Storage:
     ) -> Storage:
         """Create or recover a data directory, and return its storage.
 
-        On a full disk it serves readers, and accepts appends as soon as there is space. On a read-only file system it
-        only serves readers. Damage is reported in `report`. With the `call_soon` of its event loop, the loop thread
-        has each turn written as one frame of the journal, and waits briefly for small ones.
+        On a full disk the storage serves readers, and accepts appends as soon as there is space. On a read-only file
+        system it only serves readers. Damage is reported in `report`. If the event loop's `call_soon` is given, the
+        appends of each loop iteration are written as one journal frame; see `TurnWriter`.
 
         Raises DataDirectoryError if the directory is in use, has a newer format, isn't writable, is on a network file
         system, or has no readable checkpoint; and CorruptionError if there is damage and a log has

@@ -12,7 +12,7 @@ CORRUPTION = "corruption"
 RETENTION = "retention"
 UNCLEAN_STOP = "unclean-stop"
 SKIPPED = "skipped"  # on purpose: no record ever had these offsets
-# Gaps below its start that a log keeps. Each unclean stop adds one.
+# A log keeps at most this many gaps below its start offset. Each unclean stop adds a gap.
 MAX_PASSED = 20
 
 _from_offset = attrgetter("from_offset")
@@ -35,7 +35,7 @@ class Gap(NamedTuple):
 
 
 class UnusedOffsets(Gap):
-    """A gap `unclean-stop` in which certainly nothing was lost. Its fields are those of any other gap."""
+    """An `unclean-stop` gap whose offsets are known to have been unused, so nothing was lost."""
 
     __slots__ = ()
 
@@ -80,15 +80,15 @@ def skip_gaps(gaps: Sequence[Gap], offset: int) -> int:
 def pass_gaps(gaps: Sequence[Gap], start: int) -> list[Gap]:
     """Return the gaps of a log whose start has moved to `start`.
 
-    The newest gaps below it stay if their offsets never had records. Otherwise readers that come later would take these
-    offsets for deleted messages.
+    The newest `MAX_PASSED` gaps below `start` are kept, except for corruption. Otherwise a late reader would count
+    offsets that were never used as deleted messages.
     """
     passed = [gap for gap in gaps if gap.to_offset <= start and gap.reason != CORRUPTION]
     return [*passed[-MAX_PASSED:], *(gap for gap in gaps if gap.to_offset > start)]
 
 
 def join_ranges(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Return ascending ranges with those joined that touch each other."""
+    """Merge the ranges that touch or overlap. The input must be sorted."""
     joined: list[tuple[int, int]] = []
     for start, end in ranges:
         if joined and start <= joined[-1][1]:
@@ -113,7 +113,7 @@ def add_gap(gaps: Sequence[Gap], new: Gap) -> list[Gap]:
     Adjacent gaps of the same kind are merged, so that their number stays small.
     """
     if gaps and gaps[-1].to_offset < new.from_offset < new.to_offset:
-        return [*gaps, new]  # a migration adds one for each run of erased messages
+        return [*gaps, new]  # fast path: a migration appends a gap for each run of erased messages
     new_ranges = subtract([(new.from_offset, new.to_offset)], gaps)
     pieces = [new._replace(from_offset=start, to_offset=end) for start, end in new_ranges]
     merged: list[Gap] = []

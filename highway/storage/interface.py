@@ -22,8 +22,8 @@ from .recovery.report import RecoveryReport
 from .segment.records import Record, RecordBatch
 from .settings import Durability, LogSettings
 
-# Begins a key in the puts of `SharedLog.append` that ends with the index of one of its messages, u64. The engine stores it
-# without this byte and with the offset of that message, and tells `on_changes` at all nodes.
+# Prefix for a key in the puts of `SharedLog.append` that ends with the index (u64) of an appended message. The engine
+# removes the prefix, replaces the index with that message's offset, and calls `on_changes` on all nodes.
 PLACED = b"@"
 
 
@@ -31,7 +31,7 @@ class KeyValues(Protocol):
     """The broker's state: sessions, positions, retained messages. `Engine.put` and `Log.append` change it."""
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the last value put for `key`, also if it isn't durable yet; None if there is none."""
+        """Return the last value put for `key`, even if it isn't durable yet; None if there is none."""
 
     def items(self, prefix: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         """Return a copy of the (key, value) pairs whose keys begin with `prefix`, in no particular order."""
@@ -44,36 +44,40 @@ class Times(Protocol):
         """Return the current commit time."""
 
     def age_ms(self, commit_ms: int) -> int:
-        """Return the younger age: the time that can be trusted to have passed since a commit time.
+        """Return the time that is known to have passed since a commit time.
 
-        A stop that only a doubted clock tells of doesn't count. Whatever deletes or gives up a reading by age must use
-        this, or `Log.offset_younger_than`: the difference of two commit times is an age only within one run.
+        Downtime doesn't count if the only evidence for it is a doubted clock. Code that deletes or drops data by age
+        must use this or `Log.offset_younger_than`, because subtracting commit times is valid only within one run.
         """
 
     def older_age_ms(self, commit_ms: int) -> int:
-        """Return `age_ms`, or the age by the dates if that is more, even if they are doubted.
+        """Return the larger of `age_ms` and the age by the wall clock, even if that clock is doubted.
 
-        It is for what must not arrive late. Nothing may be deleted from a log by it.
+        Use it for messages that must not be delivered late. Never use it to delete from a log.
         """
 
     def wall_ms(self, commit_ms: int) -> int:
         """Return the time that a correct wall clock showed at a commit time."""
 
     def original_ms(self, commit_ms: int) -> int:
-        """Return `wall_ms`; or, if the age was measured and another broker has told the time, that time less the age."""
+        """Return the Unix time of a commit time, using another broker's clock where possible.
+
+        If the age was measured and another broker has reported its time, this is that time minus the age. Otherwise it
+        is `wall_ms`.
+        """
 
     @property
     def doubt(self) -> str:
-        """Why the wall clock is doubted, for people; "" if it isn't."""
+        """A readable reason why the wall clock may be wrong; "" if the clock is trusted."""
 
     def compare(self, wall_ms: int) -> None:
-        """Take note of the time that another broker has now; 0 if it has told none.
+        """Record the current time as reported by another broker; 0 if it reported none.
 
-        It may confirm the wall clock, or date the messages of this run.
+        That time can confirm the local wall clock, or supply the dates for this run's messages.
         """
 
     def corrected(self, clock: Clock) -> Clock:
-        """Return a clock that agrees with `wall_ms`, also while `clock` is known to be wrong."""
+        """Return a clock that agrees with `wall_ms`, even while `clock` is known to be wrong."""
 
     def dated(self, record: Record) -> Record:
         """Return the record with the time of the wall clock instead of its commit time."""
@@ -121,7 +125,7 @@ class Log(Protocol):
         """Return the totals of the log on the disk. Call it in a thread of its own, because it may take long."""
 
     def unfreed_bytes(self) -> int:
-        """Return how many bytes of `totals` belong to deleted records. Call it in a thread of its own too."""
+        """Return how many bytes of `totals` belong to deleted records. It may be slow, so call it in a thread."""
 
     def append(
         self,
@@ -175,7 +179,7 @@ class Log(Protocol):
         """
 
     def first_match(self, offset: int, topics: frozenset[bytes]) -> int:
-        """Return an offset below which no message from `offset` on matches a filter, as far as memory tells."""
+        """Return the first offset from `offset` on that may match `topics`, without reading from disk."""
 
     def finds_quickly(self, offset: int) -> bool:
         """Return whether a reader of few topics gets its messages from an offset on without decoding many others."""
@@ -216,21 +220,22 @@ class RevisedValues(KeyValues, Protocol):
     def change(self, key: bytes, value: bytes | None, done: Callable[[bool], None]) -> None:
         """Replace the value that `get` returns now, once all earlier puts are stored. `Engine.after` waits for it.
 
-        `done` gets False if the key has changed meanwhile. After a lost answer, that may have been this very change.
+        `done` gets False if the key has changed meanwhile. If a server's reply was lost, the conflicting change may be
+        this one.
         """
 
 
 class Wish(NamedTuple):
-    """What a node asks of the one that has a client."""
+    """A request to take over a client from the node that owns it."""
 
     client_id: str
     ends_session: bool = False
-    claim: Sequence[Any] = ()  # who connects, in a form that JSON can hold
-    is_for_offline: bool = False  # a connected client stays where it is
+    claim: Sequence[Any] = ()  # the identity of the connecting client, as JSON-serialisable values
+    is_for_offline: bool = False  # take over the client only if it isn't connected
 
 
 class Arrival(NamedTuple):
-    """The result of a `Wish`. If it says nothing, the node may try again."""
+    """The result of a takeover request (`Wish`). If no field is set, the node may try again."""
 
     is_here: bool = False
     refusal: str = ""  # why the other node keeps the client
@@ -241,7 +246,7 @@ class ClusterMember(Protocol):
     """What a cluster needs of the broker of a node."""
 
     def refuses(self, wish: Wish) -> str:
-        """Return why another node doesn't get a client from this one, or ""."""
+        """Return the reason for refusing to hand a client over to another node; "" to allow it."""
 
     def release(self, wish: Wish) -> Sequence[tuple[bytes, bytes | None]]:
         """Close the connection of a client that another node takes, and store nothing more for it afterwards.
@@ -256,17 +261,18 @@ class ClusterMember(Protocol):
         """Return whether a client is connected to this node."""
 
     def connected_clients(self) -> Iterable[str]:
-        """Return the clients that are."""
+        """Return the ids of the clients that are connected to this node."""
 
     def nodes_changed(self) -> None:
-        """Continue what this node keeps of nodes that are gone."""
+        """Resume the work that this node has inherited from nodes that are gone."""
 
 
 class Cluster(Protocol):
     """One node among those that share an engine. The coroutines raise StorageError."""
 
     handlers: dict[str, Callable[[Any], Awaitable[Any]]]  # by name; they answer `call`
-    agreed_ends: Mapping[str, int]  # of the logs, from before this node last found the settings unchanged
+    # Each log's end offset just before this node last found the shared settings unchanged.
+    agreed_ends: Mapping[str, int]
 
     def serve(self, member: ClusterMember) -> None:
         """Begin to hand over clients, and to take over from other nodes."""
@@ -284,7 +290,7 @@ class Cluster(Protocol):
 
     @property
     def leads(self) -> bool:
-        """Whether this node does what must be done once for all. The one that did so before stores nothing more."""
+        """Whether this node is the leader, which runs cluster-wide tasks. The previous leader can no longer write."""
 
     @property
     def unsafe(self) -> StorageError | None:
@@ -301,39 +307,39 @@ class Cluster(Protocol):
         """Return the servers of the engine that don't answer, each with its sentence in `Engine.warnings`."""
 
     def has_client(self, client_id: str) -> bool:
-        """Return whether this is the node of a client: it has its connection, or its keys in `Engine.meta`."""
+        """Return whether this node owns a client: it has the client's connection, or its keys in `Engine.meta`."""
 
     def get_client(self, wish: Wish, done: Callable[[Arrival], None], is_wanted: Callable[[], bool]) -> None:
-        """Try once to make this the node of a client, and call `done` later. Wait for that before the next attempt.
+        """Try once to take ownership of a client, and call `done` later. Don't retry before `done` is called.
 
-        If the client is here, this node has its keys and all messages that it has sent. One without keys stays here only
-        if `done` connects it. A node that doesn't answer is expelled from the cluster. No further node is asked once
-        `is_wanted` returns False.
+        On success, this node has the client's keys and all messages that the client has sent. A client without keys
+        stays here only if `done` connects it. A node that doesn't answer is expelled from the cluster. No further node
+        is asked once `is_wanted` returns False.
         """
 
     @property
     def is_taking_over(self) -> bool:
-        """Whether this node may be about to get the clients of one that is gone."""
+        """Whether this node may be about to inherit the clients of a node that is gone."""
 
     def released_clients(self, min_age_s: float = 0) -> Sequence[str]:
-        """Return the clients that this node has released at least so long ago, and that no other one has stored."""
+        """Return the clients that this node released at least `min_age_s` ago, and that no other node has stored."""
 
     # These five are for programs written against 0.2.0. The broker uses `get_client`.
 
     def node_of(self, key: bytes) -> str:
-        """Return the one of `others` that keeps a key which all nodes share; "" if there is none."""
+        """Return the other node that is responsible for a shared key; "" if there is none."""
 
     def find_client(self, client_id: str, done: Callable[[tuple[str, int]], None]) -> None:
         """Call `done` with the other node that has a client or "", and a revision for `own_client`."""
 
     def own_client(self, client_id: str, revision: int, done: Callable[[bool | None], None]) -> None:
-        """Try to make this node that of a client. `done` gets whether it is, or None if the store is full."""
+        """Try to take ownership of a client. `done` gets whether that succeeded, or None if the store is full."""
 
     def search_client(self, client_id: str, done: Callable[[list[str]], None]) -> None:
         """Call `done` with the other nodes that say that they have a client."""
 
     def take_client(self, node: str, client_id: str, done: Callable[[], None], *, ends_session: bool) -> None:
-        """Call `done` when this is the node of a client."""
+        """Take over a client, and call `done` once this node owns it."""
 
     # Requests to other nodes.
 
@@ -344,19 +350,19 @@ class Cluster(Protocol):
         """Return the result of a handler at another node. The argument and the result are what JSON can hold."""
 
     async def ask_each(self, name: str, argument: object) -> list[Any]:
-        """Return the results of a handler at all nodes, also this one."""
+        """Call a handler on every node, including this one, and return the results."""
 
     def ask_any(self, name: str, argument: object, done: Callable[[bool], None]) -> None:
-        """Call `done`, later, with False if a handler returns False at all nodes. One that doesn't answer counts as True."""
+        """Call `done`, later, with whether a handler returns True on any node. No answer counts as True."""
 
     def answer(self, name: str, handler: Callable[[Any, Callable[[Any], None]], None]) -> None:
-        """Add one of `handlers` that passes its result to a callback."""
+        """Register a handler in `handlers` that delivers its result through a callback."""
 
     def collect(self, name: str, argument: object, done: Callable[[list[Any] | None], None]) -> None:
-        """Call `done`, later, with the results of a handler at all nodes; with None if one doesn't answer, or comes or goes."""
+        """Call `done`, later, with a handler's results from all nodes; None if a node is silent, joins or leaves."""
 
     async def claim(self, task: str) -> bool:
-        """Return whether this node does a task for all. It keeps the task until it resigns or is gone."""
+        """Try to claim a cluster-wide task; return whether this node has it. A claim lasts until `resign` or exit."""
 
     async def resign(self, task: str) -> None:
         """Let another node claim a task."""
@@ -364,7 +370,8 @@ class Cluster(Protocol):
     async def settings(self) -> bytes | None:
         """Return the settings that all nodes share; None if there are none yet.
 
-        Put them in force at once, also after `change_settings`: this node takes nothing over until it has read them.
+        Apply the result at once, including after `change_settings`. This node takes over nothing from other nodes until
+        it has read the settings.
         """
 
     async def change_settings(self, before: bytes | None, after: bytes) -> bool:
@@ -436,7 +443,11 @@ class Engine(Protocol):
         """Return whether another node has taken over from a node."""
 
     def keeps(self, key: bytes) -> bool:
-        """Return whether this node has the client of a key; for other keys, whether it is their last writer or its heir."""
+        """Return whether this node is responsible for a key.
+
+        A client's key belongs to the node that owns the client. Any other key belongs to its last writer, or to the
+        node that took over from that writer.
+        """
 
     def is_elsewhere(self, key: bytes) -> bool:
         """Return whether another node was the last to change a key, and isn't gone."""
@@ -466,7 +477,7 @@ class Engine(Protocol):
         """Whether publishers must wait, because too many messages in memory aren't stored yet."""
 
     def when_caught_up(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once `is_behind` is False, also because of a fault."""
+        """Call `callback` once `is_behind` is False, which a fault also causes."""
 
     # Logs and retention.
 
@@ -483,7 +494,7 @@ class Engine(Protocol):
         """
 
     def keep_from(self, name: str, offset: int) -> None:
-        """Let retention by age delete only below an offset in a log with `is_held`. Until the first call, that is 0.
+        """Protect the messages from `offset` on against retention by age, in a log with `is_held`. Initially 0.
 
         A full disk, size limits and `trim` don't wait for this.
         """

@@ -43,17 +43,16 @@ class LogSettings:
     sync_interval_ms: int = 1000  # FAST and BALANCED: how long a written record may stay unsynced
     sync_bytes: int = 8 * MIB
     compression: Literal["zstd", "none"] = "zstd"
-    compression_level: int = 1  # level 3 takes more processor time, and telemetry gets hardly smaller
+    compression_level: int = 1  # level 3 takes more CPU time, and barely makes telemetry smaller
     verify: Literal["cache", "direct", "off"] = "cache"  # how a SAFE sync is read back
     on_corruption: Literal["gap", "refuse"] = "gap"
     delay_ms: int = 0  # the broker delivers messages to subscribers after this delay
     per_topic: bool = False  # each topic has a log of its own with these settings: `<name>/<topic>`
-    max_logs: int = 10_000  # with `per_topic`: the most logs
+    max_logs: int = 10_000  # the maximum number of logs of a `per_topic` entry
     cleanup: Literal["delete", "compact"] = "delete"  # compact: keep only the newest record of each topic
     tombstone_ms: int = DAY_MS  # compact: how long an empty record is kept, which deletes its topic
-    retention_is_built_in: bool = (
-        False  # the operator didn't choose `retention_ms`, so `before_retention` must be called
-    )
+    # The operator didn't choose `retention_ms`, so `before_retention` must be called.
+    retention_is_built_in: bool = False
     is_held: bool = False  # retention by age deletes only what `Engine.keep_from` has released
     merges_frames: bool = True  # small frames of sealed segments are joined into large ones
     segment_age_ms: int = DAY_MS  # a segment is sealed at this age, or sooner if the retention is short
@@ -72,7 +71,7 @@ class StorageSettings:
     checkpoint_interval_ms: int = 5000
     checkpoint_bytes: int = 64 * MIB  # journal written since the last checkpoint
     memory_budget: int = 256 * MIB  # tails of all logs together; above it publishers wait
-    cache_bytes: int = 64 * MIB  # decoded frames
+    cache_bytes: int = 64 * MIB  # memory for the cache of decoded frames
     max_backlog_bytes: int = 16 * MIB  # appended but not yet written to the journal; above it publishers wait
     max_bytes: int | None = None  # all logs together, on disk
     reaper_interval_ms: int = 30_000  # between two rounds of retention
@@ -84,7 +83,7 @@ class StorageSettings:
     servers: list[str] = field(default_factory=list)  # jetstream: the addresses of the NATS servers
     monitors: list[str] = field(default_factory=list)  # jetstream: their monitoring addresses
     replicas: int = 3  # jetstream: how many servers have each message
-    # jetstream: the files for TLS, and that with the credentials
+    # jetstream: the paths of the TLS files and of the credentials file
     cafile: str | None = None
     certfile: str | None = None
     keyfile: str | None = None

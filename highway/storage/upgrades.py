@@ -1,4 +1,4 @@
-"""What only earlier releases need: values that begin with a version, as 0.1.0 stored them in a cluster.
+"""Compatibility with 0.1.0, whose clusters stored some values with a version number in front.
 
 Their keys begin with `COMPARED`. `highway.jetstream.upgrades` reads them.
 """

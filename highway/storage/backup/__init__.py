@@ -1,1 +1,1 @@
-"""Backups of a data directory, also while the broker is running, and restoring them."""
+"""Create and restore backups of a data directory. The broker may keep running during a backup."""

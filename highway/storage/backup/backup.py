@@ -61,11 +61,11 @@ from .deferred_syncs import DeferredSyncs
 from .manifest import MANIFEST, BackupFile, BackupLog, Manifest, write_manifest
 
 _PASSES = 100
-# Another file system, or one without hard links. On macOS, ENOTSUP is not EOPNOTSUPP.
+# Errors that mean a hard link is impossible here, so the file is copied. On macOS, ENOTSUP differs from EOPNOTSUPP.
 _NO_LINKS = frozenset({errno.EXDEV, errno.EPERM, errno.EMLINK, errno.ENOTSUP})
 _HEAD_BYTES = 128  # the first bytes of a segment, an index or a journal file, which include its salt
 _BLOCK_BYTES = 4096  # a file or a folder takes whole blocks of the disk
-_ENTRY_BYTES = 512  # of a file, in its folder and in the manifest; hard links need that too
+_ENTRY_BYTES = 512  # overhead per file or hard link, for its directory entry and manifest entry
 
 
 @dataclass(slots=True)
@@ -79,17 +79,17 @@ class Backup:
 
 
 class BackupSize(NamedTuple):
-    """The room on a disk that a backup would take now."""
+    """The disk space that a backup would take now."""
 
-    sealed_bytes: int  # of the files that may become hard links
+    sealed_bytes: int  # the size of sealed segments and their indexes, which can be hard-linked
     other_bytes: int
-    sealed_file: Path | None  # one of the former
+    sealed_file: Path | None  # any sealed segment, for testing whether hard links work
 
 
 class _Copy(NamedTuple):
     """The copy of one file, which may be incomplete."""
 
-    head: bytes  # the first bytes, which identify the file: a new file with the same name has others
+    head: bytes  # the first bytes, which differ if the file is replaced by another of the same name
     copied: Copied
     linked: bool
 
@@ -134,7 +134,7 @@ def measure_backup(directory: Path, filesystem: FileSystem = DISK) -> BackupSize
             lengths += [_BLOCK_BYTES, state.durable_length]
             for path in _sealed_segments(filesystem, source, state):
                 sealed += [path, path.with_suffix(INDEX_SUFFIX)]
-    # If the broker has just recycled a journal file, the segments have its messages in less room.
+    # If the broker has just recycled a journal file, its messages are now in segments, where they take less space.
     with suppress(FileNotFoundError):
         lengths += _journal_ends(_scan_journal(filesystem, source, checkpoint)).values()
     entry_bytes = (len(lengths) + len(sealed)) * _ENTRY_BYTES
@@ -165,8 +165,8 @@ def create_backup(
     """Make a backup in an empty directory.
 
     With `link`, sealed segments become hard links if the file system allows it; other files are copied. `add_files` is
-    called with the backup before that is complete. Raises TargetNotEmptyError, and DataDirectoryError if there is no
-    readable checkpoint. After any error, also one of `on_bytes`, nothing of the backup is left.
+    called with the backup's path before the manifest is written. Raises TargetNotEmptyError, and DataDirectoryError if
+    there is no readable checkpoint. Any error, including one from `on_bytes`, deletes the partial backup.
     """
     started = time.monotonic()
     with _all_or_nothing(filesystem, backup, directory), closing(DeferredSyncs(filesystem, backup)) as syncs:
@@ -176,7 +176,7 @@ def create_backup(
         checked = Verification()
         for log in view.logs.values():
             check_log(view, log, filesystem, lambda _: None, checked)
-        # The findings repeat what recovery has reported about segments.
+        # Leave out recovery's errors about segments, because `check_log` has reported the same damage.
         shared = [error for error in view.recovered.report.damaged if view.layout.logs not in Path(error.path).parents]
         losses = [finding for finding in checked.damaged if finding.kind != "index"]
         damaged = [str(found) for found in (*shared, *losses)] or copier.journal_damage
@@ -192,12 +192,13 @@ def _all_or_nothing(filesystem: FileSystem, backup: Path, source: Path) -> Itera
     check_target(filesystem, backup, source)
     created = create_directories(filesystem, backup)
     with locked_without_file(filesystem, Layout(backup)):
-        # Another backup may have been quicker. From here on, all content is of this one, and may be deleted.
+        # Check again under the lock, in case another backup got here first. Anything found here later is safe to
+        # delete.
         check_target(filesystem, backup, source)
         try:
             yield
         except BaseException as error:
-            with suppress(OSError):  # the first error says more
+            with suppress(OSError):  # a cleanup error must not hide the original error
                 for name in sorted(content_of(filesystem, backup), key=lambda name: name != MANIFEST):
                     _delete_tree(filesystem, backup / name)
                 for path in created:
@@ -210,7 +211,7 @@ def _all_or_nothing(filesystem: FileSystem, backup: Path, source: Path) -> Itera
 def _delete_tree(filesystem: FileSystem, path: Path) -> None:
     try:
         filesystem.unlink(path)
-    except (IsADirectoryError, PermissionError):  # macOS answers the latter for a directory
+    except (IsADirectoryError, PermissionError):  # macOS raises PermissionError for a directory
         for name in filesystem.listdir(path):
             _delete_tree(filesystem, path / name)
         filesystem.rmdir(path)

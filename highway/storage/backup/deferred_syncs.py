@@ -7,7 +7,7 @@ from highway.storage.disk.bulk_writes import SMALL_BYTES, STEP_BYTES
 from highway.storage.disk.filesystem import FileSystem, opened
 from highway.storage.disk.medium import can_sync_whole
 
-_NEW_FILE_BYTES = 16 * 1024  # what the inode, directory and last block of a new file add to a step
+_NEW_FILE_BYTES = 16 * 1024  # estimated write overhead of a new file: inode, directory entry and last block
 
 
 class DeferredSyncs:
@@ -18,7 +18,7 @@ class DeferredSyncs:
 
     def __init__(self, filesystem: FileSystem, directory: Path) -> None:
         self._filesystem = filesystem
-        self._step_bytes = 0  # of the new small files since the last `syncfs`
+        self._step_bytes = 0  # bytes of new small files written since the last `syncfs`
         self._root = filesystem.open_directory(directory) if can_sync_whole(filesystem, directory) else None
 
     def note_written(self, fd: int, length: int, *, is_new: bool) -> None:

@@ -31,7 +31,8 @@ class BackupCheck:
 
     manifest: Manifest
     findings: list[Finding] = field(default_factory=list)  # differences from the manifest
-    contents: Verification = field(default_factory=Verification)  # of the backup as a data directory
+    # The result of verifying the backup as a data directory.
+    contents: Verification = field(default_factory=Verification)
 
     @property
     def damaged(self) -> list[Finding]:
@@ -143,8 +144,8 @@ def _as_storage_error(directory: Path) -> Iterator[None]:
 def _first_unused_offset(manifest: Manifest, backup: Path, filesystem: FileSystem) -> int:
     """Return an offset above all that the source can have used since the backup, and that readers may have stored.
 
-    It grows with time, so it is also above those of an earlier restore of the same backup. It is the same for all logs,
-    because a log that takes over a topic continues above the offsets of the other one.
+    The result grows with time, so it also exceeds the offsets used after an earlier restore of the same backup. It is
+    the same for all logs, because a topic that moves to another log continues above its former log's offsets.
     """
     ends = [log.log_end_offset for log in manifest.logs]
     ends += read_floors(filesystem, Layout(backup))

@@ -1,4 +1,4 @@
-"""The room on a disk that a backup may take.
+"""Decide how much disk space a backup may take.
 
 On the broker's own disk, a backup leaves a margin free. The broker needs it for its next journal file and checkpoint,
 and for the messages until the next backup. A backup begins only if it fits beside the whole margin. The broker goes on
@@ -18,7 +18,8 @@ from .backup import measure_backup
 
 # On a small disk, a journal file and a checkpoint each take up to a sixteenth: see `fit_to_machine`.
 _MARGIN_SHARE = 8
-# On a large disk, an eighth would refuse harmless backups. There it is enough that the data can double, or grow by this.
+# On a large disk, a margin of an eighth would refuse harmless backups. So the margin is capped at the size of the data
+# directory, or at this value if that is larger.
 _LEAST_GROWTH_BYTES = 256 * MIB
 
 
@@ -42,7 +43,7 @@ class Room:
     def lacks(self, needed: int) -> int:
         """Return how many bytes must be freed before `needed` bytes fit; 0 if they fit now."""
         if DISK.total_bytes(self._folder) == 0:
-            return 0  # some network file systems tell no sizes
+            return 0  # some network file systems don't report their size
         return max(0, needed + self._margin - DISK.free_bytes(self._folder))
 
     def refusal(self, needed: int, hint: str) -> DiskFullError:
@@ -54,7 +55,7 @@ class Room:
         )
 
     def check_margin(self) -> None:
-        """Raise DiskFullError if a backup that is being written has to give its room back to the broker."""
+        """Raise DiskFullError if less than half of the broker's margin is free, so that the running backup stops."""
         if self._margin and (free := DISK.free_bytes(self._folder)) < self._margin // 2:
             raise DiskFullError(
                 f"{self._backup} was given up: its disk had only {_mib(free)} left, which the broker needs",
@@ -62,7 +63,7 @@ class Room:
             )
 
     def _can_link(self, file: Path) -> bool:
-        """Try a hard link. Nothing else tells: two mounts of one disk allow none, and nor do some file systems."""
+        """Test with a real hard link, because links also fail between mounts of one disk, and on some file systems."""
         trial = self._folder / f".highway-link-{uuid.uuid4().hex}"
         try:
             DISK.link(file, trial)
@@ -80,7 +81,7 @@ def _nearest_existing(path: Path) -> Path:
 
 
 def _share_space(one: Path, other: Path) -> bool:
-    """Return whether a write to one folder takes room from the other."""
+    """Return whether two folders draw on the same free space."""
     if one.stat().st_dev == other.stat().st_dev:
         return True
     # The volumes of btrfs, ZFS and APFS are different devices that report the free space of their common pool.

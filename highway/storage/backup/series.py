@@ -1,4 +1,4 @@
-"""A folder with the backups of one data directory, each named after its time, of which the oldest are deleted.
+"""Backup rotation: a folder of timestamped backups of one data directory, of which the oldest are deleted.
 
 Two backups are never deleted: the newest complete one, and the newest intact one. A backup is complete if it has a
 manifest. It is intact if it passes a verification now, because it may have been damaged after it was made.
@@ -29,13 +29,13 @@ from .restore import verify_backup
 
 _NAME_FORMAT = "%Y%m%dT%H%M%SZ"
 _NAME = re.compile(r"\d{8}T\d{6}Z")
-# What a backup has before its manifest is written. A data directory also has LOCK or quarantine/.
+# The names that an unfinished backup can contain. A data directory doesn't match, as it also has LOCK or quarantine/.
 _PART = re.compile(r"journal|meta|logs|(CHECKPOINT\.[ab]|FORMAT|FLOORS|LAST_RUN|DEVICES)(\.tmp)?|MANIFEST\.json\.tmp")
 _STAT_BLOCK_BYTES = 512  # the unit of st_blocks
 
 
 def is_dated(backup: Path) -> bool:
-    """Return whether a backup is named after its time, as by the timers of all releases."""
+    """Return whether a backup has a timestamp name, the form that the backup timer of every release uses."""
     return _NAME.fullmatch(backup.name) is not None
 
 
@@ -65,7 +65,7 @@ class Series:
             DISK.close(fd)
 
     def next_path(self, now_s: int) -> Path:
-        """Return the path for a new backup. If the name of this second is taken, it gets that of a later one."""
+        """Return a path named after `now_s`, or after the next second whose name is free."""
         names = (datetime.fromtimestamp(second, UTC).strftime(_NAME_FORMAT) for second in count(now_s))
         taken = DISK.listdir(self._folder)
         return self._folder / next(name for name in names if name not in taken)
@@ -93,7 +93,7 @@ class Series:
     def trim(self, keep: int, newest: Path, *, is_intact: bool) -> None:
         """Delete all but the last `keep` backups and the newest intact one.
 
-        `newest` has just been made. Its name doesn't show that if the clock was ahead for an earlier backup.
+        `newest` is the backup just made. It may not sort last, if the clock was ahead during an earlier backup.
         """
         earlier = [backup for backup in self._complete() if backup != newest]
         surplus = [*earlier, newest][:-keep]
@@ -103,7 +103,7 @@ class Series:
                 self._delete(backup)
 
     def strangers(self) -> list[Path]:
-        """Return the folders that are named like backups of the series, but aren't known to be, and so always stay."""
+        """Return the timestamped folders that aren't recognised as backups of this series, and so are never rotated."""
         complete = self._complete()
         return [backup for backup in self._dated() if backup not in complete]
 

@@ -223,7 +223,7 @@ class CheckpointSlots:
         self._has_old = False
 
     def _sync_newest(self) -> None:
-        """Make the slot durable that stays while the other is written. A killed process may have left it unsynced."""
+        """Sync the newest slot before the other is overwritten, because a killed process may have left it unsynced."""
         if self.sequence:
             with opened(self._filesystem, self._paths[1 - self._target], write=True) as fd:
                 self._filesystem.fdatasync(fd)

@@ -34,12 +34,13 @@ from .meta import Meta
 from .snapshot import write_snapshot
 from .stopped_logs import carry_forward
 
-# A checkpoint takes several syncs, however little is new. So it waits for this much of the journal, or for this long.
+# Even a tiny checkpoint costs several syncs, so it is postponed until the journal has grown by `_WORTHWHILE_BYTES`, but
+# for at most `_MAX_WAIT_MS`.
 _WORTHWHILE_BYTES = 1024 * 1024
 _MAX_WAIT_MS = 60_000
-_EXACT_BELOW_MS = 5000  # an interval below the default is kept exactly
+_EXACT_BELOW_MS = 5000  # checkpoints are never postponed if the configured interval is shorter than this
 _QUIET_CHECKPOINTS = 3  # number of checkpoints for which the tail of a quiet log may stay in memory
-# While the whole broker is quiet, a sync for each log would be much of what it writes. Then tails stay this long.
+# On a quiet broker, syncing every log would dominate the disk writes, so tails stay in memory for up to this long.
 _QUIET_MS = 14 * 60_000
 _MAX_QUIET_CHECKPOINTS = _QUIET_MS // _MAX_WAIT_MS
 _QUIET_BYTES = 64 * 1024  # a larger tail is drained at every checkpoint
@@ -70,10 +71,10 @@ class Checkpointer:
         self._committer = committer
         self._settings = core.settings
         self._armed = False
-        self._waited_ms = 0  # in whole intervals, for the next checkpoint
+        self._waited_ms = 0  # how long the next checkpoint has been postponed, in whole timer intervals
         self._again = False  # `request` asked for another checkpoint after the running one
-        self._waiting: list[Callable[[bool], None]] = []  # for the next checkpoint that starts
-        # For syncs of the whole file system. They report failures since this descriptor was opened.
+        self._waiting: list[Callable[[bool], None]] = []  # callbacks for the next checkpoint that starts
+        # A descriptor for `syncfs`, opened early because `syncfs` reports only the failures since it was opened.
         filesystem, directory = core.filesystem, core.layout.logs
         self._root = filesystem.open_directory(directory) if can_sync_whole(filesystem, directory) else -1
         self._cut_entries = [committer.entry] * _MAX_QUIET_CHECKPOINTS  # the last entry at each recent checkpoint
@@ -244,7 +245,7 @@ class Checkpointer:
         self._carried_position = self._committer.end_position
 
     def close_files(self) -> None:
-        """Release what an open storage needs."""
+        """Close the directory descriptor used for `syncfs`."""
         root, self._root = self._root, -1
         if root >= 0:
             self._core.filesystem.close(root)
@@ -306,7 +307,8 @@ class Checkpointer:
         def work() -> None:
             self._slots.write(checkpoint, encoded)
             if moved_starts > self._moved_starts:
-                # The journal has no log starts. With only one copy, damage would bring deleted messages back.
+                # Log start offsets aren't in the journal. Write both slots, so that damage to one can't undo a
+                # deletion.
                 self._slots.write(checkpoint, encoded)
             if not clean:  # after a close, the next open recycles journal files
                 self._files.recycle(below)

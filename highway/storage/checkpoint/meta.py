@@ -39,8 +39,8 @@ class Meta:
     def pack(self) -> Iterator[None]:
         """Compress the keys of sessions from now on. Call it once.
 
-        Those that exist are compressed in short steps, one for each item of the result. A start leaves that for later,
-        because it is about to read them all.
+        Existing keys are compressed as the caller advances the returned iterator, one short step per item. At startup,
+        do that after the sessions are loaded, because loading reads all of these keys.
         """
         packed = {
             start: PackedValues(cast("dict[bytes, bytes]", self._kinds[start])) for start in prefixes_with(Trait.PACKED)

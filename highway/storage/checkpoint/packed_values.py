@@ -21,7 +21,7 @@ _PAGES = 1024
 _FEW_CHANGES = 8
 _KEYS_FOR_A_CHANGE = 16
 _STEP_KEYS = 1000
-_MARSHAL_VERSION = 2  # later ones look for repeated objects, which takes time and finds none
+_MARSHAL_VERSION = 2  # later versions search for repeated objects, which is wasted time here
 
 
 @dataclass(slots=True)
@@ -42,7 +42,7 @@ class _Page:
 
     def pack(self, values: dict[bytes, bytes]) -> None:
         """Replace all keys and values."""
-        # The result of `compress` keeps the memory of the worst case. Its copy doesn't.
+        # `compress` returns a buffer allocated for the worst case. Copying it releases the unused memory.
         self.packed = bytes(memoryview(compress(marshal.dumps(values, _MARSHAL_VERSION)))) if values else b""
         self.changes = {}
         self.max_changes = _FEW_CHANGES + len(values) // _KEYS_FOR_A_CHANGE
@@ -63,7 +63,7 @@ class PackedValues:
                 key, value = self._loose.popitem()
                 self._pages[crc32(key) % _PAGES].changes[key] = value
             yield
-        self._loose = {}  # an empty dict keeps its table
+        self._loose = {}  # replace the dict, because an emptied dict doesn't free its hash table
 
         step_keys = 0
         for page in list(self._pages.values()):

@@ -33,7 +33,7 @@ _HEADER = struct.Struct(">8sIIQQ")
 _LENGTHS = struct.Struct(">II")
 _CRC_BYTES = 4
 _KEPT_SNAPSHOTS = 2
-# So much is encoded in one turn of the event loop, in about a millisecond, and then written.
+# Bytes encoded per turn of the event loop, which takes about a millisecond.
 _PART_BYTES = 128 * 1024
 COPY_SUFFIX = ".copy"
 SNAPSHOT_SUFFIX = ".snap"
@@ -55,8 +55,8 @@ async def write_snapshot(
 ) -> None:
     """Write and sync a snapshot that covers all journal entries before `entry`; delete all but the newest two.
 
-    The loop thread encodes one part, and serves its clients while `in_pool` writes that. So the busier it is, the smaller
-    is the share of the snapshot. A thread that encoded would take the interpreter's lock at each system call of the loop.
+    The loop thread encodes one part, then serves clients while `in_pool` writes it, so a busy broker spends less of its
+    time on the snapshot. Encoding in another thread would compete for the GIL at each of the loop's system calls.
     """
     files = _SnapshotFiles(filesystem, directory, entry)
     try:
@@ -127,7 +127,7 @@ class _SnapshotFiles:
 
 
 def remove_unfinished(filesystem: FileSystem, directory: Path) -> None:
-    """Delete the files of snapshots that a crash has interrupted. No later one has their names."""
+    """Delete the temporary files of interrupted snapshots, which no later snapshot would overwrite."""
     for name in filesystem.listdir(directory):
         if name.endswith((f"{SNAPSHOT_SUFFIX}.tmp", f"{COPY_SUFFIX}.tmp")):
             filesystem.unlink(directory / name)

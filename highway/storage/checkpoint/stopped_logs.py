@@ -24,7 +24,10 @@ _logger = logging.getLogger(__name__)
 
 
 async def carry_forward(core: Core, logs: Sequence[Log]) -> None:
-    """Repeat the entries that these logs need, which must all be synced. After an error the old ones stay in use."""
+    """Copy the entries that stopped logs still need to the end of the journal.
+
+    The entries must all be synced. After an error, the original entries stay in use.
+    """
     committer = core.committer
     position, frame = committer.frame_of(min(log.tail.undurable_entry for log in logs))
     start = Checkpoint(journal_position=position, journal_frame=frame)
@@ -49,7 +52,8 @@ async def carry_forward(core: Core, logs: Sequence[Log]) -> None:
 def _read_entries(core: Core, start: Checkpoint, durable_ends: Mapping[int, int]) -> dict[int, list[bytes]]:
     """Return the encoded entries that each log needs: its records after the durable ones, and copies of blocks."""
     scan = scan_journal(core.filesystem, core.layout.journal, start)
-    if any(lost.first < start.durable_frame for lost in scan.lost):  # later frames are being written
+    # Frames from `durable_frame` on may just be incomplete.
+    if any(lost.first < start.durable_frame for lost in scan.lost):
         raise scan.damaged[0]
     scan.damaged.clear()
     found: dict[int, dict[bytes, int]] = {log_id: {} for log_id in durable_ends}  # each entry once, with its offset

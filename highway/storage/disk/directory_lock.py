@@ -1,8 +1,8 @@
 """The lock that admits one writer to a data directory.
 
-It is on the directory itself, because operators delete lock files that look stale. The file LOCK names the holder. It
-is locked as well, because releases up to 0.2.0 look only at that. The kernel releases both when the process ends, so a
-killed broker leaves nothing to clean up.
+The directory itself is locked, because operators delete lock files that look stale. The file LOCK names the holder, and
+is locked too, because releases up to 0.2.0 check only that file. The kernel releases both locks when the process ends,
+so a killed broker leaves nothing to clean up.
 """
 
 import contextlib

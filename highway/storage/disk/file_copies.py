@@ -30,8 +30,8 @@ def read_on(
 ) -> Copied:
     """Read from the end of `start` up to `end` or the end of the file; return size and checksum from byte 0 on.
 
-    The bytes are also written to `copy` if it is given; both are descriptors, and `path` is that of `fd`. `on_bytes` is
-    called with the number of bytes read.
+    `fd` is the descriptor of `path`. If the descriptor `copy` is given, the bytes are also written to it. `on_bytes` is
+    called with the size of each chunk.
     """
     position, crc = start
     writer = BulkWriter(filesystem)

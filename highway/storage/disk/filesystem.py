@@ -32,7 +32,7 @@ DIRECTORY_MODE = 0o700  # other users must not read payloads and client ids
 FILE_MODE = 0o600
 DISK_HINT = "data written since the last successful sync may be lost; check the disk, then restart"
 
-NO_INODES = "No inodes left on device"  # instead of the system's text for ENOSPC, which speaks of space
+NO_INODES = "No inodes left on device"  # replaces the misleading "No space left on device" when inodes run out
 
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _SHORTAGES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
@@ -65,7 +65,7 @@ _KINDS = {
     0x6573_5546: "fuse",
 }
 
-# Only macOS has it, and some of its file systems don't support it.
+# Only macOS has F_FULLFSYNC, and some of its file systems don't support it.
 _F_FULLFSYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
 _DIRECT: int = getattr(os, "O_DIRECT", 0)  # macOS lacks it
 _NOT_SUPPORTED = frozenset({errno.ENOTSUP, errno.EINVAL, errno.ENOTTY})
@@ -74,7 +74,7 @@ _SYNCFS_TELLS = [5, 8]  # the first Linux version in which syncfs(2) reports fai
 _BLOCK_BYTES = 4096  # a disk that can't read a sector usually can't read the whole block
 _DIRECT_ALIGNMENT = 4096  # O_DIRECT needs buffer, position and length aligned to the logical block, at most 4 KiB
 
-# Only Linux has it, and Python's os module lacks it.
+# sync_file_range(2) exists only on Linux, and Python's os module doesn't expose it.
 _sync_file_range = getattr(ctypes.CDLL(None), "sync_file_range", None)
 _SYNC_FILE_RANGE_WRITE = 2
 
@@ -368,9 +368,9 @@ class FileSystem:
         return "" if failed else _KINDS.get(buffer[0] & 0xFFFF_FFFF, "")
 
     def identity(self, path: Path) -> tuple[str, int]:
-        """Return a text for this file in this mount, and the time of its last change in ns.
+        """Return an identifier for this file in the current mount, and the file's ctime in ns.
 
-        While the text stays the same, no write to the file is lost. It is "" if the system can't tell.
+        While the identifier stays the same, no write to the file has been lost. It is "" if the system can't tell.
         """
         is_local = self.kind(path) not in ("nfs", "smb", "9p", "fuse")  # a server may fail while its mount stays
         mount = mount_identity(path) if is_local else ""

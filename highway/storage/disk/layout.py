@@ -16,13 +16,13 @@ from highway.errors import CorruptionError
 from .filesystem import FileSystem, is_full, opened
 from .small_files import replace_file
 
-# Each release that stores anything new has a number of its own, so that no earlier release opens what it would ignore.
+# Raised by each release that stores anything new, so that older releases refuse the directory instead of ignoring data.
 DATA_FORMAT = 8
 _FORMAT_CRC = b', "crc32c": "'
 _FORMAT_UUID = re.compile(rb'"([0-9a-f]{32})"')
-_MAX_NAME_BYTES = 200  # of a log directory's name before its uuid; file names have at most 255 B
+_MAX_NAME_BYTES = 200  # limit for a log directory's name before the uuid; file names have at most 255 B
 _CUT = "+"  # the last character of a shortened name; percent-encoded names have none
-# What ext4, XFS, btrfs, ZFS and macOS keep at the top of a disk.
+# Entries that ext4, XFS, btrfs, ZFS and macOS create in the root directory of a volume.
 _OF_FILE_SYSTEMS = frozenset(
     {"lost+found", "aquota.user", "aquota.group", ".snapshot", ".snapshots", ".zfs"}
     | {".DS_Store", ".fseventsd", ".Spotlight-V100", ".TemporaryItems", ".Trashes"}
@@ -88,7 +88,7 @@ def remove_directories(filesystem: FileSystem, directories: Iterable[Path]) -> N
 
 
 def content_of(filesystem: FileSystem, directory: Path) -> list[str]:
-    """Return the names in a directory, without those that a new disk has; none if the directory is missing."""
+    """List a directory, ignoring file system entries such as lost+found. A missing directory counts as empty."""
     return [name for name in filesystem.listdir(directory) if name not in _OF_FILE_SYSTEMS]
 
 

@@ -21,7 +21,7 @@ _WARNINGS = {
 
 # On a small disk, a journal file, the journal between two checkpoints, and RESERVE each take at most a sixteenth.
 _SHARE = 16
-# A start holds the messages since the last checkpoint in memory, and there may be twice as many as `checkpoint_bytes`.
+# `checkpoint_bytes` is at most a quarter of the memory budget, because recovery may load twice that much into memory.
 _MEMORY_SHARE = 4
 
 _logger = logging.getLogger(__name__)

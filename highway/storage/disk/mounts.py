@@ -1,7 +1,7 @@
 """Whether a file system has stayed mounted, so that it still has everything that was written to it, synced or not.
 
-Only Linux tells. Unsynced writes are lost with a restart of the machine, and with a file system that fails, which has to
-be mounted again afterwards.
+Only Linux provides this information. Unsynced writes are lost when the machine restarts or the file system fails, and
+both lead to a new mount.
 """
 
 import ctypes

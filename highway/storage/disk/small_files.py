@@ -91,7 +91,7 @@ class NewFile:
         os.fchmod(self._open(), mode)
 
     def commit(self) -> None:
-        """Give the content its name, durably."""
+        """Sync the temporary file, and durably rename it to its final path."""
         self._filesystem.fsync(self._open())
         self._close()
         self._filesystem.rename(self._temporary, self._path)

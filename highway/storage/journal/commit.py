@@ -28,7 +28,7 @@ from .turn_writer import TurnWriter
 
 BATCH_BYTES = 300  # memory that a batch in a tail takes in addition to its records (measured)
 _NEVER = 1 << 62  # ms: no timer is armed
-_RETRY_S = 0.1  # after the journal ran out of file descriptors or memory
+_RETRY_S = 0.1  # retry delay after the journal ran out of file descriptors or memory
 
 Callback = Callable[[StorageError | None], None]
 
@@ -51,12 +51,12 @@ class Committer:
 
     def __init__(self, scheduler: Scheduler, clock: Clock, recovered: Recovery, settings: StorageSettings) -> None:
         self.journal: Journal  # set before the first entry
-        self.writer: Journal | TurnWriter  # likewise; it gets the requests to write
+        self.writer: Journal | TurnWriter  # receives the write requests; set before the first entry
         self.meta = recovered.meta
         self.flush_bytes = LogSettings("").flush_bytes  # the smallest setting of all logs
         self.entry = recovered.start.next_entry - 1  # number of the last entry passed to the journal
         self.written = self.synced = self.entry
-        self.last_put = recovered.last_put  # the first entry of the last item with changes of meta
+        self.last_put = recovered.last_put  # the first entry number of the most recent group of puts
         self.checkpoints = 0  # number of checkpoints written since the open
         self.backlog_bytes = 0  # passed to the journal but not written
         self.unsynced_bytes = 0  # written but not synced
@@ -84,7 +84,7 @@ class Committer:
         self.scheduler = scheduler
         self._clock = clock
         self._flush_due_ms = self._sync_due_ms = _NEVER  # the intervals of the armed timers
-        self._sync_round = 0  # counts the syncs by a timer
+        self._sync_round = 0  # the number of timed syncs so far; lets `_sync_due` recognise an outdated timer
         self._handed_over_at: float | None = None  # monotonic time of the oldest append that isn't written
         self._unsynced: deque[tuple[int, float]] = deque()  # (last entry, time of its oldest append) of unsynced frames
         self._written_waiters: deque[tuple[int, Callback]] = deque()
@@ -147,7 +147,7 @@ class Committer:
 
     def _sync_due(self, sync_round: int) -> None:
         if sync_round != self._sync_round:
-            return  # another timer has synced its entries; otherwise both would go on, each with syncs of its own
+            return  # another timer has already synced these entries; don't start a second cycle of syncs
         self.before_timed_sync()
         self._sync_round += 1
         self._sync_due_ms = _NEVER
@@ -204,7 +204,7 @@ class Committer:
         )
 
     def when_caught_up(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once `is_behind` is False, also because of a fault."""
+        """Call `callback` once `is_behind` is False, which a fault also causes."""
         self._publishers.append(callback)
         self.writer.want_written(self.entry)
 
@@ -245,8 +245,7 @@ class Committer:
             self._unsynced.append((commit.written, since))
             if self._written_waiters and self._written_waiters[0][0] <= commit.written:
                 self.ack_seconds[BALANCED].observe(now - since)
-            # The entries that are still waiting are newer than this, so their age may be reported too high, never too
-            # low.
+            # The append times of the entries that still wait aren't tracked, so their age counts from now.
             self._handed_over_at = now if self.entry > commit.written else None
             self.backlog_bytes -= commit.record_bytes
         self.unsynced_bytes = commit.unsynced_bytes

@@ -69,11 +69,12 @@ class JournalFiles:
         self._clock = clock
         self._free_lock = threading.Lock()  # guards `_free` and the names of its files
         self._free: list[Path] = []
-        self._next_lock = threading.Lock()  # held while the next file is created or taken, and before `_free_lock`
+        # Held while the next file is created or taken; acquire it before `_free_lock`.
+        self._next_lock = threading.Lock()
         self._is_awaited = False  # the journal is waiting in `take`
         self._first_sequence = next_sequence
         self._ready: JournalFile | None = None
-        self._next_sequence = next_sequence  # of the next file that the journal takes
+        self._next_sequence = next_sequence  # the sequence number of the next file that the journal takes
 
     def recycle(self, first: int, last: int = sys.maxsize) -> None:
         """Free all files except for `first` to `last`: keep a few for recycling, and delete the others."""
@@ -151,9 +152,8 @@ class JournalFiles:
     def _fill(self, fd: int, sequence: int) -> None:
         """Extend a file with zeros, until it has its full size or the running journal needs it."""
         if sequence == self._first_sequence:
-            self._filesystem.allocate(
-                fd, self.file_bytes
-            )  # the journal isn't running yet, so steps would only add time
+            # The journal isn't running yet, so filling in steps would only slow the start.
+            self._filesystem.allocate(fd, self.file_bytes)
             return
         for _ in BulkWriter(self._filesystem).fill(fd, self.file_bytes):
             if self._is_awaited:
@@ -168,7 +168,7 @@ class JournalFiles:
             self._filesystem.truncate(fd, self.file_bytes)  # a single large frame had made it grow
         missing = self.file_bytes - size
         if 0 < missing <= self._filesystem.free_bytes(self.directory):
-            # Without enough space, the file takes only that of its frames.
+            # Pre-fill the file only if it fits. Otherwise it grows as frames are written.
             self._fill(fd, sequence)
         header = encode_file_header(sequence, salt, self._clock.now_ms(), self._filesystem.size(fd))
         self._filesystem.pwrite(fd, header.ljust(FIRST_FRAME, b"\0"), 0)

@@ -95,13 +95,13 @@ class FileHeader(NamedTuple):
     sequence: int
     salt: int
     created_ms: int
-    size: int  # a shorter file has lost its end
+    size: int  # the size when the file was prepared; a shorter file has been truncated
 
 
 class FrameHeader(NamedTuple):
     """The header of a frame, after its CRC has been checked."""
 
-    length: int  # of the body
+    length: int  # the body's length in bytes
     sequence: int
     first_entry: int
     durable_frame: int
@@ -154,7 +154,7 @@ class BlockEntry(NamedTuple):
     """The durable bytes in the last block of a segment, which the next write to the segment may destroy."""
 
     log_id: int
-    base_offset: int  # of the segment
+    base_offset: int  # identifies the segment
     position: int
     data: bytes
 
@@ -220,7 +220,7 @@ def encode_frame_header(body: bytes, sequence: int, first_entry: int, durable_fr
 def checksum(data: bytes | memoryview, earlier: int) -> int:
     """Return the CRC of `data`, continuing from an `earlier` one.
 
-    Up to 256 KiB take less time than it may take to get the interpreter back from the event loop.
+    The GIL is kept for up to 256 KiB, because reacquiring it from the event loop can take longer than the checksum.
     """
     return crc32c(data, earlier, gil_release_mode=len(data) > 256 * 1024)
 

@@ -47,9 +47,10 @@ from .sync_mark import SyncMarker
 # Stop draining the queue at this size: a larger frame would only delay the acknowledgement of its first entries. A
 # single larger batch is still one frame.
 _MAX_FRAME_BYTES = 8 * 1024 * 1024
-# To keep a sync short, each full chunk of the file goes to the disk beforehand.
+# Writeback starts after each chunk of this size, so that the next sync has less to write.
 _CHUNK_BYTES = 256 * 1024
-# Writing continues for at most this long during a sync, which limits what a power cut takes while the disk is stalled.
+# Writing continues for at most this long during a sync. This limits the loss from a power cut while the disk is
+# stalled.
 MAX_OVERLAP_S = 1.0
 
 # (log id, batch or None, further encoded entries). One item is always written in one frame.
@@ -62,9 +63,9 @@ class Commit(NamedTuple):
     written: int  # number of the last entry written
     synced: int  # number of the last entry synced
     frame_position: int  # start of the last frame
-    frame_sequence: int  # its number
-    record_bytes: int  # bytes of the records in it
-    end_position: int  # start of the next frame, if the file has room for it
+    frame_sequence: int  # sequence number of the last frame
+    record_bytes: int  # bytes of the records in the last frame
+    end_position: int  # start of the next frame, if that frame fits into the file
     unsynced_bytes: int  # written but not yet synced
     error: DiskFullError | OutOfResourcesError | DiskFailedError | None
 
@@ -72,7 +73,7 @@ class Commit(NamedTuple):
 class JournalStart(NamedTuple):
     """The numbers with which the journal continues after an open."""
 
-    file_sequence: int  # of the first new file
+    file_sequence: int  # the sequence number of the first new file
     frame_sequence: int
     next_entry: int
     mark_path: Path | None = None  # where the journal notes how far it is synced
@@ -101,7 +102,7 @@ class Journal:
         self.commit_records = Histogram(COMMIT_RECORDS)
         self._monotonic = monotonic
         self._filesystem = filesystem
-        self._start_writeback = getattr(filesystem, "start_writeback", None)  # a program's own class may lack it
+        self._start_writeback = getattr(filesystem, "start_writeback", None)  # custom file systems may lack it
         self._files = files
         self._marker = None if start.mark_path is None else SyncMarker(filesystem, start.mark_path)
         self._post = post
@@ -116,7 +117,7 @@ class Journal:
         # `fd` is -1 until there is space for the file.
         self._file = JournalFile(start.file_sequence, journal_path(files.directory, start.file_sequence), -1, 0)
         self._offset = FIRST_FRAME
-        self._frame_sequence = start.frame_sequence  # of the next frame
+        self._frame_sequence = start.frame_sequence  # the sequence number of the next frame
         self._last_frame = (0, 0)  # (position, record bytes)
         self._written = self._synced = start.next_entry - 1
         self._reported = self._written  # the last entry that a Commit has reported as written
@@ -156,7 +157,7 @@ class Journal:
             self.wake()
 
     def wake(self) -> None:
-        """Have the journal thread do what is wanted."""
+        """Wake the journal thread if it sleeps, or the stand-in thread if it can write during a running sync."""
         if self._sleeping:
             self._sleeping = False
             self._wake.put(True)
@@ -246,7 +247,7 @@ class Journal:
             self.busy_since = None
 
     def _write_queue(self) -> None:
-        """Write the queued items as one frame. After an error that may pass, put them back and report it."""
+        """Write the queued items as one frame. After a temporary error, requeue the items and report the error."""
         items = self._drain()
         try:
             if items:
@@ -319,7 +320,7 @@ class Journal:
 
     def _roll(self) -> None:
         """Continue in the next file. Sync the old one first: no frame may survive a power cut without earlier ones."""
-        self._sync(lets_stand_in_write=False)  # its items would overtake those that are being written
+        self._sync(lets_stand_in_write=False)  # the stand-in would write newer items before the caller's
         following = self._files.take()
         self._filesystem.close(self._file.fd)
         self._file = following
@@ -360,7 +361,7 @@ class Journal:
         self.sync_seconds.observe(self._monotonic() - began)
         self._synced, self._durable_frame = sync.last_entry, sync.next_frame
 
-    # The stand-in, or a simulated disk's sync in tests without threads.
+    # Called by the stand-in thread, or by a simulated disk during a sync in tests without threads.
 
     def _run_stand_in(self) -> None:
         while self._wake_stand_in.get() and not self._stopping:

@@ -65,7 +65,7 @@ class FoundFrame(NamedTuple):
 
 
 class LostFrames(NamedTuple):
-    """The damaged or missing frames `first` to `until` - 1, which had been synced, and what is in their place."""
+    """Synced frames `first` to `until` - 1 that are damaged or missing, with the bytes found in their place."""
 
     first: int
     until: int
@@ -100,7 +100,7 @@ class JournalScan:
         self._ends: dict[Path, int] = {}  # end of the last frame with a valid header
         self._headless: dict[Path, int] = {}  # length of the files with a damaged header, without final zeros
         self._is_clean = checkpoint.clean
-        self._shortened: dict[Path, tuple[int, int]] = {}  # the size that files have, and the size that they had
+        self._shortened: dict[Path, tuple[int, int]] = {}  # (actual size, expected size) of each truncated file
         self._largest = 0  # size of the largest file
         self._unreadable: dict[Path, list[tuple[int, int]]] = {}
 
@@ -139,7 +139,8 @@ class JournalScan:
             if number >= sequence and path in self._shortened:
                 size, full_size = self._shortened[path]
                 start = end if number == sequence else FIRST_FRAME
-                # The next frame would begin in the next block at the latest. If that is there, the journal did end.
+                # A further frame would start by the next block. If the file still covers that spot, nothing was cut
+                # off.
                 if size < next_block(max(start, self._ends.get(path, 0))) + FRAME_HEADER_BYTES:
                     self._lose_end(path, size, full_size, f"the journal file is cut short at {size} B")
         marked, _ = split_position(self._mark.end_position)
@@ -286,7 +287,7 @@ class JournalScan:
             data = read_file_at(self._filesystem, fd, path, max(length, 0), offset)
         start = next_block(offset) - offset
         if data[:start].strip(b"\0"):
-            start = 0  # it was synced together with the frame before it
+            start = 0  # no padding, so the lost frame directly followed the previous frame
         body = start + FRAME_HEADER_BYTES
         stop = body + int.from_bytes(data[start + 4 : start + 8], "big")  # may be damaged
         padding = data[stop : next_block(offset + stop) - offset]

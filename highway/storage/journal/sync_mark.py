@@ -27,7 +27,7 @@ class SyncMark(NamedTuple):
     """The synced part of the journal."""
 
     durable_frame: int  # frames below this number are synced
-    end_position: int  # of the last of them
+    end_position: int  # the journal position after the last synced frame
 
     def encode(self) -> bytes:
         fields = _FIELDS.pack(*self)
@@ -54,7 +54,7 @@ class SyncMarker:
         self._filesystem = filesystem
         self._path = path
         self._fd = -1
-        self._known_file = 0  # the newest journal file that a start knows of even after a power cut
+        self._known_file = 0  # the newest journal file for which the mark itself was synced
         self._has_warned = False
 
     def open(self) -> None:

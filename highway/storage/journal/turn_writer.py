@@ -1,8 +1,8 @@
 """Have the entries of each turn of the event loop written as one frame, and wait briefly for that.
 
 Only the journal thread writes, because even a write to the page cache blocks while the disk is overloaded or the file
-system is frozen. Usually it takes microseconds. If the event loop went on meanwhile, both threads would take the
-interpreter from each other at every system call, and the acknowledgements would need a turn of their own.
+system is frozen. A write usually takes microseconds. If the event loop kept running meanwhile, both threads would
+compete for the GIL at every system call, and the acknowledgements would need an extra turn.
 
 Only the loop thread uses this module.
 """
@@ -11,9 +11,9 @@ from collections.abc import Callable
 
 from .journal import Journal
 
-SMALL_FRAME_BYTES = 256 * 1024  # the event loop has better things to do during a larger write
+SMALL_FRAME_BYTES = 256 * 1024  # the event loop doesn't wait for larger writes
 LONGEST_WAIT_S = 0.005
-PAUSE_S = 0.5  # without waiting, after a wait in vain. So a disk that hangs takes 1% of the event loop's time at most
+PAUSE_S = 0.5  # after a wait times out, don't wait for this long, so a hung disk costs at most 1% of the loop's time
 
 CallSoon = Callable[[Callable[[], None]], object]
 
@@ -40,7 +40,8 @@ class TurnWriter:
 
     def want_written(self, entry: int) -> None:
         """Have everything up to `entry` written after this turn, as one frame."""
-        self._journal.wanted_written = entry  # the thread, if it is awake anyway, reports the write before it syncs
+        # Set now, so that an already running thread reports the write before it syncs.
+        self._journal.wanted_written = entry
         if not self._is_due:
             self._is_due = True
             self._call_soon(self._write)

@@ -45,7 +45,7 @@ class SyncWatch:
         self._poison = poison
         self._logs = Layout(poison.parent).logs
         self._failures: dict[Path | None, str] = {}  # by the directory of a log; None for all other files
-        self._paths: dict[int, Path] = {}  # of each descriptor that is open for writing
+        self._paths: dict[int, Path] = {}  # the path of each descriptor that is open for writing
         self._report: Callable[[Path | None, SyncError], None] = lambda _directory, _error: None
 
     @property
@@ -56,7 +56,7 @@ class SyncWatch:
     def report_to(self, report: Callable[[Path | None, SyncError], None]) -> None:
         """Call `report` in the thread of each sync that fails, with the directory of its log if it has one.
 
-        Raises SyncError if one has failed already.
+        Raises SyncError if a sync has already failed.
         """
         for owner in self._failures:
             raise self._error(owner)

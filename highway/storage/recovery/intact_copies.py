@@ -49,7 +49,7 @@ class TornSegment(Segment):
 
 
 def use_intact_copies(log: RecoveredLog, filesystem: FileSystem) -> None:
-    """Complete a log from all copies of its records. Raises OSError if a file can't be read that may have the only one."""
+    """Complete a log from all copies of its records. Raises OSError if an unreadable file may hold the only copy."""
     _replace_torn_block(log, filesystem)
     try:
         _use_later_frames(log, filesystem)
@@ -97,7 +97,8 @@ def _replace_torn_block(log: RecoveredLog, filesystem: FileSystem) -> None:
     except OSError as error:
         if error.errno != errno.EIO:
             raise
-        # A torn sector may be unreadable until it is written. For a part of the block, the kernel would read it first.
+        # A torn sector may be unreadable until it is rewritten. Pad to a whole block, because the kernel would have to
+        # read the block before a partial write.
         torn.block = block._replace(data=block.data.ljust(next_block(len(block.data)), b"\0"))
     log.segments[-1] = torn
 
@@ -109,7 +110,7 @@ def _use_later_frames(log: RecoveredLog, filesystem: FileSystem) -> None:
         return
     end = log.segments[-1].next_offset if log.segments else 0
     known = [(0, max(end, log.state.log_start)), *log.tail_ranges]
-    later: list[tuple[Segment, int, list[FrameHeader]]] = []  # with the position after the last frame
+    later: list[tuple[Segment, int, list[FrameHeader]]] = []  # (segment, position after its last frame, frames)
     for segment in [*log.segments[-1:], *(Segment.open_sealed(path, filesystem) for path in paths)]:
         found = list(frames_between(segment, segment.length, segment.file_size()))
         frames = [frame for _, frame in found if frame.base_offset >= end]

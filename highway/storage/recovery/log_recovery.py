@@ -105,7 +105,8 @@ class RecoveredLog:
         if to_offset > state.log_start:
             state.gaps = add_gap(state.gaps, Gap(from_offset, to_offset, SKIPPED, self.now_ms))
             state.next_offset = max(state.next_offset, to_offset)
-            if not from_offset:  # the log begins there. Lower offsets may have been those of a removed log of its name
+            # The log starts at `to_offset`; a removed log of the same name may have used lower offsets.
+            if not from_offset:
                 state.log_start = to_offset
 
     def lose(self, from_offset: int, to_offset: int, reason: str = CORRUPTION, kind: type[Gap] = Gap) -> None:
@@ -123,7 +124,7 @@ class RecoveredLog:
         self.report.damaged.append(CorruptionError(str(path), position, reason))
 
     def finish(self, *, clean: bool, is_complete: bool = False) -> None:
-        """Set the next offset of the log, and record the gaps before it; `is_complete` if the stop took no record."""
+        """Set the log's next offset, and record the gaps before it. `is_complete` means that the stop lost nothing."""
         state = self.state
         recovered = max(self.end, state.next_offset)
         self.lose(self.end, recovered)

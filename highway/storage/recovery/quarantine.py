@@ -14,7 +14,7 @@ from highway.errors import CorruptionError
 from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.small_files import file_size, read_file, replace_file
 
-_MAX_BYTES = 256 * 1024 * 1024  # of all files together
+_MAX_BYTES = 256 * 1024 * 1024  # limit for the total size of the quarantine directory
 
 _logger = logging.getLogger(__name__)
 

@@ -134,7 +134,7 @@ class Recovery:
                 quarantine.keep(layout.format, 0, earlier)
             write_format(filesystem, layout, earlier)
         if self.report.new or self.report.rebuilt or self._mark.durable_frame > self.start.frame_sequence:
-            delete_file(filesystem, layout.synced)  # the numbers of its frames may be used again
+            delete_file(filesystem, layout.synced)  # the sync mark is stale: its frame numbers may be reused
         remove_unfinished(filesystem, layout.meta)
         filesystem.sync_dir(layout.directory)
         filesystem.sync_dir(layout.meta)  # a killed process may have left a snapshot whose name isn't durable yet
@@ -286,7 +286,7 @@ class Recovery:
         report.clean = report.clean and not scan.torn and not report.damaged
 
     def _open_unnamed_logs(self) -> None:
-        """Open the logs that only have a directory, because lost frames of the journal may have had their creation."""
+        """Open the logs that have a directory but aren't in the checkpoint: their creation entry may be lost."""
         for log_id, directory in sorted(self._directories().items(), reverse=True):
             if log_id in self.logs or log_id in self.removed:
                 continue
@@ -379,7 +379,7 @@ class Recovery:
         report.logs = len(self.logs)
         sequences = [sequence for sequence, _ in scan.files]
         self.last_file = split_position(scan.end_position)[0]
-        sequences.append(split_position(self._mark.end_position)[0])  # that file may be missing
+        sequences.append(split_position(self._mark.end_position)[0])  # the sync mark may name a file that is missing
         last_sequence = max([split_position(self._checkpoint.journal_position)[0], 0, *sequences])
         self.start = JournalStart(
             last_sequence + 1,
@@ -389,7 +389,7 @@ class Recovery:
         )
 
     def _raise_floor(self, lost_bytes: int) -> None:
-        """Let new logs begin above the offsets of a log whose creation may be lost, because one may get its name."""
+        """Raise the first offset of new logs, so that a log recreated after its loss doesn't reuse offsets."""
         ends = [max(log.end, log.state.next_offset) for log in self.logs.values()]
         ends += [batches[-1].end_offset for batches in self._unknown.values()]
         floor = max([self.floors.new_logs, *ends]) + lost_bytes // RECORD_HEAD_BYTES + RESERVATION_BOUND
@@ -426,7 +426,7 @@ class Recovery:
 
 @contextmanager
 def _stopping_at_errors(log: RecoveredLog) -> Iterator[None]:
-    """Stop only this log if its files can't be used, unless its state already depends on unsynced ones."""
+    """On a file error, stop only this log. Re-raise if the error affects more, or the log has adopted segments."""
     try:
         yield
     except OSError as error:

@@ -6,7 +6,7 @@ batch.
 
 The records of a damaged frame are never used, but its entries can usually still be decoded. If they fill the frame
 exactly and their offsets are exactly the missing ones, these offsets are recorded as lost. Otherwise every log without
-a later entry in the journal is assumed to have lost as many records as the frame had room for.
+a later entry in the journal is assumed to have lost as many records as could fit into the frame.
 """
 
 import struct

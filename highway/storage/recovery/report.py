@@ -39,7 +39,7 @@ class RecoveryReport:
     new: bool = False  # there was no data directory before
     rebuilt: bool = False  # no checkpoint was readable, so the state was rebuilt from segments and journal
     seconds: float = 0.0
-    frames_replayed: int = 0  # of the journal
+    frames_replayed: int = 0  # the number of journal frames replayed
     records_recovered: int = 0  # read from the journal because no segment had them
     torn: list[tuple[Path, int, int]] = field(default_factory=list)  # (path, start, end) of torn tails
     logs: int = 0

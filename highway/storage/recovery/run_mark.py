@@ -1,4 +1,4 @@
-"""What a run notes in LOCK, so that the next one can tell a killed process from a loss of unsynced writes.
+"""A mark in the LOCK file, which lets the next start distinguish a killed process from a loss of unsynced writes.
 
 A BALANCED record is acknowledged when it is written. So none is lost if the next run finds the same files in the same
 mount. The mark needs no sync, because whatever loses it also changes the mount.
@@ -23,7 +23,7 @@ _logger = logging.getLogger(__name__)
 class LastRun(NamedTuple):
     """What is known of the run before this one."""
 
-    kept_writes: bool = False  # all that it wrote is still there
+    kept_writes: bool = False  # everything that the previous run wrote has survived, synced or not
     fast: frozenset[str] = frozenset()  # the configured logs that were FAST at some time
 
     def kept_acknowledged(self, log: str) -> bool:
@@ -35,7 +35,7 @@ UNKNOWN_RUN = LastRun()
 
 
 def read_last_run(filesystem: FileSystem, layout: Layout) -> LastRun:
-    """Return what the mark says. Call it before taking the lock."""
+    """Read the previous run's mark from LOCK. Call it before taking the lock, which erases the mark."""
     try:
         mark = json.loads(read_file(filesystem, layout.lock))
         is_same = bool(mark["files"]) and mark["files"] == _identify(filesystem, layout)
@@ -70,7 +70,7 @@ class RunMark:
         self._write()
 
     def change(self, logs: Iterable[LogSettings]) -> None:
-        """Note new settings, before they apply."""
+        """Add the logs that become FAST to the mark. Call it before the new settings apply."""
         added = _fast_among(logs) - self._fast
         if added and self._is_written:
             self._fast |= added
@@ -82,7 +82,8 @@ class RunMark:
         try:
             holder = json.loads(read_file(filesystem, self._layout.lock))
             mark = {"files": _identify(filesystem, self._layout), "fast": sorted(self._fast)}
-            filesystem.pwrite(self._fd, json.dumps(holder | mark).encode() + b"\n", 0)  # it never gets shorter
+            # The text only grows, so no truncation is needed.
+            filesystem.pwrite(self._fd, json.dumps(holder | mark).encode() + b"\n", 0)
         except (OSError, ValueError):
             self._erase()
         else:

@@ -38,13 +38,13 @@ class Mended(NamedTuple):
 
     log_id: int
     path: Path
-    offsets: tuple[int, int]  # the range that it should have
+    offsets: tuple[int, int]  # the offset range that the segment should contain
 
 
 def mend_segments(
     filesystem: FileSystem, layout: Layout, logs: Mapping[int, RecoveredLog], scan: JournalScan
 ) -> list[Mended]:
-    """Mend what can be mended. If the result isn't empty, `logs` is out of date, and recovery must run again."""
+    """Repair damaged segments from the journal. If any were repaired, `logs` is stale and recovery must run again."""
     missing = {log_id: ranges for log_id, log in logs.items() if (ranges := _missing_ranges(log))}
     mended = []
     for log_id, batches in _read_copies(scan, missing).items():

@@ -1,6 +1,6 @@
 """The file FLOORS: offsets that readers may have seen, although no log of this data directory knows them.
 
-This happens after a restore, and when damage to the journal takes the creation of a log.
+This happens after a restore, and when the journal entry that created a log is lost.
 """
 
 import json
