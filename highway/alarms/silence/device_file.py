@@ -24,7 +24,7 @@ logger = logging.getLogger("highway.server")
 
 DEVICES = "DEVICES"
 _FORMAT = 1
-LINE_ROWS = 500  # the event loop can't run while another thread encodes or decodes a line
+LINE_ROWS = 500  # lines are kept short, because a thread holds the GIL while it encodes or decodes one
 
 
 @dataclass
@@ -47,7 +47,7 @@ def write_devices(path: Path, stored: StoredDevices) -> None:
 
 
 def copy_devices(source: Path, target: Path) -> None:
-    """Give a backup or a restored directory the file of its source, if that has one. Raises OSError."""
+    """Copy the DEVICES file, if there is one, to a backup or a restored directory. Raises OSError."""
     if (source / DEVICES).exists():
         replace_file(DISK, target / DEVICES, (source / DEVICES).read_bytes())
 

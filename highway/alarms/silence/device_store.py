@@ -45,7 +45,7 @@ logger = logging.getLogger("highway.server")
 REFUSALS = "REFUSALS"
 
 _PARTS = DEVICE_LIST + b"p\0"
-_MAX_PART_BYTES = 128 * 1024  # clients choose their ids, and NATS servers accept 1 MiB by default
+_MAX_PART_BYTES = 128 * 1024  # client ids can be long, and NATS limits a message to 1 MiB by default
 
 
 def _encode_topics(devices: Sequence[Device]) -> list[bytes]:
@@ -66,7 +66,10 @@ def _parts_of(stored: StoredDevices, name: str) -> dict[bytes, bytes]:
 
 
 def _has_own_list(data_dir: Path, storage: Engine) -> bool:
-    """Return whether DEVICES counts. At a node it is from 0.5.0 or earlier, and counts until the next start."""
+    """Return whether the DEVICES file is current.
+
+    On a cluster node it dates from 0.5.0 or earlier, and is imported once.
+    """
     devices, refusals = data_dir / DEVICES, data_dir / REFUSALS
     if not devices.exists():
         return False
@@ -81,7 +84,7 @@ def file_as_state(data_dir: Path, storage: Engine, name: str) -> dict[bytes, byt
 
 
 def filtered_parts(state: KeyValues, kept_of: Callable[[list[Device]], list[Device]]) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the puts that leave only some devices in the parts of the state, which no broker may be using."""
+    """Yield puts that reduce the stored device lists to what `kept_of` returns. No broker may be running."""
     for key, value in state.items(_PARTS):
         devices = decode_lines([decompressor().decompress(value)]).topics
         kept = kept_of(devices)
@@ -145,7 +148,7 @@ class DeviceStore:
 
     async def _put_list(self, stored: StoredDevices) -> set[bytes]:
         parts = await asyncio.to_thread(_parts_of, stored, secrets.token_hex(8))
-        for put in parts.items():  # together, they may exceed the size of a NATS message
+        for put in parts.items():  # one put per part, because together they may exceed NATS's message limit
             self._storage.put([put])
         return set(parts)
 

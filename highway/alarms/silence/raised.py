@@ -18,15 +18,16 @@ from highway.broker.publishing.dispatcher import Dispatcher
 from highway.stored_keys import SILENCE_ALARM
 
 _PREFIX = SILENCE_ALARM + b"\0"
-_RAISED = struct.Struct(">qqq")  # the last message, `silent_after`, and the time up to which no other one had come
-_URGENT = b"!"  # follows these fields if the alarm was urgent
+_RAISED = struct.Struct(">qqq")  # the time of the last message, `silent_after`, and the time of the alarm; all in ms
+_URGENT = b"!"  # appended to the `_RAISED` fields if the alarm was urgent
 
 
 def silence_alarm(
     sensor: bytes, state: str, time_ms: int, last_ms: int, limit_ms: int, *, urgent: bool = False
 ) -> Alarm:
     """Return an alarm about the silence of a sensor whose `silent_after` is `limit_ms`."""
-    # A longer `silent_after` clears the alarm, and the next one may have the same last message. The serial differs.
+    # Raising `silent_after` clears an alarm, and the next alarm may have the same `last_ms`. The serial tells them
+    # apart.
     return Alarm(
         ALARMS + sensor,
         "",
@@ -66,8 +67,8 @@ class SilenceAlarms:
             is_silent = last_ms < silent_before_ms
             return silence_alarm(device.topic_name, SILENT, now_ms, last_ms, limit_ms) if is_silent else None
         raised_last_ms, raised_limit_ms, raised_ms = _RAISED.unpack_from(stored)
-        # A gateway may bring a message from before the alarm, and a reload a longer limit. A clock that is set back
-        # brings no sensor back.
+        # A gateway's late message or a longer `silent_after` can clear the alarm. Setting the clock back must not, so
+        # one of the two stored values must have changed.
         is_in_time = now_ms - last_ms <= limit_ms and (last_ms, limit_ms) != (raised_last_ms, raised_limit_ms)
         is_back = is_in_time or (last_ms > raised_ms and last_ms >= silent_before_ms)
         if not is_back:

@@ -11,12 +11,12 @@ from highway.config.schema import TopicSection
 
 
 class Rule(NamedTuple):
-    """What the topic entry of a topic says."""
+    """The silence settings of a topic entry."""
 
-    place: int  # of the entry; the first one that matches decides
+    place: int  # the entry's index in the configuration; the first match applies
     log: str
     silent_after_ms: int | None
-    urgent: bool = False  # one of its alarms is
+    urgent: bool = False  # silence is urgent if any value alarm of the entry is
 
 
 NO_RULE = Rule(0, "", None)
@@ -34,5 +34,5 @@ def rules_of(entries: Sequence[TopicSection]) -> TopicCache[Rule] | None:
 
 
 def _find_rule(by_filter: TopicMap[Rule], topic_name: bytes) -> Rule:
-    # The entry for the sensors of a gateway also matches its alarms, which should be rare.
+    # An entry for a gateway's sensors also matches its alarm topics, for which silence is normal.
     return NO_RULE if is_alarm(topic_name) else min(by_filter.match(topic_name), default=NO_RULE)

@@ -24,7 +24,7 @@ from .rules import Rule
 from .sender import AlarmSender, Evaluation
 
 _SLOT_MS = 1000
-_CLOCK_STEP_MS = 500  # a smaller correction delays no alarm noticeably
+_CLOCK_STEP_MS = 500  # a larger jump of the clock resets all deadlines; a smaller one delays no alarm noticeably
 
 
 class Due(NamedTuple):
@@ -46,7 +46,7 @@ class _Deadlines:
 
     def __init__(self) -> None:
         self._slot_of: dict[bytes, dict[bytes, None]] = {}
-        self._slots: dict[int, dict[bytes, None]] = {}  # by their start
+        self._slots: dict[int, dict[bytes, None]] = {}  # the topics of each slot, by the slot's start time
         self._starts_ms: list[int] = []  # a heap
 
     @property
@@ -75,16 +75,17 @@ class _Deadlines:
 
 
 class Schedule:
-    """The watched topics of one broker: which are silent, and when each other one may be."""
+    """Tracks which watched topics are silent, and when each of the others could become silent."""
 
     def __init__(self, core: Core, sender: AlarmSender) -> None:
-        self.counts: Counter[str] = Counter()  # of the silent topics, by the log of their entry
+        self.counts: Counter[str] = Counter()  # the number of silent topics, by the log of their entry
         self._clock = core.clock
         self._devices = core.devices
         self._sender = sender
         self._silent: dict[bytes, _Silent] = {}
         self._deadlines = _Deadlines()
-        self._unevaluated: dict[bytes, None] = {}  # what a cancelled `update` leaves here, the next one takes
+        # Topics to evaluate; kept here so that cancelling `update` loses none.
+        self._unevaluated: dict[bytes, None] = {}
         self._updating = asyncio.Lock()
         self._rules: TopicCache[Rule] | None = None
         self._clock_offset_ms = 0
@@ -113,7 +114,7 @@ class Schedule:
             async for name in in_steps(list(self._unevaluated)):
                 self._evaluate(name, rules[name], evaluation, due)
                 del self._unevaluated[name]
-            self._unevaluated = dict(self._unevaluated)  # a dict keeps the size of its largest content
+            self._unevaluated = dict(self._unevaluated)  # copy to free memory, because a dict never shrinks
             return due
 
     def _add(self, names: Iterable[bytes]) -> None:

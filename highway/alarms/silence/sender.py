@@ -20,12 +20,12 @@ from .raised import SilenceAlarms
 
 
 class Evaluation:
-    """Evaluates sensors at one time. `limit_ms` is the `silent_after` of each."""
+    """Evaluates sensors for silence as of `now_ms`. In its methods, `limit_ms` is the sensor's `silent_after`."""
 
     def __init__(self, alarms: SilenceAlarms, uptime: Uptime, now_ms: int, resolution_ms: int) -> None:
         self.now_ms = now_ms
         self._alarms = alarms
-        self._noted_ms = now_ms - resolution_ms  # a message that closely follows another one isn't noted
+        self._noted_ms = now_ms - resolution_ms  # a device's `last_ms` may lag its last message by the resolution
         self._silent_before_ms = cache(uptime.silent_before_ms)
 
     def change_of(self, device: Device, limit_ms: int) -> Alarm | None:
@@ -38,7 +38,8 @@ class Evaluation:
         overdue_ms = min(device.last_ms, self.now_ms) + limit_ms
         if overdue_ms >= self.now_ms:
             return overdue_ms
-        # The broker hasn't listened for long enough. Each deadline covers at least half of the remaining time.
+        # The sensor is overdue, but the broker hasn't been up long enough to call it silent. Halve the wait until it
+        # ends before the alarm is due.
         wait_ms = limit_ms
         while wait_ms and device.last_ms < self._silent_before_ms(limit_ms, self._noted_ms + wait_ms):
             wait_ms //= 2
@@ -63,7 +64,7 @@ class AlarmSender:
             await asyncio.sleep(0)
             if changes := list(filter(None, map(change_of, names[start : start + STEP_ALARMS]))):
                 self.alarms.send(changes)
-                # Otherwise a single sync could show all of them to the subscribers, in one turn.
+                # Sync after each step, so that subscribers don't get all the alarms in a single turn.
                 await result_of(partial(self._core.storage.after, Durability.SAFE))
 
     async def end(self, is_unwatched: Callable[[bytes], bool]) -> bool:

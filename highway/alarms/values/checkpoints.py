@@ -1,4 +1,4 @@
-"""How far the check has come in each log, and storing that together with the sensors.
+"""The alarm check's position in each log, and the checkpoints that store it with the sensors' state.
 
     V/p NUL    JSON: by log, the offset below which all messages are checked, and all that they changed is stored
 
@@ -20,8 +20,9 @@ from .sensors import Sensors
 from .steps import Steps
 
 _POSITIONS = VALUE_ALARMS + b"p\0"
-_ROUND_TOPICS = 2000  # that are stored before the check goes on
-# Storing costs time for each topic. These bound that share, and what is read again after a crash.
+_ROUND_TOPICS = 2000  # topics stored per round, before evaluation continues
+# A checkpoint is due after this time or this many records, which bounds the rereading after a crash. Both limits grow
+# with the number of changed topics, because storing each topic takes time.
 STORE_S, _STORE_S_PER_TOPIC = 60.0, 0.003
 _STORE_RECORDS, _STORE_RECORDS_PER_TOPIC = 100_000, 10
 
@@ -34,7 +35,7 @@ class _Checkpoint(NamedTuple):
 
 
 class Checkpoints:
-    """The positions of one `Sensors`. Its coroutines raise StorageError."""
+    """Tracks and stores the evaluation progress. Its coroutines raise StorageError."""
 
     def __init__(self, core: Core, sensors: Sensors, steps: Steps, sync_ms: Callable[[], int]) -> None:
         """`sync_ms` returns within which time a checkpoint should be durable."""
@@ -52,7 +53,10 @@ class Checkpoints:
         self._earlier_ends = {} if is_exact else {name: log.high_watermark for name, log in core.storage.logs.items()}
 
     def unchecked_in(self, log: str, gap: Gap) -> int:
-        """Return how many messages of a gap were never checked. Those that expire before their second check are no loss."""
+        """Return how many messages of a gap were never evaluated.
+
+        Expired messages don't count if they may have been evaluated before a crash, or by another node.
+        """
         checked_end = self._earlier_ends.get(log, 0) if gap.reason == RETENTION else 0
         return max(0, gap.to_offset - max(gap.from_offset, checked_end))
 
@@ -61,7 +65,8 @@ class Checkpoints:
         self.positions[log] = position
         if records:
             self.checked_ms[log] = records[-1][COMMIT_MS]
-        # Lost ones count, or a start after a crash would find the same loss, however much later.
+        # Lost messages also make a checkpoint due. Otherwise a crash, even much later, would report the same loss
+        # again.
         self._unstored_records += len(records) + lost
 
     def due_in_s(self) -> float | None:

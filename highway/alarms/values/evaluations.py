@@ -1,4 +1,4 @@
-"""What the check knows of a topic beyond its open alarms, for the pages. In a cluster, only one node has that.
+"""Pending alarms and held values, for the dashboard. In a cluster, only the evaluating node has them.
 
 Owner: the event loop.
 """
@@ -24,11 +24,11 @@ from .sensors import Sensors
 from .tracks import Track
 
 _QUESTION = "alarms: pending"
-_ANSWER_S = 1.0  # after which a page does without
+_ANSWER_S = 1.0  # if the cluster takes longer, the page is shown without this data
 
 
 class PendingAlarm(NamedTuple):
-    """An alarm whose timer runs."""
+    """An alarm whose condition is met, but hasn't lasted long enough to fire."""
 
     field: str
     state: str  # the kind that will fire
@@ -38,14 +38,14 @@ class PendingAlarm(NamedTuple):
 
 
 class Evaluation(NamedTuple):
-    """What the rules of one topic have made of its readings."""
+    """The pending alarms and held values of one topic."""
 
     pending: list[PendingAlarm]
     held: dict[str, FieldState]  # by field; retention may have deleted their messages
 
 
 class Evaluations:
-    """Answers at any node."""
+    """Looks up evaluations from any node, asking the evaluating node if necessary."""
 
     def __init__(self, core: Core, places: Places, sensors: Callable[[], Sensors | None]) -> None:
         """`sensors` returns None unless this node checks."""
@@ -65,7 +65,7 @@ class Evaluations:
         return {topic.encode(): _from_lists(*found) for answer in answers for topic, found in answer.items()}
 
     def all_clear(self, device: Device, field: str, after_ms: int) -> Alarm | None:
-        """Return an `ok` for a field without a rule, or whose normal value this node has evaluated since a time."""
+        """Return an `ok` message if a field has no rule, or has had a normal value since `after_ms`; else None."""
         alarm = Alarm(ALARMS + device.topic_name, field, OK, device.last_ms, device.last_ms)
         entry = self._places.entry_of(device.topic_name)
         if entry is None or field not in entry.rules:
@@ -96,7 +96,7 @@ class Evaluations:
 
 
 def _from_lists(pending: list[Any], held: list[Any]) -> Evaluation:
-    """Return the evaluation in an answer, which may have been JSON."""
+    """Build an `Evaluation` from a node's answer, in which JSON may have turned tuples into lists."""
     states = {}
     for name, unit, members in held:
         sample = Sample(*members)

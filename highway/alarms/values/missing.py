@@ -1,4 +1,4 @@
-"""The alarm `missing`: a topic goes on without a good value of a field. All times are moments, see `timeline`."""
+"""The `missing` alarm: a topic keeps publishing without a valid value for a field. Times are `timeline` moments."""
 
 from dataclasses import dataclass
 
@@ -7,7 +7,7 @@ from highway.readings.state import TICK_MS
 from .rules import RUN_OF_READINGS, Rule
 from .timeline import Timer, continued, postponed
 
-EXPECTED_STREAK = 3  # a field that was good in so many readings in a row is expected in each
+EXPECTED_STREAK = 3  # after this many consecutive good values, the field is expected in every reading
 
 
 @dataclass(slots=True)
@@ -15,10 +15,10 @@ class MissingAlarm:
     """Whether one field is stale. It is stored with its fields in this order."""
 
     is_firing: bool = False
-    streak: int = 0  # readings in a row with a good value; it stays at EXPECTED_STREAK
-    good_ms: int | None = None  # the last good value, postponed by the outages since
-    counted_ms: int = 0  # the last reading that the timer has counted
-    timer: Timer | None = None  # of the readings without a good value
+    streak: int = 0  # consecutive readings with a good value, capped at EXPECTED_STREAK
+    good_ms: int | None = None  # the time of the last good value, plus the broker's outages since
+    counted_ms: int = 0  # the time of the last reading that the timer has counted
+    timer: Timer | None = None  # runs while readings arrive without a good value
 
     def note_good(self, moment_ms: int, *, is_newest: bool) -> None:
         """Note a good value. Unless it `is_newest` of its topic, it may be older than the readings that omit the field."""

@@ -1,4 +1,4 @@
-"""The alarms that have begun and not ended, which every node of a cluster knows.
+"""The open value alarms, which every cluster node knows.
 
     V/o NUL <topic> NUL <field>    JSON: the fields of `OpenAlarm`, in their order
     V/o NUL <topic> NUL <field> NUL missing    the same; a field may be missing while its value is wrong
@@ -20,20 +20,20 @@ OPEN = VALUE_ALARMS + b"o\0"
 
 
 class OpenAlarm(NamedTuple):
-    """What the message that began an alarm has said."""
+    """The details of an open alarm, as of when it fired."""
 
     field: str
     state: str  # above, below, equals or missing
     value: Any  # None for `missing`, as is the limit
     limit: Any
-    since: int  # Unix time in ms of the first wrong reading, or of the first one without a value
+    since: int  # Unix time in ms of the first reading that was out of range or lacked the value
     unit: str | None
-    log: str  # of the topic entry
+    log: str  # the log name of the topic entry
     urgent: bool = False
 
 
 def open_key(topic_name: bytes, field: str, state: str) -> bytes:
-    """Return the key that exists while a field of a topic has an alarm. All states of a wrong value have the same one."""
+    """Return the key that exists while an alarm is open. `above`, `below` and `equals` share one key per field."""
     key = b"%b%b\0%b" % (OPEN, topic_name, field.encode())
     return key + b"\0missing" if state == MISSING else key
 

@@ -14,13 +14,13 @@ from .rules import EntryRules
 class Place(NamedTuple):
     """Where the messages of a topic go."""
 
-    log: str  # of the entry
+    log: str  # the log name of the topic entry
     entry: EntryRules
-    feed: Feed | None  # None if the topic would begin a log of its own
+    feed: Feed | None  # None if the topic's `per_topic` log doesn't exist yet
 
 
 class Places:
-    """Joins the epochs with the logs of a broker."""
+    """Finds the log and the alarm rules that apply to a topic."""
 
     def __init__(self, broker: Broker, epochs: Epochs) -> None:
         self._broker = broker
@@ -29,7 +29,7 @@ class Places:
         self._feeds_found_for: object = None
 
     def are_of(self, epochs: Sequence[Epoch]) -> bool:
-        """Return whether these are still the epochs. Another reload may have changed the logs of the topics."""
+        """Return whether `epochs` is still current. A later reload may have moved topics to other logs."""
         return self._epochs.all is epochs
 
     def of(self, topic_name: bytes) -> Place | None:
@@ -46,7 +46,7 @@ class Places:
         return None if place is None else place.entry
 
     def feeds_of(self, epoch: Epoch) -> list[Feed]:
-        """Return the logs that have rules in an epoch. There may be 100,000 others."""
+        """Return the logs that have rules in an epoch. The result is cached, because there may be 100,000 logs."""
         logs = self._broker.logs
         if self._feeds_found_for != (version := (logs.begun, len(logs.feeds), self._epochs.all)):
             self._feeds_found_for = version

@@ -1,4 +1,4 @@
-"""Apply an edit of the rules to the sensors that send no next reading, once all earlier messages are checked.
+"""Apply edited rules without waiting for each sensor's next reading, once all earlier messages are evaluated.
 
 1. Clear the alarms that have lost their rule, and let edited rules evaluate the held samples that the sensors have.
 2. Search the logs for the held samples that they lack. Only known topics count, so a forgotten one stays forgotten.
@@ -30,14 +30,14 @@ from .rules import EntryRules, Rule
 from .sensors import Sensors
 from .steps import Steps
 
-_ROUND_S = 0.05  # after which the check goes on
-_SEARCHED_TOPICS = 5000  # at a time; each takes about a kilobyte
-_DEVICES_S = 300.0  # for which the edit waits until the list of devices is complete, as after a restore
-RETRY_S = 30.0  # after a log could not be read
+_ROUND_S = 0.05  # the edit works for this long, then lets new readings be evaluated
+_SEARCHED_TOPICS = 5000  # topics searched per batch; each takes about a kilobyte of memory
+_DEVICES_S = 300.0  # the longest wait for the device list to be complete, such as after a restore
+RETRY_S = 30.0  # retry delay after a log could not be read
 
 
 class RuleEdit:
-    """The change from some epochs to the last of them."""
+    """Moves all sensors from the rules of earlier epochs to those of the newest epoch."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class RuleEdit:
             if old is None or not rule.holds_as(old):
                 return True
             if by_arrival and not epoch.entries[log].description.by_arrival:
-                return True  # it may have taken the last change for backfill
+                return True  # the old rule may have ignored the last change as backfill
         return False
 
     async def advance(self, *, is_behind: bool) -> bool:
@@ -94,10 +94,10 @@ class RuleEdit:
         sensors = self._sensors
         entries = [entry for epoch in self.epochs for entry in epoch.entries.values()]
         former = {rule.id: rule.field for entry in entries for rule in entry.rules.values()}
-        tracked: list[bytes] = []  # a topic that has only wills is no device
+        tracked: list[bytes] = []  # needed besides the device list, which omits topics that have only wills
         unwatched: list[bytes] = []
         async for names in self._steps.of(list(sensors.topics)):
-            yield  # a reload during that turn ends the edit here
+            yield  # if a reload happened meanwhile, `advance` abandons the edit here
             tracked += [name for name in names if sensors.topics[name].tracks]
             entries_of = {name: self._places.entry_of(name) for name in names}
             unwatched += [name for name in names if entries_of[name] is None]
@@ -108,7 +108,7 @@ class RuleEdit:
             async for _ in self._adopt_held_samples(tracked):
                 yield
 
-        # First a checkpoint, so that no crash has the messages of the dropped topics read again.
+        # Store a checkpoint first, so that the dropped topics' messages aren't evaluated again after a crash.
         async for _ in self._checkpoints.store_in_steps():
             yield
         async for names in self._steps.of(unwatched):
@@ -156,10 +156,11 @@ class RuleEdit:
         if not fields:
             return None
         description = place.entry.description._replace(fields=fields)
-        histories = self._with_history if description.only_changes else ()  # they don't tell wills from readings
+        # Otherwise only wills are held, and histories don't mark wills.
+        histories = self._with_history if description.only_changes else ()
         parts = parts_of(self._broker.logs, topic_name, histories)
         search = HeldSearch(LastValues(description, END_OF_TIME_MS), parts)
-        if place.feed in feeds:  # the check brings the later messages, and in their order
+        if place.feed in feeds:  # later messages are left to the regular check, which reads them in order
             search.before = self.epochs[-1].position_in(place.feed, self._checkpoints.positions)
         return search
 

@@ -37,7 +37,7 @@ def encode_sensor(sensor: Sensor) -> bytes:
 
 
 def compress_sensor(sensor: Sensor) -> bytes:
-    """Return the form for a checkpoint, which would otherwise write more than the readings do. Its times repeat."""
+    """Return the compressed form for checkpoints, which would otherwise write more bytes than the readings do."""
     return compress(encode_sensor(sensor))
 
 
@@ -67,5 +67,5 @@ def _decode_track(row: list[Any]) -> Track:
 
 
 def _with_timer(member: Any) -> Any:
-    """Return a member of an alarm. Its only lists are timers."""
+    """Decode one stored attribute of an alarm: a list is a `Timer`, and anything else is unchanged."""
     return Timer(*member) if isinstance(member, list) else member

@@ -10,7 +10,8 @@ from highway.clock import Clock
 
 T = TypeVar("T")
 
-# Checking a reading takes longer than storing it. With a smaller share, a busy broker would send its alarms ever later.
+# The check may run twice as long as the clients' last turn. Evaluating a reading takes longer than storing it, so with
+# a smaller share a busy broker's alarms would fall ever further behind.
 _SHARE_OF_TURN = 2
 _MAX_TURN_S = 0.025
 

@@ -7,8 +7,8 @@
     clearing   a kind  ok           firing            stays          inactive
 
 While one kind is firing, another can be the target, and then replaces it. A value inside the hysteresis band counts as
-violating. The default band is widened for jitter, which only persistence tells from a recovery. So a second timer runs
-for the values that only the widening keeps inside.
+violating. The default band is widened to absorb jitter, which could hide a real recovery. So a second timer,
+`recovery`, clears the alarm if the value stays outside the unwidened band.
 """
 
 from dataclasses import dataclass
@@ -24,7 +24,7 @@ class Transition(NamedTuple):
     """The next change of the state, if no value prevents it."""
 
     due_ms: int
-    first_ms: int  # of the readings that lead to it
+    first_ms: int  # the time of the first reading that called for the new state
     state: str
 
 
@@ -33,11 +33,11 @@ class ThresholdAlarm:
     """The alarm on the thresholds of one field. It is stored with its fields in this order."""
 
     state: str = OK
-    rule_id: int = 0  # of the rule that has evaluated the last good value; 0 if there was none
-    decimals: int = 0  # of the value that has fired the alarm
-    target: str | None = None  # the other state that the current value speaks for
-    timer: Timer | None = None  # of `target`
-    recovery: Timer | None = None  # of the values beyond the band that ignores `decimals`
+    rule_id: int = 0  # the rule that evaluated the last good value; 0 if there was none
+    decimals: int = 0  # the decimal places of the value that fired the alarm
+    target: str | None = None  # the state that the current value calls for, if it differs from `state`
+    timer: Timer | None = None  # runs while the change to `target` waits for the `for` duration
+    recovery: Timer | None = None  # runs while the value would be normal without the allowance for jitter
 
     @property
     def is_inactive(self) -> bool:

@@ -33,15 +33,15 @@ def postponed(timer: Timer | None, outage_ms: int) -> Timer | None:
 
 @dataclass(slots=True)
 class Timeline:
-    """The distances between a field's moments and the clocks. It is stored with its fields in this order."""
+    """The offsets between a field's timer time (moments) and the real clocks. Stored with its fields in this order."""
 
     from_arrival_ms: int = 0  # an arrival plus this is a moment
     from_timestamp_ms: int = 0  # a timestamp plus this is a moment
-    to_time_ms: int = 0  # a moment plus this is the time that an alarm names
-    timestamp_ms: int = 0  # the last one that has set the moment; 0 if none has
+    to_time_ms: int = 0  # a moment plus this is the time reported in an alarm
+    timestamp_ms: int = 0  # the last device timestamp that determined a moment; 0 if there was none
 
     def advance(self, stamp: Stamp, replaced: Sample | None) -> int:
-        """Return the moment of the next reading, which replaces a sample unless it is the first or omits the field."""
+        """Return the moment of a reading. `replaced` is the sample that it replaces, if there is one."""
         time_ms, arrival_ms, _, origin = stamp
         if not origin & DATED:
             self.to_time_ms = time_ms - arrival_ms - self.from_arrival_ms
@@ -82,7 +82,7 @@ class Timeline:
     def _stands_still(self, time_ms: int, origin: int, replaced: Sample | None) -> bool:
         if replaced is None:
             return time_ms <= self.timestamp_ms
-        # A list that begins with the last reading of the one before comes from a clock that runs.
+        # A batch may start by repeating the previous batch's last reading. That doesn't mean the clock has stopped.
         return time_ms in (self.timestamp_ms, replaced.timestamp_ms) and not origin & FOLLOWED
 
     def _advance_by_arrival(self, time_ms: int, arrival_ms: int) -> int:

@@ -10,7 +10,7 @@ from .threshold import ThresholdAlarm
 from .timeline import Timeline, Timer
 from .tracks import Track
 
-_TRACK_MEMBERS_OF_0_4 = 6  # its seventh isn't needed
+_TRACK_MEMBERS_OF_0_4 = 6  # 0.4.0 stored a seventh member, which is no longer needed
 
 
 class _OldTrack(NamedTuple):
@@ -18,7 +18,7 @@ class _OldTrack(NamedTuple):
 
     state: str
     rule_id: int
-    timestamp_ms: int  # of the newest value
+    timestamp_ms: int  # the timestamp of the newest value
     late_ms: int | None
     target: str | None
     target_ms: int
@@ -38,8 +38,8 @@ class _OldClock(NamedTuple):
     arrival_ms: int
     origin: int
     is_at_arrival: bool
-    timestamp_ms: int  # the newest one of the device
-    skew_ms: int  # from a timestamp to a moment
+    timestamp_ms: int  # the device's newest timestamp
+    skew_ms: int  # a timestamp plus this is a moment
 
 
 def sensor_of_0_4(mark: int, rows: dict[str, list[Any]]) -> Sensor:
@@ -85,7 +85,7 @@ def _track(old: _OldTrack, clock: _OldClock) -> Track:
 
     sample = None
     if old.rule_id:  # the field has had a value
-        # 0.4.0 didn't keep it. Without `good_ms`, a rule that comes to hold the sample searches the log for it.
+        # 0.4.0 didn't store the value. If a rule later needs it, the unset `good_ms` triggers a search of the log.
         missing.good_ms = None if old.value is None else good_ms
         arrival_ms = clock.arrival_ms if old.is_will else min(old.timestamp_ms, clock.arrival_ms)
         time_ms = arrival_ms if old.is_will else old.timestamp_ms
