@@ -1,14 +1,14 @@
 // The addresses of the pages, and the view of a chart that they keep:
 // #/log/LOG/TOPIC?period=&from=&until=&step=&aggregate=&time_zone=&topic=&field=&topic=&field=
 
-// These have the names and the forms that they have in the history API. `period`, such as last-month, stands for `from` and `until`.
+// These URL parameters match those of the history API. `period`, such as last-month, replaces `from` and `until`.
 const SETTINGS = ["period", "from", "until", "step", "aggregate", "time_zone"];
 
 function decoded(part) {
   try {
     return decodeURIComponent(part);
   } catch {
-    return part; // typed by hand, with a % of its own
+    return part; // a hand-typed URL may contain an unescaped %
   }
 }
 
@@ -22,7 +22,7 @@ export function topicAddress(log, topic) {
   return `#/log/${encodeURIComponent(log)}/${encodeURIComponent(topic)}`;
 }
 
-// Keeps the search, the filter and the place of a list in its address, so that Back from a sensor's page returns to them.
+// Saves a list's search, filter and page in the URL, so that Back from a sensor's page restores them.
 export function keepList(settings) {
   const query = new URLSearchParams(Object.entries(settings).filter(([, value]) => value));
   history.replaceState(null, "", `${currentAddress().path}?${query}`.replace(/\?$/, ""));
@@ -42,7 +42,7 @@ export function currentView() {
   return { ...Object.fromEntries(SETTINGS.map((name) => [name, query.get(name) ?? ""])), series };
 }
 
-// Puts a view into the address. The browser's Back returns to the one before, unless this one `replaces` it.
+// Saves a view in the URL. It adds a browser history entry, unless `replaces` is true.
 export function keepView(view, replaces) {
   const settings = SETTINGS.filter((name) => view[name]).map((name) => [name, view[name]]);
   const series = view.series.flatMap(({ topic, field }) => [["topic", topic], ["field", field]]);

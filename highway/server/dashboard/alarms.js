@@ -7,10 +7,10 @@ import { toMinute } from "./format.js";
 import { Guard, checkPermissions } from "./guard.js";
 import { alarmText, openAlarmsOf } from "./states.js";
 
-// Sends what the buttons of one page ask for, and knows the mutes.
+// Sends a page's acknowledge and mute requests, and lists the active mutes.
 export class AlarmDesk {
-  // `content` gets the buttons; put `element` in its place. `reload` shows the page anew. With `topic`, only its mutes are listed.
-  // `subject` is that of `Guard`, if the content has further buttons.
+  // `content` holds the buttons; insert `this.element`, which wraps it. `reload` refreshes the page's data. With
+  // `topic`, only that topic's mutes are listed. `subject` names the buttons in the permission note; see `Guard`.
   constructor(content, reload, { topic = null, subject = "Acknowledge and Mute need" } = {}) {
     this.reload = reload;
     this.topic = topic;
@@ -21,7 +21,7 @@ export class AlarmDesk {
     this.element = h("div", { class: "desk", tabindex: -1 }, this.guard.note, this.problem, this.guard.element);
   }
 
-  // The page doesn't wait for this, because a node that is cut off from its cluster can't tell the mutes.
+  // Reloads mutes and permissions. Pages don't await it, because an isolated cluster node may not answer.
   async refresh() {
     if (this.isAsking) return;
     this.isAsking = true;
@@ -29,7 +29,8 @@ export class AlarmDesk {
     this.isAsking = false;
     if (JSON.stringify(mutes) === JSON.stringify(this.mutes)) return;
     this.mutes = mutes;
-    if (this.list.contains(document.activeElement)) this.element.focus({ preventScroll: true }); // the button is replaced
+    // Keep the focus nearby, as its button is replaced.
+    if (this.list.contains(document.activeElement)) this.element.focus({ preventScroll: true });
     showChanged(this.list, (this.topic === null ? mutes : this.mutesOf(this.topic)).map((mute) => this.muteLine(mute)));
     this.showAnew();
   }
@@ -90,7 +91,7 @@ export class OpenAlarms {
     const lines = new Map(alarms.map((alarm) => [key(alarm), this.lines.get(key(alarm)) ?? this.line(alarm.field)]));
     if ([...lines.keys()].join("\0") !== [...this.lines.keys()].join("\0")) show(this.list, [...lines.values()].map(({ element }) => element));
     this.lines = lines;
-    // One button acknowledges all alarms of a field, which may be wrong and missing at once.
+    // One button acknowledges all alarms of a field, which can be out of range and missing at once.
     const withButton = new Map(alarms.filter((alarm) => alarm.acknowledged_ms === null).map((alarm) => [alarm.field, alarm]));
     for (const alarm of alarms) lines.get(key(alarm)).set(alarm, withButton.get(alarm.field) === alarm);
     const ends = this.desk.mutesOf(this.topic).map(({ until_ms: until }) => until);

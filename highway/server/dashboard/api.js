@@ -29,7 +29,7 @@ export async function get(path) {
   return (await request(path)).json();
 }
 
-// Like `get`, for a small answer that is requested repeatedly. Requests that hang would use up the browser's six connections.
+// Like `get`, with a timeout. Use it for polling, where hung requests would use up the browser's six connections.
 export async function getPromptly(path) {
   const attempt = new AbortController();
   const timer = setTimeout(() => attempt.abort(), PATIENCE_MS);
@@ -89,7 +89,8 @@ async function readEvents(path, signal, onEvent, onOpen) {
   }
 }
 
-// The broker's own refusals have a title. A proxy's 404 or 429 may end when the broker is back.
+// Whether retrying is pointless. The broker's own errors have a title; a proxy's 404 or 429 has none, and may be
+// temporary.
 const isFinal = (error) => error instanceof Problem && (error.status === 401 || (error.status < 500 && Boolean(error.body.title)));
 
 // Server-sent events through fetch, because EventSource can't send a token. Reconnects until `signal` is aborted.

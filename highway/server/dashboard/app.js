@@ -29,7 +29,7 @@ let shownPath = null;
 let clockOffsetMs = Infinity; // The smallest difference between the page's clock and the broker's uptime on this connection.
 
 function route() {
-  // An address that names no page opens the sensors if entries describe them. The first state tells that.
+  // Without a page in the URL, open Sensors if any topic entry has `fields`. That is known from the first state event.
   if (!location.hash) {
     if (!model.state) return;
     history.replaceState(null, "", model.state.has_fields ? "#/sensors" : "#/");
@@ -58,7 +58,8 @@ function setHealth(text, kind) {
   health.className = `pill ${kind}`;
 }
 
-// On a link that is too slow, states keep arriving but are older and older. The error makes `listen` drop that queue.
+// On a slow link, state events queue up and arrive ever later. Throwing makes `listen` reconnect, which drops the
+// queue.
 function checkDelay(state) {
   const offsetMs = performance.now() - state.uptime_seconds * 1000;
   clockOffsetMs = Math.min(clockOffsetMs, offsetMs);

@@ -5,11 +5,12 @@ import { h, showChanged } from "./dom.js";
 import { ago, number, toMinute } from "./format.js";
 import { Refresher } from "./refresher.js";
 
-const NAMED = 3; // topics in a summary
-const TITLES = { task: "Failed task", stopped: "Log stopped" }; // where the word of a kind says too little
+const NAMED = 3; // a summary line names this many topics
+const TITLES = { task: "Failed task", stopped: "Log stopped" }; // for kinds whose own name is too vague as a title
 const OF_CLIENTS = ["stuck", "behind", "missed"];
 const UTC_TIME = /\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z/g;
-const SESSIONS_COMMAND = /(; see UNACKED in)?: highway sessions (list|show \S+)$/; // the link to Clients replaces it
+// CLI advice, which a link to the Clients page replaces.
+const SESSIONS_COMMAND = /(; see UNACKED in)?: highway sessions (list|show \S+)$/;
 
 // By kind. A page and its API route have the same name and filter, so a line counts exactly the rows to which it links.
 const SUMMARIES = {
@@ -23,7 +24,7 @@ function line({ level, kind }, ...parts) {
   return h("li", { class: level, "data-kind": kind }, h("b", {}, TITLES[kind] ?? kind[0].toUpperCase() + kind.slice(1)), parts);
 }
 
-// The broker's text is written for a terminal.
+// The broker words problems for a terminal, so drop the CLI advice and show local times.
 function problemLine(item) {
   const text = item.text.replace(SESSIONS_COMMAND, "").replace(UTC_TIME, (time) => toMinute(Date.parse(time)));
   return line(item,
@@ -31,7 +32,7 @@ function problemLine(item) {
     item.when_ms ? h("span", { class: "when", title: toMinute(item.when_ms) }, ago(item.when_ms)) : null);
 }
 
-// Without `total`, the rows aren't counted yet.
+// `total` is undefined until the sensors have been counted.
 function summaryLine(kind, { total, topics = [] } = {}) {
   const { page, filter, one, many } = SUMMARIES[kind];
   const more = total > topics.length ? ` and ${number(total - topics.length)} more` : "";

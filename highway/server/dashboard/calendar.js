@@ -1,6 +1,7 @@
 // Days, weeks, months and years in the browser's time zone. A period is [first, end] in ms, and excludes its end.
 
-// When the period begins that is `shift` periods after the one of a date. Date carries an overflow into the next unit.
+// By unit: the start of the period `shift` periods after the one containing `date`. Date handles overflow, such as
+// month 13.
 const STARTS = {
   day: (date, shift) => new Date(date.getFullYear(), date.getMonth(), date.getDate() + shift),
   week: (date, shift) => STARTS.day(date, 7 * shift - ((date.getDay() + 6) % 7)), // Monday, as in the API
@@ -8,7 +9,7 @@ const STARTS = {
   year: (date, shift) => new Date(date.getFullYear() + shift, 0),
 };
 
-// The period of a time, or a later or an earlier one. `unit` is a key of STARTS.
+// Returns the period that contains `ms`, moved by `shift` periods. `unit` is a key of STARTS.
 export function periodOf(unit, ms, shift = 0) {
   return [shift, shift + 1].map((count) => STARTS[unit](new Date(ms), count).getTime());
 }

@@ -9,12 +9,12 @@ import { bars, lanes } from "./shapes.js";
 const FONT = "12px system-ui, sans-serif";
 const DIGIT_PX = 7.5;
 const DATE = "{YYYY}-{MM}-{DD}";
-const MAX_DOTS = 200; // more would hide the line
-const NULL_EXPAND = 2; // for uPlot.join: an outage includes the times of the other lines within it
-const LIMIT_ROOM = 0.15; // of the range of the values, at each end, for the label of a limit
-const MIN_DRAG_PX = 8; // less is a click
-const MAX_STATE_CHARS = 14; // on the axis; the tooltip has the whole text
-const LANE_LABEL_PX = 14; // with less room, only some lanes get a label
+const MAX_DOTS = 200; // with more points, dots would hide the line
+const NULL_EXPAND = 2; // a uPlot.join mode: a gap in one line also covers the other lines' timestamps within it
+const LIMIT_ROOM = 0.15; // padding for threshold labels at each end of the axis, as a share of its range
+const MIN_DRAG_PX = 8; // a shorter drag counts as a click
+const MAX_STATE_CHARS = 14; // axis labels are cut to this length; the tooltip has the whole text
+const LANE_LABEL_PX = 14; // if lanes are narrower than this, only some get a label
 
 // For uPlot: [seconds between two labels, label, what to add in a new year, month, day, hour, minute, second, mode].
 function timeLabels(withDates) {
@@ -26,7 +26,8 @@ function timeLabels(withDates) {
 // The lines share one list of times. A line has `undefined` at the times of the others, and `null` in an outage.
 const isPoint = (value) => typeof value === "number";
 
-// The index of a line's point that is nearest to a time, searched from the index `near`. If its values hold, the one in force.
+// Returns the index of the point nearest to the time `at`, searching from `near`. With `holds`, prefers the point
+// before `at`.
 function nearestPoint({ data }, line, near, at, holds) {
   const [times, values] = [data[0], data[line]];
   let [before, after] = [near, near];
@@ -37,7 +38,7 @@ function nearestPoint({ data }, line, near, at, holds) {
   return after < times.length && times[after] - at < at - times[before] ? after : before;
 }
 
-// The indexes of the points that get a dot: all of a few, and of many those that no line reaches.
+// Returns the indexes of the points that get a dot: all of them up to MAX_DOTS, otherwise only isolated points.
 function dots({ data }, line) {
   const values = data[line];
   const own = [...values.keys()].filter((at) => values[at] !== undefined);
@@ -76,7 +77,7 @@ function zoom(onZoom) {
   return { hooks: { setSelect } };
 }
 
-// The range of the axis of readings, which has the limits too.
+// Returns a range for the value axis that includes the alarm thresholds.
 function valueRange(min, max, limits) {
   const values = [min, max, ...limits.map(({ value }) => value)].filter(isPoint);
   return values.length ? uPlot.rangeNum(Math.min(...values), Math.max(...values), limits.length ? LIMIT_ROOM : 0.1, true) : [null, null];
@@ -182,7 +183,7 @@ export class Chart {
     this.plot.setData(this.data);
   }
 
-  // `bands` are those of `drawBands`.
+  // Shades the alarm periods. See `drawBands` for the format.
   setBands(bands) {
     if (!bands.length && !this.bands.length) return;
     this.bands = bands;

@@ -26,7 +26,7 @@ export class ClientsPage {
         ["Subscriptions", "Behind", ""].map((name) => h("th", { class: "right" }, name)))),
       this.body);
     const guard = new Guard("Disconnect needs", table, ["full token"]);
-    checkPermissions(guard); // only once, because the page asks for a token that has changed
+    checkPermissions(guard); // once is enough: a changed token makes the page ask for it and reload
     show(page,
       h("section", { class: "card" },
         h("div", { class: "head" }, h("strong", {}, "Clients"), h("div", { class: "group" }, this.connected, this.offline), h("span", { class: "spacer" }), this.search),

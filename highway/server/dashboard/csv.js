@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 const FORMULA = /^[\s\x1c-\x1f\x85]*[=+\-@]/;
 const NEEDS_QUOTES = /[",;\t\r\n]/; // some spreadsheets also split at semicolons and tabs
 const MAX_CELLS = 5_000_000; // the broker limits the values, but not the empty cells between them
-const KEEP_MS = 60_000; // for the browser to save the file
+const KEEP_MS = 60_000; // how long a download's object URL stays valid, so that the browser can save it
 
 const quoted = (text) => (NEEDS_QUOTES.test(text) ? `"${text.replaceAll('"', '""')}"` : text);
 const cell = (text) => quoted(FORMULA.test(text) ? `'${text}` : text);
@@ -15,7 +15,7 @@ function valueCell({ value, text }, decimalMark = ".") {
   return text === undefined ? quoted(String(value).replace(".", decimalMark)) : cell(text);
 }
 
-// Swedish has the form that spreadsheets read as a date in every locale: 2026-10-25 14:30:00.
+// The Swedish locale gives a format that spreadsheets everywhere read as a date: 2026-10-25 14:30:00.
 function localFormat(timeZone, withTime = true) {
   return new Intl.DateTimeFormat("sv-SE", { timeZone, dateStyle: "short", timeStyle: withTime ? "medium" : undefined });
 }

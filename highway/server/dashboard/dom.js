@@ -23,7 +23,7 @@ export function put(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
-// A child that stays keeps the keyboard focus, such as a row in a list whose order changes.
+// Replaces the children of `parent`. A child that remains keeps the keyboard focus, even if it moves.
 export function show(parent, ...children) {
   const focused = document.activeElement;
   parent.replaceChildren(...children.flat().filter(Boolean));

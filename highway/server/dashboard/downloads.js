@@ -1,5 +1,5 @@
 // The downloads of a chart: a list of its readings, and a table with a row for each step and a column for each series.
-// Both have all series and points, including those that the chart has no room for.
+// Both include all series and points, even those that the chart omits.
 
 import { get } from "./api.js";
 import { download, toCsv, toTable } from "./csv.js";
@@ -10,13 +10,14 @@ import { adviceForText } from "./held.js";
 const DAY_MS = 86_400_000;
 const DECIMAL_MARKS = [[".", "point: 1.5"], [",", "comma: 1,5"]];
 
-// A text field has its texts as values. A switch has 1 and 0, with which a spreadsheet can calculate.
+// Exports a text field as its texts, but a boolean field as 1 and 0, so that a spreadsheet can calculate with it.
 function withTexts(one) {
   const isSwitch = one.points.length > 0 && !one.unconverted && one.points.every(({ value }) => /^[01]$/.test(value));
   return one.states && !isSwitch ? { ...one, points: one.states } : one;
 }
 
-// A filter may match sensors of other kinds, which get no column. A topic that is named gets one even without readings.
+// Returns the table's columns. Wildcard matches without the field are omitted; an explicitly named topic is always
+// included.
 function columnsOf({ view, series }) {
   const lacksColumn = ({ topic }) => !hasWildcard(topic) && !series.some((one) => one.topic === topic);
   const belongs = (one) => one.points.length > 0 || one.missing < one.messages || view.series.some(({ topic }) => topic === one.topic);

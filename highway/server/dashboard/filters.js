@@ -2,7 +2,8 @@
 
 export const hasWildcard = (filter) => /[+#]/.test(filter);
 
-// Whether a filter means a topic. Unlike in MQTT, `#` also stands for those that begin with `$`, as in a mute.
+// Whether a filter matches a topic. As in mutes, and unlike in MQTT, a lone `#` also matches topics that begin with
+// `$`.
 export function selects(filter, topic) {
   if (filter === "#") return true;
   if (/^[+#]/.test(filter) && topic.startsWith("$")) return false;

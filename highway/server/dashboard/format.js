@@ -17,7 +17,7 @@ export function rate(value) {
   return value > 0 && value < 10 ? value.toFixed(1) : short(value);
 }
 
-// [number, unit], in the shortest unit of time that has a message.
+// Returns [number, unit], using the shortest time unit in which the rate is about 1 or more.
 export function frequency(perSecond) {
   const units = [["/s", 1], ["/min", 60], ["/h", 3600], ["/day", 86_400]];
   const [unit, seconds] = units.find(([, length]) => !perSecond || perSecond * length >= 0.95) ?? units.at(-1);
@@ -31,7 +31,8 @@ export function reading(value) {
   return value.toLocaleString("en-US", magnitude >= 1e5 ? { maximumFractionDigits: 3 } : { maximumSignificantDigits: 8 });
 }
 
-// A value at a glance: six digits, which is all that a 32-bit float has, but every whole digit and two decimals of a meter.
+// Rounds for display to six significant digits, the precision of a 32-bit float. From 10,000 on, it keeps up to two
+// decimals.
 export function rounded(value) {
   const magnitude = Math.abs(value);
   if (magnitude >= 1e15 || (magnitude && magnitude < 1e-6)) return value.toExponential(5).replace(/\.?0*e/, "e");
@@ -41,10 +42,10 @@ export function rounded(value) {
 // The text of a number, rounded. An integer stays as it is, because it may be an id with more digits than a float has.
 export const roundedText = (text) => (/[.e]/i.test(text) && Number.isFinite(+text) ? rounded(+text) : text);
 
-// One of the broker's last values. Text such as the version "1.10" is no number.
+// Formats a last value from the API. Only numbers are rounded, so a text such as the version "1.10" is unchanged.
 export const valueText = ({ value, text }) => (typeof value === "number" ? roundedText(text) : text);
 
-// The labels of an axis. Its ticks are round numbers, so they need no rounding, which would give neighbours the same label.
+// Formats axis labels at full precision, because rounding could give neighbouring ticks the same label.
 export function tickLabels(ticks) {
   const largest = Math.max(...ticks.map(Math.abs));
   const label = (tick) => (largest >= 1e15 || largest < 1e-6 ? String(+tick.toPrecision(15)) : (tick + 0).toLocaleString("en-US", { maximumSignificantDigits: 15 }));
@@ -53,7 +54,7 @@ export function tickLabels(ticks) {
 
 export const fieldName = (field) => (field === "." ? "(value)" : field ?? "");
 
-// [number, unit]
+// Returns a byte count as [number, unit], such as ["1.5", "MiB"].
 export function size(bytes) {
   let value = bytes;
   for (const unit of ["B", "KiB", "MiB", "GiB", "TiB"]) {
@@ -96,14 +97,15 @@ export function withOffset(ms) {
   return `${toMinute(ms).replace(" ", "T")}:00${minutesAhead < 0 ? "-" : "+"}${offset}`;
 }
 
-// The time of today's messages, and the date too of others.
+// Formats a timestamp: only the time if it is today, otherwise with the date.
 export function moment(ms) {
   return day(ms).slice(0, 10) === day(Date.now()).slice(0, 10) ? time(ms) : day(ms).slice(5, 16);
 }
 
 const MAX_INDENT = 20;
 
-// Indents JSON, and returns other text as it is. It changes only the space, because parsing rounds long integers.
+// Indents JSON, and returns other text unchanged. It edits only whitespace, because re-serialising would round long
+// integers.
 export function indented(text) {
   try {
     JSON.parse(text);

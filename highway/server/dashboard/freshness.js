@@ -3,7 +3,7 @@
 import { put } from "./dom.js";
 import { ago, day } from "./format.js";
 
-// The longest wait for the broker that still counts as current.
+// The page counts as outdated after waiting this long for the broker.
 export const PATIENCE_MS = 15_000;
 
 const banner = document.getElementById("outdated");

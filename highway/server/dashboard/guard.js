@@ -8,7 +8,7 @@ function askForAnotherToken() {
   location.reload();
 }
 
-// By what the broker says is lacking.
+// The explanation for each value of `lacks` in the broker's permissions response.
 const NEEDS = {
   "full token": () => ["the token of ", h("code", {}, "http: token:"), ". This tab has the read-only one. ",
     h("button", { type: "button", onclick: askForAnotherToken }, "Enter another token")],
@@ -18,7 +18,8 @@ const NEEDS = {
 
 let count = 0;
 
-// Put `note` near the buttons, and `element` in the place of `content`.
+// Disables the buttons in `content` if permissions are missing. Insert `element` in place of `content`, and `note`
+// nearby.
 export class Guard {
   // `subject` begins the sentence, as in "Publish needs". `lacks` are the keys of NEEDS that stop these buttons.
   constructor(subject, content, lacks = Object.keys(NEEDS)) {

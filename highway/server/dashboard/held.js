@@ -2,21 +2,21 @@
 
 const DAY_MS = 86_400_000;
 
-// The mean of a step's changes says nothing about the steps that follow. Its last value does.
+// Whether a view shows actual values. Only those can be held until the next point; a step's mean can't.
 export const showsReadings = ({ step, aggregate }) => !step || aggregate === "last";
 
-// What to do if a view is empty because its steps calculate with text; else "".
+// Returns advice if the view applies a numeric aggregate to a text field; otherwise "".
 export function adviceForText(series, view) {
   const hidesText = !showsReadings(view) && series.some(({ unconverted }) => unconverted);
   return hidesText ? 'For the values of a text field, set "Of each step" to last, or Step to none.' : "";
 }
 
-// Returns the series of an answer, with `held` where an earlier value holds at the start, also if the range has no message.
-// `ask` gets other parameters of the history, and returns the answer for the same topic and field.
+// Returns the series of a response, adding `held`: the earlier value that is still valid at the start of the range.
+// `ask` repeats the query for the same topic and field with other parameters.
 export async function withHeldValues({ from_ms: fromMs, series }, ask) {
   if (fromMs === null) return series;
   const known = series.length ? series : (await ask({ from: "-1" })).series;
-  const mayBeInHistory = !known.length; // which outlives the last message
+  const mayBeInHistory = !known.length; // the history may have readings whose messages have expired
   const wanted = known.filter((one) => one.only_changes);
   const held = new Map(); // topic -> series with its last value before the start
   // Most sensors have changed within a day, which is much less to read.

@@ -15,17 +15,19 @@ import { MAX_SERIES, SeriesControls } from "./series.js";
 
 const STEPS = [["", "none"], ["1m", "1 minute"], ["15m", "15 minutes"], ["1h", "1 hour"], ["1d", "1 day"], ["week", "calendar week"], ["month", "calendar month"]];
 const AGGREGATES = ["", "mean", "min", "max", "sum", "count", "last", "consumption", "increase"];
-const DEFAULT_STEP = "1d"; // for an aggregate that is chosen first
-const TOTALS = ["sum", "count", "consumption", "increase"]; // these are no values of the field, so they get bars and no limits
-// With `increase`, what was counted during an outage across the start of the range must not get lost between two months.
+const DEFAULT_STEP = "1d"; // used if the user picks an aggregate before a step
+// Totals aren't readings, so they get bars and no thresholds.
+const TOTALS = ["sum", "count", "consumption", "increase"];
+// For these steps, `increase` looks back before the range, so that an outage across its start loses no consumption.
 const REPORT_STEPS = ["1d", "week", "month"];
 const REPORT_LOOK_BACK = "62d";
-const GATEWAY_TIMEOUT = 504; // a proxy has given up before the broker, whose advice is then lost
+const GATEWAY_TIMEOUT = 504; // a proxy timed out, so the broker's own advice never arrives
 const READ_LESS = "The query took too long for a proxy. Give the topic entry `history`, or choose a shorter range.";
-const IDLE_MS = 30_000; // between two refreshes without a message on the page's topic
+const IDLE_MS = 30_000; // refresh interval while no message arrives on the page's topic
 const OWN_ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
 
-const isTime = (position) => Boolean(position) && !/^(earliest|latest|-?\d+)$/.test(position); // and not an offset or a number of messages
+// False for offsets and message counts.
+const isTime = (position) => Boolean(position) && !/^(earliest|latest|-?\d+)$/.test(position);
 const counted = (count, what) => `${number(count)} ${what}${count === 1 ? "" : "s"}`;
 const stepName = (step) => new Map(STEPS).get(step)?.replace(/^1 /, "") ?? step;
 const complaint = ({ status, message }) => (status === GATEWAY_TIMEOUT ? READ_LESS : message);
@@ -43,7 +45,8 @@ function describe({ undated, future, series }, asked, isNamed, hasEnd) {
   return series.length > 1 ? [...sentences, ...ofAll] : [[...sentences, ...ofAll].join(", ")];
 }
 
-// A sentence if some answers lack readings, else none. Series of one log count the same blocks.
+// Returns a warning if the history has damaged blocks. It uses the maximum, because series of one log count the same
+// blocks.
 function damageIn(answers) {
   const most = Math.max(0, ...answers.map((answer) => answer?.damaged ?? 0));
   return most ? [`Readings may be missing: the history has ${counted(most, "damaged block")} for this range.`] : [];
@@ -64,14 +67,15 @@ function whyEmpty(series, view) {
   return `No numbers in this range${hasText ? ", and no states that a chart can show. Choose another range" : ". Choose a longer one"}, or another field.`;
 }
 
-// Empty for the chart that a page begins with.
+// Returns the chart's title; empty if it shows only the page's own topic.
 function titleOf(series, view, ownTopic) {
   const topicsOf = (list) => [...new Set(list.map(({ topic }) => topic))];
   const sensors = topicsOf(series.filter(({ points, held }) => points.length || held !== undefined));
   return sensors.every((topic) => topic === ownTopic) ? "" : `${counted(sensors.length, "sensor")}: ${topicsOf(view.series).join(", ")}`;
 }
 
-// A count has no unit, and the last reading isn't what a step shows.
+// Returns the series to draw. With a step, it drops what doesn't apply to aggregates, such as the last value or a
+// count's unit.
 function seriesOf(answers, view) {
   const found = answers.flatMap((answer) => answer.series);
   if (!view.step) return found;
@@ -85,7 +89,8 @@ function seriesOf(answers, view) {
   }));
 }
 
-// [first, last] ms: the period that was asked for, or without a start in time that of the points. null if there is neither.
+// Returns [first, last] in ms: the requested period, or the span of the points if the start isn't a time. null without
+// either.
 function rangeOf(answers, series, view) {
   const times = series.flatMap(({ points }) => (points.length ? [points[0].time, points.at(-1).time] : []));
   const [{ from_ms: from = null, until_ms: until } = {}] = answers;
@@ -98,7 +103,7 @@ function rangeOf(answers, series, view) {
 }
 
 export class HistoryCard {
-  // `topic` is charted unless the address names series. `onSeries` gets the {topic, field} of those that are.
+  // `topic` is charted unless the URL names other series. `onSeries` gets the {topic, field} list after each load.
   constructor(topic, onSeries) {
     this.topic = this.pageTopic = topic;
     this.onSeries = onSeries;
@@ -145,7 +150,8 @@ export class HistoryCard {
     this.followAddress();
   }
 
-  // The last 100 messages of several sensors may all be from one, so the chart keeps the time that it shows.
+  // Switches to all sensors. "Last 100" becomes the time now shown, because the last 100 messages may all be from one
+  // sensor.
   widen(series) {
     const { shown } = this.period;
     const isCounted = shown && (this.view.from || DEFAULT_FROM) === DEFAULT_FROM;
@@ -224,7 +230,7 @@ export class HistoryCard {
     const errors = results.filter(({ reason }) => reason).map(({ reason }) => complaint(reason));
     if (answers.some((answer) => answer && answer.from_ms >= answer.until_ms)) errors.push("The start must be before the end. Change one of them.");
     errors.push(...damageIn(answers));
-    // A refresh only replaces its own complaint, not one about what was typed.
+    // A successful refresh clears only a load error, not a message about the user's input.
     if (errors.length || this.hasFailed) put(this.problem, [...new Set(errors)].join(" "));
     this.hasFailed = errors.length > 0;
     answers.forEach((answer, at) => this.learnFields(answer?.series ?? [], at));
@@ -260,7 +266,7 @@ export class HistoryCard {
     show(this.loading, isBusy && h("span", {}, "Loading\u2026"));
   }
 
-  // A default field becomes part of the view, so that the next address names it.
+  // Lists the available fields, and records the broker's default field in the view, so that the next URL names it.
   learnFields(found, at) {
     if (!found.length) return;
     const asked = this.view.series[at];
@@ -276,7 +282,8 @@ export class HistoryCard {
     const found = seriesOf(good, view);
     const series = labelled(found.slice(0, MAX_SERIES), this.pageTopic);
     const range = rangeOf(good, series, view);
-    this.period.setShown(range && [good[0].from_ms ?? range[0], range[1]]); // the start, not that of its step
+    // The requested start; the first step may begin earlier.
+    this.period.setShown(range && [good[0].from_ms ?? range[0], range[1]]);
     this.panels.set(series, range, good[0]?.step_ms, good.length ? whyEmpty(found, view) : "");
     put(this.title, titleOf(found, view, this.topic));
     const isNamed = answers.length > 1 || found.length > 1;

@@ -173,7 +173,7 @@ export class LogPage {
       if (error) this.fail(error);
       if (!connected) return;
       put(this.problem, "");
-      // Only now, so that no message falls between the stored and the live ones.
+      // Load stored messages only once the live stream is open, so that none is missed in between.
       this.showStored(signal).catch((failure) => this.fail(failure));
     });
   }

@@ -7,7 +7,7 @@ const DASH_PX = 6;
 const LEAST_BAND_PX = 2; // a short alarm stays visible in the chart of a year
 const BAND_OPACITY = 0.14;
 
-// Calls `paint` with the canvas, cut to the plot. The canvas has more pixels than the page on a fine screen.
+// Calls `paint` with the canvas clipped to the plot area, and with the pixel ratio for high-DPI screens.
 function within(plot, paint) {
   const { ctx, bbox } = plot;
   ctx.save();
@@ -30,7 +30,7 @@ export function drawBands(plot, bands) {
   });
 }
 
-// `limits`: [{side, value, label}]. A label stands on the side on which values are wrong.
+// Draws the alarm thresholds, `limits`: [{side, value, label}]. Each label is on the out-of-range side.
 export function drawLimits(plot, limits) {
   within(plot, (canvas, { left, width }, ratio) => {
     canvas.strokeStyle = canvas.fillStyle = color("bad");

@@ -2,14 +2,14 @@
 //
 // A pause is compared with the pauses around it, not with those of the whole chart, because a sensor may change its interval.
 
-const NEIGHBOURS = 10; // pauses on each side
-const USUAL_SHARE = 0.75; // of them are at most as long as the usual one; a median would be too short for irregular senders
-const USUAL_PAUSES = 3; // a longer one is an outage, as for a device that is overdue
-const MAX_STEPS = 1.5; // between two steps that follow each other; a day may have 25 hours
-const MIN_OUTAGE_MS = 1000; // within a burst, the pauses are those of the network
+const NEIGHBOURS = 10; // a pause is compared with this many pauses on each side
+const USUAL_SHARE = 0.75; // the usual pause is this quantile; a median would be too short for irregular senders
+const USUAL_PAUSES = 3; // a pause longer than this many usual ones is an outage, as for an overdue device
+const MAX_STEPS = 1.5; // consecutive steps are at most this many step lengths apart; a day may have 25 hours
+const MIN_OUTAGE_MS = 1000; // shorter pauses are network jitter within a burst
 
 // Returns for each of the ascending times whether an outage lies before it: an unusual pause of more than `leastMs`.
-// Nothing tells that a pause without neighbours is usual.
+// With no other pause to compare it with, any pause above the minimum is an outage.
 export function outages(times, leastMs = 0) {
   const pauses = times.slice(1).map((time, at) => time - times[at]);
   const isOutage = (pause, at) => {
@@ -22,14 +22,14 @@ export function outages(times, leastMs = 0) {
   return [false, ...pauses.map(isOutage)];
 }
 
-// The same for the starts of steps. If a step usually has several readings, one without any is an outage.
+// Like `outages`, for aggregated steps. If steps average two or more readings, every empty step is an outage.
 export function outagesOfSteps(times, stepMs, readings) {
   if (readings < 2 * times.length) return outages(times, MAX_STEPS * stepMs);
   return times.map((time, at) => at > 0 && time - times[at - 1] > MAX_STEPS * stepMs);
 }
 
-// The longest pause that the broker itself makes when it thins readings to `most` points. It keeps two points of each interval,
-// its intervals are up to twice as long as needed, and two neighbours may lie at the far ends of theirs.
+// The longest gap that the broker's downsampling to `most` points can create. The factor 8 is 2 points per interval,
+// times 2 because intervals may be twice as long as needed, times 2 because a gap can span two intervals.
 export function thinningMs(times, most) {
   return (8 * (times.at(-1) - times[0])) / most;
 }

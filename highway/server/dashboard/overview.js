@@ -6,8 +6,8 @@ import { h, put, show, svg } from "./dom.js";
 import { frequency, number, short, size, sizeText, span } from "./format.js";
 
 const WINDOW_S = 3600;
-const SPARK = 60; // samples of a log's rate
-const BUSY = 10; // messages in the last second from which that second tells the rate
+const SPARK = 60; // the number of samples in a log's sparkline
+const BUSY = 10; // from this many messages a second, the last second's rate is shown instead of the mean
 const MAX_BARS = 40;
 
 class Tile {

@@ -7,9 +7,9 @@ import { fieldName, reading, rounded, roundedText } from "./format.js";
 import { outages, outagesOfSteps, thinningMs } from "./outages.js";
 import { BARS_END } from "./shapes.js";
 
-export const POINTS = 2000; // of a series: two for each pixel
-const FEW_STATES = 5; // they fit into a low panel
-const NUDGE_S = 1e-6; // uPlot keeps one value for each time
+export const POINTS = 2000; // the most points per series: about two for each pixel
+const FEW_STATES = 5; // up to this many states fit into a low panel
+const NUDGE_S = 1e-6; // separates equal timestamps, because uPlot keeps one value for each time
 
 // [seconds, values], with a null in each outage.
 function lineOf({ points, messages, missing, unconverted, isState }, stepMs) {
@@ -48,7 +48,7 @@ function statesOf({ isState, points, held }) {
   return [...texts].sort(new Intl.Collator("en", { numeric: true }).compare);
 }
 
-// [seconds, numbers] of any series. The number of a state is that of its lane.
+// Returns [seconds, numbers] for any series. A state is represented by its lane index.
 function dataOf(one, range, stepMs) {
   if (one.isTotal) return [one.points.map(({ time }) => time / 1000), one.points.map(({ value }) => value)];
   const [seconds, values] = one.only_changes ? heldLineOf(one, range) : lineOf(one, stepMs);
@@ -69,7 +69,7 @@ function limitsOf(group) {
   return [...new Map(all.map((limit) => [limit.label, limit])).values()];
 }
 
-// A wrong value is red. A time without values is yellow, and silence concerns every field.
+// Returns a panel's alarm bands: red for out of range, yellow for no data. A silence alarm applies to every field.
 function bandsOf(group, alarms) {
   const concerns = (alarm) => group.some(({ topic, field }) => topic === alarm.topic && [field, null].includes(alarm.field));
   return alarms.filter(concerns).map(({ no_data: noData, since_ms: since, until_ms: until }) => (
@@ -81,7 +81,7 @@ function legendEntry({ label, color, last, unit, isState }, isFirst) {
     h("b", { id: isFirst ? "last-value" : null, title: "The last reading in this range" }, isState ? last : roundedText(last ?? "")), unit ? h("span", { class: "muted" }, unit) : null);
 }
 
-// Names a series by what tells it from the others.
+// Gives each series a colour and a label. Labels include the topic only if the chart has other topics than the page's.
 export function labelled(series, pageTopic) {
   const hasOthers = series.some(({ topic }) => topic !== pageTopic);
   return series.map((one, at) => ({ ...one, color: `series-${at}`, label: [hasOthers ? one.topic : "", fieldName(one.field)].filter(Boolean).join(" \u00b7 ") }));

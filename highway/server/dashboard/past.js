@@ -5,8 +5,8 @@ import { h, put, show, showChanged } from "./dom.js";
 import { day, number, span } from "./format.js";
 import { alarmWords } from "./states.js";
 
-const OF_ALARMS = "$highway/alarms/"; // also behind the prefix of a gateway; such topics have no alarms of their own
-const MOST = 200; // of each topic
+const OF_ALARMS = "$highway/alarms/"; // alarm topics contain this, even below a gateway's prefix; they have no alarms
+const MOST = 200; // the most alarms requested per topic
 
 const toSecond = (ms) => day(ms).slice(0, 19);
 
@@ -34,7 +34,7 @@ export class AlarmList {
     this.element = h("div", { class: "past", id: "past-alarms", hidden: true }, this.title, this.list);
   }
 
-  // Alarms on other topics than `pageTopic` are named.
+  // Shows the alarms, each with its topic unless that is `pageTopic`.
   set({ alarms, complete }, pageTopic) {
     this.element.hidden = !alarms.length;
     put(this.title, `Alarms in this range${complete ? "" : `: the last ${number(alarms.length)}`}`);

@@ -35,10 +35,10 @@ export function withTimes(view) {
   return { ...view, from, until: named[1] > Date.now() ? "" : until, time_zone: "" };
 }
 
-// The reverse, for the address: a bookmark of last month stays last month.
+// The reverse of `withTimes`, for the URL, so that a bookmark of "last month" stays relative.
 export const withoutTimes = (view) => (view.period ? { ...view, from: "", until: "", time_zone: "" } : view);
 
-// The calendar period before or after one. Like `moved`, it doesn't go into the future.
+// Returns the previous or next calendar period, or `period` itself if the next one is in the future.
 function neighbourOf(period, unit, shift) {
   const neighbour = periodOf(unit, period[0], shift);
   return shift > 0 && neighbour[0] > Date.now() ? period : neighbour;
@@ -63,7 +63,8 @@ export class PeriodControls {
     const input = (id) => h("input", { type: "datetime-local", id, min: "1970-01-02T00:00", max: "2199-12-31T00:00", onchange: (event) => this.typed(event.target) });
     this.start = input("start");
     this.end = input("end");
-    // Each moves the start and the end by a share of the time that is shown. The arrows turn a calendar period as a whole.
+    // Each button moves the start and the end by a share of the range. For a calendar period, the arrows move a whole
+    // period.
     const button = (sign, label, ...shares) => h("button", { type: "button", "aria-label": label, title: label, onclick: () => this.move(...shares) }, sign);
     this.element = h("div", { class: "controls period" },
       h("label", {}, "Range", this.range),

@@ -1,4 +1,4 @@
-// Loads something again and again, one request at a time, without keeping the broker busy.
+// Polls the broker, one request at a time, and backs off when responses are slow.
 
 import { PATIENCE_MS, connection, isDisconnected, noteWaiting } from "./freshness.js";
 
@@ -8,7 +8,7 @@ const MAX_TIMEOUT_FACTOR = 4;
 
 // Values and states must be current: the longest pause and the timeout add up to less than 30 s.
 const VALUES = { maxPauseMs: 10_000, timeoutMs: PATIENCE_MS, mustBeCurrent: true };
-// A chart may take the broker a minute, and then pauses for twenty.
+// Charts have no maximum pause: a query that takes a minute is repeated after twenty minutes.
 export const CHART = { maxPauseMs: Infinity, timeoutMs: 150_000, mustBeCurrent: false };
 
 export class Refresher {

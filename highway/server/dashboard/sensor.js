@@ -7,8 +7,8 @@ import { ago, day, fieldName, number, span, valueText } from "./format.js";
 import { Refresher } from "./refresher.js";
 import { pillOf, warningsOf } from "./states.js";
 
-const IDLE_MS = 10_000; // a sensor goes silent without a message
-const TILE_CHARS = 9; // a longer value gets the room of two
+const IDLE_MS = 10_000; // poll even without messages, to notice when the sensor goes silent
+const TILE_CHARS = 9; // a longer value gets a double-width tile
 const FIRST_VALUES = matchMedia("(max-width: 720px)").matches ? 6 : 12; // more would push the chart out of sight
 
 // A field with `path: value` gives a bare payload a name. The API also lists that payload as ".".

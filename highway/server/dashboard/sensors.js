@@ -11,7 +11,7 @@ import { pillOf, stateCounts, warningsOf } from "./states.js";
 const ROWS = 50;
 const REFRESH_MS = 3000;
 const TYPING_MS = 200;
-const OLDER_MS = 60_000; // a value that is so much older than the newest one of its row shows its own age
+const OLDER_MS = 60_000; // a value shows its own age if it is this much older than the newest in its row
 
 function valueOf(value, newestMs, alarms) {
   const own = alarms.filter(({ field }) => field === value.field);

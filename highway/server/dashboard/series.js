@@ -5,7 +5,7 @@ import { choose, h, hide, put, show } from "./dom.js";
 import { hasWildcard, selects } from "./filters.js";
 import { fieldName } from "./format.js";
 
-export const MAX_SERIES = 8; // there are so many colours
+export const MAX_SERIES = 8; // the number of series colours
 const SUGGESTIONS = 20;
 const TYPING_MS = 200;
 
@@ -25,7 +25,7 @@ export class SeriesControls {
     this.element = h("div", {}, this.list, h("div", { class: "adding" }, this.add, this.all), this.topics);
   }
 
-  // `filters` are those of the page's log.
+  // `filters` are the topic filters of the page's log.
   setFilters(filters) {
     this.filters = filters.filter(hasWildcard);
     this.offerAll();
@@ -80,7 +80,7 @@ export class SeriesControls {
     this.list.append(element);
   }
 
-  // Begins with another field of the last topic, if it has one.
+  // Adds a series for the last row's topic, with a field that isn't charted yet if there is one.
   addOne() {
     if (this.series.length >= MAX_SERIES) {
       this.fail(`A chart has at most ${MAX_SERIES} series. Remove one first.`);

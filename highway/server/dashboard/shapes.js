@@ -1,8 +1,8 @@
 // Series that are drawn as rectangles instead of a line. Each function returns the `paths` of a uPlot series.
 
-const BARS_START = 0.1; // as a share of the step
+const BARS_START = 0.1; // where the bars start, as a share of the step's width
 export const BARS_END = 0.9; // with 31 days as the step of a month, February's bars still end before March
-const LANE_SHARE = 0.6; // of the distance between two states
+const LANE_SHARE = 0.6; // a lane's height, as a share of the distance between lanes
 const LEAST_STATE_PX = 2; // a door that was open for a second stays visible
 
 // `cornersOf` gets the times, the values and the index of a point, and returns [left, right, low, high] in their units.

@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { ago, fieldName, number } from "./format.js";
 
-const STALE_MS = 300_000; // between a value and the last message; the clock of a sensor may be somewhat behind
+const STALE_MS = 300_000; // a value this much older than the last message is stale; this allows for a slow sensor clock
 
 export const PILLS = { alarm: "bad", silent: "bad", overdue: "warn", refused: "warn", ok: "good" };
 
@@ -13,7 +13,7 @@ export function stateCounts(states, complete) {
   return `${counts.join(", ") || "none"}${complete ? "" : " so far"}`;
 }
 
-// The look of the state of a device or a sensor that has these last values. Only fresh, good values make it green.
+// Returns the class and tooltip of a sensor's state badge. It is green only with fresh, good values.
 export function pillOf({ state, last_ms: lastMs, only_changes: holds }, { values, bad, pending }) {
   if (state === "ok" && (bad.length || pending.length)) return { className: "pill warn", title: "" };
   const isFresh = values.some(({ time }) => holds || time >= lastMs - STALE_MS);

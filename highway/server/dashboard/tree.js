@@ -8,9 +8,9 @@ import { Refresher } from "./refresher.js";
 
 const REFRESH_MS = 2000;
 const ROWS = 100; // added by each "Show more"
-const MOST_ROWS = 500; // of one request
+const MOST_ROWS = 500; // the most rows per request
 const HOUR_MS = 3_600_000;
-const WIDTH = 92; // of a chart
+const WIDTH = 92; // a sparkline's width in SVG units
 const HEIGHT = 22;
 
 // A topic, or a level that has topics below it.
@@ -125,7 +125,7 @@ class Level {
     this.more.hidden = next === null;
     const isFirst = !this.rows.size;
     this.set(items);
-    // Don't make the reader open a level that has a single one below it.
+    // If a level has only one entry, expand that entry automatically.
     if (isFirst && items.length === 1 && items[0].topics && !this.query.search) await this.rows.get(items[0].path).open(true, signal);
     else for (const row of this.rows.values()) await row.below?.load(signal);
   }
