@@ -4,8 +4,7 @@ An edge node that flushes its store-and-forward buffer in order sends new change
 marked as historical. A metric that reports by exception may never repeat such a change. Only the edge node's own
 timestamps are compared.
 
-Owner: the event loop. Nothing is stored, so after a restart marked values stay historical until the device's next
-birth.
+Owner: the event loop. Nothing is stored: after a restart, `SparkplugFormat.restore_context` rereads the log.
 """
 
 from collections.abc import Iterable

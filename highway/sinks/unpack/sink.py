@@ -226,6 +226,11 @@ class UnpackSink(Sink):
                 expired = self._timeouts.expired_before(decoder.node_of(topic_name), offset, origin.arrival(commit_ms))
                 await self._expire(decoder, writer, expired)
             unpacked = decoder.unpack(message, self._core.settings.max_packet_bytes)
+            if unpacked.lacks_context:
+                assert isinstance(track.source, LogSource)
+                writer.flush()
+                await decoder.restore_context(track.source.feed, offset)
+                unpacked = decoder.unpack(message, self._core.settings.max_packet_bytes)
             if unpacked.starts_timeout:
                 self._timeouts.start(decoder.node_of(topic_name), message, origin.arrival(commit_ms), origin)
             routed = self._route(unpacked)

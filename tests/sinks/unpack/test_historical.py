@@ -8,7 +8,10 @@ import pytest
 
 from tests.fuzz.decoders import SparkplugReader
 from tests.harness.broker_process import wait_until
+from tests.harness.raw_client import RawClient
 from tests.harness.sparkplug import INT16, TEMPLATE, field, metric, payload
+from tests.server.health.conftest import site  # noqa: F401  a fixture
+from tests.sinks.mail_server import IGNORE_PGPY
 from tests.sinks.unpack.conftest import ask, stored, unpacked
 from tests.sinks.unpack.edge_node import PLANT, EdgeNode
 
@@ -94,3 +97,38 @@ def test_a_message_out_of_order_keeps_its_marks(cause):
         reader.format.note_seek()
     (reading,) = reader.unpack("NDATA/n", payload(old(150), time=200), is_retried=cause == "retry").readings
     assert reading.marks
+
+
+@IGNORE_PGPY
+@pytest.mark.slow
+@pytest.mark.parametrize("interruption", ["restart", "edit"])
+def test_live_changes_are_recognised_after_an_interrupted_flush(site, interruption):  # noqa: F811  the fixture
+    """Behind a gateway, an edge node notices neither interruption, so it sends no new birth."""
+
+    def send(kind, device, value, step, mark=b""):
+        message = payload(metric("p", INT16, value, time=start_ms + step) + mark, time=start_ms + step)
+        with RawClient.connected(site.running.port, "gateway") as client:
+            client.publish(f"spBv1.0/g/{kind}/n/{device}", message)
+
+    source, entry = PLANT["topics"]
+    topics = [source, entry | {"alarm_time": "arrival"}]
+    site.start(topics=topics, sinks=PLANT["sinks"])
+    start_ms = time.time_ns() // 1_000_000 - 60_000
+    EdgeNode(site).birth()
+    for device in "abcd":
+        send("DBIRTH", device, 1, 0)
+    send("DDATA", "c", 2, 20)
+    send("DDATA", "d", 3, 20, HISTORICAL)
+    unpacked(site, "plant")
+
+    if interruption == "restart":
+        site.restart()
+    else:
+        site.write(topics=topics, sinks={"plant": PLANT["sinks"]["plant"] | {"topics": ["spBv1.0/g/#"]}})
+        site.command("reload")
+    for device in "abcd":
+        send("DDATA", device, 9, 10, HISTORICAL)
+    wait_until(lambda: stored(site)["out/n/d"][-1]["p"] == 9)
+
+    pages = (ask(site, f"values?topic=out/n/{device}") for device in "abcd")
+    assert [one["value"] for page in pages for one in page["values"] if one["field"] == "p"] == [9, 9, 2, 3]
