@@ -23,7 +23,7 @@ bridges:
     topics:
       - {from: "plant/#", to: "site7/%t"} # plant/press/temperature becomes site7/plant/press/temperature
       - 'commands/# in 1 "" site7/' # site7/commands/press becomes commands/press here
-    # rate_limit: 64KiB/s # leave room for others on a slow link
+    # rate_limit: 64KiB/s # leave bandwidth for others on a slow link
 
 topics:
   - topic: plant/#

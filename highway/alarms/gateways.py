@@ -250,14 +250,14 @@ class GatewayAlarms:
         async with aclosing(alarm_records(feed.log, offsets, topic_filters, is_wanted)) as steps:
             async for records in steps:
                 has_alarms = True
-                await self._make_room(len(records))
+                await self._ensure_capacity(len(records))
                 self._add(records)
         positions[name] = offsets.stop
         if has_alarms or offsets.stop - stored_position > _UNSTORED_OFFSETS:
             position = to_json([len(topic_filters), offsets.stop])
             self._core.storage.put([(key, position)], sync_ms=feed.log.settings.sync_interval_ms)
 
-    async def _make_room(self, count: int) -> None:
+    async def _ensure_capacity(self, count: int) -> None:
         """Delete the state of cleared alarms if `count` new ones could exceed `MAX_SUBJECTS`. Raises StorageError."""
         assert self._subjects is not None
         if self._subjects + count > MAX_SUBJECTS:

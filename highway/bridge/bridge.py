@@ -423,8 +423,8 @@ class Bridge(Forwarder):
             # Some brokers queue only QoS 1 for offline subscribers, who would then get the will (0) but never the 1.
             # QoS 1 needs two free slots of the Receive Maximum, because the first forwarded message may be sent before
             # this PUBACK arrives: 5.0 [MQTT-3.3.4-7].
-            has_room = inflight + 1 < peer.receive_maximum
-            qos = int(has_room and peer.max_qos > 0 and self.section.local_state_topic is not None)
+            has_capacity = inflight + 1 < peer.receive_maximum
+            qos = int(has_capacity and peer.max_qos > 0 and self.section.local_state_topic is not None)
             name, retain = self._remote_state_topic, peer.has_retain
             connection.write(
                 encode_publish(connection.version, name, payload, qos=qos, retain=retain, packet_id=STATE_PACKET_ID)

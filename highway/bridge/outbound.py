@@ -41,7 +41,7 @@ MAX_BUNDLED_BYTES = 8 * 1024  # larger messages are sent alone
 MAX_UNBUNDLED = 16  # a larger batch is always bundled, which saves CPU time on the other broker
 CHUNK_RECORDS = 512  # records to encode in one step, which takes about a millisecond
 # A bundle waits for this many free slots; waiting for a full chunk could leave a quarter of the window unused.
-MIN_ROOM = CHUNK_RECORDS // 2
+MIN_CAPACITY = CHUNK_RECORDS // 2
 CHUNK_BYTES = MAX_BUNDLE_BYTES - MAX_BUNDLED_BYTES
 MAX_PACKET_ID = 60_000
 STATE_PACKET_ID = MAX_PACKET_ID + 1  # higher packet ids are reserved for subscriptions
@@ -129,13 +129,13 @@ class Outbound:
     def _now() -> float:
         return asyncio.get_running_loop().time()
 
-    def _room(self) -> int:
+    def _capacity(self) -> int:
         """Return how many messages may be sent now. A bundle waits until it can be large, because small ones are slow."""
         window = min(self._opening, self._pace.window.size)
-        room = window - self._on_their_way
-        if self._awaits_all or room < (min(MIN_ROOM, window // 4 + 1) if self._has_bundles else 1):
+        capacity = window - self._on_their_way
+        if self._awaits_all or capacity < (min(MIN_CAPACITY, window // 4 + 1) if self._has_bundles else 1):
             return 0
-        return int(min(room, CHUNK_RECORDS, self._pace.room(self._now(), is_answered=not self.inflight)))
+        return int(min(capacity, CHUNK_RECORDS, self._pace.capacity(self._now(), is_answered=not self.inflight)))
 
     # Sending.
 
@@ -146,13 +146,13 @@ class Outbound:
         while self.stopped is None:
             if not ready:
                 self._order.resume_all()
-            room = self._room() if ready else 0
-            if room <= 0:
+            capacity = self._capacity() if ready else 0
+            if capacity <= 0:
                 await self._wait()
                 continue
             reader = first if first is not None and first in ready else self._next_reader()
             first = None
-            records = await self._order.read(reader, room)
+            records = await self._order.read(reader, capacity)
             if records:
                 self._send(reader, records)
                 # A reader that has reached MAX_SPAN becomes ready again at its next acknowledgement.

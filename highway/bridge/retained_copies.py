@@ -23,7 +23,7 @@ from .connection import Connection
 # unacknowledged.
 FEW_MESSAGES = 20
 # On a busy link, the queue counts as empty after this many consecutive round trips with a partly unused window.
-ROOMY_ROUNDS = 10
+OPEN_WINDOW_ROUNDS = 10
 MAX_ROUNDS = 1000
 
 
@@ -47,7 +47,7 @@ class _Wait:
     received: int  # `RemoteQueue.received` at the end of the last round trip
     rounds: int = 0
     quiet_rounds: int = 0
-    roomy_rounds: int = 0
+    open_window_rounds: int = 0
 
 
 class RemoteQueue:
@@ -89,12 +89,12 @@ class RemoteQueue:
         unacknowledged = self._to_acknowledge - acknowledged_before  # as the other broker saw it at the ping
         self._window = max(self._window, unacknowledged)
         was_quiet = not unacknowledged and self.received == wait.received
-        had_room = unacknowledged < min(self._window, FEW_MESSAGES)
+        was_window_open = unacknowledged < min(self._window, FEW_MESSAGES)
         wait.received = self.received
         wait.rounds += 1
         wait.quiet_rounds = wait.quiet_rounds + 1 if was_quiet else 0
-        wait.roomy_rounds = wait.roomy_rounds + 1 if had_room else 0
-        is_empty = wait.quiet_rounds >= wait.patience.quiet_rounds or wait.roomy_rounds >= ROOMY_ROUNDS
+        wait.open_window_rounds = wait.open_window_rounds + 1 if was_window_open else 0
+        is_empty = wait.quiet_rounds >= wait.patience.quiet_rounds or wait.open_window_rounds >= OPEN_WINDOW_ROUNDS
         if is_empty or wait.rounds >= MAX_ROUNDS:
             wait.then(is_empty)
         elif self._when_acknowledged is not None:

@@ -30,7 +30,7 @@ class Pace:
         self.round_ends_at = 0.0
         self._left = 0  # the number of messages that may still be sent in this round
 
-    def room(self, now: float, *, is_answered: bool) -> float:
+    def capacity(self, now: float, *, is_answered: bool) -> float:
         """Return how many messages the rate allows now. `is_answered` means that no message is in flight."""
         if self._ceiling and is_answered and now >= self.round_ends_at:
             self._begin_round(now)

@@ -342,7 +342,7 @@ class AwaitedMessages:
         cost = allowance.take(copy)
         if (before := kept.in_log(feed).get(offset)) is not None and copy.topic_filters <= before.topic_filters:
             return True
-        if kept.size >= MAX_KEPT_BYTES and not await self._make_room(cost):
+        if kept.size >= MAX_KEPT_BYTES and not await self._reclaim_capacity(cost):
             allowance.close()
             return False
         self._core.store([kept.add(feed, copy)])
@@ -352,7 +352,7 @@ class AwaitedMessages:
 
     # Deleting copies.
 
-    async def _make_room(self, cost: int) -> bool:
+    async def _reclaim_capacity(self, cost: int) -> bool:
         """Delete copies that cost more than `cost` until another one fits; return whether it does."""
         now = self._core.clock.monotonic
         ranking = self._ranking

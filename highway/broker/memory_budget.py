@@ -38,7 +38,7 @@ class MemoryBudget(dict[Hashable, tuple[str | None, int]]):
         self._by_owner: Counter[str | None] = Counter()
         self.total = 0
 
-    def has_room(self, holder: Hashable, owner: str | None, size: int) -> bool:
+    def has_capacity(self, holder: Hashable, owner: str | None, size: int) -> bool:
         """Return whether the quota allows a holder to have `size` bytes, and count a refusal.
 
         A holder that doesn't grow is never refused.
@@ -52,10 +52,10 @@ class MemoryBudget(dict[Hashable, tuple[str | None, int]]):
 
     def take(self, holder: Hashable, owner: str | None, size: int) -> bool:
         """Set a holder's charge to `size` if the quota allows it; return whether it does."""
-        has_room = self.has_room(holder, owner, size)
-        if has_room:
+        has_capacity = self.has_capacity(holder, owner, size)
+        if has_capacity:
             self.set(holder, owner, size)
-        return has_room
+        return has_capacity
 
     def set(self, holder: Hashable, owner: str | None, size: int) -> None:
         """Set a holder's charge to `size`, even beyond the quota. A size of 0 or less releases the holder."""

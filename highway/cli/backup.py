@@ -44,8 +44,8 @@ from highway.storage import DISK
 from highway.storage.backup.backup import Backup, check_target, create_backup
 from highway.storage.backup.manifest import Manifest
 from highway.storage.backup.restore import restore_backup, verify_backup
-from highway.storage.backup.room import Room
 from highway.storage.backup.series import Series, is_dated
+from highway.storage.backup.space import BackupSpace
 from highway.storage.checking.verification import directory_bytes
 
 _path = click.Path(path_type=Path)
@@ -127,16 +127,16 @@ def _check_source(data_dir: Path) -> None:
 def _make_backup(data_dir: Path, destination: Path, *, link: bool, series: Series | None = None) -> Backup:
     """Create a backup, deleting older backups of `series` to free space. Raises DiskFullError if it can't fit."""
     check_target(DISK, destination, data_dir)
-    room = Room(data_dir, destination)
-    show = partial(_progress_within, room)
+    space = BackupSpace(data_dir, destination)
+    show = partial(_progress_within, space)
     with _interrupted_by_sigterm(), readable_directory(data_dir, destination.absolute().parent, show=show) as directory:
-        needed = room.needed_for(directory, link=link)
-        if lacking := room.lacks(needed):
+        needed = space.needed_for(directory, link=link)
+        if lacking := space.lacks(needed):
             hint = "free some space, or choose another disk"
             if series is None:
-                raise room.refusal(needed, hint)
-            if not series.make_room(lacking):
-                raise room.refusal(needed, f"{hint}; {_what_stays(series)}")
+                raise space.refusal(needed, hint)
+            if not series.reclaim_space(lacking):
+                raise space.refusal(needed, f"{hint}; {_what_stays(series)}")
         with show("backed up", directory_bytes(directory)) as advance:
             add_files = partial(_add_files, data_dir, directory)
             made = create_backup(directory, destination, link=link, on_bytes=advance, add_files=add_files)
@@ -166,12 +166,12 @@ def _what_stays(series: Series) -> str:
 
 
 @contextmanager
-def _progress_within(room: Room, what: str, total: int) -> Iterator[Callable[[int], None]]:
+def _progress_within(space: BackupSpace, what: str, total: int) -> Iterator[Callable[[int], None]]:
     """Show a progress bar, and raise DiskFullError if the broker is about to run out of free space."""
     with progress(what, total) as advance:
 
         def advance_within(count: int) -> None:
-            room.check_margin()
+            space.check_margin()
             advance(count)
 
         yield advance_within

@@ -328,8 +328,8 @@ class Positions:
             newest = track.ranges[-1]
             # Ranges are stored by their start, which must be unique. A seek can create a backlog while the log still
             # ends at the newest range's start.
-            has_room = len(track.ranges) < MAX_RANGES and feed.visible_end > newest.start
-            if has_room and feed.visible_end - newest.position > MIN_BACKLOG:
+            has_capacity = len(track.ranges) < MAX_RANGES and feed.visible_end > newest.start
+            if has_capacity and feed.visible_end - newest.position > MIN_BACKLOG:
                 newest.end = feed.visible_end
                 track.ranges.append(RangeReader(track, feed.visible_end, feed.visible_end))
 

@@ -17,7 +17,7 @@ async def span_to_refill(storage: Engine, log: Log, history: Log, mark: Mark) ->
     """
     age_ms = history.settings.retention_ms
     young_from: int = 0 if age_ms is None else await result_of(partial(log.offset_younger_than, age_ms))
-    if not await _has_room(storage, history):
+    if not await _has_free_space(storage, history):
         return None
     # All later spans are written again too, and their blocks may be the only copy of damaged messages.
     damage = Extent(log.log_start_offset, log.gaps).damage()
@@ -30,7 +30,7 @@ async def span_to_refill(storage: Engine, log: Log, history: Log, mark: Mark) ->
     return None
 
 
-async def _has_room(storage: Engine, history: Log) -> bool:
+async def _has_free_space(storage: Engine, history: Log) -> bool:
     """Return whether the histories fit into half of their size limits, because replaced blocks stay on the disk."""
     halved = replace(history.settings, retention_ms=None, retention_bytes=_half(history.settings.retention_bytes))
     preview = partial(storage.plan_retention, [halved], only_new=True, max_bytes=_half(storage.max_bytes))

@@ -26,7 +26,7 @@ def blocks_of(messages: Iterable[Columns], selection: Selection, description: De
     for part in (part for step in steps for part in selection.readings_of(step)):
         for some in in_steps(part, STEP_READINGS, _STEP_BYTES):
             size = _parsed_bytes(some)
-            if not readings.has_room_for(len(some.payloads), size):
+            if not readings.has_capacity_for(len(some.payloads), size):
                 yield from readings.blocks()
                 readings = _Readings(description)
             readings.add(some, size)
@@ -61,7 +61,7 @@ class _Readings:
         self._bytes = 0
         self._decoder = Decoder(description=description)
 
-    def has_room_for(self, count: int, parsed_bytes: int) -> bool:
+    def has_capacity_for(self, count: int, parsed_bytes: int) -> bool:
         return len(self._times) + count <= MAX_READINGS and self._bytes + parsed_bytes <= MAX_PARSED_BYTES
 
     def add(self, readings: Columns, parsed_bytes: int) -> None:

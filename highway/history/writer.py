@@ -359,16 +359,16 @@ class Writer:
         """Append the blocks of a span. Return the number of readings that are too large for the log."""
         topics: list[bytes] = []
         payloads: list[bytes] = []
-        room = lost = 0
+        free_bytes = lost = 0
         for block in blocks:
             if block is not None:
                 size = sum(map(len, block))
-                if size > room:
+                if size > free_bytes:
                     lost += await self._append(topics, payloads)
-                    topics, payloads, room = [], [], self.history.settings.flush_bytes
+                    topics, payloads, free_bytes = [], [], self.history.settings.flush_bytes
                 topics.append(block[0])
                 payloads.append(block[1])
-                room -= size
+                free_bytes -= size
             if pace.is_turn_over:
                 await pace.give_way()
         return lost + await self._append(topics, payloads)

@@ -54,7 +54,7 @@ class Thinned:
         return len(self._found)
 
     def add(self, times: Sequence[int], values: Sequence[float]) -> None:
-        self._make_room(times)
+        self._ensure_capacity(times)
         self._merge(self._extremes(times, values))
 
     def _extremes(self, times: Sequence[int], values: Sequence[float]) -> Iterator[tuple[int, tuple[Point, Point]]]:
@@ -81,13 +81,13 @@ class Thinned:
             yield interval, ((low, low_ms), (high, high_ms))
             start = end
 
-    def _make_room(self, times: Sequence[int]) -> None:
+    def _ensure_capacity(self, times: Sequence[int]) -> None:
         """Widen the intervals as far as these times need."""
-        bits, room = self._bits, self._most - len(self._found)
-        if (times[-1] >> bits) - (times[0] >> bits) < room:
+        bits, capacity = self._bits, self._most - len(self._found)
+        if (times[-1] >> bits) - (times[0] >> bits) < capacity:
             return
         added = {time_ms >> bits for time_ms in times}.difference(self._found)
-        if len(added) <= room:
+        if len(added) <= capacity:
             return
         intervals = [*self._found, *added]
 

@@ -93,7 +93,7 @@ class ConnectionSlots:
         """
         settings = self._core.settings
         slot = ConnectionSlot(host_of(address), format_address(address[0], address[1]), is_proxy, self._now())
-        if not is_proxy and not self._has_room_at_host(slot):
+        if not is_proxy and not self._has_capacity_at_host(slot):
             return None
         taken = len(self._open)
         is_full = taken >= settings.max_connections or taken >= self._max_open
@@ -108,13 +108,13 @@ class ConnectionSlots:
     def move(self, slot: ConnectionSlot, address: tuple[str, int]) -> bool:
         """Reassign a half-open connection from its proxy's address to its client's. Return False to refuse it."""
         moved = ConnectionSlot(host_of(address), format_address(*address))
-        if slot not in self._half_open or not self._has_room_at_host(moved):
+        if slot not in self._half_open or not self._has_capacity_at_host(moved):
             return False
         slot.host, slot.peer, slot.is_proxy = moved.host, moved.peer, False
         self._join_host(slot)
         return True
 
-    def _has_room_at_host(self, slot: ConnectionSlot) -> bool:
+    def _has_capacity_at_host(self, slot: ConnectionSlot) -> bool:
         host = self._hosts.get(slot.host)
         if host is None or host.count < self._core.settings.max_connections_per_address:
             return True

@@ -131,15 +131,15 @@ def size_limit_of(settings: Settings) -> int:
 def _warn_of_small_disk(settings: Settings) -> None:
     allowed = size_limit_of(settings)
     try:
-        room = shutil.disk_usage(settings.data_dir).free
-        if allowed > room:
-            room += sum(path.stat().st_size for path in (settings.data_dir / "logs").glob("*/*"))
+        available_bytes = shutil.disk_usage(settings.data_dir).free
+        if allowed > available_bytes:
+            available_bytes += sum(path.stat().st_size for path in (settings.data_dir / "logs").glob("*/*"))
     except OSError:
         return  # the engine reports faults of the disk
-    if allowed > room:
+    if allowed > available_bytes:
         logger.warning(
             "configuration: the size limits of the logs allow %s MiB together, but the disk has room for %s MiB; a full "
             "disk refuses new messages: lower retention_bytes or storage.max_bytes",
             f"{allowed // _MIB:,}",
-            f"{room // _MIB:,}",
+            f"{available_bytes // _MIB:,}",
         )

@@ -95,7 +95,7 @@ def test_a_silence_that_its_gateway_never_clears_is_not_listed_while_the_sensor_
     assert counts == [(1, 1), (0, 0), (1, 1)]
 
 
-def test_ended_alarms_of_gateways_make_room_for_open_ones(centre, monkeypatch):
+def test_ended_alarms_of_gateways_free_capacity_for_open_ones(centre, monkeypatch):
     monkeypatch.setattr(gateways, "MAX_SUBJECTS", 2)
     for sensor, state in ("a", "ok"), ("b", "above"), ("c", "above"), ("d", "above"):
         centre.forward(f"site7/{sensor}", state)
@@ -146,7 +146,7 @@ def test_a_past_alarm_is_found_by_its_end_however_long_ago_it_began(centre, monk
     assert (len(found), is_complete) == (2, False)
 
 
-def test_mutes_hold_over_a_kill_and_only_those_that_have_ended_make_room(centre, monkeypatch):
+def test_mutes_hold_over_a_kill_and_only_those_that_have_ended_free_capacity(centre, monkeypatch):
     monkeypatch.setattr(mutes, "MAX_MUTES", 2)
     long = centre.board.mutes.add(b"cold/+", 9 * MINUTE_MS)
     short = centre.board.mutes.add(b"#", MINUTE_MS)

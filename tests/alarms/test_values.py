@@ -272,7 +272,7 @@ def test_the_alarm_of_a_gateway_is_no_reading(site):
     assert [one["topic"] for one in site.alarms()] == ["site7/cold/1"]
 
 
-def test_quiet_topics_make_room_for_new_ones(site, monkeypatch):
+def test_quiet_topics_free_capacity_for_new_ones(site, monkeypatch):
     monkeypatch.setattr(sensors, "MAX_TOPICS", 3)
     monkeypatch.setattr(check, "_CROWDED_TOPICS", 2)
     site.reload(cold(above=10))

@@ -36,7 +36,7 @@ class Peer:
         selector.register(self.socket, selectors.EVENT_READ, self)
 
     @property
-    def has_room(self):
+    def has_capacity(self):
         return self.sent - self.acknowledged < MAX_UNACKNOWLEDGED
 
     def publish(self, topic, payload):
@@ -142,7 +142,7 @@ class Fleet:
         self._poll_until(lambda: self._operator.acknowledged == self._operator.sent and self.collected >= self.readings)
 
     def send_command(self):
-        if not self._operator.has_room:
+        if not self._operator.has_capacity:
             return False
         sensor = self._random.randrange(len(self.sent))
         self.sent[sensor] += 1
@@ -151,7 +151,7 @@ class Fleet:
 
     def _send_reading(self):
         gateway = self._gateways[self.readings % GATEWAYS]
-        if not gateway.has_room:
+        if not gateway.has_capacity:
             return False
         payload = b'{"speed_kmh":%.1f,"count":%d}' % (self._random.uniform(40, 140), self._random.getrandbits(32))
         gateway.publish(b"highway/sensor-%d/telemetry" % (self.readings % len(self.sent)), payload)

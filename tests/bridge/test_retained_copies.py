@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from highway.bridge.retained_copies import FOR_BACKLOG, MAX_ROUNDS, ROOMY_ROUNDS, RemoteQueue
+from highway.bridge.retained_copies import FOR_BACKLOG, MAX_ROUNDS, OPEN_WINDOW_ROUNDS, RemoteQueue
 from highway.mqtt import PublishPacket, publish_first_byte
 from tests.bridge.messages import retained, stored
 from tests.bridge.peers import running
@@ -221,7 +221,7 @@ def test_a_retained_value_stays_old_after_readings_that_were_not_retained(new_si
         ([0] * 4, True),
         ([20] * 30 + [0] * 4, True),
         ([1000, 0] * 30 + [0] * 3, True),
-        ([20] * 30 + [3] * ROOMY_ROUNDS, True),
+        ([20] * 30 + [3] * OPEN_WINDOW_ROUNDS, True),
         ([1000] + [500] * (MAX_ROUNDS - 1), False),
     ],
     ids=["idle", "backlog", "pings overtake the backlog", "never quiet", "never caught up"],

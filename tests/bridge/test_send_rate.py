@@ -108,7 +108,7 @@ def test_rate_and_window_grow_again_and_more_slowly_after_each_throttling():
     def rates(*seconds):
         pace.answered(100, 0)
         pace.throttled(0)
-        return [pace.room(second, is_answered=True) for second in seconds]
+        return [pace.capacity(second, is_answered=True) for second in seconds]
 
     assert rates(1, 30, 60, 62) == [75, 87, 100, 400]
     assert rates(1, 60, 120, 150) == [75, 87, 100, math.inf]

@@ -71,7 +71,7 @@ def test_a_session_that_is_moved_back_still_gets_its_kept_commands(harness, star
     assert b"".join(wake(harness)[0]) == expected
 
 
-def test_a_command_is_kept_although_its_backlog_has_no_room_for_it(harness, monkeypatch):
+def test_a_command_is_kept_although_its_backlog_has_no_capacity_for_it(harness, monkeypatch):
     monkeypatch.setattr(backlog, "MAX_RECORD_BYTES", 0)
     sleep(harness)
     command(harness, b"1")
@@ -168,7 +168,7 @@ def test_a_kept_command_is_neither_stored_again_nor_reported_as_deleted(harness,
     assert wake(harness) == ([b"1"], False)
 
 
-def test_a_message_that_is_larger_than_all_copies_may_be_takes_no_room_from_others(harness, monkeypatch):
+def test_a_message_that_is_larger_than_all_copies_may_be_takes_no_capacity_from_others(harness, monkeypatch):
     monkeypatch.setattr(awaited_messages, "MAX_KEPT_BYTES", 1000)
     sleep(harness)
     command(harness, bytes(2000), b"2")
@@ -402,7 +402,7 @@ def test_what_a_dead_sensor_loses_is_not_reported_to_a_living_one(harness, monke
 @pytest.mark.parametrize("stop", STOPS)
 @pytest.mark.parametrize("topic_filter", ["lamp", "$share/g/lamp"])
 @pytest.mark.parametrize("is_in_flight", [False, True])
-def test_at_the_total_bound_the_newest_copies_for_a_dead_sensor_make_room(
+def test_at_the_total_bound_the_newest_copies_for_a_dead_sensor_free_capacity(
     harness, monkeypatch, topic_filter, stop, is_in_flight
 ):
     monkeypatch.setattr(awaited_messages, "MAX_KEPT_BYTES", 600)
@@ -423,7 +423,7 @@ def test_at_the_total_bound_the_newest_copies_for_a_dead_sensor_make_room(
     assert wake(harness, "dead") == ([b"1", b"2"], True)
 
 
-def test_many_dead_sensors_with_one_message_each_make_room_for_several(harness, monkeypatch):
+def test_many_dead_sensors_with_one_message_each_free_capacity_for_several(harness, monkeypatch):
     monkeypatch.setattr(awaited_messages, "MAX_KEPT_BYTES", 800)
     for name in "abcd":
         sleep(harness, name, name)

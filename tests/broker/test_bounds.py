@@ -1,4 +1,4 @@
-"""What clients make the broker hold has a bound for all of them together, and a user can't take the room of others.
+"""What clients make the broker hold has a bound for all of them together, and a user can't take the capacity of others.
 
 The sizes here are those of the broker's real state, not its own estimates.
 """
@@ -48,7 +48,7 @@ def will(size: int, delay_s: int = 10**8) -> dict[str, Any]:
     return {"will": ("gone", bytes(size), 0, False), "will_properties": {"will_delay_interval": delay_s}}
 
 
-# Each way takes room under a new client id, and returns the bytes that the broker has granted.
+# Each way takes capacity under a new client id, and returns the bytes that the broker has granted.
 
 
 def waiting_will(harness: BrokerHarness, client_id: str, user: str, size: int) -> int:
@@ -94,14 +94,14 @@ WAYS = (waiting_will, session_will, filters, aliases, unreleased, copies)
 
 
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
-def test_one_user_gets_a_share_and_others_still_find_room(tmp_path: Path, way: Callable[..., int]) -> None:
+def test_one_user_gets_a_share_and_others_still_find_capacity(tmp_path: Path, way: Callable[..., int]) -> None:
     harness, size = broker(tmp_path), 120_000
     granted = [way(harness, f"rude-{number:02}", "rude", size) for number in range(20)]
     assert granted[0] >= size // 2
     assert granted[-1] < size // 2
     assert harness.broker.core.counters.limited["max_held_bytes"]
     assert way(harness, "good", "good", size) >= size // 2
-    assert way(harness, "small", "rude", 1200) > 0 or way is waiting_will  # the usual size needs no room
+    assert way(harness, "small", "rude", 1200) > 0 or way is waiting_will  # the usual size needs no capacity
 
 
 @pytest.mark.parametrize("seed", seeds(4))
@@ -124,7 +124,7 @@ def test_all_ways_together_stay_within_the_bound_and_leave_nothing(tmp_path: Pat
     assert (harness.broker.core.memory_budget, harness.broker.core.memory_budget.total) == ({}, 0)
 
 
-def test_room_comes_back_with_unsubscribe_pubrel_and_disconnect(tmp_path: Path) -> None:
+def test_capacity_comes_back_with_unsubscribe_pubrel_and_disconnect(tmp_path: Path) -> None:
     harness = broker(tmp_path)
     memory_budget, client = harness.broker.core.memory_budget, harness.connect5("c", **will(9000), **LASTING)
     names = [f"{prefix}{number}" for prefix in ("", "$share/g/", "$replay/latest/") for number in range(20)]
@@ -136,7 +136,7 @@ def test_room_comes_back_with_unsubscribe_pubrel_and_disconnect(tmp_path: Path) 
     assert not memory_budget
 
 
-def test_a_retained_message_without_room_for_its_copy_comes_with_qos_0(tmp_path: Path) -> None:
+def test_a_retained_message_without_capacity_for_its_copy_comes_with_qos_0(tmp_path: Path) -> None:
     harness = broker(tmp_path)
     harness.connect5("p").send(packets5.publish("large", bytes(250_000), retain=True, qos=1, packet_id=1))
     first, second = (harness.connect5(name, **LASTING) for name in "ab")

@@ -37,7 +37,7 @@ def lose_link_and_permission(harness, device, count=1):
 
 @with_each_stop
 @pytest.mark.parametrize("qos", [1, 2])
-def test_a_large_retained_message_leaves_room_for_others(harness, stop, qos):
+def test_a_large_retained_message_leaves_capacity_for_others(harness, stop, qos):
     publish(harness, "firmware", IMAGE, qos=qos, retain=True)
     publish(harness, "settings", b"interval", retain=True)
     device = wake(harness)
@@ -57,7 +57,7 @@ def test_a_large_retained_message_leaves_room_for_others(harness, stop, qos):
 
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize("prefix", ["", "$share/g/"])
-def test_a_full_window_of_them_leaves_room_for_others(harness, prefix, qos):
+def test_a_full_window_of_them_leaves_capacity_for_others(harness, prefix, qos):
     device = wake(harness, receive_maximum=2)
     device.subscribe((prefix + "firmware", qos), (prefix + "cmd", qos))
     publish(harness, "firmware", b"1", b"2", qos=qos)

@@ -47,7 +47,7 @@ def pairs_of(reader: FakeClient5) -> list[tuple[bytes, list[tuple[str, str]]]]:
 
 
 @pytest.mark.parametrize("group", [False, True])
-def test_a_gap_notice_waits_for_a_message_that_leaves_room(harness: BrokerHarness, *, group: bool) -> None:
+def test_a_gap_notice_waits_for_a_message_that_leaves_space(harness: BrokerHarness, *, group: bool) -> None:
     notice = [("gap", GONE), ("gap-reason", "unclean-stop")]
     bare = len(packets5.publish(REPLAYED, b"", qos=1, packet_id=1))
     whole = len(packets5.publish(REPLAYED, b"", qos=1, packet_id=1, user_property=notice)) + encoding._LONGER_LENGTHS
@@ -76,9 +76,9 @@ def test_gap_notices_that_do_not_fit_come_with_the_next_message(harness: BrokerH
     notices = Notices(harness.broker.core, "c")
     for start in range(4):
         notices.add_gap(b"", "log", Gap(start * 10, start * 10 + 2, "retention", 0))
-    room = sum(len(notice.encode()) for notice in notices.gaps[:3])
-    assert notices.take(b"", 0, room).count(b"gap-reason") == 3
-    assert notices.take(b"", 0, room).count(b"gap-reason") == 1
+    free_bytes = sum(len(notice.encode()) for notice in notices.gaps[:3])
+    assert notices.take(b"", 0, free_bytes).count(b"gap-reason") == 3
+    assert notices.take(b"", 0, free_bytes).count(b"gap-reason") == 1
     assert not notices.gaps
 
 

@@ -389,7 +389,7 @@ def test_a_session_with_many_filters_receives_exactly_the_matching_messages(harn
 
 # Refused clients.
 
-NO_ROOM = {"max_sessions": 1}
+NO_CAPACITY = {"max_sessions": 1}
 NO_PERMISSIONS = {"acl": ()}
 WILL = ("w", b"1", 1, True)
 
@@ -397,8 +397,8 @@ WILL = ("w", b"1", 1, True)
 @pytest.mark.parametrize(
     ("settings", "connect"),
     [
-        (NO_ROOM, packets.connect("c", clean=False)),
-        (NO_ROOM, packets5.connect("c", session_expiry_interval=60, will=WILL)),
+        (NO_CAPACITY, packets.connect("c", clean=False)),
+        (NO_CAPACITY, packets5.connect("c", session_expiry_interval=60, will=WILL)),
         (NO_PERMISSIONS, packets.connect("c", clean=False, will=WILL)),
         (
             NO_PERMISSIONS,

@@ -44,7 +44,7 @@ def test_packet_ids_of_an_earlier_connection_stay_reserved_until_resent_or_relea
     assert inflight.quota == inflight.limit - 1
 
 
-def test_the_window_of_a_new_connection_has_room(inflight: Inflight) -> None:
+def test_the_window_of_a_new_connection_has_capacity(inflight: Inflight) -> None:
     inflight.take([1], None, [7], SENT_1)  # type: ignore[arg-type]
     inflight.note_full()
     assert inflight.full_since_ms is not None

@@ -39,7 +39,7 @@ def test_after_the_entries_have_changed_twice_a_command_is_kept_or_reported(tmp_
 
 
 @pytest.mark.parametrize("has_just_started", [False, True])
-def test_a_command_without_room_for_its_log_arrives_later(tmp_path, topic_filter, stop, has_just_started):
+def test_a_command_without_capacity_for_its_log_arrives_later(tmp_path, topic_filter, stop, has_just_started):
     harness = start(tmp_path, per_topic={"door": 1})
     sleep(harness, topic_filter=topic_filter)
     command(harness, b"ring", topic="door/bell")

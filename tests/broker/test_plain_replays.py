@@ -112,7 +112,7 @@ def test_the_end_comes_once_with_or_without_a_subscription(harness, others):
     assert topics(client) == ["a/x", "$end/all"]
 
 
-def test_replies_have_the_requested_qos_while_the_window_has_room(harness):
+def test_replies_have_the_requested_qos_while_the_window_has_capacity(harness):
     client = harness.connect5("c", receive_maximum=2)
     assert client.subscribe(("$fetch/1/x", 2), ("$range/x", 1), ("$fetch/0/a/x", 1)) == [2, 1, 1]
     assert [message.qos for message in client.messages()] == [1, 1, 0]

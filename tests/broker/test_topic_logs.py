@@ -229,7 +229,7 @@ def offsets_of(harness: BrokerHarness, topic: str) -> list[int]:
     return [int(name.split("/")[2]) for name, _ in received(reader)]
 
 
-def test_logs_of_abandoned_topics_make_room_for_new_ones(short: BrokerHarness) -> None:
+def test_logs_of_abandoned_topics_free_capacity_for_new_ones(short: BrokerHarness) -> None:
     for number in range(12):
         publish(short, f"a/reply/{number}", b"done")
         assert f"own/a/reply/{number}" in logs(short)
@@ -252,7 +252,7 @@ def test_a_topic_that_returns_reuses_no_offset(short: BrokerHarness) -> None:
     assert seen == sorted(set(seen))
 
 
-def test_a_topic_that_returns_when_there_is_no_room_stays_in_order(short: BrokerHarness) -> None:
+def test_a_topic_that_returns_when_there_is_no_capacity_stays_in_order(short: BrokerHarness) -> None:
     subscriber = short.connect("s", clean=False).send(packets.subscribe(1, ("a/#", 0)))
     subscriber.drop()
     for number in range(1, 4):
@@ -356,7 +356,7 @@ def test_offline_sessions_need_no_positions_in_logs_that_began_in_the_meantime(
 
 @pytest.mark.parametrize("topic_filter", ["a/4", "$share/g/a/4"])
 @pytest.mark.parametrize("away", [False, True])
-def test_a_subscriber_to_a_topic_without_room_for_its_log_receives_it(
+def test_a_subscriber_to_a_topic_without_capacity_for_its_log_receives_it(
     harness: BrokerHarness, topic_filter: str, *, away: bool
 ) -> None:
     subscriber = harness.connect("s", clean=False).send(packets.subscribe(1, (topic_filter, 1)))

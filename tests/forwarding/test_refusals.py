@@ -103,7 +103,7 @@ def test_the_guide_has_the_table_of_the_policy():
         assert re.findall(r"\*\*(.+?)\*\*", row) == [action.value for action in dict.fromkeys(actions)]
 
 
-def test_more_refused_topics_than_the_table_has_room_for_hold_up_no_other_and_all_arrive(monkeypatch):
+def test_more_refused_topics_than_the_table_has_capacity_for_hold_up_no_other_and_all_arrive(monkeypatch):
     monkeypatch.setattr("highway.forwarding.refusals.MAX_BLOCKED", 2)
     ready, arrived = {}, []
     track = new_track(ready)

@@ -53,7 +53,7 @@ def test_the_announced_share_leaves_out_readings_that_are_already_deleted(site, 
 
     assert 100 - 100 * len(site.times()) / before == pytest.approx(int(announced), abs=3)
 
-    # Under a high limit, retention counts the whole file. An import must leave room for it.
+    # Under a high limit, retention counts the whole file. An import must leave space for it.
     site.reload(ROOMS | {"history_bytes": "100MiB"})
     on_disk = site.storage.logs["_history-rooms"].totals().stored_bytes
     assert site.get("imports/target?topic=room/0")["free_bytes"] <= 100 * 2**20 - on_disk

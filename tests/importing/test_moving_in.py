@@ -104,7 +104,7 @@ def test_each_session_gets_what_a_restarted_mosquitto_gives_it(seed, tmp_path):
         return found
 
     with site.conf.open("a") as conf:
-        conf.write("max_queued_messages 0\n")  # room for the last message
+        conf.write("max_queued_messages 0\n")  # space for the last message
     with site.mosquitto():
         expected = deliveries()
     assert sum(map(len, expected.values())) == imported.queued > 100

@@ -245,7 +245,7 @@ def test_each_message_of_a_shared_subscription_goes_to_one_member_in_the_cluster
     publish_numbers(node, 30)
     other.follow()
     assert members[1].payloads() == [], "the node that has written them comes first"
-    node.run_timers()  # its member has no room, so it gives the rest back
+    node.run_timers()  # its member has no capacity, so it gives the rest back
     other.follow()
     received = [[int(payload) for payload in member.payloads()] for member in members]
     assert [len(numbers) for numbers in received] == [10, 10, 10]

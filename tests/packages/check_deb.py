@@ -197,7 +197,7 @@ class TestInstalled:
             )
 
 
-def test_ten_nights_of_backups_on_a_small_disk_leave_room_for_the_broker(system: System) -> None:
+def test_ten_nights_of_backups_on_a_small_disk_leave_space_for_the_broker(system: System) -> None:
     system.run("mkdir -p /var/lib/private; mount -t tmpfs -o size=128m,mode=700 disk /var/lib/private")
     system.apt(INSTALL)
     (system.root / "srv" / "payload").write_bytes(os.urandom(512 * 1024))

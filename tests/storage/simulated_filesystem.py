@@ -422,15 +422,15 @@ class SimulatedFileSystem:
 
     def _write(self, kind: str, opened: _Open, data: bytes, position: int) -> None:
         failure = self._operation(kind, opened.path, position, len(data))
-        room = len(data)
+        writable = len(data)
         if self.capacity is not None:
             growth = max(0, position + len(data) - len(opened.node.cached))
-            room -= max(0, growth - max(0, self.capacity - self._used()))
+            writable -= max(0, growth - max(0, self.capacity - self._used()))
         if failure is Failure.SHORT_WRITE:
-            room = min(room, len(data) // 2)
-        if room > 0:
-            opened.node.change(_Change(position, bytes(data[:room])))
-        if room < len(data):
+            writable = min(writable, len(data) // 2)
+        if writable > 0:
+            opened.node.change(_Change(position, bytes(data[:writable])))
+        if writable < len(data):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(opened.path))
 
     # Methods of FileSystem.

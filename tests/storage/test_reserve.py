@@ -20,15 +20,15 @@ FULL_LOGS = [
     LogSettings("safe", SAFE, segment_bytes=4000, flush_bytes=1500),
 ]
 RESERVE = DIRECTORY / "RESERVE"
-ROOM = 260_000
+CAPACITY = 260_000
 
 
 class Disk:
     """A harness on a small disk, with publishers and a reader that check every result."""
 
-    def __init__(self, logs=FULL_LOGS, room=ROOM, **settings):
+    def __init__(self, logs=FULL_LOGS, capacity=CAPACITY, **settings):
         self.harness = StorageHarness(settings=replace(SMALL, **settings))
-        self.harness.filesystem.capacity = room
+        self.harness.filesystem.capacity = capacity
         self.harness.open(logs)
         self.random = random.Random(1)
         self.accepted = {log.name: {} for log in logs}
@@ -88,7 +88,7 @@ def test_a_disk_without_inodes_counts_as_full():
 
 def test_a_full_disk_stops_only_publishers_and_only_until_there_is_space():
     disk = Disk()
-    assert len(disk.harness.filesystem.content(RESERVE)) == ROOM // 16
+    assert len(disk.harness.filesystem.content(RESERVE)) == CAPACITY // 16
     disk.fill()
     assert not disk.harness.filesystem.exists(RESERVE), "the reserve must be used"
     assert [type(fault) for fault in disk.harness.faults] == [DiskFullError]
@@ -122,7 +122,7 @@ def test_the_storage_continues_only_if_there_is_space_for_the_reserve_and_a_jour
     disk.fill()
     filesystem = disk.harness.filesystem
     for _ in range(6):  # between two attempts, another program takes the space that a checkpoint frees
-        filesystem.capacity += ROOM // 16 - filesystem.free_bytes(DIRECTORY) - 1
+        filesystem.capacity += CAPACITY // 16 - filesystem.free_bytes(DIRECTORY) - 1
         disk.harness.advance(1)
         assert disk.harness.storage.fault is not None, "the disk would be full again at once"
     filesystem.capacity += 90_000
@@ -166,7 +166,7 @@ def test_a_record_that_never_fitted_on_the_disk_keeps_its_offset_if_a_reader_saw
     disk.fill()
     seen = {name: dict(disk.harness.contents(name)) for name in disk.accepted}
     getattr(disk.harness, end)()
-    disk.harness.filesystem.capacity = 10 * ROOM
+    disk.harness.filesystem.capacity = 10 * CAPACITY
     disk.harness.reopen()
     disk.check("safe")
     disk.check("balanced")

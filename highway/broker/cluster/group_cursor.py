@@ -53,6 +53,7 @@ class SharedCursor(GroupCursor):
     """
 
     __slots__ = (
+        "_claim_limit",
         "_claimed",
         "_claiming",
         "_declined",
@@ -63,9 +64,8 @@ class SharedCursor(GroupCursor):
         "_is_watched",
         "_key",
         "_may_take",
-        "_members_room",
+        "_members_capacity",
         "_must_store",
-        "_room",
         "_seen",
         "_taken",
         "_values",
@@ -76,13 +76,13 @@ class SharedCursor(GroupCursor):
     reader: Group
 
     def __init__(
-        self, group: Group, feed: Feed, next_offset: int, returned: Sequence[int], room: Callable[[], int]
+        self, group: Group, feed: Feed, next_offset: int, returned: Sequence[int], capacity: Callable[[], int]
     ) -> None:
-        """`room` must return how many more messages the group members at this node can accept now."""
+        """`capacity` must return how many more messages the group members at this node can accept now."""
         super().__init__(group, feed, next_offset, returned)
         assert group.core.storage.cluster is not None
         self._values = group.core.storage.cluster.claims
-        self._members_room = room
+        self._members_capacity = capacity
         self._key = GROUPS + feed.log.name.encode() + b"\0" + group.source
         self._holder = self._new_holder()
         self._wanted: list[int] = []  # offsets to claim in the next update
@@ -91,7 +91,7 @@ class SharedCursor(GroupCursor):
         self._claimed: set[int] = set()  # offsets that this node has successfully claimed
         # Offsets left to other nodes, because no group member connected here may read their topics.
         self._declined: set[int] = set()
-        self._room = 0  # the maximum number of offsets to claim in the next update
+        self._claim_limit = 0  # the maximum number of offsets to claim in the next update
         self._is_storing = False
         self._must_store = False  # whether to update the claims now, instead of at the next periodic save
         # Maps each self-delivering node to its name in the stored claims, such as "a" to "a.7". See `_new_holder`.
@@ -164,7 +164,7 @@ class SharedCursor(GroupCursor):
                 return False
             if self._is_of_other_writer(node) or (node == self._node and offset < self._taken):
                 return True
-        if len(self._wanted) >= self._room:
+        if len(self._wanted) >= self._claim_limit:
             return False
         self._wanted.append(offset)
         return True
@@ -175,7 +175,7 @@ class SharedCursor(GroupCursor):
         Return the number of messages examined.
         """
         claims = self._claims()
-        self._room = 0
+        self._claim_limit = 0
         if not self._is_storing:
             self._follow(claims)
         if self._may_take:
@@ -184,12 +184,12 @@ class SharedCursor(GroupCursor):
             available = max(1, (self.feed.visible_end - self.next_offset) // len(claims.claimed or (0,)))
             online = [session.inflight for session in self.reader.active_holders if session.connection is not None]
             claimed = len(self._returned) + sum(len(inflight) - len(inflight.withheld) for inflight in online)
-            self._room = min(self._members_room() - len(self._returned), available, MAX_CLAIMED - claimed)
+            self._claim_limit = min(self._members_capacity() - len(self._returned), available, MAX_CLAIMED - claimed)
             free = self._free(claims)
             if self._declined:
                 self._declined &= {*free, *self._freed}
                 free = [offset for offset in free if offset not in self._declined]
-            self._wanted = free[: max(0, self._room)]
+            self._wanted = free[: max(0, self._claim_limit)]
         given = super().advance(budget)
         if self._wanted or self._freed or self._must_store or self._writes() != self._is_writer:
             self.store()
@@ -285,7 +285,7 @@ class SharedCursor(GroupCursor):
             return self._is_writer  # False if the entry in the claims belongs to an earlier cursor of this node
         start, end = self.next_offset, self.feed.visible_end
         waiting = max(0, end - start) + len(self._returned) + len(self._wanted)
-        return waiting < self._members_room() and all(node for _, _, node in self._runs(start, end))
+        return waiting < self._members_capacity() and all(node for _, _, node in self._runs(start, end))
 
     def watch(self) -> None:
         """Start a timer that checks whether the group members at this node keep up.
@@ -298,7 +298,7 @@ class SharedCursor(GroupCursor):
 
     def _check(self, end: int, waited_s: float) -> None:
         is_waiting = self._is_writer and self.first_waiting < end
-        if is_waiting and self._members_room() > 0 and waited_s < STUCK_S:
+        if is_waiting and self._members_capacity() > 0 and waited_s < STUCK_S:
             self.reader.core.scheduler.call_later(FULL_S, self._check, end, waited_s + FULL_S)
             return
         self._is_watched, self._has_fallen_behind = False, is_waiting

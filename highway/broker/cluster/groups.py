@@ -53,7 +53,7 @@ class SharedGroup(Group):
             # A reload has just moved a topic to this log. Start where the log ended at the time of the reload. The
             # group's other nodes may not have delivered the messages since then.
             next_offset = earlier
-        cursor = self.cursors[feed] = SharedCursor(self, feed, next_offset, returned, self.room)
+        cursor = self.cursors[feed] = SharedCursor(self, feed, next_offset, returned, self.capacity)
         feed.add_cursor(cursor)
         self.core.scheduler.call_soon(cursor.store)
         self.give_turn(cursor)
@@ -74,7 +74,7 @@ class SharedGroup(Group):
             cast("SharedCursor", cursor).watch()
         return has_more
 
-    def room(self) -> int:
+    def capacity(self) -> int:
         """Return how many more messages the group members at this node can accept now."""
         ready = [member for member in self._online if member.can_take() and not _lacks_permission(member)]
         return sum(member.demand for member in ready)

@@ -149,7 +149,7 @@ class Admission:
             return f"{lapse}, and another client asked for the client id"
         raise refusal(f"user {claim.user!r}: the session of this client id belongs to another user")
 
-    def make_room(self, claim: Claim) -> bool:
+    def reclaim_capacity(self, claim: Claim) -> bool:
         """Evict an offline session for a new client, because `max_sessions` is reached; return False if none may go."""
         core = self._core
         limit = core.settings.max_idle_sessions_per_user

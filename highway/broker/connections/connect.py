@@ -194,7 +194,7 @@ class ConnectHandler:
                 await wait_for(undecided.ask)
                 await self._take_from_peers(client)
                 continue
-            self._find_room(client, packet)
+            self._ensure_capacity(client, packet)
             if why_it_gives_way:
                 self._clients.give_way(client.client_id, why_it_gives_way)
             return permissions, will
@@ -255,18 +255,18 @@ class ConnectHandler:
         check_properties(will.properties)
         if limit := self._router.exceeded_by(will.topic_name):
             raise ProtocolError(f"the topic of the will exceeds limits.{limit}", ReasonCode.TOPIC_NAME_INVALID)
-        if not self._wills.has_room(client.client_id, will, client.identity.owner):
+        if not self._wills.has_capacity(client.client_id, will, client.identity.owner):
             raise ProtocolError(why_refused("a will of this size"), ReasonCode.QUOTA_EXCEEDED)
         return will
 
-    def _find_room(self, client: Client, packet: ConnectPacket) -> None:
+    def _ensure_capacity(self, client: Client, packet: ConnectPacket) -> None:
         """Raise ProtocolError if there are too many sessions. This is the last check, because it may end another session."""
         session = self._sessions.get(client.client_id)
         if session is not None and session.persistent:
             return  # the client keeps the place of its existing persistent session
         others = len(self._sessions) - (session is not None)
-        needs_room = packet.session_expiry_interval and others >= self._core.settings.max_sessions
-        if needs_room and not self._admission.make_room(_claim_of(client)):
+        needs_capacity = packet.session_expiry_interval and others >= self._core.settings.max_sessions
+        if needs_capacity and not self._admission.reclaim_capacity(_claim_of(client)):
             self._core.counters.limited["max_sessions"] += 1
             raise ProtocolError("limits.max_sessions is reached", ReasonCode.QUOTA_EXCEEDED)
 

@@ -307,7 +307,7 @@ class Publisher:
             return
 
         if len(packet.topic_name) > MAX_ALIASED_TOPIC_BYTES:  # a topic alias lets tiny packets expand to this long name
-            if not self._has_room_for_aliases():
+            if not self._has_capacity_for_aliases():
                 self._client.end_because(why_refused("topic aliases of this length"), ReasonCode.QUOTA_EXCEEDED)
                 return
             if self._core.storage.is_behind:
@@ -330,7 +330,7 @@ class Publisher:
         await wait()
         self.on_publish(packet)
 
-    def _has_room_for_aliases(self) -> bool:
+    def _has_capacity_for_aliases(self) -> bool:
         """Charge the topic aliases and a bridge's stamp slots to the memory budget; return whether they fit."""
         excess = self._decoder.alias_bytes - _USUAL_ALIAS_BYTES
         if self._stamps is not None:
@@ -377,7 +377,7 @@ class Publisher:
             return requests
         if self._stamps is not None:
             packet.properties = self._stamps.expand(packet.properties)
-            if self._stamps.size > _USUAL_STAMP_BYTES and not self._has_room_for_aliases():
+            if self._stamps.size > _USUAL_STAMP_BYTES and not self._has_capacity_for_aliases():
                 raise ProtocolError(why_refused("more slots for stamps"), ReasonCode.QUOTA_EXCEEDED)
         # Only the bridge's own properties count. Requests of the original publisher were meant for the first broker.
         packet.properties, identity = split_identity(packet.properties)

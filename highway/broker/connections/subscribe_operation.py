@@ -117,7 +117,7 @@ class SubscribeOperation:
         self._unchanged = 0  # the number of filters that the session already had, with the same options
         self._has_moved = False  # a subscription continues with another reader, or a cursor has stepped back
         self._waiting: dict[bytes, list[tuple[int, Cancellable]]] = {}  # (index, its lookup) by filter
-        self._room = self._core.settings.write_buffer_bytes  # bytes left for replies
+        self._reply_bytes_left = self._core.settings.write_buffer_bytes
         # The SUBACK waits until earlier messages are visible and their retained messages are set.
         self._due = Durability.BALANCED if session.persistent else Durability.FAST
         self._refused: list[tuple[str, str]] = []  # (filter, reason) that are not logged yet
@@ -140,7 +140,7 @@ class SubscribeOperation:
         """Answer the filters that need no data from a log, as far as this turn allows; return the others."""
         core = self._core
         lookups: list[Cancellable] = []
-        room = core.settings.max_subscriptions - core.lookups.waiting(self._recipient)
+        capacity = core.settings.max_subscriptions - core.lookups.waiting(self._recipient)
         levels = 0
         for index, request in enumerate(self._packet.subscriptions):
             answering = Cancellable(partial(self._answer, index, request))
@@ -149,7 +149,7 @@ class SubscribeOperation:
             is_answered = answering.start() if fits_this_turn else False
             if is_answered:
                 continue
-            if len(lookups) < room:
+            if len(lookups) < capacity:
                 lookups.append(answering)
                 self._waiting.setdefault(request.topic_filter, []).append((index, answering))
             else:
@@ -238,7 +238,7 @@ class SubscribeOperation:
             self._core.counters.limited["max_subscriptions"] += 1
             why = f"the session already has {limit} subscriptions: limits.max_subscriptions"
             raise ProtocolError(why, ReasonCode.QUOTA_EXCEEDED)
-        if not subscriptions.has_room(name, positions):
+        if not subscriptions.has_capacity(name, positions):
             raise ProtocolError(why_refused("another subscription"), ReasonCode.QUOTA_EXCEEDED)
 
     def _check_positions(self, count: int) -> None:
@@ -372,7 +372,7 @@ class SubscribeOperation:
             self._core.counters.offset_not_found += 1
             raise _no_offset(OffsetNotFoundError.status, feeds, special)
         await let_others_run()
-        if self._room <= 0:
+        if self._reply_bytes_left <= 0:
             raise ProtocolError(_TOO_MANY_REPLIES, ReasonCode.QUOTA_EXCEEDED)
         name, properties = request.topic_filter, b""
         qos = granted = reply_qos(request.qos, is_plain=special.is_plain)
@@ -392,7 +392,7 @@ class SubscribeOperation:
         if size > limit:
             why = f"the reply has {size} bytes, the client's Maximum Packet Size is {limit}"
             raise ProtocolError(why, ReasonCode.QUOTA_EXCEEDED)
-        self._room -= len(name) + len(properties) + len(payload)
+        self._reply_bytes_left -= len(name) + len(properties) + len(payload)
         self._replies.append((index, granted, reply))
 
     async def _range_of(self, feeds: set[Feed]) -> dict[str, Any]:

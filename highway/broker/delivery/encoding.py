@@ -78,8 +78,8 @@ def encode_packet(
     packet = encode_publish(
         version, name, payload, qos=qos, retain=retain, dup=dup, packet_id=packet_id, properties=raw
     )
-    room = recipient.max_packet_bytes - len(packet)
-    if room < 0:
+    free_bytes = recipient.max_packet_bytes - len(packet)
+    if free_bytes < 0:
         if new_alias and recipient.topic_aliases:
             recipient.topic_aliases.unset(topic_name)  # the packet that sets it is not sent
         return b""
@@ -88,7 +88,7 @@ def encode_packet(
         return packet
     if recipient.permissions is not None:  # don't report gaps in the log of a topic that the client may not read
         notices.drop([one for one in notices.gaps if recipient.may_know(one.log.encode()) is False])
-    raw += notices.take(reader.source, packet_id, room - _LONGER_LENGTHS, is_repeated=dup and qos == 2)
+    raw += notices.take(reader.source, packet_id, free_bytes - _LONGER_LENGTHS, is_repeated=dup and qos == 2)
     notices.drop_if_too_large(reader.source, recipient.max_packet_bytes)
     return encode_publish(version, name, payload, qos=qos, retain=retain, dup=dup, packet_id=packet_id, properties=raw)
 

@@ -266,7 +266,7 @@ class Outlet:
                 added = user_property("offset", str(message.offset)) + added
         # The copy for a resend keeps the original expiry interval, which counts from `stored_ms`.
         kept = message._replace(properties=options.identifiers + message.properties + added, retain=retain)
-        if qos and recipient.inflight.has_room and not recipient.session.has_room_for(kept):
+        if qos and recipient.inflight.has_capacity and not recipient.session.has_capacity_for(kept):
             subject = about(client=recipient.name, topic=message.topic_name)
             logger.warning("a message is sent with QoS 0: %s", why_refused("its copy"), extra=subject)
             qos = 0  # waiting for memory would block all later messages of the session
@@ -321,7 +321,7 @@ class Outlet:
             options = session.notice_options(topic_name)
             if unasked and options.qos < 0:
                 options = DeliveryOptions(0)
-            qos = int(session.persistent and options.qos > 0 and inflight.quota > 1 and inflight.has_room)
+            qos = int(session.persistent and options.qos > 0 and inflight.quota > 1 and inflight.has_capacity)
             is_sent = self.add_message(Message(topic_name, payload, qos, False, b""), options)
             in_window = inflight.limit - inflight.quota
             notices.message_sent(0 if qos and is_sent else in_window + 1)

@@ -37,14 +37,14 @@ _OFFSET_BYTES = 8
 _MAX_LATER_MS, _MAX_PROPERTY_BYTES = 2**31 - 1, 2**16 - 1
 
 
-def _pack(listed: BacklogEntry, room: int) -> bytes:
-    """Encode a backlog entry. The message's record is included only if it fits into `room` bytes."""
+def _pack(listed: BacklogEntry, free_bytes: int) -> bytes:
+    """Encode a backlog entry. The message's record is included only if it fits into `free_bytes` bytes."""
     offset, order, record = listed
     if record is not None:
         _, flags, commit_ms, topic_name, properties, payload = record
         later_ms = (order >> COUNTER_BITS) - commit_ms
         fits_head = abs(later_ms) <= _MAX_LATER_MS and len(properties) <= _MAX_PROPERTY_BYTES
-        if fits_head and len(topic_name) + len(properties) + len(payload) <= room:
+        if fits_head and len(topic_name) + len(properties) + len(payload) <= free_bytes:
             head = _HEAD.pack(offset, order, later_ms, flags, len(topic_name), len(properties))
             return b"".join((head, topic_name, properties, payload))
     return _HEAD.pack(offset, order, 0, 0, 0, 0)
@@ -144,13 +144,13 @@ class Backlogs:
         if entries and entries[0][0] < backlog.start:
             # Skip the messages that the readers received live. Otherwise a later `prepend` would duplicate them.
             entries = entries[bisect_left(entries, (backlog.start,)) :]
-        before = room = min(MAX_RECORD_BYTES - self.record_bytes, MAX_BACKLOG_BYTES - backlog.record_bytes)
+        before = free_bytes = min(MAX_RECORD_BYTES - self.record_bytes, MAX_BACKLOG_BYTES - backlog.record_bytes)
         for listed in entries:
-            entry = _pack(listed, room)
-            room -= len(entry) - _HEAD_BYTES
+            entry = _pack(listed, free_bytes)
+            free_bytes -= len(entry) - _HEAD_BYTES
             backlog.entries.append(entry)
-        backlog.record_bytes += before - room
-        self.record_bytes += before - room
+        backlog.record_bytes += before - free_bytes
+        self.record_bytes += before - free_bytes
         self.entries += len(entries)
         self._keep_limits(backlog)
 

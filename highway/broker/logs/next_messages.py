@@ -146,12 +146,12 @@ def merged(tails: list[tuple[Backlog, int]], end: int) -> Iterable[bytes]:
 
 def _unpacked(entries: Iterable[bytes], end: int, filters: frozenset[bytes], logs: int) -> NextMessages:
     """Decode backlog entries until the reader's memory allowance for this log is used up."""
-    room = _room(logs)
+    free_bytes = _byte_budget(logs)
     listed: list[BacklogEntry] = []
     for entry in entries:
-        if room <= 0:
+        if free_bytes <= 0:
             return NextMessages(listed, offset_of(entry), filters)
-        room -= _ENTRY_BYTES + len(entry)
+        free_bytes -= _ENTRY_BYTES + len(entry)
         listed.append(unpack(entry))
     return NextMessages(listed, end, filters)
 
@@ -220,20 +220,20 @@ def _load_records(cursor: Cursor, entries: list[BacklogEntry], end: int, logs: i
     batch = _read(cursor, end)
     if batch is None:
         return False
-    room = _room(logs)
+    free_bytes = _byte_budget(logs)
     for index, (offset, order, _) in enumerate(entries):
-        record = batch.record_at(offset) if room > 0 else None
+        record = batch.record_at(offset) if free_bytes > 0 else None
         if record is None:
             break
         entries[index] = offset, order, record
-        room -= _ENTRY_BYTES + len(record[PAYLOAD])
+        free_bytes -= _ENTRY_BYTES + len(record[PAYLOAD])
     offset, _, record = entries[0]
     if record is None:
         cursor.cross(EmptyRange(offset, offset + 1))  # compaction has removed the message
     return record is not None
 
 
-def _room(logs: int) -> int:
+def _byte_budget(logs: int) -> int:
     return max(MIN_COPIED_BYTES, COPIED_BYTES // logs)
 
 
@@ -251,12 +251,12 @@ def _search_log(cursor: Cursor, end: int, logs: int) -> NextMessages | RecordBat
     elif indexes and logs <= MANY_LOGS:
         return batch
     # With many logs, a batch may have left the cache when its log has the next turn. So the records are copied.
-    end, room = min(end, batch.end_offset), _room(logs)
+    end, free_bytes = min(end, batch.end_offset), _byte_budget(logs)
     for count, index in enumerate(indexes):
-        if room <= 0:
+        if free_bytes <= 0:
             indexes, end = indexes[:count], columns.offsets[index]
             break
-        room -= _ENTRY_BYTES + len(columns.payloads[index])
+        free_bytes -= _ENTRY_BYTES + len(columns.payloads[index])
     return NextMessages(cursor.feed.listed(columns, indexes), end, filters)
 
 

@@ -192,7 +192,7 @@ class Logs:
         for number, entry in enumerate(entries):
             limit = limits.get(entry.log, entry.max_logs)
             if limit < entry.max_logs and limit <= len(self._topic_logs[entry.log]):
-                puts += self._give_room(number, entry.topic_filter)
+                puts += self._reopen_entry(number, entry.topic_filter)
         self._forget_holding()
         rows = [(entry.topic_filter.decode(), entry.log, 0, entry.per_topic, entry.max_logs) for entry in entries]
         puts += self._begin_epoch()
@@ -515,7 +515,7 @@ class Logs:
         puts = self.removed.add(gone)
         for number, entry in enumerate(self.entries):
             if entry.per_topic and entry.log in entry_logs and self._topic_logs[entry.log].is_full:
-                puts += self._give_room(number, entry.topic_filter)
+                puts += self._reopen_entry(number, entry.topic_filter)
         puts += self._former_logs.forget_deleted(self._may_hold, gone)
         self._forget_holding()
         puts += [(_ORIGIN + feed.log.name.encode(), None) for feed in gone]
@@ -533,7 +533,7 @@ class Logs:
         self._core.storage.remove_logs([feed.log.name for feed in gone])
         return [*puts, (_FLOOR, self._floor.to_bytes(8, "big"))]
 
-    def _give_room(self, number: int, topic_filter: bytes) -> Puts:
+    def _reopen_entry(self, number: int, topic_filter: bytes) -> Puts:
         """Record that topics may return to an entry that was full; return the changes to store."""
         puts: Puts = []
         for other in self._matching(topic_filter):

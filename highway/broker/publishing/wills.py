@@ -78,10 +78,10 @@ class Wills:
         for client_id in self.note_stop(sessions, connected):
             self.connection_lost(client_id, sessions.get(client_id), grace_s)
 
-    def has_room(self, client_id: str, will: Will, owner: str | None) -> bool:
+    def has_capacity(self, client_id: str, will: Will, owner: str | None) -> bool:
         """Return whether a new connection may have a will of this size."""
         excess = _excess(will)
-        return excess <= 0 or self._core.memory_budget.has_room(client_id, owner, excess)
+        return excess <= 0 or self._core.memory_budget.has_capacity(client_id, owner, excess)
 
     def set_puts(self, client_id: str, will: Will | None, user: Identity | str | None) -> Puts:
         """Return the changes that store the will of a new connection, and delete that of an earlier one.

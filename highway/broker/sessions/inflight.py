@@ -103,7 +103,7 @@ class Inflight:
         return self.limit - len(self._entries) + len(self.resend) + len(self.withheld)
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Return whether one more message that no log holds may be in flight.
 
         Such a message is copied to memory and storage until it is acknowledged, so the total size of the copies is
@@ -255,7 +255,7 @@ class Inflight:
 
     def take_message(self, message: Message, state: int) -> int:
         """Add one message that no log holds; return its packet id, or 0 if the message must wait."""
-        packet_id = self.free_id() if self.has_room else 0
+        packet_id = self.free_id() if self.has_capacity else 0
         if packet_id:
             self._put(packet_id, (None, message, state))
             self.skip_id(packet_id)

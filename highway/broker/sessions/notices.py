@@ -71,7 +71,7 @@ class Notices:
     # Held back until the client's permissions are checked again.
     withheld: list[tuple[str, str, bool]] = field(default_factory=list)
     has_changed: bool = False  # since the last `to_store`
-    _without_room: int = 0  # consecutive messages into which no waiting gap notice fitted
+    _without_space: int = 0  # consecutive messages into which no waiting gap notice fitted
 
     def add_message(self, topic_name: str, value: dict[str, object], *, unasked: bool = False) -> None:
         message = topic_name, json.dumps(value), unasked
@@ -128,29 +128,29 @@ class Notices:
     def _unsent(self, source: bytes) -> list[GapNotice]:
         return [notice for notice in self.gaps if notice.source in (source, ANY_READER) and not notice.packet_id]
 
-    def take(self, source: bytes, packet_id: int, room: int, *, is_repeated: bool = False) -> bytes:
-        """Return the user properties for a message, as many as fit into `room` bytes; `packet_id` is 0 for QoS 0.
+    def take(self, source: bytes, packet_id: int, free_bytes: int, *, is_repeated: bool = False) -> bytes:
+        """Return the user properties for a message, as many as fit into `free_bytes` bytes; `packet_id` is 0 for QoS 0.
 
         `is_repeated` marks a resend that the client may discard as a duplicate. Such a message gets only the notices
         that it carried the first time.
         """
         carried = self.put_back(packet_id)
         notices = carried if is_repeated else self._unsent(source)
-        self._without_room += bool(notices)
+        self._without_space += bool(notices)
         taken = b""
         for notice in notices:
             encoded = notice.encode()
-            if len(taken) + len(encoded) > room:
+            if len(taken) + len(encoded) > free_bytes:
                 break
             taken += encoded
-            notice.packet_id, self._without_room, self.has_changed = packet_id, 0, True
+            notice.packet_id, self._without_space, self.has_changed = packet_id, 0, True
             if not packet_id:
                 self.gaps.remove(notice)
         return taken
 
     def drop_if_too_large(self, source: bytes, max_packet_bytes: int) -> None:
         """Drop, count and log a reader's gap notices once they have failed to fit into MAX_DELIVERIES messages."""
-        if self._without_room < MAX_DELIVERIES or not (dropped := self._unsent(source)):
+        if self._without_space < MAX_DELIVERIES or not (dropped := self._unsent(source)):
             return
         self.counters.gap_notices_dropped += len(dropped)
         logger.warning(
@@ -161,7 +161,7 @@ class Notices:
             max_packet_bytes,
             extra=about(client=self.client_id),
         )
-        self._without_room = 0
+        self._without_space = 0
         self.drop(dropped)
 
     def put_back(self, packet_id: int) -> list[GapNotice]:

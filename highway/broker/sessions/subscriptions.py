@@ -116,13 +116,13 @@ class Subscriptions:
         replay = self.replays.get(source_of(name)) if self.replays else None
         return replay if replay is not None and name in replay.subscriptions else self.groups.get(name)
 
-    def has_room(self, name: bytes, positions: int = 0) -> bool:
+    def has_capacity(self, name: bytes, positions: int = 0) -> bool:
         """Return whether `memory_budget` has capacity for a subscription with this name and number of positions."""
         size = self._size + (positions - self._positions.get(name, 0)) * _POSITION_BYTES
         if self.reader_of(name) is None:
             size += self._size_of(name)
         session = self.ordinary.session
-        return size <= USUAL_BYTES or session.core.memory_budget.has_room(self, session.owner, size - USUAL_BYTES)
+        return size <= USUAL_BYTES or session.core.memory_budget.has_capacity(self, session.owner, size - USUAL_BYTES)
 
     def count_positions(self, name: bytes, positions: int) -> None:
         """Charge the initial positions of a group or replay to `memory_budget`, until its subscription is removed."""

@@ -23,7 +23,7 @@ _GIB = 1024 * MIB
 _MIN_PACKET, _MAX_PACKET = 128, 256 * MIB
 _MAX_PACKET_2_1 = 2_000_000
 # Added to `message_size_limit`, which limits the payload, whereas Highway limits the whole packet.
-_TOPIC_ROOM = 1024
+_TOPIC_ALLOWANCE_BYTES = 1024
 _MAX_INFLIGHT = 65_535
 _EXPIRY_UNITS = {"s": 1000, "h": DAY_MS // 24, "d": DAY_MS, "w": 7 * DAY_MS, "m": 30 * DAY_MS, "y": 365 * DAY_MS}
 
@@ -45,7 +45,7 @@ def translate(conf: ConfFile, database: Database) -> Translation:
     listeners = Listeners(draft)
     listeners.translate()
     bridge_ids = translate_bridges(draft, database.sessions)
-    limits = _room_for(database) | _connection_limit(conf.broker, listeners.max_connections)
+    limits = _limits_for(database) | _connection_limit(conf.broker, listeners.max_connections)
     draft.tree["limits"] = limits | {"max_packet": _packet_limit(conf), "connect_timeout": _login_time(conf)}
     draft.tree["limits"] |= _limits(conf.broker)
     draft.tree["auth"] = draft.tree.pop("auth")  # move the longest section to the end of the file
@@ -72,7 +72,7 @@ def _topics(database: Database) -> Commented:
     return Commented([entry], "offline clients get their messages from this log; add entries of your own above it")
 
 
-def _room_for(database: Database) -> dict[str, Any]:
+def _limits_for(database: Database) -> dict[str, Any]:
     """Return twice the current usage for each limit of which the database uses more than half the default."""
     sessions = database.sessions.values()
     used = {
@@ -141,7 +141,7 @@ def _packet_limit(conf: ConfFile) -> Commented:
     if (line := broker.take("max_packet_size")) and broker.number(line) > 0:
         limits.append(Commented(max(_MIN_PACKET, broker.number(line)), line))
     if (line := broker.take("message_size_limit")) and broker.number(line) > 0:
-        limits.append(Commented(broker.number(line) + _TOPIC_ROOM, line))
+        limits.append(Commented(broker.number(line) + _TOPIC_ALLOWANCE_BYTES, line))
         broker.report.note(line, "`limits.max_packet` counts the topic and the properties too, so it is 1 KiB higher")
     lowest = min(limits, key=lambda limit: limit.value)
     return Commented(format_size(lowest.value), lowest.comment)

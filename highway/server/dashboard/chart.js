@@ -11,7 +11,7 @@ const DIGIT_PX = 7.5;
 const DATE = "{YYYY}-{MM}-{DD}";
 const MAX_DOTS = 200; // with more points, dots would hide the line
 const NULL_EXPAND = 2; // a uPlot.join mode: a gap in one line also covers the other lines' timestamps within it
-const LIMIT_ROOM = 0.15; // padding for threshold labels at each end of the axis, as a share of its range
+const LIMIT_PADDING = 0.15; // padding for threshold labels at each end of the axis, as a share of its range
 const MIN_DRAG_PX = 8; // a shorter drag counts as a click
 const MAX_STATE_CHARS = 14; // axis labels are cut to this length; the tooltip has the whole text
 const LANE_LABEL_PX = 14; // if lanes are narrower than this, only some get a label
@@ -80,7 +80,7 @@ function zoom(onZoom) {
 // Returns a range for the value axis that includes the alarm thresholds.
 function valueRange(min, max, limits) {
   const values = [min, max, ...limits.map(({ value }) => value)].filter(isPoint);
-  return values.length ? uPlot.rangeNum(Math.min(...values), Math.max(...values), limits.length ? LIMIT_ROOM : 0.1, true) : [null, null];
+  return values.length ? uPlot.rangeNum(Math.min(...values), Math.max(...values), limits.length ? LIMIT_PADDING : 0.1, true) : [null, null];
 }
 
 // What depends on the kind of a chart: the `range` and the `axis` of its values, the `timeText` of its tooltip, and uPlot's `series`.

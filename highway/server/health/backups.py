@@ -29,7 +29,7 @@ def overdue_backup(settings: Settings, now_s: float) -> str:
     return f"The timer has made no backup for {days} days; {advice}"
 
 
-def room_of_backups(settings: Settings) -> str:
+def backup_space_advice(settings: Settings) -> str:
     """Return advice for a disk that is low on free space, or "" if the timer has made no backup of this broker."""
     try:
         last_backup = os.fsdecode((settings.data_dir / LAST_BACKUP).read_bytes()).removesuffix("\n")

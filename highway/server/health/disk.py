@@ -11,7 +11,7 @@ from highway.errors import DiskFullError
 from highway.log_lines import counted
 from highway.storage import LogTotals
 
-from .backups import overdue_backup, room_of_backups
+from .backups import backup_space_advice, overdue_backup
 from .finding import Finding
 from .kinds import Kind
 
@@ -72,7 +72,7 @@ class Disk:
         if (days := self.days_left) is not None and days < WARNING_DAYS and not self._limit_fits:
             is_short = True
             yield Finding(Kind.DISK_FILLS, f"At this rate, the disk is full in {_time_left(days)}")
-        if is_short and (text := room_of_backups(settings)):
+        if is_short and (text := backup_space_advice(settings)):
             yield Finding(Kind.BACKUPS_TAKE_SPACE, text)
         if text := overdue_backup(settings, self._core.clock.now_ms() / 1000):
             yield Finding(Kind.BACKUP_OVERDUE, text)

@@ -78,17 +78,17 @@ class Service:
     def _send(self, texts: Sequence[str]) -> str:
         if self._plugin is None:
             self._plugin = self._load()
-        room = self._room()
+        max_size = self._max_text_size()
         while True:
-            text = self._fitting(texts, room)
+            text = self._fitting(texts, max_size)
             try:
                 partial_failure = self._notify(text)
             except _NotTakenError as error:
                 size, shortest = self._size(text), self._shortest_after(error.said)
-                if shortest is None or min(size, room) <= shortest:
+                if shortest is None or min(size, max_size) <= shortest:
                     self._failures += 1
                     raise
-                room = max(min(size, room) // 2, shortest)
+                max_size = max(min(size, max_size) // 2, shortest)
             else:
                 self._failures = 0
                 return partial_failure
@@ -173,19 +173,19 @@ class Service:
     def _is_mail(self) -> bool:
         return bool(self._plugin.service_name == _MAIL)
 
-    def _room(self) -> int:
+    def _max_text_size(self) -> int:
         """Return the size of the longest text that the service is known to take."""
         limit = self._plugin.body_maxlen or _MAX_BODY_BYTES
         return int(limit if self._is_mail else min(limit, _MAX_BODY_BYTES) - len(_TITLE) - 2)
 
-    def _fitting(self, texts: Sequence[str], room: int) -> str:
-        """Return the first of the texts whose size is at most `room`, or the beginning of the last."""
+    def _fitting(self, texts: Sequence[str], max_size: int) -> str:
+        """Return the first of the texts whose size is at most `max_size`, or the beginning of the last."""
         # Test the length first, because `_size` has to escape the text, and most candidates are too long anyway.
-        found = next((text for text in texts if len(text) <= room and self._size(text) <= room), None)
+        found = next((text for text in texts if len(text) <= max_size and self._size(text) <= max_size), None)
         if found is not None:
             return found
         last = texts[-1]
-        too_long = bisect_left(range(len(last)), True, key=lambda chars: self._size(f"{last[:chars]}…") > room)
+        too_long = bisect_left(range(len(last)), True, key=lambda chars: self._size(f"{last[:chars]}…") > max_size)
         return f"{last[: max(1, too_long - 1)]}…"
 
     def _size(self, text: str) -> int:

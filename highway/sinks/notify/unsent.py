@@ -84,14 +84,14 @@ class Unsent:
         self._hold(reader, range(messages[0].offset, messages[-1].offset + 1))
         self.count += len(messages)
         for _, line, change in messages:
-            if change is not None and self._has_room_for(subject := change.last.subject):
+            if change is not None and self._has_capacity_for(subject := change.last.subject):
                 # Pop, so that the key moves to the end.
                 self.changes[subject] = change.joined(self.changes.pop(subject, None))
             else:
                 self.other_count += 1
                 self.other_lines.append(line if change is None else sentence_of(change.last))
 
-    def _has_room_for(self, subject: Subject) -> bool:
+    def _has_capacity_for(self, subject: Subject) -> bool:
         return len(self.changes) < MAX_SUBJECTS or subject in self.changes
 
     def _hold(self, reader: Reader, offsets: range) -> None:

@@ -38,7 +38,7 @@ class JsonFormat(Format):
             raise UnfitError(f"the payload has no list or object `{self._each}`")
         shared = fields_beside(items, content, len(path))
         # Each item gets a copy of the shared fields, which takes time even if the item then has no topic.
-        unpacked.check_room(len(items), len(items) * len(shared) * _LEAST_FIELD_BYTES)
+        unpacked.check_limits(len(items), len(items) * len(shared) * _LEAST_FIELD_BYTES)
         for key, item in items.items() if isinstance(items, dict) else enumerate(items):
             fields = shared | as_object(item)
             try:

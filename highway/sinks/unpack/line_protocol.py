@@ -113,7 +113,7 @@ class InfluxFormat(Format):
         source_levels = message.topic_name.decode().split("/")
         text = message.payload.rstrip(b"\0").decode("utf-8-sig", errors="replace")  # NUL ends a string in C
         for count, point in enumerate(points_in(text), 1):
-            unpacked.check_room(count)
+            unpacked.check_limits(count)
             if point is None:
                 unpacked.leave_out("a line isn't valid line protocol")
                 continue

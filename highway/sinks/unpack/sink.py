@@ -38,8 +38,8 @@ from .formats import format_of
 from .order import LateReadings, sort_by_timestamp
 from .origins import Origin, origin_of
 from .readings import Format, Message, UnfitError, Unpacked
-from .room import Room
 from .timeouts import Timeout, Timeouts
+from .topic_limit import TopicLimit
 from .writer import Routed, UnpackWriter
 
 logger = logging.getLogger("highway.bridge")
@@ -73,7 +73,7 @@ class UnpackSink(Sink):
         self.positions.expects_foreign = True  # rejections are normal: a radio also hears the neighbours' sensors
         self._core = broker.core
         self._format: Format | None = None  # created when the sink runs, because the format's library may be missing
-        self._room = Room(broker.core.devices, section.unpack)
+        self._topic_limit = TopicLimit(broker.core.devices, section.unpack)
         self._timeouts = Timeouts(self.positions, name)
         self._late = LateReadings(broker.core)
         self._expired: set[Timeout] = set()  # the timeouts that expired in the current `_unpack_round`
@@ -91,12 +91,12 @@ class UnpackSink(Sink):
     # What operators and alarms see.
 
     async def tick(self) -> None:
-        self._room.release_forgotten()
+        self._topic_limit.release_forgotten()
         await super().tick()
         self._knows_its_lag = True
 
     async def retry(self) -> int:
-        self._room.release_forgotten()
+        self._topic_limit.release_forgotten()
         return await super().retry()
 
     def _sought(self, logs: list[str]) -> None:
@@ -109,7 +109,7 @@ class UnpackSink(Sink):
         return () if self._format is None else self._format.stopped_clocks()
 
     def refusal(self) -> str:
-        return self._room.problem or (self._format and self._format.problem()) or super().refusal()
+        return self._topic_limit.problem or (self._format and self._format.problem()) or super().refusal()
 
     def results(self) -> dict[str, int]:
         return super().results() | ({} if self._format is None else self._format.counts())
@@ -273,7 +273,7 @@ class UnpackSink(Sink):
         routed = []
         for reading in unpacked.readings:
             topic_name = reading.topic_name
-            if not self._room.admits(topic_name):
+            if not self._topic_limit.admits(topic_name):
                 unpacked.leave_out("the sink has reached `max_topics`")
                 continue
             try:

@@ -76,7 +76,7 @@ class Series:
             if self._is_unfinished(backup):
                 self._delete(backup)
 
-    def make_room(self, size: int) -> bool:
+    def reclaim_space(self, size: int) -> bool:
         """Delete the oldest backups to free `size` bytes. If that can't be done, delete none, and return False."""
         complete = self._complete()
         if len(complete) < 2:

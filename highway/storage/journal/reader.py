@@ -72,7 +72,7 @@ class LostFrames(NamedTuple):
     path: Path
     offset: int
     data: bytes
-    room: int  # the most bytes that the frames may have had
+    max_bytes: int  # the most bytes that the frames may have had
     next_entry: int  # first entry of the next valid frame; 0 if there is none
 
 
@@ -151,8 +151,8 @@ class JournalScan:
         if sequence and has_existed and not is_backup and (sequence, path) not in self.files:
             self._lose_end(path, 0, max(self._largest, _USUAL_FILE_BYTES), "the journal file is missing")
 
-    def _lose_end(self, path: Path, position: int, room: int, reason: str) -> None:
-        self.lost.append(LostFrames(self.next_frame, self.next_frame + 1, path, position, b"", room, 0))
+    def _lose_end(self, path: Path, position: int, max_bytes: int, reason: str) -> None:
+        self.lost.append(LostFrames(self.next_frame, self.next_frame + 1, path, position, b"", max_bytes, 0))
         self.damaged.append(CorruptionError(str(path), position, f"{reason}; synced frames may be lost"))
         self.next_frame += 1
 
@@ -260,16 +260,16 @@ class JournalScan:
             next_entry = following.header.first_entry
             files = split_position(following.position)[0] - split_position(self.end_position)[0]
         # Without any data, or with whole files between the valid frames, the lost ones were in a missing file.
-        room = len(data) if data and files < 2 else files * self._largest
+        max_bytes = len(data) if data and files < 2 else files * self._largest
         if end is None and path in self._shortened:
-            room = max(room, self._shortened[path][1])
+            max_bytes = max(max_bytes, self._shortened[path][1])
         if following is None and self._mark.durable_frame > self.next_frame:
-            room = max(room, self._room_before_mark())
-        self.lost.append(LostFrames(self.next_frame, until, path, offset, data, room, next_entry))
+            max_bytes = max(max_bytes, self._max_bytes_before_mark())
+        self.lost.append(LostFrames(self.next_frame, until, path, offset, data, max_bytes, next_entry))
         self.damaged.append(CorruptionError(str(path), offset, reason))
         self.next_frame = until
 
-    def _room_before_mark(self) -> int:
+    def _max_bytes_before_mark(self) -> int:
         """Return how many bytes the frames between the last valid one and the sync mark may have had."""
         sequence, offset = split_position(self.end_position)
         last_sequence, end = split_position(self._mark.end_position)

@@ -126,9 +126,9 @@ class Calendar:
         if from_ms > until_ms + TOLERANCE_MS:
             return True
         following = runs[at + 1]
-        room_ms = TOLERANCE_MS if following.is_measured else FAR_MS
+        tolerance_ms = TOLERANCE_MS if following.is_measured else FAR_MS
         began_ms, ended_ms = run.began_ms + run.shift_ms, following.last_ms + run.shift_ms
-        return from_ms - room_ms <= began_ms and ended_ms <= until_ms + room_ms
+        return from_ms - tolerance_ms <= began_ms and ended_ms <= until_ms + tolerance_ms
 
     def last_believed(self, end: int) -> int | None:
         """Return the index of the last believed run before the index `end`; None if there is none."""

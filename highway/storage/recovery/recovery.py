@@ -356,7 +356,7 @@ class Recovery:
         for lost in scan.lost:
             entries = account_for(lost, self.logs, unreserved)
             if entries is None or self._unknown or any(isinstance(entry, LogEntry) for entry in entries):
-                self._raise_floor(lost.room)
+                self._raise_floor(lost.max_bytes)
             if not 0 < lost.next_entry <= self.meta_entry:
                 self._lose_state(entries, lost.next_entry or math.inf)
         if not self._damage_entry:

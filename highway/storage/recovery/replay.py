@@ -121,11 +121,11 @@ def account_for(lost: LostFrames, logs: Mapping[int, RecoveredLog], unreserved: 
     entries = _decode_lost_frame(lost)
     if entries is not None and _account_exactly(entries, logs):
         return entries
-    room = lost.room // RECORD_HEAD_BYTES + 1
+    max_records = lost.max_bytes // RECORD_HEAD_BYTES + 1
     for log in logs.values():
         state = log.state
         if not lost.next_entry or log.last_entry < lost.next_entry:
-            state.next_offset = max(state.next_offset, log.end) + room
+            state.next_offset = max(state.next_offset, log.end) + max_records
         if state.name not in unreserved:
             state.ceiling = max(state.ceiling, state.next_offset, log.end) + RESERVATION_BOUND
     return entries
@@ -133,7 +133,7 @@ def account_for(lost: LostFrames, logs: Mapping[int, RecoveredLog], unreserved: 
 
 def _decode_lost_frame(lost: LostFrames) -> list[Entry] | None:
     """Return the entries of a single lost frame, or None if they can't be decoded."""
-    if lost.until > lost.first + 1 or len(lost.data) <= FRAME_HEADER_BYTES or len(lost.data) < lost.room:
+    if lost.until > lost.first + 1 or len(lost.data) <= FRAME_HEADER_BYTES or len(lost.data) < lost.max_bytes:
         return None
     try:
         return list(decode_entries(lost.data[FRAME_HEADER_BYTES:], str(lost.path)))

@@ -130,7 +130,7 @@ class TopicPostings:
         """Add `entry` to each topic's list. Return False as soon as a new topic would exceed a size limit."""
         grown, unknown = self._lists.append(topic_names, entry)
         for name in unknown:
-            if not self._has_room_for(name):
+            if not self._has_capacity_for(name):
                 return False
             self._lists.create(name, entry)
             # Add the name only after creating its list, because a concurrent reader looks up each name that it finds in
@@ -143,7 +143,7 @@ class TopicPostings:
         self._pairs += grown
         return True
 
-    def _has_room_for(self, name: bytes) -> bool:
+    def _has_capacity_for(self, name: bytes) -> bool:
         if self._names >= MAX_NAMES or len(self._text) >= MAX_TEXT_BYTES:
             return False
         return len(name) <= MAX_NAME_BYTES and SEPARATOR not in name

@@ -204,7 +204,7 @@ class Simulation:
         self.ledger.note("", f"published {messages[0]}" + f" to {messages[-1].number}" * (len(messages) > 1))
 
     def publish_on_new_topics(self, qos=1):
-        """Make a log appear for each entry that has room."""
+        """Make a log appear for each entry that has capacity."""
         self.publish([f"{level}/n{len(self.ledger.published)}" for level in fleet.GROWING], qos)
 
     def publish_during_reads(self, topics):

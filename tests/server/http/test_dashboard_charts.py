@@ -44,11 +44,11 @@ READINGS: dict[str, list[dict[str, Any]]] = {
     "cold/box": [{"ts": JUNE + HOUR * n, "temp": -10 if 24 <= n < 48 else -20} for n in range(96)],
     "door/back": [{"ts": NOW - days * DAY, "open": days % 2} for days in (9, 6, 3)],
     "gate/north": [{"ts": NOW - 3 * DAY, "open": 1}],
-    # More changes than a chart has room for. The door ends closed, as it began.
+    # More changes than a chart can show. The door ends closed, as it began.
     "door/busy": [{"ts": JUNE + n // 3 * HOUR + n % 3, "open": n % 3 % 2} for n in range(3300)],
     "meter": [{"ts": JUNE + HOUR * n, "kwh": 1} for n in range(72)],
     "shifts": [{"ts": JUNE + day * DAY + HOUR * n, "parts": 9} for day in (1, 3, 5) for n in range(8)],
-    # More than a chart has room for, and two for each time.
+    # More than a chart can show, and two for each time.
     FORMULA: [{"ts": JUNE + n // 2, "@n": 2**60 + n} for n in range(2400)],
 }
 # The runs of pixel columns that have the colour of the first series, as shares of the width of the plot.

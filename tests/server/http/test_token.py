@@ -61,7 +61,7 @@ def test_the_socket_needs_no_token(broker: BrokerProcess) -> None:
     assert request(broker.data / "admin.sock", "/api/v1/status").status == 200
 
 
-def test_connections_without_the_token_make_room_for_others(broker: BrokerProcess, http_port: int) -> None:
+def test_connections_without_the_token_free_capacity_for_others(broker: BrokerProcess, http_port: int) -> None:
     assert broker.process is not None
     descriptors = Path(f"/proc/{broker.process.pid}/fd")
     with ExitStack() as opened:

@@ -225,7 +225,7 @@ def test_huge_sparkplug_payloads_are_refused(node):
         assert (unpacked.readings, reason in unpacked.reason) == ([], True)
 
 
-def test_a_birth_without_room_is_shown_and_ends_the_one_before(node, monkeypatch):
+def test_a_birth_without_capacity_is_shown_and_ends_the_one_before(node, monkeypatch):
     monkeypatch.setattr(births, "MAX_BYTES", 1000)
     node.unpack("DBIRTH/n/d", payload(metric("x" * 900, INT16, 1, alias=1)))
     assert "birth certificates exceed" in node.format.problem()

@@ -136,7 +136,7 @@ class GroupCursor(Cursor):
         self.stored = offsets
 
     def hold_back(self, offset: int) -> bool:
-        """Hold a message back for an offline member while the group continues; return False at MAX_SET_ASIDE."""
+        """Hold a message back for an offline member while the group continues; return False at MAX_HELD_BACK."""
         if len(self._held_back) >= MAX_HELD_BACK:
             return False
         self._held_back.append(offset)

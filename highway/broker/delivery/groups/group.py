@@ -145,16 +145,16 @@ class OnlineMember(OnlineReader):
         self.ahead = WorkAhead(recipient, ahead_ms or 0) if is_limited else None
 
     @property
-    def room(self) -> int:
+    def capacity(self) -> int:
         """Return how many more unacknowledged messages the member may have."""
         quota = self.recipient.inflight.quota
-        return quota if self.ahead is None else min(quota, self.ahead.room)
+        return quota if self.ahead is None else min(quota, self.ahead.capacity)
 
     @property
     def demand(self) -> int:
         """Return how many messages the member is likely to take now, including those with QoS 0."""
         quota = self.recipient.inflight.quota
-        return quota if self.ahead is None else min(quota, self.ahead.room + self.ahead.expected_without_id)
+        return quota if self.ahead is None else min(quota, self.ahead.capacity + self.ahead.expected_without_id)
 
     def decide_options(self, topic_name: bytes, granted: Sequence[Subscription]) -> DeliveryOptions:
         """Return the member's delivery options for a topic.
@@ -186,7 +186,7 @@ class OnlineMember(OnlineReader):
             return False
         if recipient.inflight.resend:
             return False
-        if self.room <= 0:
+        if self.capacity <= 0:
             recipient.inflight.note_full()
             return False
         return self.pace is None or self.may_go_on()
@@ -612,7 +612,7 @@ class Group(Reader, Consumer):
                 return True
             # The group isn't behind if only `share_ahead` holds a member back: that window grows as the member's rate
             # is measured.
-            if not any(other.room <= 0 < other.recipient.inflight.quota for other in self._online):
+            if not any(other.capacity <= 0 < other.recipient.inflight.quota for other in self._online):
                 cursor.note_behind()
             return False
         if member not in self._given:

@@ -39,7 +39,7 @@ class WorkAhead:
         self._without_id = _Rate()  # the rate of QoS 0 messages, which have no packet id
 
     @property
-    def room(self) -> int:
+    def capacity(self) -> int:
         """Return how many more unacknowledged messages of the group the member may have."""
         return MIN_AHEAD + int(self._ahead_s * self._acknowledged.per_second) - len(self._packet_ids)
 

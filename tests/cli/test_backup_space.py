@@ -1,4 +1,4 @@
-"""Backups on a disk with little room, and the folder of `highway backup rotate`."""
+"""Backups on a disk with little free space, and the folder of `highway backup rotate`."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_the_measured_size_is_close_above_the_real_one(make, highway, tmp_path):
     assert bytes_in(tmp_path / "b") <= copied_bytes(source) < 2 * bytes_in(tmp_path / "b")
 
 
-def test_a_backup_that_would_take_the_room_of_the_broker_does_not_begin(highway, data, disk, tmp_path, monkeypatch):
+def test_a_backup_that_would_take_the_space_of_the_broker_does_not_begin(highway, data, disk, tmp_path, monkeypatch):
     disk.leave(MARGIN + copied_bytes(data) - 1)
     with monkeypatch.context() as patch:
         patch.setattr(FileSystem, "mkdir", lambda *_: pytest.fail("it has begun"))
@@ -117,7 +117,7 @@ def test_files_count_if_they_can_not_be_linked(highway, data, disk, monkeypatch)
 
 
 def test_a_backup_may_fill_another_disk(highway, data, disk, monkeypatch):
-    monkeypatch.setattr("highway.storage.backup.room._share_space", lambda *_: False)
+    monkeypatch.setattr("highway.storage.backup.space._share_space", lambda *_: False)
     disk.leave(copied_bytes(data) - 1)
     assert "doesn't fit" in highway("backup", "create", "--copy", "b").err
     disk.leave(copied_bytes(data))
@@ -176,7 +176,7 @@ def test_a_refusal_names_the_backups_that_no_rotation_deletes(rotate, highway, d
     assert [backup.name in ran.err for backup in (of_earlier_data, unreadable, own)] == [True, True, False]
 
 
-def test_hard_links_do_not_count_as_room_that_a_deletion_frees(rotate, data, disk, tmp_path):
+def test_hard_links_do_not_count_as_space_that_a_deletion_frees(rotate, data, disk, tmp_path):
     old = [dated(rotate()[1], day) for day in range(2)]
     disk.leave(MARGIN + copied_bytes(data) - bytes_in(old[0]))
     assert (rotate("--copy")[0], content(tmp_path)) == (Exit.FAILURE, old)

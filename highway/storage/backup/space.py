@@ -23,7 +23,7 @@ _MARGIN_SHARE = 8
 _LEAST_GROWTH_BYTES = 256 * MIB
 
 
-class Room:
+class BackupSpace:
     """The disk of one backup, whose folder need not exist yet. Any method may raise OSError."""
 
     def __init__(self, data_dir: Path, backup: Path) -> None:

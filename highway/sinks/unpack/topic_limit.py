@@ -6,7 +6,7 @@ from highway.broker.devices import Devices
 from highway.config.unpack import UnpackSection
 
 
-class Room:
+class TopicLimit:
     """Counts a sink's topics in the device list, and enforces `max_topics`. Owner: the event loop."""
 
     def __init__(self, devices: Devices, section: UnpackSection) -> None:
