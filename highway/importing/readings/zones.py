@@ -24,6 +24,11 @@ _NAME_IN_HEADER = re.compile(r"[a-z]+(?:/[\w+-]+)+|(?<=[(\[])\w{5,}(?=[)\]])", r
 _ABBREVIATION = re.compile(r"(?<![a-z])(?:[a-z]{1,3}t|mes?z|msk|wib|wita)(?![a-z.]|-zeit)", re.IGNORECASE)
 # These have the shape of an abbreviation, but in a header they are ordinary words or just mean "local time".
 _NOT_A_ZONE = re.compile(r"DS?T|L[DS]?T|[TU]T|INT|LAST|OUT|SENT|TEXT|[Cc]at|[Ee]at|[Ii]st|[Mm]et|[Ww]es?t")
+# These abbreviations also name measurements, as in `WET_TIME`, where they precede the rest of the column's name. Outside
+# brackets, SST is the sea surface temperature far more often than Samoa's zone.
+_MEASUREMENT = re.compile(r"(?:CAT|EAT|MET|WES?T|Est)[ _-][A-Za-z]|(?<![(\[])(?i:SST)")
+# Local meanings that tzdata lacks, as hours from UTC: Arabia, Bangladesh and Singapore Standard Time.
+_OTHER_MEANINGS = {"AST": 3, "BST": 6, "SST": 8}
 _GERMAN_ABBREVIATIONS = {"MEZ": "CET", "MESZ": "CEST"}
 _REFERENCE_YEAR = 2024  # the abbreviations in use during this year count as known
 _ASK_FOR_ZONE = "name the zone with --time-zone, such as Europe/Berlin, or +01:00 if the offset never changes"
@@ -137,8 +142,10 @@ def _label_in_header(header: str) -> str | None:
     """Return the part of a header that refers to a zone without identifying it: an abbreviation or a misspelt name."""
     for found in _ABBREVIATION.finditer(header):
         word = found[0]
+        if _NOT_A_ZONE.fullmatch(word) or _MEASUREMENT.match(header, found.start()):
+            continue
         stands_out = word.isupper() and (f"({word})" in header or f"[{word}]" in header)
-        if not _NOT_A_ZONE.fullmatch(word) and (stands_out or _canonical(word) in _known_offsets()):
+        if stands_out or _canonical(word) in _known_offsets():
             return word
     for found in _NAME_IN_HEADER.finditer(header):
         area, slash, _ = found[0].lower().partition("/")
@@ -168,4 +175,6 @@ def _known_offsets() -> dict[str, set[timedelta | None]]:
     for name in _zone_names().values():
         for local in _seasons(_REFERENCE_YEAR, ZoneInfo(name)):
             offsets[(local.tzname() or "").upper()].add(local.utcoffset())
+    for abbreviation, hours in _OTHER_MEANINGS.items():
+        offsets[abbreviation].add(timedelta(hours=hours))
     return dict(offsets)
