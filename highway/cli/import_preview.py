@@ -216,7 +216,7 @@ def _notes_on_stored(file: CheckedFile, plan: Plan) -> Iterator[str]:
             hint = (
                 "; --remove undoes a wrong import"
                 if plan.lost_by_replace
-                else "; --replace supersedes those that were imported"
+                else "; if the topic is wrong, --remove undoes this import; if the earlier import is wrong, add --replace"
             )
         yield f"other values are stored for the time of {counted(plan.conflicting, 'row')}, and count as well{hint}"
     if replaces and plan.lost_by_replace:

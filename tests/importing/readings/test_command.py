@@ -176,6 +176,15 @@ def test_stored_rows_are_skipped_but_identical_rows_all_count(room):
     assert room.readings() == [(1, 19), (1, 20), *[(2, 21.5)] * 3]
 
 
+def test_rows_that_contradict_another_import_suggest_a_wrong_topic(room):
+    room.write((1, 20))
+    room.apply()
+    room.write((1, 900))
+    assert "if the topic is wrong, --remove" in room.apply()["notes"][0]
+    room.apply("--remove")
+    assert room.readings() == [(1, 20)]
+
+
 def test_replace_corrects_a_wrong_zone_and_leaves_other_readings(room):
     room.publish(4, 9)
     room.write((1, 1), (7, 7))
