@@ -211,6 +211,7 @@ def test_periods_follow_the_calendar_and_turn_as_a_whole(page):
         ("yesterday", "2025-10-31", "2025-11-01", "2025-11-02"),
         ("last week", "2025-10-13", "2025-10-20", "2025-10-27"),
         ("last month", "2025-09-01", "2025-10-01", "2025-11-01"),
+        ("last year", "2023-01-01", "2024-01-01", "2025-01-01"),
     ):
         page.select_option("#range", label=label)
         expect_days(page, start, end)
