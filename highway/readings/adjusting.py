@@ -13,19 +13,20 @@ from .values import to_number
 def adjusted(field: DescribedField | None, sent: Sequence[Any]) -> Sequence[Any]:
     """Return the values of a field as they were sent, but with each number scaled, and None for an invalid one.
 
-    A number in quotes counts as a number. Other values stay, so that a reader can count them as not converting.
+    A number in quotes counts as a number. Other values are unchanged, so that a reader can count failed conversions.
     """
     if field is None or not field.is_adjusted:
         return sent
     if set(map(type, sent)) in ({int}, {float}):
-        # A sensor has few different values. As keys, 1 and 1.0 and True would be the same, so types must not mix.
+        # Adjust each distinct value once. This needs values of one type, because 1, 1.0 and True are equal as dict
+        # keys.
         results = {value: _adjust(field, value) for value in set(sent)}
         return list(map(results.__getitem__, sent))
     return [_adjust(field, value) for value in sent]
 
 
 def unscaled(field: DescribedField | None, charted: Any) -> Any:
-    """Return the value that a device sends for a charted one. If no float gives exactly that, return the closest."""
+    """Invert `scale`: return the raw value that gives `charted`, or the closest float if none gives it exactly."""
     if field is None or field.scale is None or (number := to_number(charted)) is None:
         return charted
     quotient = Decimal(repr(number)) / Decimal(repr(field.scale))
@@ -46,7 +47,7 @@ def _adjust(field: DescribedField, sent: Any) -> Any:
 
 
 def _product(number: float, scale: float) -> int | float:
-    """Multiply the numbers as they are written. In binary, 3 times 0.1 is 0.30000000000000004."""
+    """Multiply in decimal arithmetic. In binary, 3 times 0.1 is 0.30000000000000004."""
     if type(number) is int and type(scale) is int:
         return number * scale
-    return float(Decimal(repr(number)) * Decimal(repr(scale))) or 0.0  # not -0.0
+    return float(Decimal(repr(number)) * Decimal(repr(scale))) or 0.0  # `or 0.0` turns -0.0 into 0.0

@@ -1,6 +1,6 @@
-"""Make a block of readings; `blocks` reads it.
+"""Encode readings as a history block. The module `blocks` decodes it.
 
-The writer of history runs in the event loop. So the work is a generator that pauses after each pass over some values.
+The history writer runs in the event loop, so the encoder is a generator that yields after each short piece of work.
 """
 
 import json
@@ -20,27 +20,28 @@ from .blocks import BINARY, DECIMALS, HEAD, JSON, TYPECODES, VERSION, Keys
 from .values import EXACT_IN_FLOAT
 
 T = TypeVar("T")
-Steps: TypeAlias = Generator[None, None, T]  # work that pauses, and then returns its result
+Steps: TypeAlias = Generator[None, None, T]  # a generator that yields where it may be paused, and returns a T
 
-# An object or list stays whole, as JSON, where its parts would exceed these. So ever new keys don't make ever new columns.
-_MAX_PARTS = 256  # of all objects and lists of a block together
+# An object or list that would exceed these limits is stored whole, as JSON. This bounds the number of columns, even if
+# every payload has new keys.
+_MAX_PARTS = 256  # the total number of keys and list indexes in one block
 _MAX_LIST_ITEMS = 64
 _MAX_KEY_CHARS = 200  # the directory repeats a key for each column below it
 _MAX_DEPTH = 6
 _MAX_DIGITS = 9
-_SAMPLE = 15  # values from which the digits and the step are guessed
-_LEAST_STEP = 100  # only times and counters advance steadily; a smaller step is noise
-_STEP_VALUES = 512  # in one pass, which then takes about 0.1 ms
+_SAMPLE = 15  # the number of values used to guess a column's decimal places and its typical increment
+_LEAST_STEP = 100  # smaller typical increments are treated as noise; only timestamps and counters advance steadily
+_STEP_VALUES = 512  # the number of values processed between two pauses, which takes about 0.1 ms
 _MAX_JSON_DEPTH = 100  # no reader uses a value of this depth, and a much deeper one could not be parsed again
 
 _to_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 
 
 class _Part(NamedTuple):
-    """The values that some readings have at the same keys."""
+    """The values at one payload path (`keys`), for the readings that have that path."""
 
     keys: Keys
-    rows: Sequence[int]  # the numbers of these readings, ascending
+    rows: Sequence[int]  # the ascending indexes of these readings in the block
     values: Sequence[Any]
 
     def where(self, wanted: Sequence[bool]) -> "_Part":
@@ -60,7 +61,7 @@ def encode_block(times: Sequence[int], contents: Sequence[Any], undated: Sequenc
 def block_in_steps(times: Sequence[int], contents: Sequence[Any], undated: Sequence[int] = ()) -> Steps[bytes]:
     """Return the block for 1 to MAX_READINGS parsed payloads, which are in the order of their messages.
 
-    `undated` are the indexes of those that had no valid time in the time field.
+    `undated` has the indexes of the readings without a valid time in the time field.
     """
     count = len(times)
     if not all(map(le, times, islice(times, 1, None))):
@@ -91,9 +92,9 @@ def _presence(rows: Sequence[int], count: int) -> bytes:
 
 
 def _compressed(sections: list[bytes]) -> Steps[bytes]:
-    # The context belongs to the thread, so there is no pause until the frame is complete.
+    # All code in this thread shares the compressor, so don't yield until the frame is complete.
     stream = compressor().compressobj(sum(map(len, sections)))
-    # Each column gets a block of zstd, and so a code table of its own.
+    # Flush after each column, so that zstd builds a separate code table for it.
     parts = [stream.compress(section) + stream.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK) for section in sections]
     parts.append(stream.flush())
     yield
@@ -104,13 +105,13 @@ def _compressed(sections: list[bytes]) -> Steps[bytes]:
 
 
 class _Splitter:
-    """Takes the payloads of one block apart."""
+    """Splits the payloads of one block into columns."""
 
     def __init__(self) -> None:
         self._parts_left = _MAX_PARTS
 
     def columns(self, part: _Part) -> Steps[list[_Part]]:
-        """Return the columns for some values. Those of a list are in the order of its items."""
+        """Split a part recursively into columns. The columns of a list are in the order of its items."""
         kinds = set(map(type, part.values))
         yield
         if kinds.isdisjoint((dict, list, bytes)) or len(part.keys) >= _MAX_DEPTH:
@@ -126,7 +127,10 @@ class _Splitter:
         return columns
 
     def _take_keys(self, values: Sequence[Any]) -> Sequence[str | int]:
-        """Return the keys of some objects, or the indexes of some lists; none if they stay whole."""
+        """Return the keys or list indexes by which to split the values, and deduct them from the block's allowance.
+
+        The result is empty if the values must be stored whole.
+        """
         if not isinstance(values[0], dict | list) or not values[0]:
             return ()
         longest = max(map(len, values))
@@ -147,7 +151,7 @@ def _keys_in(objects: Sequence[dict[str, Any]]) -> list[str]:
 
 
 def _by_kind(part: _Part, kinds: set[type]) -> Iterator[_Part]:
-    """Yield the objects, the lists, the binary payloads and the other values. An empty object or list is of the last."""
+    """Split a part by type: objects, lists, binary payloads and the rest. Empty objects and lists go with the rest."""
     if len(kinds) == 1 and all(part.values):
         yield part
         return
@@ -170,7 +174,7 @@ def _inner_part(part: _Part, key: str | int) -> _Part:
 
 
 def _encoded(values: Sequence[Any]) -> Steps[tuple[list[Any], bytes]]:
-    """Return the form of a column, and its data."""
+    """Return a column's encoding (DECIMALS, JSON or BINARY, with its parameters) and its encoded data."""
     kinds = set(map(type, values))
     if kinds == {bytes}:
         return [BINARY], b""
@@ -238,7 +242,7 @@ def _json_items(values: Sequence[Any], *, is_nested: bool) -> str:
     try:
         text = _to_json(values)
         if is_nested:
-            from_json(text)  # it refuses what is nested too deeply
+            from_json(text)  # raises ValueError if the nesting is too deep to be read back
     except (RecursionError, ValueError):
         text = _to_json(_cut(list(values), _MAX_JSON_DEPTH))
     return text[1:-1]

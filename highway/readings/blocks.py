@@ -22,14 +22,14 @@ from highway.errors import StorageError
 
 from .decoding import BARE_OR_VALUE, FieldPath, FirstOf, Location, value_at
 
-Keys: TypeAlias = tuple[str | int, ...]  # lead to a value in a payload: keys of objects, and indexes of lists
+Keys: TypeAlias = tuple[str | int, ...]  # the path to a value in a payload: object keys and list indexes
 
 VERSION = 1
 HEAD = struct.Struct(">BHHqq")
 MAX_READINGS = 2048
-# The forms of a column.
+# The encodings of a column.
 DECIMALS, JSON, BINARY = "d", "j", "b"
-TYPECODES = {1: "b", 2: "h", 4: "i", 8: "q"}  # of `array`, by the bytes of an integer
+TYPECODES = {1: "b", 2: "h", 4: "i", 8: "q"}  # maps an integer's width in bytes to its `array` type code
 # Stands for a payload that is neither JSON nor text. It has no value that a reader could use, so its bytes aren't kept.
 BINARY_CONTENT = b"\xff"
 _NO_VALUES = re.compile(rb'\[(?:(?:null|""|NaN),?)*\]')
@@ -40,10 +40,11 @@ class UnreadableBlockError(StorageError):
 
 
 class Head(NamedTuple):
-    """What a block tells without being decompressed."""
+    """The uncompressed header of a block."""
 
     readings: int
-    undated: int  # readings without a valid time in the time field; they have the time of their arrival
+    # The number of readings that are dated by their arrival, because their time field was missing or invalid.
+    undated: int
     first_ms: int
     last_ms: int  # inclusive
 
@@ -98,7 +99,7 @@ class _Column(NamedTuple):
         """Return whether the value of a field may depend on this column. The whole payload is the field ""."""
         first = self.keys[0] if self.keys else None
         if isinstance(first, str) and not field.startswith(first) and not first.startswith(field):
-            return False  # as most columns do, and quickly
+            return False  # a fast path that rejects most columns
         # In SenML, any item of a list may have the name that the field asks for.
         names = list(takewhile(lambda key: isinstance(key, str), self.keys))
         own = "".join(f"{name}." for name in names)
@@ -121,7 +122,7 @@ class Block:
         self.are_numbers = tuple(column.form[0] == DECIMALS and not column.presence for column in self._columns)
 
     def uncompressed_columns(self) -> list[tuple[Keys | None, bytes]]:
-        """Return the keys and the bytes of each column. That of the times has None as its keys."""
+        """Return (keys, uncompressed bytes) for each column. The timestamp column has None as its keys."""
         return [(None, self._times.data), *((column.keys, column.presence + column.data) for column in self._columns)]
 
     def times(self) -> list[int]:
@@ -138,7 +139,7 @@ class Block:
         return len(range(self.head.readings)[rows]) if self.head.undated else 0
 
     def decimals(self, path: Location) -> Decimals | None:
-        """Return the values of a field if each reading has a decimal number there; else None, and `values` has them."""
+        """Return a field's column if every reading has a decimal number in it. Otherwise return None: use `values`."""
         column = self._column_at(path)
         return column.decimals() if column and column.form[0] == DECIMALS and not column.presence else None
 
@@ -156,19 +157,23 @@ class Block:
 
     def _column_at(self, path: Location) -> _Column | None:
         """Return the column that has just the values of a field, if there is one."""
-        if isinstance(path, FirstOf):  # only the block in which a sensor's firmware changed has several of its paths
+        # Usually one path occurs in a block, unless a firmware update renamed the key in the middle.
+        if isinstance(path, FirstOf):
             present = [one for one in path.paths if self._columns_of([one])]
             return self._column_at(present[0]) if len(present) == 1 else None
         columns = self._columns_of([path])
         if len(columns) != 1:
             return None
         (column,) = columns
-        if not column.keys:  # whole payloads, which may have the field within them
+        if not column.keys:  # the column holds whole payloads, so it equals the field only if they are bare numbers
             return column if path in ((), BARE_OR_VALUE) and column.form[0] == DECIMALS else None
         return column if column.keys == (("value",) if path == BARE_OR_VALUE else path) else None
 
     def contents(self, paths: Collection[FieldPath] | None = None, most: int | None = None) -> list[Any]:
-        """Return the readings as `parse_payload` does, or the first `most`. With `paths`, other fields may be missing."""
+        """Rebuild the parsed payloads of all readings, or of the first `most`.
+
+        Fields outside `paths` may be missing.
+        """
         holders: list[list[Any]] = [[None] for _ in range(self.head.readings)[:most]]
         for column in self._columns if paths is None else self._columns_of(paths):
             rows = compress(holders, column.presence) if column.presence else holders
@@ -225,7 +230,10 @@ def _columns_in(body: bytes, head: Head) -> list[_Column]:
 
 
 def _fill(holders: list[list[Any]], keys: Keys, values: Iterable[Any]) -> None:
-    """Put a value into the reading of each holder, and create the objects and lists that lead to it."""
+    """Store one value at `keys` in each payload, creating the enclosing objects and lists.
+
+    Each holder is a one-item list around a payload, so that the payload itself can be replaced.
+    """
     places: list[Any] = holders
     place_key: str | int = 0
     for key in keys:

@@ -16,7 +16,7 @@ from .selection import NO_END, Period
 
 # A counter that falls below this share of its value has begun again at 0. A smaller fall is a correction by the meter.
 _RESET_SHARE = 0.9
-_PACKED_PER_INTERVAL = 12  # so many readings in arrays take the memory of one interval
+_PACKED_PER_INTERVAL = 12  # this many readings in arrays use about 200 bytes, the unit of `Reducer.__len__`
 _WEEKS = Steps(7 * 86_400_000)
 
 
@@ -29,7 +29,7 @@ class _CounterReadings:
 
     def __init__(self, groups: Steps) -> None:
         self._groups = groups
-        self._found: dict[int, _Counted] = {}  # by the start of the group
+        self._found: dict[int, _Counted] = {}  # keyed by the group's start time in ms
         self._readings = 0
         self.before: Point | None = None
         self.after: Point | None = None
@@ -59,9 +59,9 @@ class Increase(_CounterReadings):
     """The growth between two readings belongs to the step of the later one. The groups are the steps."""
 
     def points(self) -> Iterator[Point]:
-        """Raises OverflowError."""
+        """Yield the increase of each step that has readings. Raises OverflowError."""
         previous = [] if self.before is None else [self.before[0]]
-        # When the clocks change, a step such as 7m may begin before the one that it follows.
+        # Sort by the newest reading: when daylight saving time changes, steps such as 7m can have starts out of order.
         for start_ms, counted in sorted(self._found.items(), key=lambda step: step[1].newest_ms):
             values = [*previous, *counted.values_in_order()]
             growth = _growth(values[0], values[-1], sum(_resets(values).values()))
@@ -76,10 +76,14 @@ class Consumption(_CounterReadings):
         super().__init__(_WEEKS)
         self._steps = steps
         self._period = period
-        self._oldest_ms, self._newest_ms = NO_END, period.from_ms  # of the readings within the range
+        # The times of the oldest and the newest reading within the range.
+        self._oldest_ms, self._newest_ms = NO_END, period.from_ms
 
     def __len__(self) -> int:
-        """Include the steps of the answer, because two readings can span any number of them."""
+        """Return the memory estimate.
+
+        It includes the result's steps, because two readings can span any number of them.
+        """
         length_ms = self._steps.length_ms
         return super().__len__() + (len(self.covered) // length_ms if length_ms else 0)
 
@@ -96,7 +100,7 @@ class Consumption(_CounterReadings):
         self._oldest_ms, self._newest_ms = min(self._oldest_ms, times[0]), max(self._newest_ms, times[-1])
 
     def points(self) -> Iterator[Point]:
-        """Raises OverflowError."""
+        """Yield the consumption of each step that overlaps `covered`. Raises OverflowError."""
         if not (covered := self.covered):
             return
         counter = _CorrectedCounter(self._runs())
@@ -121,7 +125,7 @@ class _CorrectedCounter:
 
     def __init__(self, runs: Iterator[tuple[Iterable[int], Iterable[float]]]) -> None:
         self._runs = runs
-        # These lists hold the current run, after the last reading of the previous run.
+        # These sequences hold the last reading of the previous run, followed by the current run.
         self._times = array("q")
         self._values: list[float] = []
         self._corrected: list[float] = []
@@ -151,7 +155,7 @@ class _CorrectedCounter:
 
 
 class _Counted:
-    """The readings of a counter in one group, in the order of their runs."""
+    """The readings of a counter in one time group, in the order in which they were added."""
 
     __slots__ = ("_is_sorted", "_times", "_values", "newest_ms")
 
@@ -168,7 +172,8 @@ class _Counted:
         count = len(self._values)
         try:
             self._values.extend(values)
-        except (TypeError, OverflowError):  # integers keep all their digits, as long as there is no other number
+        # Switch from exact integers to floats at the first value that is no 64-bit integer.
+        except (TypeError, OverflowError):
             self._values = array("d", [*self._values[:count], *values])
 
     def times_in_order(self) -> Iterable[int]:
@@ -193,6 +198,6 @@ def _growth(first: float, last: float, lost_in_resets: float = 0) -> float:
     growth = finite(last - first + lost_in_resets)
     if isinstance(growth, int) or not growth:
         return growth
-    # The difference has no more true digits than the readings: 24342.3 less 24330.1 is 12.2, not 12.200000000000728.
+    # Round to the precision of the readings: 24342.3 minus 24330.1 is 12.2, not 12.200000000000728.
     largest = max(abs(first), abs(last), abs(growth))
     return round(growth, sys.float_info.dig - 1 - math.floor(math.log10(largest)))

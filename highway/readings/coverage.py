@@ -17,7 +17,7 @@ from .marks import MARK_TOPIC, Mark, Span, time_keys_of
 
 
 class Extent(NamedTuple):
-    """What a log still has."""
+    """A log's first retained offset, and its gaps."""
 
     start: int
     gaps: Sequence[Gap]
@@ -27,24 +27,24 @@ class Extent(NamedTuple):
 
 
 class Coverage(NamedTuple):
-    """Where the readings of one log are. By default, no block counts."""
+    """Which readings of a log come from history blocks instead of messages. The default value uses no blocks."""
 
     blocks: range = range(0)  # the offsets to read in the history log
     messages: range = range(0)  # the offsets of the messages whose readings are in these blocks
     cancelled: tuple[range, ...] = ()
-    whole_spans: tuple[Span, ...] = ()  # the last spans of `messages`, of which the log has every message
-    cut_span: Span | None = None  # the first of the spans before them of which it has some
+    whole_spans: tuple[Span, ...] = ()  # the trailing spans of `messages` whose messages are all still in the log
+    cut_span: Span | None = None  # the first span before `whole_spans` that still has some of its messages in the log
 
     def counts(self, offset: int, topic: bytes, payload: bytes = b"") -> bool:
-        """Return whether a record of the history log is a block of messages that counts. `imports` has the others."""
+        """Return whether a history record is a valid block copied from messages. `Imports` handles imported blocks."""
         if offset not in self.blocks or topic == MARK_TOPIC or is_import(payload):
             return False
-        # Each import between two spans adds a range, so there may be many.
+        # Use a binary search, because each import between two spans adds a cancelled range.
         begun = bisect_right(self.cancelled, offset, key=attrgetter("start"))
         return not begun or offset not in self.cancelled[begun - 1]
 
     def damaged_among(self, offsets: range, history: Extent, *, has_imports: bool = False) -> int:
-        """Return how many of some offsets of the history log are known to be damaged, and would count.
+        """Return the number of damaged history records within `offsets` that a reader would have used.
 
         With `has_imports`, any damaged record may have been an imported block.
         """
@@ -54,7 +54,7 @@ class Coverage(NamedTuple):
         return sum(has_imports or self.counts(offset, b"") for part in damaged for offset in part)
 
     def uncovered(self, offsets: range) -> list[range]:
-        """Return the parts of some offsets whose messages a reader must read, besides the blocks."""
+        """Return the parts of `offsets` that no block covers, and that must therefore be read from the message log."""
         if not self.messages:
             return [offsets] if offsets else []
         before = range(offsets.start, min(offsets.stop, self.messages.start))
@@ -62,7 +62,7 @@ class Coverage(NamedTuple):
         return [part for part in (before, after) if part]
 
     def until(self, span: Span) -> "Coverage":
-        """Return the coverage without one of `whole_spans`, and without those after it."""
+        """Return the coverage cut off at the start of `span`."""
         return self._replace(
             blocks=range(self.blocks.start, span.first_block),
             messages=range(self.messages.start, span.start),
@@ -70,16 +70,20 @@ class Coverage(NamedTuple):
         )
 
     def below(self, offset: int) -> "Coverage":
-        """Return the coverage for a reader that must not see the messages from an offset on, which the log still has."""
+        """Return the coverage without any span that has messages at or after `offset`.
+
+        The log must still have `offset`.
+        """
         if offset >= self.messages.stop:
             return self
         spans = [span for span in (self.cut_span, *self.whole_spans) if span is not None and span.start <= offset]
         return self.until(spans[-1]) if spans else Coverage()
 
     def preferring_messages(self) -> "Coverage":
-        """Return the coverage for a reader that needs more of a message than its reading.
+        """Return the coverage without `whole_spans`, for a reader that needs message details which blocks lack.
 
-        The log may still have the last of the `messages` that remain, because retention doesn't delete whole spans.
+        The log may still have some of the messages that stay covered, because retention can stop in the middle of a
+        span.
         """
         return self.until(self.whole_spans[0]) if self.whole_spans else self
 
@@ -118,7 +122,10 @@ def _ends(mark: Mark) -> list[tuple[int, int]]:
 
 
 def _first_kept(mark: Mark, log: Extent, history: Extent) -> tuple[int, int]:
-    """Return the first message and the first block that count. A history may end sooner than its messages."""
+    """Return the offsets of the first covered message and the first valid block.
+
+    Retention may delete a span's blocks before its messages. That span is then no longer covered.
+    """
     first = 0, history.start
     for span, (end, end_block) in zip(mark.spans, _ends(mark), strict=True):
         if span.first_block < history.start and end > log.start:

@@ -8,20 +8,21 @@ from highway.descriptions import Description
 
 from .decoding import FieldReader, Rank, charted_fields, listed_fields, rank_of
 
-_DECIDING_READINGS = 16  # with numbers
-_USUAL_SHARE = 4  # a field that is so many times rarer than another one isn't the default
+_DECIDING_READINGS = 16  # the choice is final after this many readings with numbers
+_USUAL_SHARE = 4  # a field can't be the default if another field is more than this many times as frequent
 
 
 class DefaultField:
-    """Takes readings, the newest first, until it `is_decided`."""
+    """Chooses a topic's default chart field. Add readings, the newest first, until `is_decided` is true."""
 
     def __init__(self, description: Description) -> None:
         self._description = description
         self._charted = charted_fields(description)
         self._described = next(iter(self._charted), None)
-        self._sent: set[str] = set()  # those of `_charted` that a deciding payload has
+        self._sent: set[str] = set()  # the first `_charted` field with a number, from each payload so far
         self._deciding = 0
-        self._places: defaultdict[str, list[int]] = defaultdict(list)  # of a field in each deciding payload
+        # Each field's position in the payloads examined so far.
+        self._places: defaultdict[str, list[int]] = defaultdict(list)
         self._ranks: dict[str, Rank] = {}
 
     @property
@@ -46,7 +47,7 @@ class DefaultField:
         if not ranks:
             return
         self._deciding += 1
-        # A field keeps its place while its value is null.
+        # Record the positions of all fields, so that a field which is sometimes null doesn't look rare.
         for place, (field, _) in enumerate(fields):
             self._places[field].append(place)
         for field, rank in ranks.items():

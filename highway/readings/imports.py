@@ -13,7 +13,7 @@ from .blocks import Block, UnreadableBlockError, head_of
 from .runs import Run
 from .selection import NO_END, Period
 
-# The first byte of a payload. That of an ordinary block is its version, and that of a mark is `[`.
+# A history record's first byte gives its kind. An ordinary block starts with its version, and a mark with `[`.
 _BLOCK = b"I"
 _REPLACEMENT = b"R"
 SIGNPOST = b"S"
@@ -28,7 +28,7 @@ _PERIOD = struct.Struct(">QQ")
 class Replacement(NamedTuple):
     """Supersedes earlier imports of one topic: the readings in a period, and all readings from one file.
 
-    The period alone isn't enough, because a wrong time zone or date format has put some readings outside of it.
+    The period alone isn't enough, because a wrong time zone or date format may have put some readings outside it.
     """
 
     file_id: bytes
@@ -55,7 +55,7 @@ def imported_block(file_id: bytes, block: bytes) -> bytes:
 
 
 def is_import(payload: bytes) -> bool:
-    """Return whether an import has written a record of a history log."""
+    """Return whether a history record was written by an import."""
     return payload.startswith((_BLOCK, _REPLACEMENT, SIGNPOST))
 
 
@@ -83,15 +83,19 @@ def check_record(payload: bytes) -> None:
 
 
 class Imports:
-    """What one reader has learned about the imports of a period in one history log."""
+    """Collects the imported blocks and replacements of one history log, for a reader of one period."""
 
     def __init__(self, period: Period) -> None:
         self._period = period
-        self._replacements: defaultdict[bytes, list[tuple[int, Replacement]]] = defaultdict(list)  # with their offsets
-        self.offsets = range(0)  # from the first to the last imported block with readings of the period
+        # (offset, replacement) pairs for each topic.
+        self._replacements: defaultdict[bytes, list[tuple[int, Replacement]]] = defaultdict(list)
+        self.offsets = range(0)  # spans all imported blocks that overlap the period
 
     def note(self, offset: int, topic: bytes, payload: bytes) -> None:
-        """Look at a record of the history, in any order. Raises UnreadableBlockError for a block of a later version."""
+        """Register a history record.
+
+        Records may come in any order. Raises UnreadableBlockError for an unknown format.
+        """
         if payload.startswith(_REPLACEMENT):
             self._replacements[topic].append((offset, Replacement.decode(payload)))
         elif payload.startswith(_BLOCK):
@@ -101,7 +105,7 @@ class Imports:
                 self.offsets = range(min(known.start, offset), max(known.stop, offset + 1))
 
     def runs_in(self, offset: int, topic: bytes, payload: bytes, within: Period | None = None) -> list[Run]:
-        """Return the imported readings of a record that count, after all records were noted.
+        """Return a record's imported readings that no replacement supersedes. Call `note` for all records first.
 
         `within` narrows the period. Raises UnreadableBlockError.
         """

@@ -1,7 +1,7 @@
 """The marks of a history log. A mark follows the blocks of each span, and the last one alone says which blocks count.
 
-A span is a range of offsets in the log of messages. The blocks of a span count once its mark is stored, so a crash in the
-middle of a span leaves no reading twice. `coverage` draws the conclusions for readers and for the writer.
+A span is a range of offsets in the message log. Its blocks become valid only when its mark is stored, so a crash in the
+middle of a span duplicates no reading. The module `coverage` derives from a mark what to read and what to write again.
 """
 
 import json
@@ -14,14 +14,14 @@ from highway.storage import RecordBatch
 from .blocks import UnreadableBlockError
 
 MARK_TOPIC = b"$log/history"  # no client can publish below $log/, so no block has this topic
-MARK_FILTERS = frozenset([MARK_TOPIC])  # for the topic index
+MARK_FILTERS = frozenset([MARK_TOPIC])  # lets the topic index skip batches without a mark
 _VERSION = 1
 
 MarkedKeys: TypeAlias = tuple[Paths | int | None, ...]
 
 
 def time_keys_of(description: Description) -> MarkedKeys:
-    """Return all that decides which readings a message has, and their times. A checksum stands for the earlier keys."""
+    """Return the settings that determine a message's readings and times, with a checksum of their earlier versions."""
     if not description.earlier:
         return description.time_keys
     return *description.time_keys, zlib.crc32(json.dumps(description.earlier).encode())
@@ -32,16 +32,17 @@ class Span(NamedTuple):
 
     start: int  # offset of its first message
     first_block: int  # offset in the history log
-    commit_ms: int  # of its last message
-    shift_ms: int  # from that commit time to its date; this changes if the clock turns out to have been wrong
+    commit_ms: int  # the commit time of the span's last message
+    # Wall-clock time minus `commit_ms` when the span was written; a mismatch later reveals a clock correction.
+    shift_ms: int
 
 
 class Summary(NamedTuple):
-    """The span that a mark completes. With it, a search for other times needn't read that span."""
+    """The time range of the span that a mark completes, which lets a search for other times skip the span."""
 
     start: int  # offset of its first message
     first_block: int
-    first_ms: int  # of its oldest reading
+    first_ms: int  # the time of the span's oldest reading
     last_ms: int  # inclusive
 
 
@@ -49,12 +50,12 @@ class Mark(NamedTuple):
     """The state of a history after a span."""
 
     end: int  # the messages from this offset on are in no block
-    time_keys: MarkedKeys  # with which the last span was written
-    spans: tuple[Span, ...]  # those of which the log still had messages, oldest first
+    time_keys: MarkedKeys  # the time keys that were used to write the last span
+    spans: tuple[Span, ...]  # the spans that still had messages in the log, oldest first
     cancelled: tuple[range, ...]  # offsets of blocks that don't count
-    lost: int = 0  # messages that were deleted before their readings were written
-    lost_ms: int = 0  # the commit time at which that last happened
-    offset: int = 0  # of the mark itself; not part of its payload
+    lost: int = 0  # the number of messages that were lost before their readings were written
+    lost_ms: int = 0  # the commit time at which `lost` last grew
+    offset: int = 0  # the mark's own offset in the history log; not part of its payload
     summary: Summary | None = None  # None without blocks, and in the marks of 0.5.0
 
     def encode(self) -> bytes:
@@ -66,7 +67,7 @@ class Mark(NamedTuple):
 
     @classmethod
     def decode(cls, payload: bytes, offset: int) -> "Mark":
-        """Raises UnreadableBlockError."""
+        """Parse the mark that is stored at `offset`. Raises UnreadableBlockError."""
         try:
             version, *members = json.loads(payload)
             if version != _VERSION:

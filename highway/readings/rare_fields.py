@@ -10,9 +10,9 @@ from .decoding import MAX_LISTED_DEPTH, MAX_LISTED_ITEMS, parse_payloads
 
 _Kind: TypeAlias = tuple[tuple[str | int, ...], type]  # the keys that lead to a value, and its type
 
-RARE_EXAMPLES = 200  # values from which the type of a field is guessed
+RARE_EXAMPLES = 200  # the number of values from which a field's type is guessed
 _GROUP_PAYLOADS = 256
-_MAX_KINDS = 100_000  # that are remembered
+_MAX_KINDS = 100_000  # limits the memory for counting (path, type) pairs
 
 
 def with_rare_fields(batches: Iterable[Sequence[bytes]]) -> Iterator[Any]:
@@ -29,7 +29,7 @@ def with_rare_fields(batches: Iterable[Sequence[bytes]]) -> Iterator[Any]:
 
 
 def _kinds_in(values: Sequence[Any], keys: tuple[str | int, ...]) -> Iterator[tuple[_Kind, int]]:
-    """Count some values and their members by kind. It goes by columns, so it takes no step for each number."""
+    """Yield ((path, type), count) for the values and their nested members. Works on whole columns for speed."""
     types = list(map(type, values))
     distinct = set(types)
     for one in distinct:
@@ -45,7 +45,7 @@ def _kinds_in(values: Sequence[Any], keys: tuple[str | int, ...]) -> Iterator[tu
 
 
 def _members_of(value: Any) -> dict[Any, Any]:
-    if isinstance(value, list):  # one item more, because a longer list becomes a field itself
+    if isinstance(value, list):  # take one item beyond the limit to detect a longer list, which becomes a field itself
         named: dict[Any, Any] = senml.values_of(value)
         return named or dict(enumerate(islice(value, MAX_LISTED_ITEMS + 1)))
     return value if isinstance(value, dict) else {}

@@ -1,7 +1,7 @@
 """Reduce the numbers of a topic to the points of a chart: few points, however many readings there were.
 
 Numbers come in runs. A run is sorted by time, so `bisect` finds the part of each interval, and `min`, `max` and `sum`
-reduce it without a step of Python for each reading. Runs may come in any order, and overlap.
+reduce it without a Python loop over the readings. Runs may come in any order, and may overlap.
 """
 
 import math
@@ -22,7 +22,7 @@ INCREASE = "increase"
 CONSUMPTION = "consumption"
 AGGREGATES = ("mean", "min", "max", "last", "count", "sum", INCREASE, CONSUMPTION)
 _TIME_BITS = 64
-_FEW_READINGS = 5  # of an interval; with fewer, it is quicker to sort a whole run than to cut it
+_FEW_READINGS = 5  # with fewer readings per interval, sorting the whole run is faster than slicing it by interval
 _CLOCK_CHANGE_MS = 7_200_000  # Daylight saving time makes a step at most this much longer.
 
 
@@ -30,24 +30,24 @@ class Reducer(Protocol):
     """Makes the points of one series."""
 
     def __len__(self) -> int:
-        """Return the memory in use, in intervals of about 200 bytes."""
+        """Return the estimated memory use, in units of about 200 bytes (the size of one interval)."""
 
     def add(self, times: Sequence[int], values: Sequence[float]) -> None:
-        """Add a run of at least one number. Of several with the same time, the one that is added last is the newest."""
+        """Add a non-empty run, sorted by time. Among readings with equal times, the last one added is the newest."""
 
     def points(self) -> Iterable[Point]:
         """Return the points in the order of their times."""
 
 
 class Thinned:
-    """The lowest and the highest point of each interval.
+    """Downsamples a series to the lowest and the highest point of each interval.
 
-    The intervals have the shortest length in ms that is a power of two, and with which there are at most `most`.
+    The interval length in ms is the smallest power of two that leaves at most `most` non-empty intervals.
     """
 
     def __init__(self, most: int) -> None:
         self._most = most
-        self._bits = 0  # a time without its lowest so many bits is the number of its interval
+        self._bits = 0  # `time_ms >> _bits` is the number of a time's interval
         self._found: dict[int, tuple[Point, Point]] = {}
 
     def __len__(self) -> int:
@@ -82,7 +82,7 @@ class Thinned:
             start = end
 
     def _ensure_capacity(self, times: Sequence[int]) -> None:
-        """Widen the intervals as far as these times need."""
+        """Widen the intervals until the existing points and these times fit into `_most` intervals."""
         bits, capacity = self._bits, self._most - len(self._found)
         if (times[-1] >> bits) - (times[0] >> bits) < capacity:
             return
@@ -112,7 +112,10 @@ class Thinned:
 
 
 class ThinnedChanges(Thinned):
-    """Also the last point of each interval, for values that hold: else a door that was open once would stay open."""
+    """Like `Thinned`, but also keeps each interval's last point.
+
+    Otherwise, a door that closed again could show as open.
+    """
 
     def __init__(self, most: int) -> None:
         super().__init__(most)
@@ -169,7 +172,7 @@ class Steps(NamedTuple):
         return step_start_ms(time_ms, self.length_ms, self.zone)
 
     def cut(self, times: Sequence[int]) -> Iterator[tuple[int, slice]]:
-        """Yield the start of each step that has some of these sorted times, and their indexes."""
+        """Yield (step start in ms, slice of `times`) for each step that contains any of the sorted `times`."""
         length_ms = self.length_ms
         if length_ms is None:
             yield 0, slice(0, len(times))
@@ -204,12 +207,15 @@ class Steps(NamedTuple):
         return self.start_of(time_ms) != start_ms
 
     def point(self, value: float, start_ms: int, newest_ms: int) -> Point:
-        """Return the point of a step: at its start, or without a length at the time of the newest reading."""
+        """Return a step's point, dated at the step's start.
+
+        If the steps have no length, use the newest reading's time.
+        """
         return value, newest_ms if self.length_ms is None else start_ms
 
 
 class Stepped:
-    """One of AGGREGATES, except those of `counters`, for each step with readings. A sum may raise OverflowError."""
+    """Computes mean, min, max, last, count or sum for each step with readings. A sum may raise OverflowError."""
 
     def __init__(self, steps: Steps, aggregate: str) -> None:
         self._steps = steps
@@ -230,7 +236,8 @@ class Stepped:
         match self._aggregate:
             case "mean":
                 share = len(part) / count
-                result += _mean(part) * share - result * share  # their difference could overflow
+                # Scale before subtracting, because the difference of the two means could overflow.
+                result += _mean(part) * share - result * share
             case "min":
                 result = min(part) if is_first else min(result, *part)
             case "max":
@@ -255,7 +262,7 @@ def _mean(values: Sequence[float]) -> float:
 
 
 def finite(number: float) -> float:
-    """Raise OverflowError unless JSON can express a number."""
+    """Return the number, or raise OverflowError if it is NaN or beyond the range of a float."""
     if not abs(number) <= sys.float_info.max:
         raise OverflowError
     return number

@@ -15,11 +15,11 @@ from .selection import Period
 
 # With many topics, each has only a few readings in a batch. So readings are gathered, up to these limits.
 _GATHERED_READINGS = 20_000
-_GATHERED_BYTES = 1024 * 1024  # of the payloads; parsed, they take about ten times as much
+_GATHERED_BYTES = 1024 * 1024  # counts raw payloads, which take about ten times as much memory once parsed
 
 
 class Parsed:
-    """The payloads of readings that are in no block, with the methods of one."""
+    """Parsed message payloads with the interface of `Block`, so that a `Run` can use either as its source."""
 
     def __init__(self, contents: list[Any], is_undated: Sequence[bool] = ()) -> None:
         self._contents = contents
@@ -43,7 +43,7 @@ class Run(NamedTuple):
 
     times: Sequence[int]  # Unix times in ms, ascending
     source: Block | Parsed
-    first_row: int = 0  # of the source
+    first_row: int = 0  # the index of the run's first reading in `source`
 
     @classmethod
     def in_block(cls, payload: bytes, period: Period) -> "Run | None":
@@ -68,7 +68,7 @@ class Run(NamedTuple):
         return self.source.undated_among(self.rows)
 
     def within(self, from_ms: int, until_ms: int) -> "Run":
-        """Return the readings from one time until before another one."""
+        """Return the readings from `from_ms` (inclusive) to `until_ms` (exclusive)."""
         start, end = bisect_left(self.times, from_ms), bisect_left(self.times, until_ms)
         if end - start == len(self.times):
             return self
@@ -98,7 +98,7 @@ class BlockPart(NamedTuple):
     description: Description
     topic: bytes
     run: Run
-    file_id: bytes | None = None  # only imported readings have one
+    file_id: bytes | None = None  # set only for imported readings
 
 
 class RunMaker:
@@ -107,7 +107,8 @@ class RunMaker:
     def __init__(self, description: Description, period: Period) -> None:
         self._description = description
         self._period = period
-        self._by_topic: defaultdict[bytes, list[tuple[int, Any, bool]]] = defaultdict(list)  # as for `Parsed`
+        # Each item is (time in ms, parsed payload, whether the reading is undated).
+        self._by_topic: defaultdict[bytes, list[tuple[int, Any, bool]]] = defaultdict(list)
         self._readings = self._bytes = 0
 
     @property
@@ -115,7 +116,7 @@ class RunMaker:
         return self._readings >= _GATHERED_READINGS or self._bytes >= _GATHERED_BYTES
 
     def add(self, readings: Columns) -> None:
-        """Keep those of some readings, as `split` yields them, that are within the period."""
+        """Add a part that `split` has yielded, keeping only the readings within the period."""
         decoder = Decoder(description=self._description)
         contents = parse_payloads(readings.payloads) if decoder.has_time_in_payload else []
         times, undated = decoder.dates(readings, contents)

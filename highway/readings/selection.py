@@ -22,7 +22,7 @@ from .decoding import COMMIT_TIME, Decoder, as_columns
 # How far the clock of a device or gateway may be ahead. Local time without a zone is up to 14 hours ahead.
 MAX_LEAD_MS = 86_400_000
 NO_END = 1 << 63
-_MAX_TOPICS = 65_536  # that are remembered as matching or not
+_MAX_TOPICS = 65_536  # the size of the cache of topic filter matches
 _NOTHING = as_columns(())
 
 
@@ -48,7 +48,7 @@ class Period(NamedTuple):
         )
 
     def rows_of(self, times: Sequence[int]) -> Sequence[int]:
-        """Return the indexes of those times that are within the period, of at least one time."""
+        """Return the indexes of the times within the period. `times` must not be empty."""
         from_ms, until_ms = self
         first_ms, last_ms = min(times), max(times)
         if from_ms <= first_ms and last_ms < until_ms:
@@ -58,12 +58,12 @@ class Period(NamedTuple):
         return [row for row, time_ms in enumerate(times) if from_ms <= time_ms < until_ms]
 
     def overlaps(self, first_ms: int, last_ms: int) -> bool:
-        """Return whether the period has a time from the first to the last, both included."""
+        """Return whether the period overlaps the range from `first_ms` to `last_ms`, both inclusive."""
         return first_ms < self.until_ms and last_ms >= self.from_ms
 
 
 def searched(start: From, end: From, time_field: str | None, lead_ms: int = MAX_LEAD_MS) -> tuple[From, From]:
-    """Return the part of a log that can have the readings between two positions."""
+    """Return the log positions to scan for the readings between `start` and `end`, allowing for early and late arrivals."""
     if time_field == COMMIT_TIME:
         return start, end
     if start.kind is FromKind.TIME:
@@ -72,13 +72,13 @@ def searched(start: From, end: From, time_field: str | None, lead_ms: int = MAX_
 
 
 def may_use_history(start: From, end: From, description: Description, time_field: str | None) -> bool:
-    """Return whether blocks can answer a request. They have no offsets, and only the times of the entry's `description`."""
+    """Return whether the history can answer a request. Blocks have no offsets, and use only the entry's time field."""
     is_by_time = start.kind in (FromKind.EARLIEST, FromKind.TIME) and end.kind in (FromKind.TIME, FromKind.LATEST)
     return is_by_time and time_field in (None, description.time_field)
 
 
 class Selection:
-    """The wanted messages of one log. One thread at a time may use it."""
+    """Selects the messages of one log by topic, offset and reading time. Not thread-safe."""
 
     def __init__(
         self,
@@ -93,7 +93,8 @@ class Selection:
         `wall_ms` returns the time of the wall clock for a commit time.
         """
         self.offsets = offsets
-        self.topic_filters = frozenset(() if topic_filter in (b"", b"#") else [topic_filter])  # for the index
+        # Lets the topic index skip batches; empty selects all topics.
+        self.topic_filters = frozenset(() if topic_filter in (b"", b"#") else [topic_filter])
         self._name = None if has_wildcard(topic_filter) else topic_filter
         is_wanted = partial(matches, topic_filter) if topic_filter else _is_reading
         self._matches: TopicCache[bool] = TopicCache(_MAX_TOPICS, is_wanted)
@@ -115,7 +116,8 @@ class Selection:
             return _NOTHING
         if self._name:
             narrowed = batch.narrowed(self._name)
-            return narrowed.of_topic(self._name) if narrowed.count else _NOTHING  # in a fleet, most have none
+            # With many sensors, most batches lack this topic.
+            return narrowed.of_topic(self._name) if narrowed.count else _NOTHING
         messages = batch.columns()
         return _where(messages, list(map(self._matches.__getitem__, messages.topics)))
 
@@ -125,7 +127,7 @@ class Selection:
         return has_time_field or batch.may_contain(ORIGINAL_TIME)
 
     def readings_of(self, messages: Columns) -> Iterator[Columns]:
-        """Yield the readings of at least one message that are within the offsets, as `split` does."""
+        """Split the messages within `offsets` into readings with wall-clock times. `messages` must not be empty."""
         first_ms, last_ms = messages.times[0], messages.times[-1]
         if (self._wall_ms(first_ms), self._wall_ms(last_ms)) != (first_ms, last_ms):
             messages = messages._replace(times=list(map(self._wall_ms, messages.times)))
@@ -134,7 +136,7 @@ class Selection:
         return split(messages, self._decoder.description)
 
     def in_period(self, messages: Columns) -> Iterator[Columns]:
-        """Yield those of `readings_of` that are within the period."""
+        """Like `readings_of`, but yield only the readings within the period."""
         for readings in self.readings_of(messages):
             if self._period == Period():
                 yield readings

@@ -7,7 +7,7 @@ from highway.descriptions import SENML_TIME
 from .values import to_float, to_number
 
 _VERSION = 10
-_FIRST_ABSOLUTE_S = 1 << 28  # section 4.5.3: a smaller time counts from now
+_FIRST_ABSOLUTE_S = 1 << 28  # RFC 8428, section 4.5.3: a smaller time is relative to now
 _BASE_LABELS = ("bn", "bt", "bu", "bv", "bs", "bver")
 _VALUE_LABELS = ("v", "vb", "vs", "vd", "s")
 _BASE_OF = {"v": "bv", "s": "bs"}
@@ -25,7 +25,10 @@ class Measurement(NamedTuple):
 
 
 def measurements_of(pack: list[Any]) -> list[Measurement]:
-    """Return the records that have a name and a value; none for another list, or for a pack that we must not use."""
+    """Return the records that have a name and a value.
+
+    The result is empty unless the list is a supported SenML pack.
+    """
     found = []
     base: dict[str, Any] = {}
     for record in pack:
@@ -60,7 +63,8 @@ def _named(measurements: list[Measurement]) -> dict[str, Measurement]:
     for one in measurements:
         if one.value is None:
             continue
-        if one.base_name + one.name in full or one.name not in short:  # else it is the same name of another device
+        # Another device (base name) must not take over a short name that is in use.
+        if one.base_name + one.name in full or one.name not in short:
             short[one.name or one.base_name] = one
         full[one.base_name + one.name] = one
     return short | full
@@ -76,7 +80,7 @@ def values_of(pack: list[Any]) -> dict[str, Any]:
 
 
 def readings_of(pack: list[Any], arrival_ms: int) -> list[list[dict[str, Any]]]:
-    """Return a pack for each time and base name, with an absolute time. No name is twice in one of them."""
+    """Split a pack into one pack per time and base name, with absolute times. A repeated name starts another pack."""
     readings: dict[tuple[float, str, int], list[dict[str, Any]]] = {}
     repetitions: dict[tuple[float, str, str], int] = {}
     units: dict[tuple[str, str], str | None] = {}

@@ -33,7 +33,7 @@ from .state_timeline import StateTimeline, is_state
 from .times import to_time_ms
 from .values import is_missing, to_level
 
-_FIELDS_INTERVAL = 64  # the fields of the first so many readings are offered, and then those of one in so many
+_FIELDS_INTERVAL = 64  # field names are collected from the first 64 readings, and then from every 64th
 _MAX_SHAPES = 32
 
 
@@ -47,7 +47,10 @@ class _Field:
         self.kind = "json" if self._described is None else self._described.kind
 
     def read(self, run: Run) -> tuple[Sequence[Any], Sequence[Any] | None]:
-        """Return the number of each reading, or None for it; and the values that were found, unless all are numbers."""
+        """Return (numbers, values), with None as the number of a non-numeric reading.
+
+        `values` may be None if all are numeric.
+        """
         is_adjusted = self._described is not None and self._described.is_adjusted
         decimals = None if is_adjusted else run.source.decimals(self._path)
         if decimals is not None and (self.kind == "json" or (self.kind == "float" and decimals.divisor > 1)):
@@ -55,7 +58,7 @@ class _Field:
         found = adjusted(self._described, run.values(self._path))
         if self.kind in ("json", "float") and _are_finite_numbers(found):
             return (found if self.kind == "json" else list(map(float, found))), None
-        if self.kind in ("json", "float"):  # mostly there are just a few others among the numbers
+        if self.kind in ("json", "float"):  # skip the conversion for floats, which are usually the majority
             level = self.reader.level
             return [one if type(one) is float and math.isfinite(one) else level(one) for one in found], found
         return list(map(self.reader.level, found)), found
@@ -63,24 +66,24 @@ class _Field:
 
 @dataclass
 class Series:
-    """The values of one field of one topic. Without `field`, the first reading that has a number decides."""
+    """The values of one field of one topic. Without `field`, the first reading with a number determines the field."""
 
     reduced: Reducer
     field: str | None
     counts_messages: bool = False  # every message that isn't empty is a point
-    horizon_ms: int = END_OF_TIME_MS  # a later reading isn't the last one
-    timeline: StateTimeline | None = None  # if the states of a text or boolean field are wanted too
+    horizon_ms: int = END_OF_TIME_MS  # readings dated after this time never become `last`
+    timeline: StateTimeline | None = None  # set if the request also asks for the states of text and boolean fields
     messages: int = 0
     missing: int = 0  # messages without the field
-    unconverted: int = 0  # messages in which it is no number, or has another unit
+    unconverted: int = 0  # messages whose field is not a number, or has a different unit
     last: Point | None = None
-    fields: tuple[str, ...] = ()  # that a user could choose instead
-    units: dict[str, str] = dataclass_field(default_factory=dict)  # by field
-    _description: Description = UNDESCRIBED  # of the last run
+    fields: tuple[str, ...] = ()  # the topic's fields that a chart can offer
+    units: dict[str, str] = dataclass_field(default_factory=dict)  # keyed by field name
+    _description: Description = UNDESCRIBED  # the description of the run that was added last
     _field: _Field | None = None
-    _sampled: int = 0  # number of readings with this description from which those for `fields` were chosen
-    _shapes: frozenset[int] = frozenset()  # hashes of the keys and types of the blocks among them
-    _sent_unit: str | None = None  # in SenML, of the first number that has one
+    _sampled: int = 0  # the number of readings that `_sample` has seen since the description or block layout changed
+    _shapes: frozenset[int] = frozenset()  # hashes of the block layouts (keys and types) that were already sampled
+    _sent_unit: str | None = None  # the first unit that a SenML pack gave for this field
 
     @property
     def has_numbers(self) -> bool:
@@ -90,7 +93,7 @@ class Series:
 
     @property
     def size(self) -> int:
-        """The memory in use, in the intervals of `Reducer`."""
+        """The estimated memory use, in the units of `Reducer.__len__`."""
         return len(self.reduced) + (0 if self.timeline is None else len(self.timeline))
 
     @property
@@ -123,7 +126,7 @@ class Series:
             self.last = numbers[newest], times[newest]
 
     def add_outside(self, run: Run, description: Description, *, is_earlier: bool) -> None:
-        """Add readings from before or after the range. They only tell where a counter stood."""
+        """Add readings from before or after the range. Only the counter's value nearest to the range is kept."""
         assert isinstance(self.reduced, Increase | Consumption)
         times, numbers, _ = self._numbers_in(run, description)
         if not numbers:
@@ -132,11 +135,12 @@ class Series:
             self.reduced.begin_at(numbers[-1], times[-1])
         else:
             self.reduced.end_at(numbers[0], times[0])
-        if isinstance(self.reduced, Consumption) and not self.fields:  # The range may have no reading with the unit.
+        # Take the fields and units from this reading, because the range itself may have no readings.
+        if isinstance(self.reduced, Consumption) and not self.fields:
             self._offer_fields(run.within(times[0], times[0] + 1).contents()[0])
 
     def _numbers_in(self, run: Run, description: Description) -> tuple[Sequence[int], Sequence[float], int]:
-        """Return the times and the numbers of the readings that have one, and how many have another value."""
+        """Return the times and values of the numeric readings, and the count of values that failed to convert."""
         if description is not self._description:
             self._description, self._field, self._sampled, self._shapes = description, None, 0, frozenset()
         if self.counts_messages:
@@ -182,7 +186,7 @@ class Series:
     def _sample(self, run: Run) -> list[Any]:
         """Return the payloads of a run in which to look for other fields."""
         if isinstance(run.source, Block):
-            # To put payloads together takes longer than all else, so only the first block of each shape is looked at.
+            # Rebuilding payloads is the slowest step, so sample only the first block of each column layout.
             shape = hash((run.source.keys, run.source.are_numbers))
             if shape in self._shapes or len(self._shapes) >= _MAX_SHAPES:
                 return []

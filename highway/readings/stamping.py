@@ -23,13 +23,14 @@ from .times import CLOCK_TOLERANCE_MS
 
 
 class Stamped(NamedTuple):
-    """Some readings, with one item for each in each sequence. Those of one message are sorted by their timestamps."""
+    """Readings as parallel sequences. The readings of one message are sorted by their timestamps."""
 
-    offsets: Sequence[int]  # of their messages
+    offsets: Sequence[int]  # the offset of each reading's message
     topics: Sequence[bytes]
     contents: list[Any]
     stamps: Sequence[Stamp]
-    reported_ms: Sequence[int]  # the time in the stamp, unless the reading was dated in the future
+    # The original timestamps, which differ from those in `stamps` only for future-dated readings.
+    reported_ms: Sequence[int]
 
 
 def stamped_readings(
@@ -84,7 +85,10 @@ def _stamp(readings: Columns, description: Description) -> Stamped:
 
 
 def _origins(readings: Columns, dated: int) -> list[int]:
-    """Return the origin of each reading. `dated` is the bit for all but wills, which are written in advance."""
+    """Return each reading's origin bits.
+
+    `dated` (DATED or 0) isn't set for Last Wills, which are composed in advance.
+    """
     origins = [dated] * len(readings.offsets)
     if any(readings.properties) or max(readings.flags) >= FLAG_WILL:
         origins = list(map(_origin, readings.flags, readings.properties, origins))
@@ -97,7 +101,7 @@ def _origins(readings: Columns, dated: int) -> list[int]:
 
 def _origin(flags: int, properties: bytes, dated: int) -> int:
     origin = WILL if is_will(flags, properties) else dated
-    # A Sparkplug death is no sign of life, so its properties begin with an empty publisher.
+    # Skip the publisher prefix. A Sparkplug death has an empty one, so that it doesn't count as device activity.
     block = split_publisher(flags, properties)[1] if flags & FLAG_PUBLISHER else properties
     if unpacked_time_ms(flags, block):
         return origin | UNPACKED | (FORWARDED if IS_LATE in properties else 0)
@@ -105,7 +109,10 @@ def _origin(flags: int, properties: bytes, dated: int) -> int:
 
 
 def _not_in_future(stamp: Stamp) -> Stamp:
-    """Replace the times that lie in the future. After such a reading, all others would be backfill."""
+    """Replace a stamp's future times with its arrival or commit time.
+
+    Otherwise, later readings would look like backfill.
+    """
     time_ms, arrival_ms, commit_ms, origin = stamp
     horizon_ms = commit_ms + CLOCK_TOLERANCE_MS
     if arrival_ms > horizon_ms:

@@ -9,7 +9,7 @@ from typing import Any
 from .reducers import Reducer
 from .values import CONVERTERS, is_missing, to_number, to_text
 
-MAX_STATES = 1000  # a field with more is free text or an id
+MAX_STATES = 1000  # a field with more distinct values is free text or an id
 MAX_STATE_CHARS = 200
 
 
@@ -23,9 +23,9 @@ class StateTimeline:
 
     def __init__(self, reducer: Reducer) -> None:
         """`reducer` must select points, not compute new values."""
-        self.readings = 0  # that have a state
+        self.readings = 0  # the number of readings that have a state
         self._reducer: Reducer | None = reducer
-        self._numbers: dict[str, int] = {}  # by text, counted from 0
+        self._numbers: dict[str, int] = {}  # the number that stands for each text, counted from 0
 
     def __len__(self) -> int:
         """Return the memory in use, as `Reducer` does."""
@@ -63,7 +63,10 @@ class StateTimeline:
 
 
 def _are_numeric(values: Sequence[Any], kind: str) -> bool:
-    """Without a configured type, one number decides: a thermometer that sometimes sends `error` has no states."""
+    """Return whether a field is numeric.
+
+    Without a configured type, one number suffices, even among texts like `error`.
+    """
     if kind == "json":
         return any(to_number(value) is not None for value in values)
     return kind not in ("text", "boolean")

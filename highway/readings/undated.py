@@ -1,4 +1,4 @@
-"""Tell which readings lack the timestamp that their entry describes. Messages about a connection need none."""
+"""Find the readings that lack their configured timestamp. Connection status messages don't need a timestamp."""
 
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -20,11 +20,11 @@ class Undated(NamedTuple):
     """A reading that is dated by its arrival."""
 
     commit_ms: int
-    sent: str | None  # the start of what its time field has; None without that field
+    sent: str | None  # the time field's value, shortened for display; None if the field is missing
 
 
 def check_timestamps(messages: Columns, description: Description) -> Iterator[tuple[bytes, Undated | None]]:
-    """Yield the topic of each message with readings, and one of them that is undated, or None; the oldest first."""
+    """Yield (topic, an undated reading or None if all are dated) for each message with readings, the oldest first."""
     decoder, path = Decoder(description=description), description.time_keys.path
     assert path is not None
     for part in split(messages, description):
@@ -45,11 +45,11 @@ def check_timestamps(messages: Columns, description: Description) -> Iterator[tu
 def _is_reading(topic: bytes, content: Any, description: Description) -> bool:
     levels = topic.lower().split(b"/")
     if levels[-1] in _STATUS_LEVELS or any(level.startswith(b"$") for level in levels):
-        return False  # `$` marks what brokers publish, also below the prefix of a gateway
+        return False  # a `$` level marks a broker's own messages, even below a gateway's topic prefix
     if description.fields:
         described = ((field.name, value_at(content, location_of(field.path))) for field in description.fields)
         return any(value is not None and not _is_status(name, value) for name, value in described)
-    # Without `fields`, nothing tells the uptime in a birth message from a measurement.
+    # Without `fields`, the uptime in a birth message looks like a measurement, so any status word excludes the message.
     found = list(listed_fields(content, description))
     has_number = any(to_number(value) is not None for _, value in found)
     return has_number and not any(_is_status(name, value) for name, value in found)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 EXACT_IN_FLOAT = 1 << 53
-_MAX_DEPTH = 64  # of a value that is written as JSON; programs that read it have limits too
+_MAX_DEPTH = 64  # the maximum nesting of JSON output, because the programs that read it have limits too
 _MAX_NUMBER_CHARS = 400
 _NUMBER = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?", re.ASCII)
 _NO_NUMBER = re.compile(r"\s*[+-]?(nan|inf|infinity|ovf)\s*", re.IGNORECASE)
@@ -23,7 +23,7 @@ def is_nan(value: Any) -> bool:
 
 
 def is_missing(value: Any) -> bool:
-    """Return whether a value stands for none. Such a value says nothing about the type of its field."""
+    """Return whether a value is null, empty or NaN. Such a value says nothing about the type of its field."""
     return value is None or value == "" or is_nan(value)
 
 
@@ -45,7 +45,7 @@ def is_long_integer(value: Any) -> bool:
 
 
 def to_level(value: Any) -> int | float | None:
-    """Return the number for a chart, in which a switch is 1 or 0."""
+    """Return a value as a number for a chart. Booleans and texts such as `on` and `off` become 1 and 0."""
     number = to_number(value)
     if number is not None:
         return number
@@ -96,7 +96,7 @@ def to_text(value: Any) -> str | None:
     if isinstance(value, str):
         return value.encode(errors="replace").decode()  # JSON allows single surrogates, UTF-8 doesn't
     if type(value) is int or (type(value) is float and math.isfinite(value)):
-        return repr(value)  # as `json.dumps`, in a fraction of its time
+        return repr(value)  # the same result as `json.dumps`, but much faster
     valid = to_json(value)
     return None if valid is None else json.dumps(valid)
 
