@@ -23,9 +23,9 @@ from highway.turns import Turns
 
 from .running import read_coverage
 
-_BATCHES_PER_FILTER = 8  # the index resolves each new set of topics, which takes time
-_MAX_FILTERS = 1000  # with more topics, the index would skip too few batches to be worth that time
-# Decoded at once.
+_BATCHES_PER_FILTER = 8  # renew the topic filters only this often, because the index takes time to resolve each new set
+_MAX_FILTERS = 1000  # with more topics, the index would skip too few batches to be worth using
+# Limits on what is decoded without yielding to the event loop.
 _STEP_RECORDS = 128
 _STEP_BYTES = 64 * 1024
 
@@ -40,7 +40,7 @@ class Source(NamedTuple):
 
 
 class Found(NamedTuple):
-    """A message or a block."""
+    """The readings of one message or one history block."""
 
     topic: bytes
     offset: int
@@ -49,13 +49,13 @@ class Found(NamedTuple):
 
 
 class Backwards:
-    """Reads for one search. It raises StorageError, and ConnectionError once `is_cancelled` returns True."""
+    """Reads logs backwards for one search. Raises StorageError, or ConnectionError once `is_cancelled` returns True."""
 
     def __init__(self, core: Core, is_cancelled: Callable[[], bool]) -> None:
         self._core = core
         self._is_cancelled = is_cancelled
         self.turns = Turns()
-        self.messages_passed = 0  # on any topic
+        self.messages_passed = 0  # the number of records scanned, including those on unwanted topics
 
     def log_of(self, source: Source) -> Log | None:
         """Return the log that has the records of a source; None for a history that doesn't exist."""
@@ -70,10 +70,10 @@ class Backwards:
         description: Description,
         fields_of: Callable[[bytes], Collection[str] | None] = lambda _: None,
     ) -> AsyncIterator[list[Found]]:
-        """Yield what some topics have at some offsets, the newest first. Each step is short, and may be empty.
+        """Yield the readings of the `wanted` topics within `offsets`, the newest first, in short and possibly empty steps.
 
-        The caller removes from `wanted` the topics of which it has enough, and skips them in the rest of that step.
-        If `fields_of` names described fields of a topic, a block has no readings unless it has one of them.
+        When a topic is finished, the caller removes it from `wanted`, and skips it in the rest of the current step. If
+        `fields_of` returns field names for a topic, blocks without any of those fields are yielded without readings.
         """
         feed = source.feed
         log = self.log_of(source)
@@ -84,13 +84,14 @@ class Backwards:
                 yield self._in_messages(records, description) if records else []
             return
         whole = await read_coverage(self._core, feed.log)
-        coverage = whole.below(max(feed.visible_end, feed.log.log_start_offset))  # a `delay` holds for blocks too
+        # Hide the blocks of messages that `delay` still withholds.
+        coverage = whole.below(max(feed.visible_end, feed.log.log_start_offset))
         async for records in self._records(log, offsets.start, min(offsets.stop, coverage.blocks.stop), wanted):
             yield []
             for offset, _, commit_ms, topic, _, payload in records:
                 if topic in wanted and coverage.counts(offset, topic, payload):
                     readings: list[Reading] = []
-                    with suppress(UnreadableBlockError):  # a chart reports it
+                    with suppress(UnreadableBlockError):  # chart queries report damaged blocks
                         if (names := fields_of(topic)) is None or _has_any(payload, names, description):
                             readings = _in_block(Block(payload), self._core.time.wall_ms(commit_ms))
                     yield [Found(topic, offset, commit_ms, readings)]
@@ -138,7 +139,7 @@ def _wanted_records(batch: RecordBatch, offsets: range, wanted: set[bytes]) -> l
 
 
 def _in_steps(records: list[Record], wanted: set[bytes]) -> Iterator[list[Record]]:
-    """Yield the records that are still wanted. The steps grow, because mostly one message of each topic is enough."""
+    """Yield the records that are still wanted, in steps that start small, because one message per topic often suffices."""
     most = len(wanted)
     step: list[Record] = []
     size = 0
@@ -155,14 +156,20 @@ def _in_steps(records: list[Record], wanted: set[bytes]) -> Iterator[list[Record
 
 
 def _has_any(block: bytes, names: Collection[str], description: Description) -> bool:
-    """Return whether a block has a value of some fields. That is far quicker than putting its payloads together."""
+    """Return whether a block has a value for any of the named fields.
+
+    This is much faster than rebuilding its payloads.
+    """
     run = Run.in_block(block, Period())
     paths = (described_path(Column(name, (name,)), description) for name in names)
     return run is not None and any(run.values(path).count(None) < len(run.times) for path in paths)
 
 
 def _in_block(block: Block, commit_ms: int) -> list[Reading]:
-    """Return the readings of a block. It keeps no arrivals, so only their times order them, as within a list."""
+    """Return a block's readings, the newest first.
+
+    Blocks store no arrivals, so FOLLOWED makes `fold` go by timestamp.
+    """
     newest_first = zip(reversed(block.contents()), reversed(block.times()), strict=True)
     return [
         (content, (time_ms, min(time_ms, commit_ms), commit_ms, DATED | FOLLOWED), time_ms)

@@ -11,7 +11,7 @@ from highway.stored_keys import HISTORY_END, HISTORY_LIMITS
 
 
 def end_put(log: str, offset: int | None) -> tuple[bytes, bytes | None]:
-    """Return the put that ends the history of a log of messages, or with None continues it."""
+    """Return the (key, value) that ends a log's history at `offset`. With None, the stored end is deleted."""
     return HISTORY_END + log.encode(), None if offset is None else b"%d" % offset
 
 
@@ -24,7 +24,8 @@ def read_end(state: KeyValues, log: str) -> int | None:
 def logs_with_writer(state: KeyValues) -> set[str]:
     """Return the logs of messages whose history has limits or an end.
 
-    A node of a cluster may learn that an entry is gone before it learns the end. Then it still has the limits.
+    A cluster node may see an entry's removal before it sees the stored end. The stored limits keep its writer until
+    then.
     """
     prefixes = HISTORY_LIMITS, HISTORY_END
     return {key.removeprefix(prefix).decode() for prefix in prefixes for key, _ in state.items(prefix)}

@@ -21,18 +21,18 @@ from highway.storage.settings import DAY_MS
 from .topic_blocks import blocks_of
 from .writer import worthy_messages
 
-_MAX_MESSAGES = 200_000  # that are counted
-_LEAST_PERIOD_MS = 600_000  # a shorter one says little about the rate
+_MAX_MESSAGES = 200_000  # the estimate counts at most this many of the newest messages
+_LEAST_PERIOD_MS = 600_000  # a shorter period gives no reliable message rate
 _SAMPLE_TOPICS = 48
-_SAMPLE_MESSAGES, _SAMPLE_BYTES = 1024, 256 * 1024  # of one topic
-_POOLED_MESSAGES = 256  # are enough to tell how well a column compresses
+_SAMPLE_MESSAGES, _SAMPLE_BYTES = 1024, 256 * 1024  # the sample limits for each topic
+_POOLED_MESSAGES = 256  # this many messages are enough to measure how well a column compresses
 _BLOCK_WEIGHT = 64  # the fixed cost of a block, in readings
-_RECORD_BYTES = 16  # besides the topic and the block
-_MARK_BYTES = 400  # with its frame
+_RECORD_BYTES = 16  # a record's overhead, in addition to its topic and its block
+_MARK_BYTES = 400  # the size of a mark, including its frame
 
 
 class _Sample:
-    """The first of the `count` messages that one topic has in the period."""
+    """The first messages of one topic in the measured period. `count` is the topic's total in that period."""
 
     def __init__(self, topic: bytes, count: int, description: Description) -> None:
         self.topic = topic
@@ -68,7 +68,7 @@ class _Sample:
         return interval_ms * len(times) * self.count / len(self.records)
 
     def stored_bytes(self, messages: float, added_bytes: dict[Keys | None, float]) -> float:
-        """Return what the topic takes in a span in which it has so many messages on average."""
+        """Estimate the topic's bytes in a span that has `messages` of its messages on average."""
         taken = min(max(1, round(messages)), len(self.records))
         size = sum(len(block) + len(self.topic) + _RECORD_BYTES for block in self.blocks(taken))
         if messages <= taken:
@@ -77,9 +77,9 @@ class _Sample:
 
 
 def bytes_per_ms(log: RecoveredLog, description: Description, wait_ms: int) -> float | None:
-    """Return the growth of a log's history; None if the messages cover too short a time. Raises StorageError.
+    """Estimate a history's growth in bytes per ms; None if the messages cover too short a time. Raises StorageError.
 
-    `wait_ms` is how long a message may wait for its span.
+    `wait_ms` is the longest time that a message waits before it is copied to the history.
     """
     last_ms = log.calendar.wall_ms(log.state.last_ms)
     recent = max(offset_at(log, last_ms - 2 * DAY_MS), log.state.log_start)
@@ -100,7 +100,7 @@ def bytes_per_ms(log: RecoveredLog, description: Description, wait_ms: int) -> f
     period_ms = max(recent_ms * counts.total() / max(1, recent_count), dated_ms)
 
     span_ms = max(1, min(wait_ms, period_ms * worthy_messages(len(counts)) / counts.total()))
-    periods = span_ms / period_ms  # in a span
+    periods = span_ms / period_ms  # the number of measured periods in one span
     added_bytes = _bytes_of_further_messages(samples)
     block_bytes = sum(shares[one.topic] * one.stored_bytes(one.count * periods, added_bytes) for one in samples)
     marks = min(1, counts.total() * periods)  # a span without messages isn't written
@@ -114,7 +114,7 @@ def _messages_from(log: RecoveredLog, start: int) -> Iterator[Columns]:
 
 
 def _chosen_topics(counts: Counter[bytes]) -> dict[bytes, float]:
-    """Return a sample of the topics, each with the number of topics that it stands for. Busy ones are more likely."""
+    """Sample the topics, favouring busy ones. Return each chosen topic with the number of topics that it represents."""
     if len(counts) <= _SAMPLE_TOPICS:
         return dict.fromkeys(counts, 1)
     topics = sorted(counts, key=lambda topic: (counts[topic], topic))
@@ -130,11 +130,12 @@ def _samples(log: RecoveredLog, start: int, counts: dict[bytes, int], descriptio
         wanted = messages.select([row for row, topic in enumerate(messages.topics) if topic in samples])
         for topic, record in zip(wanted.topics, wanted.records(), strict=True):
             samples[topic].add(log.calendar.dated(record))
-    return [sample for sample in samples.values() if sample.records]  # retention may have been at work meanwhile
+    # Retention may have deleted a topic's messages since they were counted.
+    return [sample for sample in samples.values() if sample.records]
 
 
 def _bytes_of_further_messages(samples: Sequence[_Sample]) -> dict[Keys | None, float]:
-    """Return what each message after the first adds to a column.
+    """Return the compressed bytes that each message after the first adds to each column.
 
     zstd doesn't compress a few dozen bytes, so short samples are pooled over the topics that have the column.
     """

@@ -30,14 +30,14 @@ class Part(NamedTuple):
     offsets: range = ALL_OFFSETS
 
 
-@dataclass(repr=False)  # each part refers to all former logs of its log, so the text would be huge
+@dataclass(repr=False)  # no generated repr, because each part refers to all former logs and the text would be huge
 class HeldSearch:
-    """How far the search for the fields of one topic has come."""
+    """The progress of a search for one topic's held values (`only_changes`)."""
 
     last: LastValues
-    parts: list[Part]  # that are left, the newest first
-    before: int = NO_LIMIT  # the offset below which the first of them is unread
-    discovery_left: int = 0  # readings in which it still looks for fields that aren't described
+    parts: list[Part]  # the parts that remain to be searched, the newest first
+    before: int = NO_LIMIT  # the search continues below this offset in `parts[0]`
+    discovery_left: int = 0  # for this many more readings, the search also collects fields that aren't configured
 
     @property
     def wanted(self) -> list[str] | None:
@@ -54,14 +54,16 @@ class HeldSearch:
             self.last.add_held(content, stamp, reported_ms, all_fields=self.discovery_left > 0)
             self.discovery_left = max(0, self.discovery_left - 1)
             await backwards.turns.give_way()
-            # Without `only_changes`, only a will is held. Looking behind other readings would read every log whole.
+            # Without `only_changes`, only a Last Will's value is held. Searching past other readings could scan entire
+            # logs.
             if not self.last.description.only_changes and not stamp[ORIGIN] & WILL:
                 self.parts = []
                 break
         self.before = found.offset
 
     def leave_part(self) -> None:
-        # Consecutive logs are folded together, so that backfill stays backfill. A history repeats its log's readings.
+        # Fold consecutive message logs together, so that backfill is recognised across them. Fold a history separately,
+        # because it repeats its log's readings.
         continues_in_log = [part.source.is_history for part in self.parts[:2]] == [False, False]
         if not continues_in_log:
             self.last.conclude()
@@ -90,10 +92,10 @@ def parts_of(logs: Logs, topic_name: bytes, with_history: Collection[Feed]) -> l
 
 
 async def search_held(backwards: Backwards, searches: Mapping[bytes, HeldSearch]) -> AsyncGenerator[list[bytes], None]:
-    """Continue the searches of some topics. After each step, yield the topics whose last values it has concluded."""
+    """Continue the searches. After each step, yield the topics whose search has just finished."""
     left = dict(searches)
     while left := {topic: search for topic, search in left.items() if not search.is_done}:
-        # The topics of one log share its reads.
+        # Group the topics, so that a log is read once for all of its topics.
         groups: defaultdict[tuple[Part, Description], set[bytes]] = defaultdict(set)
         for topic, search in left.items():
             groups[search.parts[0], search.last.description].add(topic)

@@ -1,4 +1,4 @@
-"""Run a writer for each topic entry with `history`, let retention wait for it, and tell the operator how it fares.
+"""Run a writer for each topic entry with `history`, make retention wait for the writer, and report its status.
 
 Owner: the event loop.
 """
@@ -27,23 +27,23 @@ from .writer import Writer
 logger = logging.getLogger("highway.history")
 
 _TASK = "write the history"
-_WANTED = "history is wanted"  # a request to the nodes of a cluster
-_INTERVAL_S = 1.0  # between two looks for work, at least
+_WANTED = "history is wanted"  # the cluster request that asks each node to copy messages to a history now
+_INTERVAL_S = 1.0  # the minimum time for which an idle writer sleeps, unless it is woken
 _WAIT_S, _LONGEST_WAIT_S = 0.02, 20.0
-_SIZE_WAIT_S = 60.0  # for which a size limit waits for a writer; no log is trimmed meanwhile
+_SIZE_WAIT_S = 60.0  # how long a size limit waits for a writer; no log is trimmed meanwhile
 _PATIENCE_S = 600.0  # retention waits this long for a writer that fails, so that a passing fault loses nothing
 _ALL_OFFSETS = 1 << 63
 
 
 @dataclass(eq=False)
 class _History:
-    """A writer, and what is known about its problems."""
+    """A writer, with its wake-up event and its health."""
 
     writer: Writer
     wake: asyncio.Event
-    error: str = ""  # of the last attempt
-    failing_since: float = 0.0  # monotonic, like the next
-    on_time_at: float = 0.0  # when it last advanced, or had nothing overdue
+    error: str = ""  # the error of the last attempt; empty after a success
+    failing_since: float = 0.0  # monotonic time
+    on_time_at: float = 0.0  # the monotonic time at which the writer last advanced or had nothing overdue
 
 
 class Histories:
@@ -54,7 +54,7 @@ class Histories:
         self._core = broker.core
         self._by_log: dict[str, _History] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._waits: set[asyncio.Task[None]] = set()  # of size limits
+        self._waits: set[asyncio.Task[None]] = set()  # tasks that copy messages before a size limit deletes them
         self._one_span = asyncio.Lock()
         storage = broker.core.storage
         storage.before_retention = RetentionHooks(self._before_retention, storage.before_retention)
@@ -62,7 +62,7 @@ class Histories:
             storage.cluster.handlers[_WANTED] = self._want
 
     def use_entries(self) -> None:
-        """Start and stop writers, as the topic entries in force say. A history that has ended keeps its writer."""
+        """Start and stop writers to match the current topic entries. A history that has ended keeps its writer."""
         stored = logs_with_writer(self._core.storage.meta)
         logs = [feed.log for feed in feeds_with_history(self._broker)]
         names = [log.name for log in logs if log.settings.is_held or log.name in stored]
@@ -77,7 +77,7 @@ class Histories:
                 )
                 self._tasks[name] = self._core.tasks.keep(_TASK, partial(self._run, history))
             self._by_log[name].writer.look()
-            self._hold(self._by_log[name])  # other time keys need older messages again
+            self._hold(self._by_log[name])  # after an edit of the time keys, the writer needs older messages again
         self.wake()
 
     def wake(self) -> None:
@@ -118,7 +118,7 @@ class Histories:
                 look_soon()
 
         writer.feed.watch(on_messages)
-        writer.history.on_visible = look_soon  # a history log has no feed, so nothing else uses this
+        writer.history.on_visible = look_soon  # a history log has no feed, so nothing else uses this callback
         try:
             await history.wake.wait()
         finally:
@@ -150,7 +150,7 @@ class Histories:
             history.failing_since = self._core.clock.monotonic()
             logger.warning("history of log %s can't be written: %s", history.writer.log.name, error)
         elif self._core.storage.fault is not None or self._core.storage.outage:
-            # No log grows meanwhile, so giving up would gain nothing.
+            # No log grows while the storage is down, so restart the timer after which retention stops waiting.
             history.failing_since = self._core.clock.monotonic()
         history.error = error
         self._hold(history)
@@ -171,7 +171,7 @@ class Histories:
     async def write_below(self, log: str, end: int, longest_s: float = _LONGEST_WAIT_S) -> None:
         """Return when the history of a log has the messages below an offset, or can't be written.
 
-        Raises StorageError if that takes long.
+        Raises StorageError after `longest_s` seconds.
         """
         history, cluster = self._by_log.get(log), self._core.storage.cluster
         if history is None:
@@ -193,7 +193,8 @@ class Histories:
 
     def _before_retention(self, log: str, end: int, reason: str, proceed: Callable[[], None]) -> None:
         storage, history = self._core.storage, self._by_log.get(log)
-        # A segment may be most of its log. A cluster deletes only the oldest eighth, and a full disk can't wait.
+        # Wait for the writer, because the segment to delete may be most of the log. Don't wait in a cluster, which
+        # deletes only the oldest eighth, or if the disk is full.
         may_wait = reason == SIZE and not storage.is_shared and storage.fault is None
         if may_wait and history is not None and history.writer.position < end:
             task = self._core.tasks.start(_TASK, self._write_before_deletion(history.writer, end, proceed))
@@ -203,13 +204,13 @@ class Histories:
             self._allow_deletion(log, reason, proceed)
 
     async def _write_before_deletion(self, writer: Writer, end: int, proceed: Callable[[], None]) -> None:
-        with suppress(StorageError):  # the writer counts the loss
+        with suppress(StorageError):  # after a timeout, the deletion proceeds, and the writer counts the lost messages
             await self.write_below(writer.log.name, min(end, writer.feed.visible_end), _SIZE_WAIT_S)
         self._allow_deletion(writer.log.name, SIZE, proceed)
 
     def _allow_deletion(self, log: str, reason: str, proceed: Callable[[], None]) -> None:
         if reason != AGE and (history := self._by_log.get(message_log_of(log))) is not None:
-            # Once it is done, the writer may have a loss to report, or a mark to replace.
+            # After the deletion, the writer may have a loss to report, or a mark to replace.
             asyncio.get_running_loop().call_later(_INTERVAL_S, history.wake.set)
         if is_history_log(log) and reason == SIZE:
             self._core.store(loss_puts(self._core, Part.HISTORY_SIZE, message_log_of(log), 0))
@@ -219,7 +220,7 @@ class Histories:
     # For operators.
 
     def status(self) -> list[dict[str, Any]]:
-        """Return the state of each writer that has work left."""
+        """Return the status of each writer, except those whose history has ended and is complete."""
         return [
             {
                 "log": name,
@@ -239,13 +240,14 @@ class Histories:
         for name, history in self._by_log.items():
             if history.error:
                 yield name, f"The history of log {name} can't be written: {history.error}"
-            elif now - history.on_time_at > _PATIENCE_S and history.writer.lag_records:  # such as at another node
+            # There is no local error if, for example, the writer on another cluster node is stuck.
+            elif now - history.on_time_at > _PATIENCE_S and history.writer.lag_records:
                 behind = counted(history.writer.lag_records, "message")
                 yield name, f"The history of log {name} is {behind} behind, and doesn't advance"
 
 
 def cut_text(log: str) -> str:
-    """Return what the log and the health list say when a size limit deletes blocks."""
+    """Return the warning for the diagnostic log and the health list when a size limit deletes history blocks."""
     return (
         f"a size limit deletes the readings that were stored first in the history of log {log}: "
         "raise its history_bytes, or storage.max_bytes"

@@ -12,7 +12,7 @@ from highway.storage import SAFE, Engine, Log
 
 
 async def append_imports(storage: Engine, history: Log, records: Sequence[tuple[bytes, bytes]]) -> None:
-    """Store some (topic, payload) durably. After a StorageError or a crash, only the first ones may be stored."""
+    """Store (topic, payload) records durably. After a StorageError or a crash, only a prefix of them may be stored."""
     for frame in _in_frames(records, history.settings.flush_bytes):
         topics, payloads = zip(*frame, (SIGNPOST_TOPIC, SIGNPOST), strict=True)
         history.append(topics, [0] * len(topics), [b""] * len(topics), payloads, SAFE)

@@ -1,7 +1,8 @@
-"""The last values of the topics that pages have asked for, so that a poll reads only the messages since the one before.
+"""Cache the last values of requested topics, so that each poll reads only the messages since the previous poll.
 
-Nothing is updated when a message arrives, since that would cost time for each. A row notes up to which offsets it is true,
-and the next request folds the newer readings onto it. A search for held values goes on from request to request.
+The cache isn't updated when a message arrives, because that would slow down publishing. Each row records the offsets
+that it covers, and the next request folds the newer readings onto it. A search for held values continues across
+requests.
 
 Owner: the event loop.
 """
@@ -23,13 +24,14 @@ from highway.readings.times import CLOCK_TOLERANCE_MS
 from .held import HeldSearch, Part, parts_of, search_held
 from .recent import Recent, RecentSearch
 
-MAX_ROWS = 2000  # four of the largest pages
-HELD_SEARCH_S = 2.0  # in one request
-# A search is thorough until it has done this much work, about a quarter of a second. The unit is a message that it passes.
+MAX_ROWS = 2000  # enough for four result pages of the maximum size
+HELD_SEARCH_S = 2.0  # how long one request may search for held values
+# After this much work (about a quarter of a second), a search stops early for each topic. One scanned message is one
+# unit.
 _THOROUGH_WORK = 100_000
 _WORK_OF_A_READING = 20
-_HURRIED_READINGS = 2  # the last message of a sensor may be a will, which has no values
-_RETRIED_ROWS = 5  # so many of the hurried rows are searched once more in each request
+_HURRIED_READINGS = 2  # read at least two readings per topic, because the newest may be a Last Will without values
+_RETRIED_ROWS = 5  # each request repeats the search for this many rows whose search stopped early
 
 
 class _Extent(NamedTuple):
@@ -37,23 +39,24 @@ class _Extent(NamedTuple):
 
     feed: Feed
     end: int
-    meaning: object  # all that decides what its messages say; if that changes, they must be read again
+    meaning: object  # everything that affects how the log's messages are read; a change invalidates cached rows
 
 
 class _Row(NamedTuple):
     extents: tuple[_Extent, ...]
     recent: Recent | None = None  # None if the topic has no readings
-    held: HeldSearch | None = None  # with the last values of `recent`
-    partial_readings: int = 0  # that have renewed only some of its fields, since the row was made
+    held: HeldSearch | None = None  # holds the row's last values, and the progress of the search for held ones
+    partial_readings: int = 0  # the number of readings since the row's creation that updated only some of its fields
 
 
 class _RowSearch(RecentSearch):
-    """Ends earlier than the search for one topic: if each described field has its value, or after much work."""
+    """A `RecentSearch` that also stops once each configured field has a value, or when its work limit is reached."""
 
     def __init__(self, broker: Broker, is_cancelled: Callable[[], bool], *, all_fields: bool) -> None:
         super().__init__(broker, is_cancelled, horizon_ms=broker.core.clock.now_ms() + CLOCK_TOLERANCE_MS)
-        self.continued: Collection[bytes] = ()  # the topics whose rows are known up to where the search ends
-        self.hurried: set[bytes] = set()  # the topics whose search has ended because of the work
+        # Topics with a cached row that covers everything before the searched offsets.
+        self.continued: Collection[bytes] = ()
+        self.hurried: set[bytes] = set()  # topics whose search stopped at the work limit
         self._all_fields = all_fields
 
     def discovers(self, description: Description) -> bool:
@@ -61,7 +64,11 @@ class _RowSearch(RecentSearch):
         return description.only_changes and (self._all_fields or not description.fields)
 
     def description_for(self, topic: bytes, recent: Recent) -> Description:
-        """Return how to read a topic's values. A held value in a log without fields is read as the alarm rules read it."""
+        """Return the description with which to read a topic's values.
+
+        If the searched log has no `fields`, the topic's current `only_changes` entry applies, as it does for alarm
+        rules.
+        """
         if not recent.description.fields and (found := self._broker.logs.find(topic)) is not None:
             present = self._core.description_of(found.log.name if isinstance(found, Feed) else found.name)
             if present.only_changes and present.fields:
@@ -89,15 +96,16 @@ class _RowSearch(RecentSearch):
 
 
 class LastValueCache:
-    """The rows of one broker."""
+    """An LRU cache of last values, with one row per topic."""
 
     def __init__(self, broker: Broker, *, all_fields: bool = False) -> None:
-        """Without `all_fields`, the row of a topic with described fields may lack the held values of others."""
+        """Without `all_fields`, a topic with configured fields may lack the held values of its other fields."""
         self._all_fields = all_fields
         self._broker = broker
         self._core = broker.core
-        self._rows: OrderedDict[bytes, _Row] = OrderedDict()  # the one that was used last at the end
-        self._hurried: set[bytes] = set()  # rows that may lack a rare field, or show a reading of a backlog
+        self._rows: OrderedDict[bytes, _Row] = OrderedDict()  # the most recently used row is last
+        # Topics whose search stopped early, so their row may lack a rare field or show backfill.
+        self._hurried: set[bytes] = set()
         self._lock = asyncio.Lock()
 
     async def find(self, topics: Collection[bytes], is_cancelled: Callable[[], bool]) -> dict[bytes, HeldSearch]:
@@ -127,7 +135,7 @@ class LastValueCache:
             return found
 
     def is_complete(self, found: Mapping[bytes, HeldSearch]) -> bool:
-        """Return whether no search has stopped early, in what `find` has just returned."""
+        """Return whether all searches ran to completion. `found` must be the latest result of `find`."""
         are_final = (held.is_done and not held.last.may_be_outdated for held in found.values())
         return self._hurried.isdisjoint(found) and all(are_final)
 
@@ -146,10 +154,11 @@ class LastValueCache:
         if description != search.description_for(topic, row.recent):
             return False
         log = search.backwards.log_of(row.recent.source)
-        # A held value outlasts its message.
+        # A held value stays valid after its message is deleted, so only the newest message must still be stored.
         needed = row.recent.offset if description.only_changes else row.recent.oldest_offset
         is_stored = log is not None and needed >= log.log_start_offset
-        return is_stored and not row.recent.last.future  # such readings become values as time passes
+        # Future-dated readings become current as time passes, so their row can't be reused.
+        return is_stored and not row.recent.last.future
 
     async def _update_rows(
         self, search: _RowSearch, extents: tuple[_Extent, ...], topics: set[bytes]
@@ -206,7 +215,7 @@ def _new_row(search: _RowSearch, topic: bytes, extents: tuple[_Extent, ...], rec
     last.conclude()
     description = search.description_for(topic, recent)
     is_all_in_future = last.future > 0 and not last.fields
-    # A row with future readings is made anew for each request.
+    # Skip the costly search for unconfigured fields if there are future readings, because such a row is never reused.
     discovery = MAX_READINGS if search.discovers(description) and not last.future else 0
     if not description.only_changes or is_all_in_future:
         return _Row(extents, recent, HeldSearch(last, []))
@@ -215,7 +224,7 @@ def _new_row(search: _RowSearch, topic: bytes, extents: tuple[_Extent, ...], rec
     if parts and (recent.oldest_offset not in parts[0].offsets or description != recent.description):
         afresh = LastValues(description, last.horizon_ms)
         return _Row(extents, recent, HeldSearch(afresh, parts, recent.offset + 1, discovery))
-    # Of each block, the search has read only the newest readings.
+    # Search a history again from its end, because `recent` has only the newest readings of each block.
     before = NO_LIMIT if recent.source.is_history else recent.stopped_at or 0
     return _Row(extents, recent, HeldSearch(last, parts, before, discovery))
 
@@ -223,7 +232,7 @@ def _new_row(search: _RowSearch, topic: bytes, extents: tuple[_Extent, ...], rec
 def _updated(
     search: _RowSearch, topic: bytes, row: _Row, extents: tuple[_Extent, ...], newer: Recent | None
 ) -> _Row | None:
-    """Return a row with the readings since it was made; None if these don't continue it."""
+    """Return the row updated with the `newer` readings, or None if the row must be rebuilt."""
     if newer is None:
         return row._replace(extents=extents)
     if newer.stopped_at is not None:
@@ -238,12 +247,15 @@ def _updated(
     if not newer.description.only_changes and _is_partly_renewed(row.held.last, newer.last):
         partial_readings += newer.readings
     if partial_readings >= RECENT_READINGS:
-        return None  # or a field that the sensor no longer sends would stay for ever
+        return None  # rebuild the row, so that a field which the sensor no longer sends disappears
     return _Row(extents, newer, replace(row.held, last=newer.last), partial_readings)
 
 
 def _is_partly_renewed(before: LastValues, after: LastValues) -> bool:
-    """Return whether only some fields have a new sample. A backlog renews none, and is costly to search again."""
+    """Return whether some but not all fields have a new sample.
+
+    Backfill updates none, and so causes no costly rebuild.
+    """
     stamps = {name: state.stamp for name, state in before.fields.items()}
     are_kept = [state.stamp == stamps.get(name) for name, state in after.fields.items()]
     return any(are_kept) and not all(are_kept)

@@ -1,7 +1,7 @@
-"""How much of the event loop the writer of history takes.
+"""Limit the history writer's share of the event loop.
 
     no client has sent anything for a second     turns of a millisecond, one after the other
-    clients are active                           short turns with a pause after each, so that most messages meet none
+    clients are active                           short turns with a pause after each, so that few messages are delayed
     the writer would fall behind the publishers  turns as long as those of everything else together
 
 Without the last rule, a broker that is always busy would never write its history, and retention would wait for ever.
@@ -21,7 +21,7 @@ _ACTIVE_S = 1.0
 
 
 class Pace:
-    """The turns of the writer during one span."""
+    """Divides the writer's work on one span into turns of the event loop."""
 
     def __init__(self, counters: Counters, must_hurry: Callable[[], bool]) -> None:
         self._counters = counters
@@ -35,7 +35,7 @@ class Pace:
         return time.monotonic() >= self._turn_ends
 
     async def run(self, steps: Iterable[None]) -> None:
-        """Do some work, and give way between its steps."""
+        """Run a generator to its end, and yield to the event loop whenever the turn is over."""
         for _ in steps:
             if self.is_turn_over:
                 await self.give_way()

@@ -7,8 +7,8 @@ from highway.broker.logs.losses import counts_as_lost
 from highway.readings.marks import Span
 from highway.storage import Log
 
-# Spans are joined while they have less than this part of the log's messages. That keeps a mark small. The price: if
-# retention has begun on a joined span, none of it is written again after a change of the time keys.
+# Adjacent spans are merged while together they have at most 1/_PARTS of the log's messages, which keeps marks small.
+# The drawback: once retention has deleted part of a merged span, an edit of the time keys rewrites none of that span.
 _PARTS = 16
 
 
@@ -39,12 +39,12 @@ def listed_spans(spans: Sequence[Span], end: int, log: Log) -> tuple[Span, ...]:
 
 
 def _may_join(before: Span, span: Span, log: Log) -> bool:
-    """Return whether two spans were dated alike, and the first is still whole."""
+    """Return whether two spans have the same clock correction, and the first has lost no messages."""
     return before.shift_ms == span.shift_ms and not lost_between(log, before.start, span.start)
 
 
 def with_cancelled(cancelled: Sequence[range], blocks: range, history_start: int) -> tuple[range, ...]:
-    """Return the cancelled blocks with some more. No earlier range ends after these."""
+    """Merge `blocks` into the cancelled ranges, and drop deleted ranges. No existing range may end after `blocks`."""
     kept = [one for one in cancelled if one.stop > history_start]
     if not blocks:
         return tuple(kept)

@@ -1,6 +1,6 @@
 """Find the newest readings of topics: for their last values, and for the field that a chart shows by default.
 
-The search is bounded. `held` goes on from where it has stopped. Owner: the event loop.
+The search is bounded. The module `held` continues from where this search stops. Owner: the event loop.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -22,11 +22,11 @@ class Recent:
     """The newest readings of one topic in one source."""
 
     def __init__(self, source: Source, newest: Found, description: Description, horizon_ms: int | None) -> None:
-        """Without `horizon_ms`, there are no last values."""
+        """If `horizon_ms` is None, only the default field is determined, and no last values are collected."""
         self.source = source
         self.commit_ms = newest.commit_ms
         self.offset = newest.offset
-        self.oldest_offset = newest.offset  # from which a last value may stem
+        self.oldest_offset = newest.offset  # the oldest offset that may have contributed a last value
         self.description = description
         self.default_field = DefaultField(description)
         self.last = LastValues(description, horizon_ms or 0)
@@ -35,7 +35,7 @@ class Recent:
         self._has_values = horizon_ms is not None
 
     def add(self, reading: Reading) -> None:
-        """Add the reading before the others."""
+        """Add the next older reading."""
         content, stamp, reported_ms = reading
         self.readings += 1
         self.default_field.add(content, reported_ms)
@@ -54,14 +54,14 @@ class Recent:
 
 
 def newest_first(feeds: Collection[Feed]) -> list[Feed]:
-    """Sort the logs of a topic that has moved: each continues above the one before."""
+    """Sort the logs of a moved topic, the newest first. Each new log starts above the offsets of the previous log."""
     return sorted(feeds, key=lambda feed: feed.log.log_start_offset, reverse=True)
 
 
 class RecentSearch:
-    """One search. Of a topic that has moved, the readings in its latest log count. It raises as `Backwards` does.
+    """One search for the newest readings of some topics. For a topic that has moved, only its latest log is used.
 
-    The caller concludes the last values of each result.
+    The caller must call `last.conclude()` on each result. Raises the same errors as `Backwards`.
     """
 
     def __init__(
@@ -72,7 +72,10 @@ class RecentSearch:
         horizon_ms: int | None = None,
         with_numbers: Collection[bytes] = (),
     ) -> None:
-        """`horizon_ms` is that of `LastValues`. The topics `with_numbers` are known to have one, however long ago."""
+        """`horizon_ms` is passed to `LastValues`.
+
+        Topics in `with_numbers` are searched until a default field is found.
+        """
         self._broker = broker
         self._core = broker.core
         self._horizon_ms = horizon_ms
@@ -88,7 +91,7 @@ class RecentSearch:
         return recent.has_enough and (topic not in self._with_numbers or recent.default_field.name is not None)
 
     async def run(self, offsets: Mapping[Feed, range], topics: Collection[bytes]) -> dict[bytes, Recent]:
-        """Return the readings of those topics that have messages at some offsets."""
+        """Return the newest readings of each topic that has messages within the given offsets of each log."""
         newest: dict[bytes, Recent] = {}
         for feed in offsets:
             if feed.topic_name and feed.topic_name not in topics:
@@ -117,7 +120,7 @@ class RecentSearch:
         description = self._core.description_of(source.feed.log.name)
         if self._horizon_ms is None:  # the search is for a chart, which shows historical values too
             description = description._replace(by_arrival=False)
-        # A block is sorted by time, so a backlog can hide newer readings only in other blocks.
+        # A block is sorted by time, so its last readings are its newest ones, even after backfill.
         most = RECENT_READINGS if source.is_history else None
         recents: dict[bytes, Recent] = {}
         async for step in self.backwards.steps(source, offsets, wanted, description):

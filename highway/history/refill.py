@@ -1,4 +1,4 @@
-"""Finds the messages to copy again after too low a limit has deleted their blocks."""
+"""Find the messages to copy again after a history limit that was too low has deleted their blocks."""
 
 from dataclasses import replace
 from functools import partial

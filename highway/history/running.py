@@ -14,7 +14,10 @@ from highway.storage import Log, RecordBatch
 
 
 def feeds_with_history(broker: Broker) -> list[Feed]:
-    """Return the logs that have a history. Any may have the readings of a topic, which may have moved on years ago."""
+    """Return the feeds of all logs with a history.
+
+    Any of them may have old readings of a topic that has since moved.
+    """
     names = map(message_log_of, filter(is_history_log, broker.core.storage.logs))
     return [broker.logs.feeds[name] for name in names if name in broker.logs.feeds]
 

@@ -30,9 +30,9 @@ from .running import feeds_with_history, read_coverage
 
 logger = logging.getLogger("highway.server")
 
-# How far the clock of a gateway may be ahead. With a day, the chart of an hour would read 25 times as much.
+# How far a gateway's clock may be ahead. Allowing a day would make a one-hour chart scan 25 hours of messages.
 _GATEWAY_LEAD_MS = 3_600_000
-_STEP_RECORDS = 250  # decoded at once
+_STEP_RECORDS = 250  # the number of records that are decoded without yielding to the event loop
 _STEP_BYTES = 128 * 1024
 
 
@@ -45,7 +45,10 @@ class _History(NamedTuple):
 
 
 class _ImportedBlock(NamedTuple):
-    """Where a search has found imported readings. Keeping a block for each topic would take too much memory."""
+    """The location of a topic's newest imported block.
+
+    Keeping the block itself for each topic would use too much memory.
+    """
 
     last_ms: int
     offset: int
@@ -54,12 +57,15 @@ class _ImportedBlock(NamedTuple):
 
 
 class Requester(NamedTuple):
-    """Who wants a search. Lookups of offsets are queued for each client, so it brings its own."""
+    """The callbacks of the client that requests a search.
+
+    Offset lookups are among them, because each client has a queue.
+    """
 
     is_cancelled: Callable[[], bool]
     find_offsets: Callable[
         [list[Feed], From, bytes], Awaitable[Mapping[Feed, int]]
-    ]  # of a position, for a topic filter
+    ]  # resolves a position to an offset in each log, for a topic filter
 
 
 class RunSearch:
@@ -84,12 +90,14 @@ class RunSearch:
         self._topic_filter = topic_filter
         self._start, self._end, self._time_field = start, end, time_field
         self._period = Period.between(start, end)
-        self._with_history: list[Feed] = []  # whose history was searched
-        self._newest_imports: dict[bytes, _ImportedBlock] = {}  # by topic
+        self._with_history: list[Feed] = []  # the logs whose history has been searched
+        self._newest_imports: dict[bytes, _ImportedBlock] = {}  # keyed by topic
         self._turns = Turns()
-        self.feeds = sorted(broker.logs.holding([topic_filter]), key=_log_start)  # may have such messages
-        self.damaged = 0  # blocks that can't be read
-        self.is_outdated = False  # readings have moved between messages and blocks, and only a new search has all
+        # The logs that may have matching messages.
+        self.feeds = sorted(broker.logs.holding([topic_filter]), key=_log_start)
+        self.damaged = 0  # the number of unreadable blocks
+        # True if the history's coverage changed during the search, which must then be repeated.
+        self.is_outdated = False
 
     async def runs(self) -> AsyncGenerator[tuple[bytes, Run, Description], None]:
         """Yield the runs with their topics. Raises ConnectionError if the search is cancelled."""
@@ -112,7 +120,7 @@ class RunSearch:
                     await self._turns.give_way()
 
     def _feeds_with_history(self) -> set[Feed]:
-        """Return the logs whose history can answer."""
+        """Return the logs whose history can be used for this search's range and time field."""
         return {
             feed
             for feed in feeds_with_history(self._broker)
@@ -123,7 +131,10 @@ class RunSearch:
         return self._period if self._margins is None else self._margins.wanted(topic)
 
     async def _in_reading_order(self, log: Log, offsets: range) -> AsyncGenerator[range, None]:
-        """Yield offsets in parts. The far end of the earlier margin comes last, when few topics still need it."""
+        """Yield the offsets near and after the period's start first.
+
+        Older offsets come last, when few topics need them.
+        """
         if self._margins is None or self._margins.near_ms <= self._period.from_ms:
             yield offsets
             return
@@ -139,7 +150,8 @@ class RunSearch:
         """Yield the runs of a log with a history. `offsets` are those of its messages that may have readings."""
         log = feed.log
         whole = await read_coverage(self._core, log)
-        coverage = whole.below(max(feed.visible_end, log.log_start_offset))  # a `delay` holds for blocks too
+        # Hide the blocks of messages that `delay` still withholds.
+        coverage = whole.below(max(feed.visible_end, log.log_start_offset))
         history = _History(self._core.storage.logs[history_log_of(log.name)], coverage, description)
         self._with_history.append(feed)
         known_damage = history.log.corrupt_records
@@ -151,14 +163,15 @@ class RunSearch:
             async with aclosing(self._in_messages(log, part, description)) as runs:
                 async for found in runs:
                     yield found
-        # Retention doesn't wait for a search, and the messages may stand in for damage that the search has found.
+        # A new search may find more if retention has deleted messages meanwhile, or if messages can replace a damaged
+        # block.
         has_lost_messages = bool(uncovered) and log.log_start_offset > uncovered[-1].start
         if has_lost_messages or history.log.corrupt_records > known_damage:
             self.is_outdated |= (await read_coverage(self._core, log)).messages.stop != whole.messages.stop
 
     async def _in_blocks(self, history: _History, start: From) -> AsyncGenerator[tuple[bytes, Run], None]:
         log, coverage, _ = history
-        # A block is stored after its messages, so an earlier one has no readings of the period.
+        # A block is stored after its messages, so blocks stored before `start` have no readings of the period.
         first = await result_of(partial(log.offset_at, start.value)) if start.kind is FromKind.TIME else 0
         offsets = range(max(first, log.log_start_offset), log.high_watermark)
         imports = Imports(self._period)
@@ -232,7 +245,7 @@ class RunSearch:
     async def _steps(
         self, log: Log, selection: Selection, margins: Margins | None = None
     ) -> AsyncGenerator[list[Record], None]:
-        """Yield the records on the wanted topics in steps, because a batch may have just one of them."""
+        """Yield the matching records, gathered across batches, because a single batch may have very few of them."""
         step: list[Record] = []
         size = 0
         async with aclosing(scan(log, selection.offsets, selection.topic_filters)) as batches:
@@ -277,7 +290,7 @@ class RunSearch:
         return found
 
     async def _newest_imported(self, topic: bytes) -> Recent:
-        """Return readings for the default field only. `RecentSearch` passes over imports, which are no last values."""
+        """Determine a topic's default field from its newest imported block, because `RecentSearch` skips imports."""
         last_ms, offset, history, imports = self._newest_imports[topic]
         source = Source(self._broker.logs.feeds[message_log_of(history.log.name)], is_history=True)
         recent = Recent(source, Found(topic, offset, last_ms, []), history.description, None)
@@ -289,5 +302,5 @@ class RunSearch:
 
 
 def _log_start(feed: Feed) -> int:
-    """Return a key that sorts the logs of a topic that has moved: each continues above the one before."""
+    """Return the sort key for the logs of a moved topic. Each new log starts above the offsets of the previous log."""
     return feed.log.log_start_offset

@@ -24,28 +24,30 @@ from highway.storage import Columns
 
 from .topic_blocks import STEP_READINGS, blocks_of, in_steps
 
-# Charts parse the messages that wait for their span. So only a fleet that needs more messages for its blocks gets them.
+# Charts must parse all messages that aren't in blocks yet. A span therefore exceeds the usual size only if it has so
+# many topics that their blocks would be small.
 _USUAL_MESSAGES = 500_000
 _MESSAGES_OF_TOPIC = 160
 _MAX_MESSAGES = 3_200_000
 
-MAX_BYTES = 64 * 1024 * 1024  # of a span that isn't packed
-# A packed span has both of these. They leave space for a block, and for freed memory that the allocator can't reuse.
+MAX_BYTES = 64 * 1024 * 1024  # the memory limit of an uncompressed span
+# A compressed span has one limit for compressed and one for uncompressed messages. Their sum is below MAX_BYTES, to
+# leave space for a block, and for freed memory that the allocator can't reuse.
 MAX_PACKED_BYTES = 40 * 1024 * 1024
 MAX_LOOSE_BYTES = 16 * 1024 * 1024
 _PARTITIONS = 256
-_CHUNK_MESSAGES = 512  # are compressed in one step
+_CHUNK_MESSAGES = 512  # the number of messages that are compressed in one step
 _CHUNK_BYTES = 128 * 1024
 
-_MESSAGE_BYTES = 56  # of memory, besides the payload
-_TOPIC_BYTES = 200  # besides the name
-_PROPERTIES_BYTES = 40  # besides the properties, if there are any
+_MESSAGE_BYTES = 56  # the memory per message, in addition to its payload
+_TOPIC_BYTES = 200  # the memory per topic, in addition to its name
+_PROPERTIES_BYTES = 40  # the memory overhead of non-empty properties
 _STEP_FREED = 4096
 _STEP_TOPICS = 512
 
 
 def messages_in_full_span(topic_count: int) -> int:
-    """Return the number of messages at which a span with so many topics ends."""
+    """Return the maximum number of messages in a span with `topic_count` topics."""
     return min(max(_USUAL_MESSAGES, _MESSAGES_OF_TOPIC * topic_count), _MAX_MESSAGES)
 
 
@@ -60,7 +62,8 @@ class _Loose:
         self._times = array("q")
         self._properties: list[bytes] = []
         self._payloads: list[bytes] = []
-        self.rows: defaultdict[bytes, array[int]] = defaultdict(partial(array, "I"))  # indexes into these
+        # Each topic's indexes into the columns above.
+        self.rows: defaultdict[bytes, array[int]] = defaultdict(partial(array, "I"))
         self.size = 0  # bytes of memory
 
     def add(self, messages: Columns, part: slice) -> None:
@@ -105,7 +108,8 @@ class _Loose:
 
     def clear(self) -> Steps[None]:
         """Free the messages, after all topics were taken."""
-        while self._payloads:  # at once, this would take 20 ms
+        # Free the messages in steps, because freeing all at once would block the event loop for 20 ms.
+        while self._payloads:
             del self._payloads[-_STEP_FREED:], self._properties[-_STEP_FREED:]
             yield
         del self._offsets[:], self._flags[:], self._times[:]
@@ -116,16 +120,17 @@ class SpanMessages:
     """The messages of a span."""
 
     def __init__(self, description: Description, start: int) -> None:
-        """No message has an offset below `start`."""
+        """`start` is the lowest offset that a message of the span can have."""
         self._description = description
-        # An offset only decides whether earlier time keys apply.
+        # Offsets are needed only to recognise messages from before an edit of the time keys.
         self._loose = _Loose(start if start >= description.edited_at else None)
-        self._chunks: defaultdict[int, deque[bytes]] = defaultdict(deque)  # by partition, oldest first
-        self._packed_topics: set[int] = set()  # their checksums
+        # Each partition's compressed messages, oldest first.
+        self._chunks: defaultdict[int, deque[bytes]] = defaultdict(deque)
+        self._packed_topics: set[int] = set()  # the CRC-32 of each topic in `_chunks`
         self._packed_bytes = 0
         self._count = 0
-        self.first_ms = self.last_ms = 0  # commit times
-        self.reading_times: tuple[int, int] | None = None  # the oldest and the newest in the blocks so far
+        self.first_ms = self.last_ms = 0  # the commit times of the first and the last message
+        self.reading_times: tuple[int, int] | None = None  # the oldest and the newest reading time in the blocks so far
 
     def __len__(self) -> int:
         return self._count
@@ -141,7 +146,7 @@ class SpanMessages:
         return has_no_memory or len(self) >= messages_in_full_span(self.topic_count)
 
     def add(self, messages: Columns, part: slice) -> Steps[None]:
-        """Add at least one message of a batch."""
+        """Add a non-empty slice of a batch's messages."""
         times = messages.times[part]
         if not self._count:
             self.first_ms = times[0]
@@ -149,7 +154,8 @@ class SpanMessages:
         self._count += len(times)
         was_small = self._loose.size < MAX_LOOSE_BYTES
         self._loose.add(messages, part)
-        # A span decides once. Later, it would have no memory left for the packed messages.
+        # Decide on compression when MAX_LOOSE_BYTES is first reached. Later, no memory would be left for the compressed
+        # copy.
         if was_small and self._loose.size >= MAX_LOOSE_BYTES and (self._chunks or self._needs_packing()):
             yield from self._pack()
 

@@ -11,7 +11,7 @@ from highway.storage.recovery.log_recovery import RecoveredLog
 def stored_mark(history: RecoveredLog, on_lost: Callable[[Lost], None]) -> Mark | None:
     """Return the last mark of a history log, if it has one. Raises StorageError if the log can't be read.
 
-    `on_lost` is called for damage that may have taken the last mark.
+    `on_lost` is called for each damaged range that may have contained the last mark.
     """
     offsets = range(history.state.log_start, history.end)
     for _, batch in reversed(history.tail):

@@ -12,9 +12,10 @@ from highway.storage import Columns
 
 STEP_READINGS = 64
 _STEP_BYTES = 8 * 1024
-MAX_STORED_BYTES = 256 * 1024  # of a block with several readings; NATS servers accept messages of 1 MiB
-MAX_PARSED_BYTES = 6 * 1024 * 1024  # of memory for the readings of a block
-_TEXT_COPIES = 4  # that exist while a column of text is encoded
+# The size limit of a block with several readings; NATS servers accept messages of up to 1 MiB.
+MAX_STORED_BYTES = 256 * 1024
+MAX_PARSED_BYTES = 6 * 1024 * 1024  # the memory limit for the parsed readings of one block
+_TEXT_COPIES = 4  # the number of copies of a text column that exist while it is encoded
 _VALUE_BYTES = 64
 _CONTAINER_BYTES = 200
 
@@ -35,7 +36,10 @@ def blocks_of(messages: Iterable[Columns], selection: Selection, description: De
 
 
 def in_steps(messages: Columns, most: int, most_bytes: int) -> Iterator[Columns]:
-    """Yield parts of some messages that are within both limits, or have only one."""
+    """Split messages into parts of at most `most` messages and `most_bytes` of payload.
+
+    A single message may be larger.
+    """
     count = len(messages.payloads)
     if count == 1 or (count <= most and sum(map(len, messages.payloads)) <= most_bytes):
         yield messages
@@ -47,7 +51,8 @@ def in_steps(messages: Columns, most: int, most_bytes: int) -> Iterator[Columns]
 def _parsed_bytes(readings: Columns) -> int:
     """Return about how much memory some readings take on their way into a block, without parsing them."""
     text = b",".join(readings.payloads)
-    containers = text.count(b"{") + (text.count(b"[") if b"[" in text else 0)  # `in` is much faster
+    # Testing with `in` is much faster than counting.
+    containers = text.count(b"{") + (text.count(b"[") if b"[" in text else 0)
     return _TEXT_COPIES * len(text) + _VALUE_BYTES * text.count(b",") + _CONTAINER_BYTES * containers
 
 
@@ -57,7 +62,7 @@ class _Readings:
     def __init__(self, description: Description) -> None:
         self._times: list[int] = []
         self._contents: list[Any] = []
-        self._undated: list[int] = []  # indexes of those without a valid time in the time field
+        self._undated: list[int] = []  # indexes of the readings without a valid time in the time field
         self._bytes = 0
         self._decoder = Decoder(description=description)
 

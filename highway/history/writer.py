@@ -1,7 +1,7 @@
-"""Write the history of one log, a span at a time, behind the publishers.
+"""Copy the readings of one log to its history in the background, one span (a range of offsets) at a time.
 
-The invariant: retention by age deletes no message from `needed_from` on, which passes a message only when the mark
-after its block is synced. Blocks without a mark never count, so the writer can be stopped anywhere.
+The invariant: retention by age deletes no message at or after `needed_from`. That offset moves past a message only when
+the mark after the message's block is synced. Blocks without a mark are ignored, so the writer can be stopped anywhere.
 
 Owner: the event loop.
 """
@@ -36,26 +36,26 @@ from .spans import SpanMessages, messages_in_full_span
 logger = logging.getLogger("highway.history")
 
 _DAY_MS = 86_400_000
-# A span is written before its time is up if its topics have this many messages on average, and it has the second number.
+# A span is written early once it averages _WORTHY_OF_TOPIC messages per topic, and has at least _LEAST_MESSAGES.
 _WORTHY_OF_TOPIC, _LEAST_MESSAGES = 1024, 4096
-# After a burst, such as an import, no more will come soon. So fewer are enough, and charts needn't parse them for a day.
+# When a burst of messages has ended, fewer per topic suffice. Otherwise, charts would have to parse them for a day.
 _WORTHY_AFTER_BURST, _BURST_MS, _QUIET_S = 128, 600_000, 2.5
 _STEP_MESSAGES = 256
-# Nothing announces damage, a corrected clock, or that other logs come near `storage.max_bytes`. Readers don't depend on
-# the writer for the first two.
+# The writer polls, because no event signals damage, a clock correction, or other logs approaching `storage.max_bytes`.
+# The first two can wait longer, because readers detect them without the writer.
 _LONGEST_REST_S, _REST_WITH_COMMON_LIMIT_S = 30.0, 5.0
-# The writer looks again when the waiting messages have grown by this part, or by this number.
+# The writer checks again when the backlog has grown by an eighth or by 64 messages, whichever is less.
 _GROWTH_PARTS, _MAX_GROWTH = 8, 64
 _OFFSET_BYTES = 8
 
 
 def worthy_messages(topic_count: int, of_topic: int = _WORTHY_OF_TOPIC) -> int:
-    """Return the number of messages for which a span is written before its time is up."""
+    """Return the number of waiting messages at which a span is written without waiting for its deadline."""
     return min(messages_in_full_span(topic_count), max(_LEAST_MESSAGES, of_topic * topic_count))
 
 
 def longest_wait_ms(*retentions: int | None) -> int:
-    """Return how long a message may wait for its span, given the retention of the messages and of the history."""
+    """Return how long a message may wait to be copied: half of the shortest retention, and at most a day."""
     return min([_DAY_MS, *(retention_ms // 2 for retention_ms in retentions if retention_ms is not None)])
 
 
@@ -71,23 +71,24 @@ class Writer:
         self.history = core.storage.logs[history_log_of(self.log.name)]
         self._key = HISTORY_MARK + self.log.name.encode()
         self._mark = self._copied_mark()
-        self._followed_end = -1  # of the history log, when its last mark was read
-        self._oldest: tuple[int, int] | None = None  # a position, and the commit time of the message there
-        self._topic_count = 1  # of the last span
-        self._seen_end = 0  # of the log of messages
-        self._grown_at = 0.0  # when that last moved; monotonic
+        self._followed_end = -1  # the end offset of the history log when its last mark was read
+        # (offset, commit time) of the oldest message that waits to be copied.
+        self._oldest: tuple[int, int] | None = None
+        self._topic_count = 1  # the number of topics in the last span
+        self._seen_end = 0  # the end offset of the message log at the last call of `follow`
+        self._grown_at = 0.0  # the monotonic time at which `_seen_end` last changed
         self._coverage = Coverage()
-        self._span_start: int | None = None  # while a span is being written
+        self._span_start: int | None = None  # the first offset of the span that is being written, if any
         self._refill: tuple[Mark, Span] | None = None  # a span to write again, as long as that mark is the last one
-        self._refill_settings: LogSettings | None = None  # of the history, when such a span was last looked for
-        self.final_end: int | None = None  # of a history that has ended: see `ends`
-        self.position = 0  # the messages from this offset on are in no block that counts
-        self.wanted_end = 0  # the messages below it are written without waiting for more
+        self._refill_settings: LogSettings | None = None  # the history's settings at the last `_look_for_refill`
+        self.final_end: int | None = None  # the offset at which copying stops after `history` was removed; see `ends`
+        self.position = 0  # the first message offset that no valid block covers
+        self.wanted_end = 0  # messages below this offset are copied without waiting for a full span
 
     # The state.
 
     def look(self) -> None:
-        """Find `position` anew. It moves back if the time keys have changed, a clock was wrong, or blocks are lost."""
+        """Recompute `position`. It moves back if the time keys have changed, a clock was wrong, or blocks are lost."""
         self._coverage = coverage_after(self._mark, self._core, self.log, self.history)
         if (span := self._refilled_span) is not None and span.start < self._coverage.messages.stop:
             self._coverage = self._coverage.until(span)
@@ -107,7 +108,7 @@ class Writer:
 
     @property
     def end(self) -> int:
-        """The end of the messages that the history can get now."""
+        """The offset up to which messages can be copied now (exclusive)."""
         visible_end = self.feed.visible_end
         return visible_end if self.final_end is None else min(visible_end, self.final_end)
 
@@ -118,7 +119,11 @@ class Writer:
 
     @property
     def needed_from(self) -> int:
-        """The first offset that retention must keep. The mark of a span cancels all later blocks, whatever changes meanwhile."""
+        """The first offset that retention must keep.
+
+        It can't pass the start of a span that is being written, because that span's mark will cancel the old blocks
+        from there on.
+        """
         if self._may_refill:
             return self.log.log_start_offset
         return self.position if self._span_start is None else min(self.position, self._span_start)
@@ -138,7 +143,7 @@ class Writer:
         return 0 if self._mark is None else self._mark.lost + self._newly_lost()
 
     def _unrecorded(self, lost: int) -> int:
-        """Return how much of a lifetime count is a new loss. What the last mark counts was recorded before it."""
+        """Return how much of the lifetime total `lost` is in neither the last mark nor the recorded losses."""
         if self._mark is None or lost <= self._mark.lost:
             return 0
         recorded = last_loss(self._core, Part.HISTORY, self.log.name)
@@ -153,11 +158,14 @@ class Writer:
 
     @property
     def span_ms(self) -> int:
-        """How long a message may wait for its span."""
+        """How long a message may wait before it is copied to the history."""
         return longest_wait_ms(self.log.settings.retention_ms, self.history.settings.retention_ms)
 
     def _copied_mark(self) -> Mark | None:
-        """Return the copy of the last mark. Without it, damage to the mark would take all blocks of its span."""
+        """Return the last mark's backup from the metadata.
+
+        Without it, a damaged mark would invalidate its span's blocks.
+        """
         copy = self._core.storage.meta.get(self._key)
         if copy is None:
             return None
@@ -165,7 +173,10 @@ class Writer:
         return Mark.decode(copy[_OFFSET_BYTES:], offset) if offset < self.history.high_watermark else None
 
     async def follow(self) -> None:
-        """Learn how far the history has come. Raises StorageError."""
+        """Read the newest mark, which another node may have written, and update position and lag.
+
+        Raises StorageError.
+        """
         if (end := self.history.high_watermark) != self._followed_end:
             found = await last_mark(self.history)
             if found is not None and (self._mark is None or found.offset >= self._mark.offset):
@@ -187,7 +198,7 @@ class Writer:
     def _is_urgent(self) -> bool:
         """Return whether a span must be written, however small its blocks would be."""
         mark, position = self._mark, self.position
-        if mark is None:  # the first mark says from where on a deleted message is a lost one
+        if mark is None:  # the first mark sets the offset from which deleted messages count as lost
             return True
         if self._must_replace(mark):
             return True
@@ -200,13 +211,16 @@ class Writer:
 
     def _must_replace(self, mark: Mark) -> bool:
         if self._core.storage.is_shared and mark.offset < self.history.log_start_offset:
-            # A trim or retention has deleted it. Without a mark, a node that starts would hold its messages forever.
+            # A trim or retention has deleted the mark. Without a mark, a starting node would keep the messages forever.
             return self.log.log_start_offset < mark.end
         gaps = self.history.gaps
         return any(gap.reason == CORRUPTION and gap.from_offset <= mark.offset < gap.to_offset for gap in gaps)
 
     def _is_near_size_limit(self) -> bool:
-        """Return whether a size limit may soon delete messages that are in no block. It won't wait long for them."""
+        """Return whether a size limit may soon delete uncopied messages.
+
+        Size limits wait only briefly for the writer.
+        """
         log, storage = self.log, self._core.storage
         if 3 * self.lag_records < messages_between(log, log.log_start_offset, log.high_watermark):
             return False
@@ -216,7 +230,7 @@ class Writer:
         return common_limit is not None and 2 * sum(one.stored_bytes for one in storage.logs.values()) >= common_limit
 
     def _is_worthy(self, messages: int) -> bool:
-        """Return whether so many messages make large blocks, which are small for each reading, and quick to read."""
+        """Return whether this many messages make large blocks, which use less space per reading and are faster to read."""
         is_quiet = self._core.clock.monotonic() - self._grown_at >= _QUIET_S
         return messages >= self._worthy_count(is_quiet=is_quiet)
 
@@ -225,11 +239,12 @@ class Writer:
         return worthy_messages(self._topic_count, of_topic)
 
     def rest(self) -> tuple[float, int]:
-        """Return for how many seconds no span can become due, unless the messages reach the returned offset."""
+        """Return (seconds, offset): the writer may sleep that long, unless the log reaches that offset first."""
         lag = self.lag_records
         growth = min(lag // _GROWTH_PARTS + 1, _MAX_GROWTH)
         end = self.end + growth
-        is_unseen = bool(lag) and self._oldest is None  # they came during the last look
+        # Messages arrived during the last `follow`, so their age is unknown.
+        is_unseen = bool(lag) and self._oldest is None
         if is_unseen or self._is_urgent() or lag + growth >= self._worthy_count(is_quiet=True):
             return 0, end
         if not lag:
@@ -241,7 +256,7 @@ class Writer:
         """Write the next span if it is time for that; return whether the history has advanced. Raises StorageError."""
         await self._look_for_refill()
         if self._unrecorded(self.lost) and await self._is_in_charge():
-            self._record_loss(self.lost)  # the next mark may be far off
+            self._record_loss(self.lost)  # record the loss now, because the next mark may be a day away
         if not (self._is_urgent() or self._is_worthy(self.lag_records)):
             return False
         if not await self._is_in_charge():
@@ -260,7 +275,10 @@ class Writer:
         return self._mark is not before
 
     async def _look_for_refill(self) -> None:
-        """Look once after a start and once for new limits, so that the writer never competes with retention."""
+        """Look for deleted blocks to write again, but only after a start or a change of the history's settings.
+
+        Otherwise, the writer could keep rewriting the blocks that retention deletes.
+        """
         settings = self.history.settings
         if self._may_refill:
             if not await self._is_in_charge():
@@ -273,13 +291,13 @@ class Writer:
         self._refill_settings = settings
 
     async def _is_in_charge(self) -> bool:
-        """Return whether this node writes. If so, it now knows all blocks and marks of the nodes before it."""
+        """Return whether this node writes the history. If it does, first catch up with what earlier leaders wrote."""
         storage = self._core.storage
         if storage.cluster is None:
             return True
-        if not storage.cluster.leads:  # that node also applies retention, which has to know `needed_from`
+        if not storage.cluster.leads:  # the leader writes, because it also applies retention, which needs `needed_from`
             return False
-        await self._synced()  # an attempt that has failed may have left blocks on their way
+        await self._synced()  # a failed attempt may have left appends in flight
         await _called_back(storage.when_current)
         await self.follow()
         return True
@@ -293,7 +311,7 @@ class Writer:
         await self._append_mark(Mark(self.log.log_start_offset, time_keys, (), with_cancelled((), unmarked, 0)))
 
     async def _write_span(self, before: Mark) -> None:
-        # Both are from before the first pause. If the entry changes meanwhile, the next span replaces this one.
+        # Read both before the first await. If the entry changes during the write, the next span replaces this one.
         coverage, description = self._coverage, self._core.settings.description_of(self.log.name)
         is_urgent, lag = self._is_urgent(), self.lag_records
         pace = self._new_pace(lag)
@@ -302,7 +320,7 @@ class Writer:
         offsets, lost = await self._gather(messages, start, pace)
         self._topic_count = messages.topic_count
         if not (is_urgent or messages.is_full or self._is_worthy(lag)):
-            return  # it has more topics than the last one
+            return  # the span has more topics than the previous one, so its blocks would still be too small
         if offsets.stop == start and not self._must_replace(before):
             return
 
@@ -313,7 +331,8 @@ class Writer:
             spans.append(Span(offsets.start, first_block, messages.last_ms, shift_ms))
         lost += await self._append_blocks(messages.blocks(self._core.time.wall_ms), pace)
 
-        unmarked = range(coverage.blocks.stop, first_block)  # of a crash, and of spans that are written again
+        # Blocks left by a crash, and the old blocks of rewritten spans.
+        unmarked = range(coverage.blocks.stop, first_block)
         cancelled = with_cancelled(before.cancelled, unmarked, self.history.log_start_offset)
         listed = listed_spans(spans, offsets.stop, self.log)
         lost_ms = self._core.time.now_ms() if lost else before.lost_ms
@@ -327,7 +346,10 @@ class Writer:
             logger.warning(what, self.log.name, counted(lost, "message"))
 
     def _new_pace(self, lag: int) -> Pace:
-        """Return the pace for a span. The writer gains on the publishers while they add much less than it writes."""
+        """Return the pace for a span.
+
+        The writer hurries once publishers add a quarter of the span, or a caller is waiting.
+        """
         crowded_end = self.log.log_end_offset + min(lag, messages_in_full_span(self._topic_count)) // 4
         return Pace(
             self._core.counters, lambda: self.log.log_end_offset > crowded_end or self.wanted_end > self.position
@@ -374,21 +396,22 @@ class Writer:
         return lost + await self._append(topics, payloads)
 
     async def _append(self, topics: list[bytes], payloads: list[bytes]) -> int:
-        """Append some blocks, for one frame. Return the number of their readings if they are too large."""
+        """Append blocks as one frame. Return the number of readings lost because the frame is too large, normally 0."""
         storage = self._core.storage
         if storage.is_behind:
             await _called_back(storage.when_caught_up)
         try:
             if topics:
                 self.history.append(topics, [0] * len(topics), [b""] * len(topics), payloads)
-        except RecordTooLargeError:  # a message at the limit of the engine that doesn't compress
+        except RecordTooLargeError:  # caused by an incompressible message near the storage engine's size limit
             return sum(head_of(payload).readings for payload in payloads)
         return 0
 
     async def _append_mark(self, mark: Mark) -> None:
         payload, puts = mark.encode(), []
         if self._core.storage.is_shared:
-            await self._synced()  # the blocks first; a journal keeps that order by itself
+            # The blocks must be durable before their mark; the embedded journal guarantees that order by itself.
+            await self._synced()
         else:
             puts.append((self._key, self.history.log_end_offset.to_bytes(_OFFSET_BYTES, "big") + payload))
         self.history.append([MARK_TOPIC], [0], [b""], [payload], SAFE, puts)
