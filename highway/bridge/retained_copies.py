@@ -37,7 +37,8 @@ class Patience(NamedTuple):
 
 # Assuming too early that the backlog has ended could lose a reading. For retained copies, it only causes a duplicate.
 FOR_BACKLOG = Patience(pause_s=0.1, quiet_rounds=4)
-FOR_COPIES = Patience(pause_s=0, quiet_rounds=1)
+# A busy Highway may answer the first ping before it sends the copies, in the next turn of its event loop.
+FOR_COPIES = Patience(pause_s=0, quiet_rounds=2)
 
 
 @dataclass(slots=True)
@@ -55,11 +56,13 @@ class RemoteQueue:
 
     MQTT has no request for their number. But a broker sends as many messages as its window allows before it answers a
     ping. The queue is therefore empty if round trips bring no message, or leave part of the window unused.
+    On a slow link, Highway paces its copies without filling the window, so a round trip with a copy proves nothing.
     """
 
     def __init__(self, connection: Connection, when_acknowledged: Callable[[Callable[[], None]], None]) -> None:
         """`when_acknowledged` calls back once all messages so far are acknowledged."""
         self.received = 0  # counts the messages of any QoS
+        self._last_copy = 0  # the value of `received` at the last `note_copy`
         self._connection = connection
         self._when_acknowledged: Callable[[Callable[[], None]], None] | None = when_acknowledged
         self._to_acknowledge = self._acknowledged = 0  # both count QoS 1 messages
@@ -69,6 +72,10 @@ class RemoteQueue:
         self.received += 1
         if packet.qos:
             self._to_acknowledge += 1
+
+    def note_copy(self) -> None:
+        """Note that the last message was a copy, so more copies may be waiting."""
+        self._last_copy = self.received
 
     def note_acknowledgement(self) -> None:
         self._acknowledged += 1
@@ -89,7 +96,7 @@ class RemoteQueue:
         unacknowledged = self._to_acknowledge - acknowledged_before  # as the other broker saw it at the ping
         self._window = max(self._window, unacknowledged)
         was_quiet = not unacknowledged and self.received == wait.received
-        was_window_open = unacknowledged < min(self._window, FEW_MESSAGES)
+        was_window_open = unacknowledged < min(self._window, FEW_MESSAGES) and self._last_copy <= wait.received
         wait.received = self.received
         wait.rounds += 1
         wait.quiet_rounds = wait.quiet_rounds + 1 if was_quiet else 0
@@ -109,7 +116,7 @@ class RetainedCopies:
 
     def __init__(self, queue: RemoteQueue, *, has_session: bool) -> None:
         self._queue = queue
-        self._may_have_backlog = has_session
+        self._has_session = self._may_have_backlog = has_session
         self._postponed: list[Callable[[], None]] = []
         # For each SUBSCRIBE: its filter, and the topics whose retained message has arrived.
         self._expected: list[tuple[bytes, set[bytes]]] = []
@@ -150,5 +157,8 @@ class RetainedCopies:
         for topic_filter, arrived in self._expected:
             if packet.topic_name not in arrived and matches(topic_filter, packet.topic_name):
                 arrived.add(packet.topic_name)
+                # A broker without the session may have lost its retained messages too. Then this is a new reading.
+                if self._has_session:
+                    self._queue.note_copy()
                 return True
         return False

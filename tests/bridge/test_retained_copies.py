@@ -8,7 +8,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from highway.bridge.retained_copies import FOR_BACKLOG, MAX_ROUNDS, OPEN_WINDOW_ROUNDS, RemoteQueue
+from highway.bridge.retained_copies import (
+    FOR_BACKLOG,
+    FOR_COPIES,
+    MAX_ROUNDS,
+    OPEN_WINDOW_ROUNDS,
+    RemoteQueue,
+    RetainedCopies,
+)
 from highway.mqtt import PublishPacket, publish_first_byte
 from tests.bridge.messages import retained, stored
 from tests.bridge.peers import running
@@ -174,8 +181,8 @@ def test_a_lost_session_brings_only_changed_values_and_a_lost_value_is_news_agai
             site.reconnect()
             site.cut()
         with running("mosquitto", tmp_path, port):  # it has lost its retained messages too
-            # The bridge expects the copies of each filter until a round trip has brought no message.
-            round_trips = proxy.round_trips + len(overlapping)
+            # The bridge expects the copies of each filter until its round trips have brought no message.
+            round_trips = proxy.round_trips + len(overlapping) * FOR_COPIES.quiet_rounds
             proxy.flow()
             wait_until(lambda: proxy.round_trips >= round_trips, what="the end of the copies")
             site.check()
@@ -244,3 +251,44 @@ def test_the_wait_for_a_backlog_ends_with_the_last_of_these_rounds(rounds, is_em
         return results
 
     assert asyncio.run(run()) == [is_empty]
+
+
+@pytest.mark.parametrize(("answered_pings", "is_copy"), [(0, True), (1, True), (2, False)])
+def test_a_copy_may_follow_the_first_pingresp_after_its_suback(answered_pings, is_copy):
+    async def run():
+        pings = asyncio.Queue()
+        queue = RemoteQueue(SimpleNamespace(after_round_trip=pings.put_nowait), lambda then: then())
+        copies = RetainedCopies(queue, has_session=False)
+        copies.expect(b"commands/#")
+        for _ in range(answered_pings):
+            answer = await asyncio.wait_for(pings.get(), 10)
+            answer()
+        return copies.take(PublishPacket(b"commands/valve", publish_first_byte(0, retain=True), b"open"))
+
+    assert asyncio.run(run()) == is_copy
+
+
+@pytest.mark.parametrize(
+    ("has_session", "topics", "expected"),
+    [(True, 50, 50), (True, 3, 3 + OPEN_WINDOW_ROUNDS), (False, 50, OPEN_WINDOW_ROUNDS)],
+    ids=["paced copies", "live readings", "the broker may have lost its values"],
+)
+def test_copies_are_expected_for_as_long_as_they_keep_arriving(has_session, topics, expected):
+    async def count_round_trips():
+        pings = asyncio.Queue()
+        continuations = []
+        queue = RemoteQueue(SimpleNamespace(after_round_trip=pings.put_nowait), continuations.append)
+        copies = RetainedCopies(queue, has_session=has_session)
+        copies.expect(b"plant/#")
+        for number in range(1, 51):
+            answer = await pings.get()
+            packet = PublishPacket(b"plant/%d" % (number % topics), publish_first_byte(0, retain=True), b"1")
+            queue.note_message(packet)
+            copies.take(packet)
+            answer()
+            if not continuations:
+                break
+            continuations.pop()()
+        return number
+
+    assert asyncio.run(count_round_trips()) == expected
