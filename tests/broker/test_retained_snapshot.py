@@ -161,6 +161,16 @@ def test_subscribing_again_restarts_waiting_retained_messages(harness: BrokerHar
     assert sorted(m.topic for m in peer.drain()) == ["t/0", "t/1", "t/2"]
 
 
+@pytest.mark.parametrize("retain_handling", [1, 2])
+def test_a_renewed_subscription_continues_its_retained_messages(harness: BrokerHarness, retain_handling: int) -> None:
+    retain(harness, 3)
+    peer = subscribed(harness, 1, receive_maximum=1)
+    (first,) = peer.messages()
+    peer.subscribe(("t/#", 1 | retain_handling << 4), ("other", 1))  # a new filter prevents the fast path
+    peer.send(packets5.ack(0x40, first.packet_id))
+    assert sorted(m.topic for m in [first, *peer.drain()]) == ["t/0", "t/1", "t/2"]
+
+
 def test_a_live_message_does_not_overtake_a_retained_qos_2_message(harness: BrokerHarness) -> None:
     peer = harness.connect5("s", **EXPIRY)
     peer.subscribe(("t/0", 2))

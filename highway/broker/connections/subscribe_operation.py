@@ -266,12 +266,15 @@ class SubscribeOperation:
         else:
             self._take_over(before, subscription, starts)
         # 3.1.1 [MQTT-3.3.1-6]; 5.0 [MQTT-3.3.1-9], [MQTT-3.3.1-10], [MQTT-3.3.1-11]. They are sent after the SUBACK.
-        is_owed = name in subscriptions.snapshots  # the replaced subscription has unsent retained messages
+        owed = subscriptions.snapshots.get(name)  # the unsent retained messages of the replaced subscription
         wants_retained = request.retain_handling == 0 or (request.retain_handling == 1 and is_new)
         known: Sequence[bytes] = () if self._resumption is None else self._resumption.known_parts(name)
-        if is_owed or (wants_retained and name not in known and may_have_retained(self._core, name, feeds)):
-            if is_owed:
-                known = subscriptions.snapshots[name].known
+        if owed and not wants_retained and owed.subscription.options == subscription.options:
+            # Continue them. A bridge subscribes again for each bookmark, so on a slow link they might never end.
+            owed.subscription = subscription
+        elif owed or (wants_retained and name not in known and may_have_retained(self._core, name, feeds)):
+            if owed:
+                known = owed.known
             (order,) = self._core.order.take(1)
             subscriptions.send_retained(RetainedSnapshot(subscription, feeds, order, known))
 
