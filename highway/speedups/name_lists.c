@@ -49,7 +49,7 @@ static List **slot_of(List **slots, size_t slot_count, const Name *name) {
     }
 }
 
-static bool make_room_for_list(Table *table) {
+static bool ensure_capacity_for_list(Table *table) {
     if (table->list_count < table->slot_count / 2) {
         return true;
     }
@@ -149,7 +149,7 @@ static PyObject *create(PyObject *self, PyObject *arguments) {
         return NULL;
     }
     PyThread_acquire_lock(table->lock, WAIT_LOCK);
-    List **slot = make_room_for_list(table) ? slot_of(table->slots, table->slot_count, &name) : NULL;
+    List **slot = ensure_capacity_for_list(table) ? slot_of(table->slots, table->slot_count, &name) : NULL;
     if (slot != NULL && *slot == NULL && resize(slot, FIRST_ENTRIES)) {
         Py_INCREF(name.object);
         (*slot)->name = name;

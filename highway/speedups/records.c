@@ -70,7 +70,7 @@ static bool put_records(Writer *writer, const Columns *columns, long long delta_
         }
         size += LENGTH_BYTES + length_of(&record);
     }
-    make_room(writer, (Py_ssize_t)Py_MIN(size, PY_SSIZE_T_MAX));
+    ensure_capacity(writer, (Py_ssize_t)Py_MIN(size, PY_SSIZE_T_MAX));
     for (Py_ssize_t index = 0; index < count; index++) {
         if (writer->has_failed || !record_at(columns, index, &record)) {
             return false;

@@ -107,7 +107,7 @@ typedef struct {
     bool has_failed; /* true once a write has failed and set a Python exception */
 } Writer;
 
-static inline bool make_room(Writer *writer, Py_ssize_t size) {
+static inline bool ensure_capacity(Writer *writer, Py_ssize_t size) {
     if (writer->has_failed) {
         return false;
     }
@@ -129,7 +129,7 @@ static inline bool make_room(Writer *writer, Py_ssize_t size) {
 }
 
 static inline void put(Writer *writer, Span bytes) {
-    if (bytes.size > 0 && make_room(writer, bytes.size)) {
+    if (bytes.size > 0 && ensure_capacity(writer, bytes.size)) {
         memcpy(writer->start + writer->size, bytes.start, (size_t)bytes.size);
         writer->size += bytes.size;
     }
