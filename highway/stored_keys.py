@@ -4,7 +4,7 @@ To add a kind of key, define its prefix here, and import the prefix in the modul
 documents the rest of the key and the value. `highway.erasure.state` must also define how an erasure treats the key.
 Once a release has stored a prefix, never remove the prefix or change its meaning.
 
-A prefix is one character and a slash, because the engines group keys by their first two bytes.
+Most prefixes are one character and a slash, because the engines group keys by their first two bytes.
 """
 
 from enum import Flag, auto

@@ -8,7 +8,7 @@ A failure is logged and counted, and stays in `failing` until the task has run w
 `/readyz`, the metrics and the notifications show that list. A task's name becomes a metric label, so it must never
 contain a topic or a client id.
 
-Each broker has its own `Tasks`, as `core.tasks`. Owner: the event loop.
+Each broker has its own `Tasks`, as `core.tasks`. Only the thread of the event loop uses it.
 """
 
 from __future__ import annotations

@@ -67,7 +67,7 @@ _logger = logging.getLogger(__name__)
 
 
 class Storage:
-    """An open data directory. `interface.Engine` describes the methods without a docstring."""
+    """An open data directory. Public methods without a docstring are described in `interface.Engine`."""
 
     is_shared, node = False, ""
     cluster = None
@@ -238,7 +238,7 @@ class Storage:
         return storage
 
     def _log_findings(self) -> None:
-        """Log what the open has found: a doubtful clock, the result of recovery, and stopped logs."""
+        """Log the findings of `open`: a wall clock that may be wrong, the result of recovery, and stopped logs."""
         self._warn_of_clock()
         if not self.report.new:
             level = logging.ERROR if self.report.damaged else logging.INFO
@@ -407,7 +407,7 @@ class Storage:
         run(self._delete_directories(logs))
 
     async def _delete_directories(self, logs: Sequence[Log]) -> None:
-        """Delete the directories of removed logs after the next checkpoint, which has their ids."""
+        """Delete the directories of removed logs, once the next checkpoint has recorded their removal."""
         core, checkpointer = self._core, self._checkpointer
 
         def delete() -> None:
@@ -419,7 +419,7 @@ class Storage:
         if await answer_to(checkpointer.after_next):
             try:
                 await core.pool.call(delete)
-            except Exception as error:  # noqa: BLE001 - the broker continues without it
+            except Exception as error:  # noqa: BLE001 - the next start deletes the directories
                 _logger.warning("can't delete the directories of removed logs; the next start deletes them: %s", error)
             else:
                 checkpointer.removed.update({log.log_id: core.committer.entry for log in logs})
@@ -538,7 +538,7 @@ class Storage:
     # Internal methods, and those for tests and commands.
 
     def _sync_failed(self, directory: Path | None, error: SyncError) -> None:
-        """Stop the log with this directory; without one, the whole storage."""
+        """Handle a failed sync: stop the log that owns `directory`, or the whole storage if `directory` is None."""
         if directory is None:
             self._committer.report(storage_error(error, "the disk has failed"))
             return
@@ -563,7 +563,7 @@ class Storage:
                 log.drain()
 
     def _save_runs(self) -> None:
-        """Store what is known about the clock if it has changed; later runs need it."""
+        """Store the state of the commit clock if it needs saving. Later runs use it to date this run's messages."""
         if self.time.needs_saving and self.fault is None:
             self._put_with_time((), Durability.BALANCED, _PUT_SYNC_MS)
 
@@ -603,7 +603,7 @@ class Storage:
         if self.closed:
             return
         committer = self._committer
-        committer.writer = self._journal  # the event loop gets no further turn
+        committer.writer = self._journal  # bypass `TurnWriter`, because the event loop doesn't run during the close
         self._journal.wake()
         self._core.deletions.closed = True
         self.maintainer.close()
@@ -659,7 +659,7 @@ class Storage:
             log.writer.close()
 
     def _drive(self, done: Callable[[], bool]) -> None:
-        """Run callbacks in this thread until `done()` returns True or the disk fails."""
+        """Run posted callbacks in this thread until `done()` returns True, the disk fails, or the wait times out."""
         if not self._threads:
             self.settle()
             return

@@ -80,8 +80,8 @@ def skip_gaps(gaps: Sequence[Gap], offset: int) -> int:
 def pass_gaps(gaps: Sequence[Gap], start: int) -> list[Gap]:
     """Return the gaps of a log whose start has moved to `start`.
 
-    The newest `MAX_PASSED` gaps below `start` are kept, except for corruption. Otherwise a late reader would count
-    offsets that were never used as deleted messages.
+    The newest `MAX_PASSED` gaps below `start` are kept, so that a late reader doesn't count offsets that were never
+    used as deleted messages. Corruption gaps below `start` are dropped.
     """
     passed = [gap for gap in gaps if gap.to_offset <= start and gap.reason != CORRUPTION]
     return [*passed[-MAX_PASSED:], *(gap for gap in gaps if gap.to_offset > start)]
@@ -108,7 +108,7 @@ def close_gaps(gaps: Iterable[Gap], found: Sequence[tuple[int, int]]) -> list[Ga
 
 
 def add_gap(gaps: Sequence[Gap], new: Gap) -> list[Gap]:
-    """Return `gaps` with the offsets of `new` that aren't in a gap yet; existing gaps keep their reason.
+    """Return `gaps` plus the offsets of `new` that aren't in a gap yet; existing gaps keep their reason.
 
     Adjacent gaps of the same kind are merged, so that their number stays small.
     """
@@ -126,5 +126,5 @@ def add_gap(gaps: Sequence[Gap], new: Gap) -> list[Gap]:
 
 
 def override_gap(gaps: Sequence[Gap], new: Gap) -> list[Gap]:
-    """Return `gaps` with `new`, whose reason replaces any other at its offsets."""
+    """Return `gaps` with `new` added. Where `new` overlaps an existing gap, the reason of `new` applies."""
     return add_gap(close_gaps(gaps, [(new.from_offset, new.to_offset)]), new)

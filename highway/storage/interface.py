@@ -22,8 +22,9 @@ from .recovery.report import RecoveryReport
 from .segment.records import Record, RecordBatch
 from .settings import Durability, LogSettings
 
-# Prefix for a key in the puts of `SharedLog.append` that ends with the index (u64) of an appended message. The engine
-# removes the prefix, replaces the index with that message's offset, and calls `on_changes` on all nodes.
+# Marks a key in the puts of `SharedLog.append` as needing a message's offset. Such a key begins with this prefix and
+# ends with the index (u64) of an appended message. The engine removes the prefix, replaces the index with that
+# message's offset, and calls `on_changes` on all nodes.
 PLACED = b"@"
 
 
@@ -88,12 +89,12 @@ class Log(Protocol):
 
     name: str
     settings: LogSettings
-    log_start_offset: int  # the first offset that may be readable; only retention moves it
+    log_start_offset: int  # the first offset that may be readable; retention and `Engine.trim` advance it
     high_watermark: int  # readers get the messages below it, which are as durable as the log's settings demand
     gaps: list[Gap]  # ranges of offsets without messages; readers continue after them
     on_visible: Callable[[], None] | None  # called when the high watermark has moved
     fault: StorageError | None  # why this log refuses appends, and perhaps readers, while the other logs go on
-    corrupt_records: int  # number of offsets found damaged since the start
+    corrupt_records: int  # number of offsets found damaged since the engine was opened
     read_error: StorageError | None  # the last failed read that wasn't caused by damage; nothing is known to be lost
     read_error_ms: int  # commit time of the last failed read
 
@@ -137,14 +138,14 @@ class Log(Protocol):
         puts: Sequence[tuple[bytes, bytes | None]] = (),
         placed: Callable[[int], None] | None = None,
     ) -> int | None:
-        """Append messages that are given as columns. `Engine.after` reports durability.
+        """Append messages, given as parallel sequences. Use `Engine.after` to wait until they are durable.
 
         Returns the offset of the first message. If the engine is shared, returns None, and calls `placed` with this offset
         just before the messages become visible.
 
-        The messages and `puts`, which change the broker's state, survive together or not at all. `durability` can raise
-        the log's durability for this append. Raises StorageError, without storing anything, while the disk is full or
-        has failed, and if a message is above the limit.
+        The messages and `puts`, which change the broker's state, survive a crash together or not at all. `durability`
+        can raise the log's durability for this append. Raises StorageError, without storing anything, if the disk is
+        full or has failed, or if a message exceeds the size limit.
         """
 
     def append_batch(self, batch: RecordBatch) -> None:
@@ -154,13 +155,13 @@ class Log(Protocol):
         """
 
     def adopt_gap(self, gap: Gap) -> None:
-        """Record why the source of a copy had no records at some offsets. This is durable once the engine is closed."""
+        """Record a gap, with its reason, from the log that is being copied. It is durable once the engine is closed."""
 
     def skip_to(self, offset: int) -> None:
         """Skip the offsets below `offset`, which become a gap; do nothing if the log's end is already higher."""
 
     def read(self, offset: int) -> RecordBatch | None:
-        """Return the first batch that ends after `offset` if it is in memory; else None, and `load` may find it."""
+        """Return the first batch that ends after `offset` if it is in memory. After None, try `load`."""
 
     def load(
         self,
@@ -215,13 +216,13 @@ class SharedLog(Log, Protocol):
 
 
 class RevisedValues(KeyValues, Protocol):
-    """Values that several nodes change. The servers accept a change only from a node that knew the last value."""
+    """Values that several nodes change by compare-and-set: a change fails unless the node knew the latest value."""
 
     def change(self, key: bytes, value: bytes | None, done: Callable[[bool], None]) -> None:
-        """Replace the value that `get` returns now, once all earlier puts are stored. `Engine.after` waits for it.
+        """Set `key` if it still has the value that `get` returns now.
 
-        `done` gets False if the key has changed meanwhile. If a server's reply was lost, the conflicting change may be
-        this one.
+        The change is made once all earlier puts are stored, and `Engine.after` waits for it. `done` gets False if the
+        key has changed meanwhile. If a server's reply was lost, `done` may get False even though the change was made.
         """
 
 
@@ -243,7 +244,7 @@ class Arrival(NamedTuple):
 
 
 class ClusterMember(Protocol):
-    """What a cluster needs of the broker of a node."""
+    """The methods of a node's broker that the cluster calls."""
 
     def refuses(self, wish: Wish) -> str:
         """Return the reason for refusing to hand a client over to another node; "" to allow it."""
@@ -255,7 +256,7 @@ class ClusterMember(Protocol):
         """
 
     def may_read_below(self, client_id: str, ends: Mapping[str, int]) -> bool:
-        """Return whether the session of a client may still need a message below the offsets of some logs."""
+        """Return whether a client's session may still need a message below `ends`, which has an offset per log name."""
 
     def is_connected(self, client_id: str) -> bool:
         """Return whether a client is connected to this node."""
@@ -270,7 +271,7 @@ class ClusterMember(Protocol):
 class Cluster(Protocol):
     """One node among those that share an engine. The coroutines raise StorageError."""
 
-    handlers: dict[str, Callable[[Any], Awaitable[Any]]]  # by name; they answer `call`
+    handlers: dict[str, Callable[[Any], Awaitable[Any]]]  # the handlers that `call` can invoke at this node, by name
     # Each log's end offset just before this node last found the shared settings unchanged.
     agreed_ends: Mapping[str, int]
 
@@ -304,7 +305,7 @@ class Cluster(Protocol):
         """Return the other nodes that aren't known to be gone."""
 
     def silent_servers(self) -> Mapping[str, str]:
-        """Return the servers of the engine that don't answer, each with its sentence in `Engine.warnings`."""
+        """Return the engine's servers that don't respond, each mapped to its message in `Engine.warnings`."""
 
     def has_client(self, client_id: str) -> bool:
         """Return whether this node owns a client: it has the client's connection, or its keys in `Engine.meta`."""
@@ -324,13 +325,13 @@ class Cluster(Protocol):
     def released_clients(self, min_age_s: float = 0) -> Sequence[str]:
         """Return the clients that this node released at least `min_age_s` ago, and that no other node has stored."""
 
-    # These five are for programs written against 0.2.0. The broker uses `get_client`.
+    # The next five methods are kept for programs written against 0.2.0. The broker uses `get_client`.
 
     def node_of(self, key: bytes) -> str:
         """Return the other node that is responsible for a shared key; "" if there is none."""
 
     def find_client(self, client_id: str, done: Callable[[tuple[str, int]], None]) -> None:
-        """Call `done` with the other node that has a client or "", and a revision for `own_client`."""
+        """Call `done` with the other node that owns the client ("" if none does), and a revision for `own_client`."""
 
     def own_client(self, client_id: str, revision: int, done: Callable[[bool | None], None]) -> None:
         """Try to take ownership of a client. `done` gets whether that succeeded, or None if the store is full."""
@@ -347,7 +348,7 @@ class Cluster(Protocol):
         """Run a task, which ends when the node closes."""
 
     async def call(self, node: str, name: str, argument: object, seconds: float) -> Any:
-        """Return the result of a handler at another node. The argument and the result are what JSON can hold."""
+        """Call a handler at another node, and return its result. Argument and result must be JSON-serialisable."""
 
     async def ask_each(self, name: str, argument: object) -> list[Any]:
         """Call a handler on every node, including this one, and return the results."""
@@ -388,16 +389,17 @@ class Engine(Protocol):
     is_shared: bool
     node: str  # identifies this process among the nodes; "" if the engine isn't shared
     report: RecoveryReport  # the result of recovery at the start
-    before_timed_sync: Callable[[], None]  # may be called when a `sync_interval` ends; its puts join that sync
+    before_timed_sync: Callable[[], None]  # may be called before a sync by timer, which then covers the hook's puts
     on_fault: Callable[[StorageError], None]  # called with each new fault
     # Called with the puts of other nodes, and with all changes of `Cluster.claims`.
     on_changes: Callable[[Sequence[tuple[bytes, bytes | None]]], None] | None
     # Called as `before_retention(log_name, to_offset, reason, proceed)` before the start of a log moves to `to_offset`.
-    # The reason is AGE, SIZE or ORDER. The messages stay readable until the broker calls `proceed()`, exactly once, and
-    # its puts until then are durable before the deletion is. The exception is a disk so full that even the space of
-    # RESERVE doesn't hold the puts: then they are stored right after the deletion. The same range may be announced again.
-    # A shared engine calls it at all nodes for the limits that they apply, and for ORDER only where that is given. For SIZE
-    # and a built-in AGE, it then calls `Cluster.handlers["announced"]` at one node, with the log and the offset.
+    # The reason is AGE, SIZE or ORDER. The messages stay readable until the broker calls `proceed()`, exactly once.
+    # Puts made before `proceed()` become durable before the deletion does, unless the disk is so full that they don't
+    # fit even into the space of RESERVE: then they are stored right after the deletion. The same range may be announced
+    # again. A shared engine calls the hook at every node for the limits that the nodes enforce, but for ORDER only at
+    # the node that received the order. For SIZE and a built-in AGE limit, the engine then calls
+    # `Cluster.handlers["announced"]` at one node, with the log and the offset.
     before_retention: BeforeRetention | None
     sync_seconds: Histogram  # duration of syncs
     tasks: Tasks  # the background work of the engine, and of its broker
@@ -412,7 +414,7 @@ class Engine(Protocol):
 
     @property
     def meta(self) -> KeyValues:
-        """The broker's state. A node has the keys of its own clients only."""
+        """The broker's state. In a cluster, a node doesn't have the keys of other nodes' clients."""
 
     @property
     def time(self) -> Times:
@@ -427,9 +429,9 @@ class Engine(Protocol):
         *,
         sync_ms: int | None = None,
     ) -> None:
-        """Set keys; a value of None deletes the key. `after` reports durability.
+        """Set keys; a value of None deletes the key. Use `after` to wait until the puts are durable.
 
-        Unless they are SAFE, they may stay unsynced for `sync_ms`, by default for a second.
+        Unless `durability` is SAFE, the puts may stay unsynced for `sync_ms`, by default for a second.
 
         The puts of one call survive together or not at all. While the disk is full, the puts wait, and are stored
         before all later entries: the broker already relies on them, and doesn't repeat them. Raises StorageError,
@@ -440,7 +442,7 @@ class Engine(Protocol):
         """Call `callback` when this node has everything that any node had stored before this call."""
 
     def is_gone(self, node: str) -> bool:
-        """Return whether another node has taken over from a node."""
+        """Return whether `node` is gone, which means that another node has taken over from it."""
 
     def keeps(self, key: bytes) -> bool:
         """Return whether this node is responsible for a key.
@@ -453,7 +455,7 @@ class Engine(Protocol):
         """Return whether another node was the last to change a key, and isn't gone."""
 
     def outrank(self) -> None:
-        """Make later puts of this node win over those that other nodes make before they have seen them.
+        """Give this node's later puts precedence over concurrent puts of other nodes.
 
         This is for programs written against 0.1.0. The broker fences the other node instead.
         """
@@ -477,7 +479,7 @@ class Engine(Protocol):
         """Whether publishers must wait, because too many messages in memory aren't stored yet."""
 
     def when_caught_up(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once `is_behind` is False, which a fault also causes."""
+        """Call `callback` once `is_behind` is False: when the engine has caught up, or after a fault."""
 
     # Logs and retention.
 
@@ -494,14 +496,14 @@ class Engine(Protocol):
         """
 
     def keep_from(self, name: str, offset: int) -> None:
-        """Protect the messages from `offset` on against retention by age, in a log with `is_held`. Initially 0.
+        """Protect the messages from `offset` on against retention by age, in a log with `is_held`.
 
-        A full disk, size limits and `trim` don't wait for this.
+        Until the first call, the offset is 0. A full disk, size limits and `trim` ignore this protection.
         """
 
     @property
     def max_bytes(self) -> int | None:
-        """The limit for all logs together, if there is one."""
+        """The size limit for all logs together; None if there is none."""
 
     def reap(self) -> None:
         """Start a round of retention now."""
@@ -538,7 +540,7 @@ class Engine(Protocol):
 
     @property
     def warnings(self) -> Sequence[str]:
-        """What an operator should look at, although messages are stored; a sentence for each."""
+        """Problems that an operator should look at, but that don't stop the storing of messages; one sentence each."""
 
     @property
     def backlog_bytes(self) -> int:
@@ -546,7 +548,7 @@ class Engine(Protocol):
 
     @property
     def unsynced_bytes(self) -> int:
-        """The bytes that are written but not synced, so that a power cut may take them."""
+        """The bytes that are written but not synced, and may therefore be lost in a power cut."""
 
     @property
     def oldest_unsynced_age_seconds(self) -> float:
@@ -563,4 +565,4 @@ class Engine(Protocol):
         """Return a counter that grows while the engine's thread works, and have the thread increase it again."""
 
     def close(self) -> Awaitable[None] | None:
-        """Store everything and close the engine. It blocks the thread, or returns what the caller must await."""
+        """Store everything and close the engine. Either block until that is done, or return an awaitable for it."""

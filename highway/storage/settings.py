@@ -24,7 +24,7 @@ class Durability(enum.IntEnum):
     SAFE = 2  # journal synced and read back: survives the loss of power
 
 
-# For code that runs for each message: in Python 3.11, looking up a member of an enum takes as long as a call.
+# Aliases for code that runs for each message: in Python 3.11, looking up an enum member takes as long as a call.
 FAST, BALANCED, SAFE = Durability
 
 
@@ -50,10 +50,10 @@ class LogSettings:
     per_topic: bool = False  # each topic has a log of its own with these settings: `<name>/<topic>`
     max_logs: int = 10_000  # the maximum number of logs of a `per_topic` entry
     cleanup: Literal["delete", "compact"] = "delete"  # compact: keep only the newest record of each topic
-    tombstone_ms: int = DAY_MS  # compact: how long an empty record is kept, which deletes its topic
-    # The operator didn't choose `retention_ms`, so `before_retention` must be called.
+    tombstone_ms: int = DAY_MS  # compact: how long to keep a tombstone (an empty record that deletes its topic)
+    # True if `retention_ms` is the built-in default. `before_retention` must then be called before deletions by age.
     retention_is_built_in: bool = False
-    is_held: bool = False  # retention by age deletes only what `Engine.keep_from` has released
+    is_held: bool = False  # if True, retention by age deletes only below the offset given to `Engine.keep_from`
     merges_frames: bool = True  # small frames of sealed segments are joined into large ones
     segment_age_ms: int = DAY_MS  # a segment is sealed at this age, or sooner if the retention is short
 
@@ -69,14 +69,14 @@ class StorageSettings:
 
     journal_file_bytes: int = 64 * MIB
     checkpoint_interval_ms: int = 5000
-    checkpoint_bytes: int = 64 * MIB  # journal written since the last checkpoint
+    checkpoint_bytes: int = 64 * MIB  # a checkpoint starts when the journal has grown by this much
     memory_budget: int = 256 * MIB  # tails of all logs together; above it publishers wait
     cache_bytes: int = 64 * MIB  # memory for the cache of decoded frames
     max_backlog_bytes: int = 16 * MIB  # appended but not yet written to the journal; above it publishers wait
-    max_bytes: int | None = None  # all logs together, on disk
-    reaper_interval_ms: int = 30_000  # between two rounds of retention
+    max_bytes: int | None = None  # limit for the disk space of all logs together
+    reaper_interval_ms: int = 30_000  # the interval between two rounds of retention
     reserve_bytes: int = 64 * MIB  # size of the file that is deleted when the disk is full
-    max_record_bytes: int = 256 * MIB  # one record with its head; a frame can't be larger
+    max_record_bytes: int = 256 * MIB  # size limit for one record, including its header
     scrub_rate: int = 4 * MIB  # bytes per second that are read again to find damage; 0: never
     scrub_interval_ms: int = 24 * 60 * 60 * 1000  # from the start of one round to the start of the next
     engine: Literal["embedded", "jetstream"] = "embedded"

@@ -19,5 +19,5 @@ def content_of(value: bytes) -> bytes:
 
 
 def following_put(meta: KeyValues, key: bytes, content: bytes) -> tuple[bytes, bytes]:
-    """Return the put that gives a key its next version. It is public, and Highway itself doesn't use it."""
+    """Return the put that stores `content` as the key's next version. Public API; Highway itself doesn't use it."""
     return key, (version_of(meta.get(key)) + 1).to_bytes(_VERSION_BYTES, "big") + content

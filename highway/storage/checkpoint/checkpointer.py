@@ -1,9 +1,9 @@
-"""Writing checkpoints: syncing segments, so that the journal before them isn't needed any more.
+"""Writing checkpoints. A checkpoint syncs the segments, so that older journal files can be recycled.
 
 One checkpoint is written at a time, in these steps:
 
 1. Sync the journal, because only records that are durable there may go to segments and into a snapshot.
-2. Write large and old tails to segments, then sync the segments with new frames: many of them together.
+2. Write large or old tails to segments, then sync the segments that have new frames. Many segments may share one sync.
 3. If the journal since the last snapshot of Meta is long, or the broker closes, write a snapshot.
 4. Write the checkpoint. Its journal position is that of the first entry that neither a durable segment nor the snapshot
    has. The tail of a quiet log may stay in memory for a few checkpoints; then the journal files with its records are
@@ -44,7 +44,8 @@ _QUIET_CHECKPOINTS = 3  # number of checkpoints for which the tail of a quiet lo
 _QUIET_MS = 14 * 60_000
 _MAX_QUIET_CHECKPOINTS = _QUIET_MS // _MAX_WAIT_MS
 _QUIET_BYTES = 64 * 1024  # a larger tail is drained at every checkpoint
-_EMPTIED_AT_CLOSE = 1000  # with more logs, small tails stay in the journal at a close, so that it doesn't take too long
+# At a close, small tails are written to segments only if at most this many logs have a tail, to keep the close short.
+_EMPTIED_AT_CLOSE = 1000
 _MANY = 64  # with more logs, one sync of the file system takes less time than one of each segment
 _SYNCED_TOGETHER = 128  # logs in one shared sync: thousands of results at once would block the loop thread
 # With more removed logs, write a snapshot, so that the journal that mentions them can be recycled.
@@ -56,14 +57,14 @@ class Checkpointer:
 
     def __init__(self, core: Core, logs: Mapping[str, Log], recovered: Recovery, files: JournalFiles) -> None:
         committer = core.committer
-        # Id of a removed log -> the last journal entry that may belong to it; a very high number while its directory
-        # exists.
+        # Maps the id of a removed log to the last journal entry that may belong to that log. While the log's directory
+        # still exists, the value is a very high number.
         self.removed = dict.fromkeys(recovered.removed, committer.entry)
         self.running = False
         self.closed = False  # no further checkpoint starts
         self._first_file = 0  # the first journal file that the newest checkpoint needs
         self._snapshot_entry = recovered.meta_entry  # first entry that the newest snapshot doesn't cover
-        self._moved_starts = 0  # the value of `Deletions.moved_starts` that both slots cover
+        self._moved_starts = 0  # value of `Deletions.moved_starts` when both checkpoint slots were last written
         self._core = core
         self._logs = logs
         self._slots = recovered.slots
@@ -78,7 +79,8 @@ class Checkpointer:
         filesystem, directory = core.filesystem, core.layout.logs
         self._root = filesystem.open_directory(directory) if can_sync_whole(filesystem, directory) else -1
         self._cut_entries = [committer.entry] * _MAX_QUIET_CHECKPOINTS  # the last entry at each recent checkpoint
-        # The length of the journal is measured from these positions on.
+        # Journal positions of the last checkpoint, snapshot and carry-forward of stopped logs. The growth of the
+        # journal since each position determines when the next one is due.
         self._last_position = self._snapshot_position = self._carried_position = committer.end_position
 
     # Starting a checkpoint.
@@ -102,7 +104,7 @@ class Checkpointer:
                 self.request()
 
     def _is_quiet(self) -> bool:
-        """Return whether so little is new that the next checkpoint may come later, and write less."""
+        """Return whether the broker is quiet enough to postpone the next checkpoint and keep tails in memory longer."""
         if self._waiting or self._settings.checkpoint_interval_ms < _EXACT_BELOW_MS:
             return False
         return self._distance(self._last_position) < _WORTHWHILE_BYTES
@@ -114,7 +116,10 @@ class Checkpointer:
         return (end_sequence - sequence) * self._settings.journal_file_bytes + end_offset - offset
 
     def request(self, done: Callable[[bool], None] | None = None) -> None:
-        """Write a checkpoint now, or after the running one; then call `done` with whether it is durable."""
+        """Start a checkpoint, and call `done` with whether the checkpoint is durable.
+
+        If a checkpoint is already running, another one follows only if `done` is given.
+        """
         if done is not None:
             self._waiting.append(done)
             self._again = True
@@ -122,7 +127,7 @@ class Checkpointer:
             run(self._run(clean=False))
 
     def after_next(self, done: Callable[[bool], None]) -> None:
-        """Call `done` as `request` does, but wait for the next regular checkpoint."""
+        """Call `done` after the next regular checkpoint, with whether that checkpoint is durable."""
         self._waiting.append(done)
         self.note_commit()
 
@@ -145,7 +150,7 @@ class Checkpointer:
             self._distance(self._snapshot_position) >= self._settings.checkpoint_bytes
             or len(self.removed) > _MANY_REMOVED
         )
-        # Copy Meta before the sync, which then covers all of its changes.
+        # Copy Meta before the journal sync, so that every change in the snapshot is durable in the journal.
         snapshot = None
         if committer.last_put >= self._snapshot_entry and (clean or is_due) and not committer.stalled:
             snapshot = committer.entry + 1, committer.meta.copy()
@@ -206,7 +211,7 @@ class Checkpointer:
                 yield log, everything
 
     def _has_old_tail(self, log: Log, *, is_quiet: bool) -> bool:
-        """Return whether a tail has stayed in memory for as many checkpoints as it may."""
+        """Return whether the log's tail has stayed in memory for the maximum number of checkpoints."""
         checkpoints = _QUIET_CHECKPOINTS
         if is_quiet:
             apart_ms = max(_MAX_WAIT_MS, self._settings.checkpoint_interval_ms)
@@ -251,7 +256,10 @@ class Checkpointer:
             self._core.filesystem.close(root)
 
     async def _write_snapshot(self, entry: int, meta: Meta) -> None:
-        """Write a snapshot of Meta. Without it, a checkpoint still allows retention and frees journal files."""
+        """Write a snapshot of Meta.
+
+        A failure is reported, but doesn't stop the checkpoint, which still allows retention and frees journal files.
+        """
         core = self._core
         try:
             await write_snapshot(core.filesystem, core.layout.meta, meta, entry, core.pool.call)
@@ -286,7 +294,7 @@ class Checkpointer:
         return checkpoint, encoded
 
     def write_first(self) -> None:
-        """Write the checkpoint at the end of an open to both slots, in this thread. It has no clean flag."""
+        """Write the first checkpoint after an open to both slots, in the calling thread and without the clean flag."""
         checkpoint, encoded = self.compose(clean=False)
         self._slots.write(checkpoint, encoded)
         self._first_file = split_position(checkpoint.journal_position)[0]
@@ -300,7 +308,7 @@ class Checkpointer:
         if clean:
             committer.close()
         checkpoint, encoded = self.compose(clean=clean and committer.synced >= committer.entry)
-        # The newest checkpoint until now is in the older slot from now on, and `below` is the first file it needs.
+        # The previous checkpoint stays in the other slot, so keep the journal files that it needs, from `below` on.
         below = self._first_file
         moved_starts = self._core.deletions.moved_starts
 

@@ -59,7 +59,7 @@ class Meta:
         return iter([item for kind in kinds for item in kind.items() if item[0].startswith(prefix)])
 
     def copy(self) -> "Meta":
-        """Return a copy, which later changes leave as it is. Unlike `items`, it makes no object for each key."""
+        """Return an independent copy. This is cheaper than `items`, which creates a tuple for each key."""
         other = Meta()
         other._kinds.update({start: kind.copy() for start, kind in self._kinds.items()})
         return other

@@ -1,7 +1,7 @@
 """Keys and values that are written often and hardly ever read, compressed in memory.
 
-The broker has objects for its sessions, and reads their stored keys at the start. Afterwards, only snapshots and changes
-of subscriptions read them. In a dict they would take 800 bytes for each session; here they take about 100.
+The broker reads the stored keys of sessions at startup, to build its session objects. Afterwards, only snapshots and
+changes of subscriptions read those keys. In a dict they would take 800 bytes for each session; here about 100.
 
 The keys are divided among pages by their hash. A page has a compressed dict, and the changes since that was compressed.
 """
@@ -17,7 +17,8 @@ from highway.compression import compress, decompressor
 
 # With 100,000 keys, a page has 100. Reading one key decompresses its page.
 _PAGES = 1024
-# A page is compressed again after this many changed keys, plus a share of its size. So a change has a constant cost.
+# A page is recompressed when it has more changed keys than `_FEW_CHANGES` plus one per `_KEYS_FOR_A_CHANGE` keys in the
+# page. This keeps the average cost of a change constant.
 _FEW_CHANGES = 8
 _KEYS_FOR_A_CHANGE = 16
 _STEP_KEYS = 1000
@@ -49,10 +50,10 @@ class _Page:
 
 
 class PackedValues:
-    """The methods of a dict that `Meta` needs. The keys have no particular order."""
+    """A compressed mapping with the dict methods that `Meta` needs. The keys have no particular order."""
 
     def __init__(self, loose: dict[bytes, bytes]) -> None:
-        """Own the dict `loose`, whose keys stay in it until they change or `pack_in_steps` reaches them."""
+        """Take ownership of `loose`. Its keys stay uncompressed until they change or `pack_in_steps` reaches them."""
         self._loose = loose
         self._pages: defaultdict[int, _Page] = defaultdict(_Page)
 

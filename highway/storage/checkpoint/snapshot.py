@@ -93,7 +93,7 @@ class _SnapshotFiles:
         # The copy comes first, so that no snapshot is ever without one.
         self._files = NewFile(filesystem, target.with_suffix(COPY_SUFFIX)), NewFile(filesystem, target)
         self._count = 0
-        # The header has the number of keys, so it is written last. Until then, zeros stand for it.
+        # The header contains the number of keys, so it is written last. Until then, the checksum treats it as zeros.
         self._size = _HEADER.size
         self._checksum = crc32c(bytes(_HEADER.size))
 
@@ -178,7 +178,7 @@ def parse_snapshot(data: bytes, path: str) -> tuple[int, Meta]:
 def load_snapshot(filesystem: FileSystem, path: Path) -> tuple[int, Meta]:
     """Return the (entry, state) of a snapshot, or of its copy if the snapshot is damaged or unreadable.
 
-    Raises CorruptionError if both are damaged, and OSError if one can't be read and the other doesn't help.
+    Raises CorruptionError if both files are damaged, and OSError if neither is usable and one of them can't be read.
     """
     try:
         return parse_snapshot(read_file(filesystem, path), str(path))

@@ -1,8 +1,9 @@
 """Carrying the records of stopped logs forward in the journal.
 
-A log that can't write its segments needs the journal from its first record that isn't durable there. While the other
-logs go on, the journal would fill the disk. So these entries are repeated at its end, and the old files can be recycled.
-They are read from the journal, because records in a segment whose sync has failed are nowhere else.
+A stopped log can't write its segments, so it needs the journal from its first record that isn't durable in a segment.
+As the other logs keep appending, the journal would fill the disk. The entries of the stopped log are therefore copied
+to the end of the journal, so that the old files can be recycled. The entries are read from the journal, because after a
+failed segment sync it has the only reliable copy.
 
 Only the loop thread uses this module.
 """
@@ -41,7 +42,8 @@ async def carry_forward(core: Core, logs: Sequence[Log]) -> None:
         return
     if committer.fault is not None or committer.stalled:
         return
-    # A log may have continued meanwhile. The entries of each log are one item, so they survive together or not at all.
+    # Skip logs that got new records during the read. The entries of each log are handed over as one item, so they
+    # survive a crash together or not at all.
     unchanged = [log for log in logs if log.log_end_offset == ends[log] and entries[log.log_id]]
     carried = {log: committer.hand_over(entries[log.log_id]) for log in unchanged}
     if await answer_to(committer.when_synced) is None:
@@ -52,7 +54,7 @@ async def carry_forward(core: Core, logs: Sequence[Log]) -> None:
 def _read_entries(core: Core, start: Checkpoint, durable_ends: Mapping[int, int]) -> dict[int, list[bytes]]:
     """Return the encoded entries that each log needs: its records after the durable ones, and copies of blocks."""
     scan = scan_journal(core.filesystem, core.layout.journal, start)
-    # Frames from `durable_frame` on may just be incomplete.
+    # Frames from `durable_frame` on aren't synced yet and may be incomplete, so only an earlier loss is damage.
     if any(lost.first < start.durable_frame for lost in scan.lost):
         raise scan.damaged[0]
     scan.damaged.clear()

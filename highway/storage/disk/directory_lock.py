@@ -41,7 +41,7 @@ def locked(filesystem: FileSystem, layout: Layout, clock: Clock) -> Iterator[int
 
 @contextlib.contextmanager
 def locked_without_file(filesystem: FileSystem, layout: Layout) -> Iterator[None]:
-    """Lock an existing directory like `locked`, but leave nothing in it."""
+    """Lock an existing directory like `locked`, but without creating the LOCK file."""
     with _naming_the_cause(filesystem, layout):
         fd = filesystem.lock_directory(layout.directory)
     try:
@@ -51,11 +51,11 @@ def locked_without_file(filesystem: FileSystem, layout: Layout) -> Iterator[None
 
 
 def _create(filesystem: FileSystem, layout: Layout) -> None:
-    """Create the directory, but not its parents: these may be missing because a disk isn't mounted."""
+    """Create the directory. Its parents aren't created, because they may be missing while a disk isn't mounted."""
     if not filesystem.exists(layout.directory):
         filesystem.mkdir(layout.directory)
     if not filesystem.exists(layout.format):  # this open, or an interrupted first one, has created the directory
-        with contextlib.suppress(PermissionError):  # another user has created it in a directory that isn't readable
+        with contextlib.suppress(PermissionError):  # the parent may be unreadable if another user created the directory
             filesystem.sync_dir(layout.directory.parent)
 
 

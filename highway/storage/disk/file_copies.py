@@ -28,10 +28,10 @@ def read_on(
     on_bytes: Callable[[int], None],
     copy: int = -1,
 ) -> Copied:
-    """Read from the end of `start` up to `end` or the end of the file; return size and checksum from byte 0 on.
+    """Continue reading a file from position `start.bytes` up to `end`; return the size and checksum from byte 0.
 
-    `fd` is the descriptor of `path`. If the descriptor `copy` is given, the bytes are also written to it. `on_bytes` is
-    called with the size of each chunk.
+    Reading stops early at the end of the file. `fd` is the descriptor of `path`. If the descriptor `copy` is given, the
+    bytes are also written to it. `on_bytes` is called with the size of each chunk.
     """
     position, crc = start
     writer = BulkWriter(filesystem)
@@ -54,7 +54,7 @@ def checksum_of(filesystem: FileSystem, path: Path, on_bytes: Callable[[int], No
 
 
 def copy_file(filesystem: FileSystem, source: Path, target: Path, on_bytes: Callable[[int], None]) -> Copied:
-    """Copy and sync a file to a new one; the caller syncs the directory."""
+    """Copy `source` to the new file `target`, and sync `target`. The caller must sync the directory."""
     with opened(filesystem, source) as fd, opened(filesystem, target, create=True) as copy:
         copied = read_on(filesystem, fd, source, Copied(), filesystem.size(fd), on_bytes, copy)
         filesystem.fsync(copy)

@@ -157,9 +157,9 @@ def read_salvaged(
 
 
 class FileSystem:
-    """The file operations that storage needs, as the operating system does them.
+    """The file operations that storage needs, implemented with system calls.
 
-    `ReadOnly` and the tests replace them.
+    `ReadOnly` and the tests provide other implementations.
     """
 
     def open(self, path: Path, *, write: bool = False, create: bool = False) -> int:
@@ -223,7 +223,7 @@ class FileSystem:
         return os.fstat(fd).st_size
 
     def truncate(self, fd: int, length: int) -> None:
-        """Cut the file, or extend it with zeros that take no space."""
+        """Truncate the file, or extend it with zeros that take no disk space."""
         os.ftruncate(fd, length)
 
     def allocate(self, fd: int, length: int) -> None:
@@ -302,7 +302,7 @@ class FileSystem:
             os.close(fd)
 
     def open_directory(self, path: Path) -> int:
-        """Return a descriptor for `syncfs`."""
+        """Open a directory, and return a descriptor for syncing or locking it."""
         return os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 
     def syncfs(self, fd: int) -> None:
@@ -330,7 +330,7 @@ class FileSystem:
             return []
 
     def exists(self, path: Path) -> bool:
-        """Return whether there is a file or directory with this path; raises OSError if that is unknown now."""
+        """Return whether a file or directory exists; raises OSError if the check itself fails."""
         try:
             path.stat()
         except (FileNotFoundError, NotADirectoryError):
@@ -346,7 +346,7 @@ class FileSystem:
             return _with_lock(create_entry(os.open, path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE))
 
     def lock_directory(self, path: Path) -> int:
-        """Do what `lock` does, for an existing directory."""
+        """Lock an existing directory exclusively, and return the descriptor that holds the lock; see `lock`."""
         return _with_lock(self.open_directory(path))
 
     def free_bytes(self, path: Path) -> int:

@@ -16,7 +16,8 @@ from highway.errors import CorruptionError
 from .filesystem import FileSystem, is_full, opened
 from .small_files import replace_file
 
-# Raised by each release that stores anything new, so that older releases refuse the directory instead of ignoring data.
+# Incremented by each release that stores anything new, so that older releases refuse the directory instead of ignoring
+# data.
 DATA_FORMAT = 8
 _FORMAT_CRC = b', "crc32c": "'
 _FORMAT_UUID = re.compile(rb'"([0-9a-f]{32})"')
@@ -105,9 +106,10 @@ def is_read_only(filesystem: FileSystem, layout: Layout) -> bool:
 
 
 def write_format(filesystem: FileSystem, layout: Layout, earlier: bytes) -> None:
-    """Give FORMAT the number of this release, durably. `earlier` is its content so far, which may be damaged.
+    """Write the data format of this release to FORMAT, durably.
 
-    The uuid stays, because other brokers know a gateway by it.
+    `earlier` is the file's previous content, which may be damaged. Its uuid is kept, because other brokers identify a
+    gateway by that uuid.
     """
     found = _FORMAT_UUID.search(earlier)
     data = encode_format(name=found[1].decode() if found else None)
@@ -116,7 +118,8 @@ def write_format(filesystem: FileSystem, layout: Layout, earlier: bytes) -> None
     except OSError as error:
         if not is_full(error) or len(data) != len(earlier):
             raise
-        # A broker must start on a full disk. This needs no space, and a torn FORMAT is repaired by the next start.
+        # The broker must start even on a full disk, so overwrite the file in place, which needs no free space. If the
+        # write is torn, the next start repairs FORMAT.
         with opened(filesystem, layout.format, write=True) as fd:
             filesystem.pwrite(fd, data, 0)
             filesystem.fsync(fd)

@@ -9,7 +9,7 @@ from highway.storage.settings import MIB, StorageSettings
 
 from .filesystem import FileSystem
 
-# Locks and syncs on these depend on a server and on mount options that the broker can't check.
+# These file systems are refused: their locks and syncs depend on a server and mount options that can't be checked.
 _REFUSED = {"nfs", "smb"}
 _WARNINGS = {
     "tmpfs": "it is kept in memory, and a restart of the machine deletes it",
@@ -49,7 +49,7 @@ def can_sync_whole(filesystem: FileSystem, directory: Path) -> bool:
 
 
 def fit_to_machine(settings: StorageSettings, total_bytes: int) -> StorageSettings:
-    """Return the settings with smaller sizes if the disk has only `total_bytes`, or if the memory budget is small."""
+    """Return the settings with journal and reserve sizes reduced to fit the disk size and the memory budget."""
     share = max(total_bytes // _SHARE, 1)
     journal_bytes = min(share, settings.memory_budget // _MEMORY_SHARE)
     return replace(

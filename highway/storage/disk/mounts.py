@@ -1,4 +1,4 @@
-"""Whether a file system has stayed mounted, so that it still has everything that was written to it, synced or not.
+"""Detecting whether a file system has stayed mounted, in which case even its unsynced writes are still there.
 
 Only Linux provides this information. Unsynced writes are lost when the machine restarts or the file system fails, and
 both lead to a new mount.
@@ -17,7 +17,7 @@ _STATX = struct.Struct("=I140xQ104x")  # stx_mask and stx_mnt_id, see statx(2)
 
 
 def mount_identity(path: Path) -> str:
-    """Return a text that changes when the file system of `path` is mounted anew; "" if that can't be noticed."""
+    """Return a string that changes with each new mount of the file system of `path`; "" if that can't be detected."""
     boot = boot_id()
     mount = boot and (_superblock(path) or _mount(path))
     return mount and f"{boot} {mount}"

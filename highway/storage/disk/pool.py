@@ -72,8 +72,8 @@ class Mailbox:
             raise
 
     def ask(self, wake: Callable[[], None], seconds: float) -> bool:
-        """Wake a thread, wait up to `seconds` for a call, and run all waiting ones; return False if none came."""
-        self._is_scheduled = True  # so that the thread doesn't wake the event loop as well
+        """Call `wake`, wait up to `seconds` for a posted call, and run all posted calls; return False on a timeout."""
+        self._is_scheduled = True  # keeps `post` from also waking the event loop
         try:
             wake()
             return self.wait(seconds)

@@ -86,7 +86,7 @@ class NewFile:
         self._writer.write(self._open(), data, position)
 
     def set_access(self, uid: int, gid: int, mode: int) -> None:
-        """Set the owner, group and mode that the file has when it gets its name. Needs the real file system."""
+        """Set the owner, group and mode of the file before `commit`. Works only on the real file system."""
         os.fchown(self._open(), uid, gid)
         os.fchmod(self._open(), mode)
 

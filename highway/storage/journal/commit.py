@@ -27,7 +27,7 @@ from .journal import Commit, Journal
 from .turn_writer import TurnWriter
 
 BATCH_BYTES = 300  # memory that a batch in a tail takes in addition to its records (measured)
-_NEVER = 1 << 62  # ms: no timer is armed
+_NEVER = 1 << 62  # the value of `_flush_due_ms` and `_sync_due_ms` while their timer isn't armed
 _RETRY_S = 0.1  # retry delay after the journal ran out of file descriptors or memory
 
 Callback = Callable[[StorageError | None], None]
@@ -71,13 +71,13 @@ class Committer:
         self.on_drained: Callable[[], None] = lambda: None  # after each write of a tail to a segment
         self.on_full: Callable[[DiskFullError], None] = self.refuse  # called by `report`
         self.on_failed: Callable[[StorageError], None] = lambda _: None  # called first when the disk has failed
-        # A larger append is checked record by record.
+        # The size limit for one record. Individual records are checked only if the whole append exceeds it.
         self.max_record_bytes = min(settings.max_record_bytes, MAX_FRAME_BYTES)
         self.commits = 0  # number of commits received
         # Time from the append to the acknowledgement, for the oldest entry of each commit.
         self.ack_seconds = {stage: Histogram() for stage in (Durability.BALANCED, Durability.SAFE)}
         self.stalled = False  # the journal couldn't write its last frame, and will try again
-        self.owed: dict[bytes, bytes | None] = {}  # puts while the disk is full: the last value of each key
+        self.owed: dict[bytes, bytes | None] = {}  # puts deferred while the disk is full: the last value of each key
         # End of the journal at the last commit, and sequence number of the next frame.
         self.end_position = make_position(recovered.start.file_sequence, FIRST_FRAME)
         self.end_frame = recovered.start.frame_sequence
@@ -112,7 +112,7 @@ class Committer:
 
     @property
     def can_write(self) -> bool:
-        """Whether the storage may try to write. On a full disk it may, although appends are refused."""
+        """Whether the storage may try to write. This is True even on a full disk, where appends are refused."""
         return self.fault is None or type(self.fault) is DiskFullError  # not its subclass ReadOnlyError
 
     def put(self, puts: Sequence[tuple[bytes, bytes | None]]) -> list[bytes]:
@@ -181,7 +181,7 @@ class Committer:
             self.journal.want_synced(entry)
 
     def when_puts_synced(self, callback: Callback) -> None:
-        """Call `callback` when all puts so far are synced. On a full disk, try once to write those that wait."""
+        """Call `callback` when all puts so far are synced. On a full disk, try once to write the deferred puts."""
         if not self.can_write:
             callback(self.fault)
             return
@@ -204,7 +204,7 @@ class Committer:
         )
 
     def when_caught_up(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once `is_behind` is False, which a fault also causes."""
+        """Call `callback` once `is_behind` is False: when the disk has caught up, or after a fault."""
         self._publishers.append(callback)
         self.writer.want_written(self.entry)
 

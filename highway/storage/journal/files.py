@@ -11,9 +11,9 @@ recycled. The name and the header of a file, both with its sequence number, are 
 A crash before step 4 leaves a `.tmp` file, which the next start deletes, or a journal file without frames. The old
 frames of a recycled file are never valid, because the salt has changed.
 
-Threads: `prepare` and `recycle` run in the pool, `take` in the journal thread. The other methods are called before these
-threads start or after they have ended. Filling a file takes seconds on a slow disk, so a running journal doesn't wait for
-it: `take` stops the filling after a step, and leaves the rest of the file sparse.
+Threads: `prepare` and `recycle` run in the pool, and `take` runs in the journal thread. At startup, `recycle` and
+`take` are also called by the opening thread. Filling a file takes seconds on a slow disk, so a running journal doesn't
+wait for it: `take` stops the filling after a step, and leaves the rest of the file sparse.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""Writing the journal: each round writes everything queued since the last one as one frame, with at most one sync.
+"""Writing the journal. Each round writes the queued items as one frame, then syncs if necessary.
 
 The loop thread appends items to `queue`, and calls `want_written` and `want_synced` with the number of the last entry
 that has to be written or synced. The journal thread then calls `run_once`: it drains the queue, writes one frame, syncs
@@ -76,11 +76,11 @@ class JournalStart(NamedTuple):
     file_sequence: int  # the sequence number of the first new file
     frame_sequence: int
     next_entry: int
-    mark_path: Path | None = None  # where the journal notes how far it is synced
+    mark_path: Path | None = None  # the SYNCED file, which records how far the journal is synced
 
 
 class Journal:
-    """The journal that is being written. `post` is called with each Commit, in their order, by either thread."""
+    """The journal that is being written. The journal thread or its stand-in calls `post` with each Commit, in order."""
 
     def __init__(
         self,
@@ -198,7 +198,7 @@ class Journal:
         self._wake.put(True)
 
     def ask_pulse(self) -> None:
-        """Have the thread do a round although nothing is wanted; `pulse` shows that it did."""
+        """Wake the journal thread even if it has no work, so that it increments `pulse` for the watchdog."""
         self._wake.put(True)
 
     # Journal thread, or the caller in tests without threads.
@@ -312,7 +312,7 @@ class Journal:
             self.commit_records.observe(records)
 
     def _write_chunks_back(self) -> None:
-        """Start to write the full chunks since the last sync. They end at a block, so no block is written twice."""
+        """Start writeback of the full chunks since the last sync. Chunks are whole blocks, so none is written twice."""
         length = self._unsynced_bytes - self._unsynced_bytes % _CHUNK_BYTES
         self._writeback_due = length + _CHUNK_BYTES
         if self._start_writeback is not None:
@@ -376,10 +376,10 @@ class Journal:
         )
 
     def write_during_sync(self) -> None:
-        """Write what `want_written` asks for, while a sync is running and within `overlap_s` and `sync_bytes`.
+        """Write the entries that `want_written` requested during a running sync, within `overlap_s` and `sync_bytes`.
 
-        The new frames don't claim that those of the running sync are durable. So if a power cut leaves a hole before
-        them, recovery treats them as a torn tail. Whatever is left in the queue is written after the sync.
+        The new frames don't mark the frames of the running sync as durable. So if a power cut leaves a hole before the
+        new frames, recovery treats them as a torn tail. Whatever is left in the queue is written after the sync.
         """
         with self._stand_in_lock:
             try:

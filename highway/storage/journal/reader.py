@@ -72,12 +72,12 @@ class LostFrames(NamedTuple):
     path: Path
     offset: int
     data: bytes
-    max_bytes: int  # the most bytes that the frames may have had
+    max_bytes: int  # upper bound for the total size of the lost frames
     next_entry: int  # first entry of the next valid frame; 0 if there is none
 
 
 class JournalScan:
-    """The part of the journal that a start from `checkpoint` reads. `run` reads it, and changes nothing.
+    """A scan of the journal from `checkpoint` on. `run` reads the files without changing them.
 
     If the checkpoint's `journal_frame` is -1, any frame may be the first one.
     """
@@ -97,8 +97,9 @@ class JournalScan:
         self._mark = mark
         self._filesystem = filesystem
         self._directory = directory
-        self._ends: dict[Path, int] = {}  # end of the last frame with a valid header
-        self._headless: dict[Path, int] = {}  # length of the files with a damaged header, without final zeros
+        self._ends: dict[Path, int] = {}  # per file: the end of the last frame with a valid header
+        # Per file with a damaged header: its length without trailing zeros, or 0 if it contains no frame magic.
+        self._headless: dict[Path, int] = {}
         self._is_clean = checkpoint.clean
         self._shortened: dict[Path, tuple[int, int]] = {}  # (actual size, expected size) of each truncated file
         self._largest = 0  # size of the largest file
@@ -128,25 +129,25 @@ class JournalScan:
                 self._add_lost_file(sequence, path)
 
     def find_missing_end(self, *, is_backup: bool) -> None:
-        """After `run`, add the frames that may have followed the last one, in files that are shortened or missing.
+        """After `run`, record a possible loss of frames if a file at the end of the journal is truncated or missing.
 
-        A backup only has the files with frames.
+        With `is_backup`, a missing file isn't reported, because a backup contains only the files that have frames.
         """
         if self._is_clean:
-            return  # the checkpoint knows the last frame
+            return  # after a clean close, no frame follows those that the checkpoint records
         sequence, end = split_position(self.end_position)
         for number, path in self.files:
             if number >= sequence and path in self._shortened:
                 size, full_size = self._shortened[path]
                 start = end if number == sequence else FIRST_FRAME
-                # A further frame would start by the next block. If the file still covers that spot, nothing was cut
-                # off.
+                # Another frame would start at the next block boundary at the latest. If the file is long enough for a
+                # frame header there, the truncation removed no frame.
                 if size < next_block(max(start, self._ends.get(path, 0))) + FRAME_HEADER_BYTES:
                     self._lose_end(path, size, full_size, f"the journal file is cut short at {size} B")
         marked, _ = split_position(self._mark.end_position)
         sequence = max(sequence, marked)  # after a power cut, that file may have had frames beyond the mark
         path = journal_path(self._directory, sequence)
-        # On a full disk, a start writes its checkpoint before there is space for the file.
+        # The file may never have existed: on a full disk, a start writes its checkpoint without creating the file.
         has_existed = sequence == marked or end > FIRST_FRAME or any(number > sequence for number, _ in self.files)
         if sequence and has_existed and not is_backup and (sequence, path) not in self.files:
             self._lose_end(path, 0, max(self._largest, _USUAL_FILE_BYTES), "the journal file is missing")
@@ -217,7 +218,7 @@ class JournalScan:
             self._add_lost(durable_frame, None)
 
     def _add_lost(self, until: int, following: FoundFrame | None) -> None:
-        """Add synced frames that are missing, with their place: between two valid frames, or after the last one."""
+        """Record the synced frames before `until` as lost, and locate them. `following` is the next valid frame."""
         sequence, offset = split_position(self.end_position)
         end = None
         if following is not None:
@@ -226,7 +227,7 @@ class JournalScan:
             if unusable:
                 sequence, offset = unusable[0], FILE_HEADER_BYTES
             elif next_sequence != sequence and not is_next(FILE_HEADER_BYTES, next_offset):
-                sequence, offset = next_sequence, FILE_HEADER_BYTES  # they were the first frames of the next file
+                sequence, offset = next_sequence, FILE_HEADER_BYTES  # the lost frames began the next file
             if next_sequence == sequence:
                 end = next_offset
         elif until == self._mark.durable_frame:
@@ -240,7 +241,7 @@ class JournalScan:
         self._lose(until, journal_path(self._directory, sequence), offset, end, following, reason)
 
     def _add_lost_file(self, sequence: int, path: Path) -> None:
-        """Add the frames of a file whose header is damaged: without its salt none of them can be checked."""
+        """Record the frames of a file with a damaged header as lost, because checking them needs the header's salt."""
         end_sequence, start = split_position(self.end_position)
         if sequence > end_sequence:
             start = 0
@@ -259,7 +260,7 @@ class JournalScan:
         if following is not None:
             next_entry = following.header.first_entry
             files = split_position(following.position)[0] - split_position(self.end_position)[0]
-        # Without any data, or with whole files between the valid frames, the lost ones were in a missing file.
+        # If no bytes were found, or whole files lie between the valid frames, estimate the loss in whole files.
         max_bytes = len(data) if data and files < 2 else files * self._largest
         if end is None and path in self._shortened:
             max_bytes = max(max_bytes, self._shortened[path][1])
@@ -304,14 +305,14 @@ class JournalScan:
                 following = next_block(start)
                 with opened(self._filesystem, path) as fd:
                     rest = read_salvaged(self._filesystem, fd, following - start, start, [])
-                # If only zeros follow in this block, its frames are synced: cut after it, so that it isn't written again.
+                # If the rest of this block is zeros, cut at the next block, so that synced frames are never rewritten.
                 self.torn.append((path, start if rest.strip(b"\0") else following, self._ends[path]))
 
     def _refuse_unreadable(self) -> None:
         """Raise OSError if unreadable bytes may belong to a frame.
 
-        Such bytes count neither as lost nor as the end of the journal. The next frame can only begin at the end of the
-        last one or in the next block, so unreadable blocks after that have none.
+        Such bytes count neither as lost nor as the end of the journal. A further frame could begin only directly after
+        the last frame or at the next block boundary, so unreadable blocks beyond that point are ignored.
         """
         sequence, end = split_position(self.end_position)
         places = [(path, FILE_HEADER_BYTES, FIRST_FRAME) for number, path in self.files if number > sequence]

@@ -7,7 +7,7 @@ from pathlib import Path
 from .journal import Journal
 
 STALL_S = 1.0
-# An SD card, or a disk that is busy with a backup, can take seconds for a sync. That is no reason for an alert.
+# A wait counts as an outage only after this time, because a sync can take seconds on an SD card or a busy disk.
 OUTAGE_S = 10.0
 
 _logger = logging.getLogger(__name__)

@@ -14,7 +14,7 @@ _READ_BYTES = 256 * 1024
 
 
 class Sync(NamedTuple):
-    """The frames that a sync covers: exactly those that were written, and not synced, when it began."""
+    """The frames that one sync covers: those that were written but not yet synced when the sync began."""
 
     file: JournalFile
     start: int

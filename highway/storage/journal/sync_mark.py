@@ -1,9 +1,9 @@
 """The file SYNCED: how far the journal is synced.
 
 Nothing in the journal shows that its last frames were synced, so their loss would look like the end of the journal. The
-mark is written after each sync, before anything is acknowledged. It survives a killed process without a sync of its
-own, which would double the time of a commit. It is only synced for each new journal file, so after a power cut it may
-be behind. It is never ahead, and recovery does without one that is missing or damaged.
+mark in SYNCED is written after each journal sync, before that sync is reported. Syncing the mark each time would double
+the time of a commit, so the mark is synced only once per journal file. It therefore survives a killed process, but may
+lag behind after a power cut. It is never ahead of the journal. Recovery ignores a missing or damaged mark.
 """
 
 import logging
@@ -58,7 +58,7 @@ class SyncMarker:
         self._has_warned = False
 
     def open(self) -> None:
-        """Open the file. Its mark stays, because the start may be interrupted before its first checkpoint."""
+        """Open or create the file. Keep its mark, because this start may be interrupted before its first checkpoint."""
         try:
             if not self._filesystem.exists(self._path):
                 replace_file(self._filesystem, self._path, NO_MARK.encode())
@@ -69,7 +69,7 @@ class SyncMarker:
             self._warn(error)
 
     def write(self, mark: SyncMark) -> None:
-        """Store a mark. Only a failed sync raises OSError: the frames are durable without their mark."""
+        """Store a mark. A failed sync raises OSError; a failed write doesn't, because the frames are durable anyway."""
         if self._fd < 0:
             return
         try:

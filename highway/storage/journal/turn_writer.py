@@ -1,4 +1,4 @@
-"""Have the entries of each turn of the event loop written as one frame, and wait briefly for that.
+"""Writing the entries of each event loop turn as one journal frame, while the loop briefly waits for the write.
 
 Only the journal thread writes, because even a write to the page cache blocks while the disk is overloaded or the file
 system is frozen. A write usually takes microseconds. If the event loop kept running meanwhile, both threads would
@@ -13,7 +13,8 @@ from .journal import Journal
 
 SMALL_FRAME_BYTES = 256 * 1024  # the event loop doesn't wait for larger writes
 LONGEST_WAIT_S = 0.005
-PAUSE_S = 0.5  # after a wait times out, don't wait for this long, so a hung disk costs at most 1% of the loop's time
+# After a wait times out, the loop skips waiting for this long, so a hung disk costs at most 1% of its time.
+PAUSE_S = 0.5
 
 CallSoon = Callable[[Callable[[], None]], object]
 
@@ -29,7 +30,7 @@ class TurnWriter:
         backlog_bytes: Callable[[], int],
         wait_for_write: Callable[[float], bool],
     ) -> None:
-        """`wait_for_write(seconds)` wakes the thread and handles its answer; it returns False if none came in time."""
+        """`wait_for_write(seconds)` wakes the journal thread and handles its commit, or returns False on a timeout."""
         self._journal = journal
         self._call_soon = call_soon
         self._monotonic = monotonic
@@ -40,7 +41,8 @@ class TurnWriter:
 
     def want_written(self, entry: int) -> None:
         """Have everything up to `entry` written after this turn, as one frame."""
-        # Set now, so that an already running thread reports the write before it syncs.
+        # Set this before the turn ends, so that a journal thread that is already running reports the write before it
+        # syncs.
         self._journal.wanted_written = entry
         if not self._is_due:
             self._is_due = True

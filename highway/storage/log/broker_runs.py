@@ -42,7 +42,7 @@ class Run(NamedTuple):
 
     @property
     def skipped_ms(self) -> int:
-        """How far commit times have jumped before this run, without proof that so much time has passed."""
+        """The jump in commit time between the previous run and this one; 0 if the monotonic clock measured the gap."""
         return 0 if self.is_measured else self.began_ms - self.last_ms
 
 
@@ -137,8 +137,9 @@ class Calendar:
     def age_corrections(self) -> list[int]:
         """Return a correction in ms for each run: a record's age is now, minus its commit time, plus the correction.
 
-        Time that the monotonic clock has measured always counts. Unmeasured downtime counts only if a believed run has
-        followed it. The dates of the record and of that run then decide, so a wrong clock in between has no effect.
+        Time that the monotonic clock has measured always counts towards the age. Unmeasured downtime counts only if a
+        run with a believed clock came after it. That downtime is derived from the dates of the record and of the last
+        believed run, so a wrong clock in between has no effect.
         """
         runs, shifts = self.runs, self._shifts
         measured = [0] * len(runs)

@@ -1,6 +1,6 @@
 """The clock for commit times, and the decision whether to believe the wall clock. Three rules apply:
 
-1. A wall clock that the kernel calls synchronised is believed at once.
+1. A wall clock that the kernel reports as synchronised is believed at once.
 2. In doubt, take the age that does less harm: `age_ms` to delete a message, and `older_age_ms` to deliver one.
 3. A step of the wall clock never moves dates that have been believed for a day, or were confirmed: it begins a new run.
    A later run never moves the dates of a believed one, see `broker_runs`.
@@ -303,7 +303,7 @@ class CommitTime(Calendar):
 
     @property
     def needs_saving(self) -> bool:
-        """Whether `puts` should be stored even if nothing else is."""
+        """Whether the clock's state (`puts`) must be stored now: the runs have changed, or the hourly save is due."""
         self.look()
         return not self._is_saved or self.now_ms() >= self._heartbeat_ms
 
@@ -316,7 +316,7 @@ class CommitTime(Calendar):
         return [*runs, (LAST_KEY, self.now_ms().to_bytes(8, "big"))]
 
     def take_puts(self) -> list[tuple[bytes, bytes | None]]:
-        """Return `puts` unless the journal has them already. The caller must pass them to the journal."""
+        """Return `puts()` and mark them as stored; [] if nothing is new. The caller must pass them to the journal."""
         now_ms = self.now_ms()
         if self._is_saved and now_ms <= self._stored_ms:
             return []
@@ -327,7 +327,8 @@ class CommitTime(Calendar):
     def checkpoint_ms(self) -> int:
         """Return the commit time to store in a checkpoint.
 
-        Until this run is saved, that is the last stored time: recovery would assign a later time to the previous run.
+        Until the current run is saved, return the last stored time instead of the current time, because recovery would
+        attribute any later time to the previous run.
         """
         return self.now_ms() if self._is_saved else self._stored_ms
 

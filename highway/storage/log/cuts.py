@@ -1,6 +1,7 @@
-"""Cuts: deleting the first parts of an oversized segment. Only a copy of the remaining parts frees their disk space.
+"""Cuts: deleting the first parts of an oversized segment.
 
-`plans.py` decides which copies fit on the disk, and the `Maintainer` writes them.
+Their disk space is freed only when a copy of the remaining parts replaces the file. `plans.py` decides which copies fit
+on the disk, and the `Maintainer` writes them.
 """
 
 import math
@@ -71,7 +72,7 @@ def find_cut(log: Log, facts: Sequence[SegmentFacts], deleted: int) -> Cut | Non
 
 
 def space_for_copies(core: Core, segments: Iterable[Segment]) -> float:
-    """Return the free disk space in bytes, plus the size of a running copy of one of `segments`. Call it in the pool."""
+    """Return the free disk space in bytes, counting unfinished copies of `segments` as free. Call it in the pool."""
     copied_bytes = 0
     try:
         for segment in segments:

@@ -49,7 +49,8 @@ class Deletions:
             await wait_for_all([partial(hook, *move) for move in moves])
         if self.closed:
             return False
-        # A checkpoint that is already running stores a new log start too, so the puts must be durable before it moves.
+        # Make the broker's puts durable before the log starts move, because a checkpoint that is already running could
+        # store the new starts.
         error = await answer_to(self._committer.when_puts_synced)
         if isinstance(error, DiskFullError):
             # Delete anyway, because nothing else frees space. The puts stay queued, and are the first to use that

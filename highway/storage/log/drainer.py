@@ -53,7 +53,8 @@ class Drainer:
     def __init__(self, core: Core, log: Drained, state: LogState) -> None:
         # The synced state of the active segment: (base offset, length in bytes, offset after its last record).
         self.durable = (state.active_base, state.durable_length, state.durable_end)
-        # Weak, so that a removed log is freed without the garbage collector. Only a log without a job is removed.
+        # A weak reference, so that a removed log is freed without the cyclic garbage collector. This is safe because a
+        # log is never removed while it has a running job.
         self._log: Drained = weakref.proxy(log)
         self._tail = log.tail
         self._writer = log.writer
@@ -101,7 +102,7 @@ class Drainer:
             return True
         if not await copy_last_block(self._core, self._log.log_id, active, length):
             return False
-        # Checkpoints keep the journal from this entry on, including the copy, so later writes can rely on the copy.
+        # Checkpoints keep the journal from `undurable_entry` on, which includes the copy. Later writes can reuse it.
         if self._tail.undurable_entry:
             self._copied_block = base, length
         return True
@@ -155,7 +156,8 @@ class Drainer:
     def roll(self, done: Callable[[], None], *, at_once: bool = False) -> None:
         """Create a new active segment if the active one has records, then call `done`.
 
-        Without `at_once`, do nothing if the log has a tail: the next write rolls the segment if that is due.
+        Nothing is rolled while the writer is busy or has failed. Without `at_once`, nothing is rolled either if the log
+        has a tail, because the next write rolls the segment when that is due.
         """
         segments = self._writer.segments
         has_records = segments and segments[-1].next_offset > segments[-1].base_offset
@@ -218,7 +220,7 @@ class Drainer:
             self.drain()  # publishers may be throttled until the tail shrinks
 
     def segment_failed(self, error: Exception) -> None:
-        """Handle a failed job. The tail stays in memory and the journal until another job or start writes it."""
+        """Handle a failed write, roll or sync. The tail stays in memory and in the journal until it can be written."""
         if not is_local(error):
             self._committer.report(storage_error(error, f"log {self._log.name}: can't write its segment"))
             return

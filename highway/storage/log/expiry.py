@@ -40,7 +40,7 @@ class Expiry:
         self._is_expiring = False
 
     def restart(self, log: Expiring) -> None:
-        """Run again soon, because the retention may have changed."""
+        """Schedule `run` after a short delay, replacing any timer. Call it when the retention may have changed."""
         if self.timer is not None:
             self.timer.cancel()
         self.timer = self._core.committer.scheduler.call_later(_MIN_WAIT_MS / 1000, self.run, log)

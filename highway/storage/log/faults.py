@@ -33,7 +33,7 @@ def refusal_key(name: str) -> bytes:
 
 
 def refused_ranges(meta: Meta, name: str) -> list[tuple[int, int]]:
-    """Return the damaged offsets of a log that no operator has accepted."""
+    """Return the damaged offset ranges of a log whose loss no operator has accepted yet."""
     return list(_RANGE.iter_unpack(meta.get(refusal_key(name)) or b""))
 
 
@@ -59,14 +59,14 @@ class LogFaults:
         self.needs_restart = open_error is not None
 
     def write_failed(self, error: Exception) -> StorageError:
-        """Stop writing, and return the fault. A failed write may be repeated, but a failed sync must not."""
+        """Stop writing, and return the fault. A failed write may be retried, but a failed sync requires a restart."""
         self.needs_restart = self.needs_restart or isinstance(error, SyncError)
         next_step = _RESTART if self.needs_restart else "the broker tries again"
         self.writing = self._error(f"can't write its segment: {error}", f"{hint_for(error)}; {next_step}")
         return self.writing
 
     def check_damage(self, settings: LogSettings, gaps: Sequence[Gap], meta: Meta) -> None:
-        """Refuse readers as long as a log with `on_corruption: refuse` has a loss that isn't accepted."""
+        """Update `reading`: with `on_corruption: refuse`, readers are refused until an operator accepts any loss."""
         self.reading = self._unopened
         refused = refused_ranges(meta, self._name) if settings.on_corruption == "refuse" else []
         damaged = (gap for gap in gaps if gap.reason == CORRUPTION)

@@ -1,8 +1,8 @@
 """Protection of the last block of an active segment.
 
 Frames follow each other without padding, so the first write after a checkpoint changes a block with durable frames, and
-a power cut may destroy that block. Before this write, its durable bytes are copied to the journal and synced. Padding
-would be simpler, but a quiet log would then take 4 KiB for each message.
+a power cut may destroy that block. Before this write, the block's durable bytes are therefore copied to the journal and
+synced. Padding would be simpler, but a quiet log would then take 4 KiB for each message.
 
 Only the loop thread uses this module.
 """

@@ -1,8 +1,8 @@
 """One log: its offsets, and the appends, commits, damage and deletions that move them.
 
-    log_start_offset   the first offset that may be readable. Only retention moves it.
+    log_start_offset   the first offset that may be readable. Only `move_start` moves it.
     high_watermark     readers see the records below it. Appends (FAST), skips and commits move it.
-    log_end_offset     the offset of the next record. Only `append` and `skip_to` move it.
+    log_end_offset     the offset of the next record. Only appends and `skip_to` move it.
     recovery_point     the first offset that isn't synced: a power cut now could lose it.
 
     log_start_offset <= high_watermark <= log_end_offset, and recovery_point <= log_end_offset.
@@ -150,7 +150,7 @@ class Log:
         self.skip_to(batch.base_offset)
         if is_first:
             self.move_start(batch.base_offset)
-            self.gaps = []  # the source log has deleted the earlier messages, so the skipped offsets are no gap
+            self.gaps = []  # the source log had deleted the earlier messages, so don't report them as a gap
         self.last_ms = batch.last_ms
         if batch.count:
             self._take(batch, Durability.FAST, ())
@@ -295,7 +295,7 @@ class Log:
         faults = self.faults
         faults.check_damage(self.settings, self.gaps, self._committer.meta)
         self.fault = faults.reading or faults.writing
-        # A tail that can't be written doesn't count towards the memory budget: the other logs would wait for ever.
+        # Exclude an unwritable tail from the memory budget. Otherwise it could block the publishers of all logs.
         stuck_bytes = 0 if faults.writing is None else self.tail.memory_bytes
         change = stuck_bytes - self._stuck_bytes
         self._stuck_bytes = stuck_bytes
@@ -434,7 +434,7 @@ class Log:
         return all(not segment.sealed and segment.next_offset == segment.base_offset for segment in writer.segments)
 
     def change(self, settings: LogSettings) -> None:
-        """Use other settings from the next append on; running jobs keep the old ones."""
+        """Apply new settings to the log and its writer. Earlier appends keep their durability."""
         if settings.cleanup != self.settings.cleanup:
             for segment in self.writer.segments:
                 segment.tidy = False  # `tidy` means "compacted" or "frames merged", depending on `cleanup`
@@ -489,7 +489,7 @@ class Log:
         self._cache.discard_below(self.log_id, new.next_offset)
 
     def note_change(self) -> None:
-        """Note that the next checkpoint needs a new `state`."""
+        """Discard the cached encoding of `state`, so that the next checkpoint encodes the state again."""
         self._state_bytes = None
 
     def encoded_state(self, *, clean: bool) -> bytes:

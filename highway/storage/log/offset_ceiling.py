@@ -20,7 +20,10 @@ _NEVER = 1 << 62
 
 
 class OffsetCeiling:
-    """The ceiling of one log: `offset`, exclusive. The log calls `reserve` when its end is above `reserve_at`."""
+    """The offset ceiling of one log. Unsynced records may be visible only below `offset`.
+
+    The log calls `reserve` when its end offset exceeds `reserve_at`.
+    """
 
     def __init__(self, log_id: int, offset: int, committer: Committer, time: CommitTime, *, needed: bool) -> None:
         self.offset = offset

@@ -1,4 +1,4 @@
-"""What a round of retention deletes. The round and its previews both use these functions, which change nothing.
+"""Planning what a round of retention deletes. These functions have no side effects, so previews use them too.
 
 `plan` applies the limits of one log. `plan_round` adds `max_bytes`, and fits the cuts to the free disk space.
 """
@@ -88,7 +88,7 @@ def _with_whole_segment(own: Plan, cut: Cut) -> Plan:
 def _fit_copies(plans: Sequence[Plan], free_bytes: float) -> tuple[list[Cut], list[Cut], Counter[Log]]:
     """Return the cuts whose copies fit, the other cuts, and the bytes that each log's files take afterwards.
 
-    Whole segments are deleted first. The smallest copy follows, and each copy frees space for the next.
+    Segments that are deleted whole free their space first. Copies follow, smallest first, each freeing more space.
     """
     cuts = []
     left_bytes: Counter[Log] = Counter()

@@ -1,4 +1,4 @@
-"""Reads from segments. They run in the pool, on the list of segments at the time of the request.
+"""Reads from segments. Each read runs in a pool thread, on a copy of the log's segment list.
 
 A damaged frame doesn't end a read. Its offsets are returned as lost, the log records them as a gap, and the read
 continues after them.
@@ -189,7 +189,7 @@ def _damage(segment: Segment, error: CorruptionError, following: int) -> Lost:
 
 
 def _after_last_frame(segment: Segment, following: int) -> list[Lost]:
-    """Return any offsets between the segment's last frame and `following` as lost: a file is truncated or missing."""
+    """Return the offsets between the segment's last frame and `following`, if there are any, as a `Lost` range."""
     end = segment.index.end_offset
     return [hole(segment, end, following)] if end < following else []
 

@@ -37,8 +37,8 @@ from .plans import Plan, Round, plan, plan_round
 from .segment_facts import SegmentFacts, facts_of, is_oversized, joined_parts, parts_of
 from .writer import SETTLING_CHECKPOINTS, roll_bytes
 
-# The preview of a new retention includes messages that will expire within this time: an operator who notices a mistake
-# could not correct it earlier.
+# The preview of a new retention also includes the messages that will expire within this time, because an operator who
+# notices a mistake could not correct it quickly enough to save them.
 SOON_MS = 60_000
 _LOGS_AT_ONCE = 256  # logs are planned in groups of this size, so that the loop thread isn't blocked for long
 
@@ -59,7 +59,7 @@ class Deletion(NamedTuple):
 
     @property
     def warning(self) -> str:
-        """How a lack of disk space changes the deletion; empty if it doesn't."""
+        """A warning if a lack of disk space changes what is deleted; otherwise empty."""
         return ""
 
     def to_json(self) -> dict[str, Any]:
@@ -176,8 +176,8 @@ class Reaper:
     ) -> dict[str, Deletion]:
         """Return what retention would delete with other settings; see `Engine.plan_retention`.
 
-        This includes what a shorter retention would delete within the next `soon_ms`. It also includes postponed
-        cuts, because they follow without another announcement once the disk has space.
+        The result includes what a shorter retention would delete within the next `soon_ms`. It also includes cuts that
+        are postponed for lack of disk space, because retention makes them automatically once there is space.
         """
 
         def reasons_for(log: Log, facts: list[SegmentFacts], settings: LogSettings) -> list[str]:
@@ -253,7 +253,7 @@ class Reaper:
         return 0 if retention_ms is None else self._time.younger_than(retention_ms - ahead_ms)
 
     async def _seal_for_size(self, plans: Sequence[Plan]) -> None:
-        """Seal the active segments, which these plans delete. A log that is being written waits for the next round."""
+        """Seal the active segments that these plans delete. If one can't be sealed now, remove it from its plan."""
         logs = [log for log, _, _ in plans]
         await wait_for_all([partial(log.roll, at_once=True) for log in logs])
         current = {log: facts for log, facts, _ in await self._look_at(logs, seal=False)}
@@ -329,7 +329,7 @@ class Reaper:
         return True
 
     async def _settle(self, cuts: Sequence[Cut]) -> list[Cut]:
-        """Seal the segments of some cuts, and write checkpoints; return the cuts whose files may now be replaced."""
+        """Seal the segments of `cuts`, and write checkpoints; return the cuts whose files may now be replaced."""
         if not cuts:
             return []
         active = [cut.log for cut in cuts if cut.segment is cut.log.writer.segments[-1]]
@@ -357,7 +357,7 @@ class Reaper:
 
 
 def _spare_postponed(planned: Round) -> None:
-    """Remove the parts from the plans that a size limit would delete without freeing their space."""
+    """Remove the size-based deletions of postponed cuts from the plans, because they would free no disk space."""
     reasons_of = {log: reasons for log, _, reasons in planned.plans}
     for cut in planned.postponed:
         reasons = reasons_of[cut.log]

@@ -1,4 +1,4 @@
-"""Searches in a log that may need the disk. Only the loop thread uses this module; `reader` has what runs in the pool.
+"""Searches in a log that may need the disk. They run in the loop thread, and call `reader.py` in the pool.
 
 While a search waits for the pool, the tail may be drained, the log start may move, and a file may be replaced.
 """
@@ -121,7 +121,7 @@ class Search:
         return max(self._log.log_end_offset if found is None else found, self._log.log_start_offset)
 
     async def fetch(self, offset: int) -> Record:
-        """Return the record at `offset`. Raises an OffsetError that says why there is none."""
+        """Return the record at `offset`. If there is none, raise an OffsetError whose type gives the reason."""
         if self._log.log_start_offset <= offset < self._log.high_watermark:
             outcome = await answer_to(partial(self._log.load, offset))
             if isinstance(outcome, StorageError) and not isinstance(outcome, OffsetNotFoundError):

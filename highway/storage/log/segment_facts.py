@@ -1,8 +1,8 @@
 """The units in which retention deletes: whole segments, and the parts of oversized ones.
 
-A segment is oversized if it was written before a size limit was lowered. Deleting it whole could empty a whole log for a
-small excess. So retention sees it as several parts, and moves the log start into it. Maintenance then rewrites the file
-without the deleted records (`cuts`).
+A segment is oversized if it is much larger than the current settings allow, as happens when a size limit is lowered.
+Deleting it whole could empty a log that is only slightly above the limit. Retention therefore treats it as several
+parts, and moves the log start into it. Maintenance then rewrites the file without the deleted records (`cuts`).
 
 Call these functions in the pool, because they may read indexes from the disk.
 """

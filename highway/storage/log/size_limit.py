@@ -1,8 +1,8 @@
 """`max_bytes`: choosing the segments to delete when all logs together are too large.
 
-The largest topic entry gives up a segment, again and again, until the limit is met. So a flood displaces its own
-messages, and a small log loses nothing while another one is larger. In an entry with `per_topic`, the largest log gives
-up its oldest segment.
+Segments are deleted one at a time from the topic entry that is currently largest, until the limit is met. A flood of
+messages therefore displaces the messages of its own entry, and a small entry loses nothing while another is larger. In
+an entry with `per_topic`, the largest log loses its oldest segment.
 
 A history is the only copy of its readings. So the histories lose segments only while they take more than three quarters
 of the limit, and the logs of messages share the rest.
@@ -14,7 +14,8 @@ from collections.abc import Mapping, Sequence
 
 from highway.stored_keys import HISTORY_LOG_PREFIX
 
-# Compacted logs that fill the limit must not empty the others, which haven't caused the excess.
+# Compacted logs lose no segments to the limit. If they fill it, these minimum shares keep the other logs from being
+# emptied.
 _LEAST_SHARE = 4  # the other logs may always use 1/4 of the limit
 _LEAST_SHARE_OF_MESSAGES = 16  # message logs may always use 1/16 of the limit, however large the histories are
 
@@ -27,7 +28,8 @@ def spared_history_bytes(limit_bytes: int) -> int:
 def choose_segments(lengths: Mapping[str, Sequence[int]], limit_bytes: int, fixed_bytes: int) -> Counter[str]:
     """Return how many segments each log loses.
 
-    `lengths` has the bytes of the segments of each log, oldest first. `fixed_bytes` also count, but can't be deleted.
+    `lengths` has the segment sizes of each log, oldest first. `fixed_bytes` count towards the limit, but can't be
+    deleted.
     """
     histories = {name: segments for name, segments in lengths.items() if name.startswith(HISTORY_LOG_PREFIX)}
     messages = {name: segments for name, segments in lengths.items() if name not in histories}

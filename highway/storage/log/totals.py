@@ -12,7 +12,7 @@ from .tail import Tail
 class LogTotals(NamedTuple):
     """The totals of a log's segments; its newest records may be only in memory and in the journal.
 
-    `oldest_ms` is the commit time of the log's oldest record, wherever it is.
+    `oldest_ms` is the commit time of the log's oldest record, whether that record is in a segment or in the tail.
     """
 
     segments: int = 0
@@ -24,7 +24,7 @@ class LogTotals(NamedTuple):
 
 
 def totals_of(segments: list[Segment], tail: Tail, start_ms: int) -> LogTotals:
-    """Return the totals of a log, none of whose records is older than `start_ms`. This may read indexes."""
+    """Return the totals of a log. `start_ms` is a lower bound for its commit times. This may read indexes."""
     records = raw_bytes = stored_bytes = end_offset = 0
     oldest_ms = None
     for segment in segments:
@@ -44,7 +44,7 @@ def totals_of(segments: list[Segment], tail: Tail, start_ms: int) -> LogTotals:
 
 
 def bytes_below(segments: list[Segment], offset: int) -> int:
-    """Return the bytes of the segments before the frames that may hold `offset`. This may read indexes."""
+    """Return the size of the segment data that precedes the frames which may hold `offset`. This may read indexes."""
     size = 0
     for segment in segments:
         if segment.base_offset >= offset:

@@ -39,14 +39,15 @@ class Written(NamedTuple):
     """The result of a write job."""
 
     frames: list[RecordBatch]  # one batch for each frame
-    batches: int  # number of the given batches that were written; not all of them after an error
+    batches: int  # how many of the given batches were written; an error may stop the job early
     segment: Segment  # the active segment, which may be new
 
 
 def roll_age_ms(settings: LogSettings) -> int:
-    """Return the age at which an active segment is sealed: an eighth of the retention, from a second to `segment_age_ms`.
+    """Return the age at which an active segment is sealed.
 
-    Without this limit, the messages of a quiet log would never be deleted.
+    The age is an eighth of the retention, but at most `segment_age_ms` and at least a second. Without this limit, the
+    messages of a quiet log would never be deleted.
     """
     if settings.retention_ms is None:
         return settings.segment_age_ms
@@ -86,7 +87,8 @@ class LogWriter:
         """Seal a long active segment at a clean stop, so that the next start finds its index."""
         if self._active is not None and not self._active.sealed and self._active.is_long:
             try:
-                # Sealing a longer file would truncate it, which rewrites its last block without a copy in the journal.
+                # Skip a file with extra bytes after its last frame. Sealing would truncate it, which rewrites its last
+                # block without a copy in the journal.
                 if self._active.file_size() == self._active.length:
                     self._active.seal()
             except (OSError, StorageError) as error:

@@ -54,7 +54,7 @@ class Compactor:
         for segment in self._all:
             yield from self._learn(segment)
         if segments:
-            # Make earlier rewrites durable: otherwise, after a power cut, a record could be back without its tombstone.
+            # Make earlier rewrites durable. Otherwise a power cut could restore a record whose tombstone is removed.
             self._core.filesystem.sync_dir(segments[0].path.parent)
         for segment in segments:
             if segment.base_offset in self._changed:

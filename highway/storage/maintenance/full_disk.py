@@ -42,7 +42,7 @@ class SpaceGuard:
 
     def __init__(self, core: Core, files: JournalFiles, checkpointer: Checkpointer, reaper: Reaper) -> None:
         self._core = core
-        self._size = core.settings.reserve_bytes  # of RESERVE
+        self._size = core.settings.reserve_bytes  # the size of the file RESERVE
         self._make = partial(_make_reserve, core.filesystem, core.layout.reserve, self._size)
         self._give_up = partial(delete_file, core.filesystem, core.layout.reserve)
         self._files = files

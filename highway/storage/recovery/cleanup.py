@@ -1,4 +1,4 @@
-"""Every change that recovery makes to the files of a log, apart from mending: syncing, deleting and moving them."""
+"""Applying the result of recovery to the files of a log: restoring torn blocks, syncing, deleting and quarantining."""
 
 import logging
 
@@ -21,7 +21,8 @@ def clean_up(log: RecoveredLog, filesystem: FileSystem, quarantine: Quarantine) 
         if isinstance(segment, TornSegment):
             segment.restore()
             _logger.warning("torn block restored from the journal: path=%s", segment.path)
-    for path in log.adopted:  # the next checkpoint names them, and a killed process may not have synced them
+    # Sync these segments: the next checkpoint relies on them, but a killed process may have left them unsynced.
+    for path in log.adopted:
         with opened(filesystem, path, write=True) as fd:
             filesystem.fdatasync(fd)
         filesystem.sync_dir(path.parent)
@@ -38,7 +39,8 @@ def clean_up(log: RecoveredLog, filesystem: FileSystem, quarantine: Quarantine) 
         else:
             filesystem.unlink(path)
     if log.unused and log.state.name in log.report.closed_gaps:
-        filesystem.sync_dir(log.unused[0].parent)  # the index of a damaged file must not come back without its gap
+        # Make the deletions durable, so that a crash can't restore an outdated index after its gap was closed.
+        filesystem.sync_dir(log.unused[0].parent)
     if has_damage and log.segments:
         active = log.segments[-1]
         quarantine.keep(active.path, active.length, active.read_tail())

@@ -4,9 +4,9 @@ When a sync fails, the kernel still marks the pages as clean. Reads then return 
 the next sync succeeds without writing it. So:
 
 1. The file POISON is created before the caller gets the error.
-2. Every later sync fails too. Nothing more is acknowledged, and the broker ends. If the file belongs to one log,
-   only the syncs of this log fail, and only this log stops. The storage is told from here, because callers such as
-   retention and maintenance go on after an error.
+2. Every later sync fails too. Nothing more is acknowledged, and the broker exits. If the file belongs to one log, only
+   the syncs of this log fail, and only this log stops. `SyncWatch` notifies the storage directly, because callers such
+   as retention and maintenance continue after an error.
 3. The next open finds POISON and drops all cached pages, so that it reads what the medium has. It continues like an
    open after a power cut, and deletes POISON after its first checkpoint.
 
@@ -30,7 +30,7 @@ _logger = logging.getLogger(__name__)
 
 
 class SyncError(OSError):
-    """A sync has failed. It is always EIO: after ENOSPC the caller would free some space and try again."""
+    """A sync has failed. The errno is always EIO, because ENOSPC would make the caller free space and retry."""
 
     def __init__(self, reason: str, *, is_shared: bool) -> None:
         super().__init__(errno.EIO, reason)
@@ -54,9 +54,10 @@ class SyncWatch:
         return cast("FileSystem", self)
 
     def report_to(self, report: Callable[[Path | None, SyncError], None]) -> None:
-        """Call `report` in the thread of each sync that fails, with the directory of its log if it has one.
+        """Register `report(directory, error)`, which is called in the syncing thread when a sync fails.
 
-        Raises SyncError if a sync has already failed.
+        `directory` is that of the affected log, or None if the whole storage is affected. Raises SyncError if a sync
+        has already failed.
         """
         for owner in self._failures:
             raise self._error(owner)
@@ -106,7 +107,7 @@ class SyncWatch:
 
 
 def _is_not_opened(error: OSError) -> bool:
-    """Return whether a directory couldn't be opened, so that no sync has failed."""
+    """Return whether `sync_dir` failed while opening the directory, before it attempted the sync."""
     return isinstance(error, PermissionError | FileNotFoundError) or is_shortage(error)
 
 

@@ -1,8 +1,10 @@
-"""Using the intact copy of a record, after the journal has been replayed. Nothing here changes a file.
+"""Finding intact copies of records after the journal replay. Only `TornSegment.restore` changes a file.
 
-- The journal has a copy of the last durable block of each active segment that was being written. It replaces a torn one.
-- Segments may have more than the checkpoint names. Usually the journal has these records too, and the frames are
-  dropped. If it doesn't, because it is damaged or because missing files are back, the frames are used.
+- The journal has a copy of the last durable block of each active segment that was being written. If the block is torn,
+  the copy replaces it.
+- Segments may have frames beyond the end that the checkpoint records. Usually the journal has their records too, and
+  the frames are dropped. The frames are used if the journal lacks their records, because it is damaged or because
+  missing segment files have been restored.
 - A gap closes where its records are intact again, for example in a file from a backup.
 
 `segment_repair.py` handles the opposite case: records that are damaged in a segment and intact in the journal.
@@ -40,7 +42,7 @@ class TornSegment(Segment):
         return data[: start - position] + copy + data[end - position :]
 
     def restore(self) -> None:
-        """Write the copy to the file, durably."""
+        """Write the journal's copy of the block to the segment file, and sync the file."""
         if self.block is not None:
             with opened(self._filesystem, self.path, write=True) as fd:
                 self._filesystem.pwrite(fd, self.block.data, self.block.position)
@@ -49,7 +51,10 @@ class TornSegment(Segment):
 
 
 def use_intact_copies(log: RecoveredLog, filesystem: FileSystem) -> None:
-    """Complete a log from all copies of its records. Raises OSError if an unreadable file may hold the only copy."""
+    """Recover a log's missing records from intact copies.
+
+    Raises OSError if an unreadable file may hold the only copy.
+    """
     _replace_torn_block(log, filesystem)
     try:
         _use_later_frames(log, filesystem)
@@ -91,7 +96,8 @@ def _replace_torn_block(log: RecoveredLog, filesystem: FileSystem) -> None:
     torn.next_offset = active.next_offset
     try:
         is_unchanged = active.pread(len(block.data), block.position) == block.data
-        # The copy may have been made of damaged bytes, which an operator has replaced since.
+        # Keep the file's block if it gives more intact frames: the journal may have copied damaged bytes that an
+        # operator has repaired since.
         if is_unchanged or len(intact_frames(torn)) < len(intact_frames(active)):
             return
     except OSError as error:
@@ -104,7 +110,7 @@ def _replace_torn_block(log: RecoveredLog, filesystem: FileSystem) -> None:
 
 
 def _use_later_frames(log: RecoveredLog, filesystem: FileSystem) -> None:
-    """Use the frames after those that the checkpoint names, if one of them has records that the journal lacks."""
+    """Adopt the frames beyond the checkpoint's end of the log, if any of them has records that the journal lacks."""
     paths = [path for path in log.unused if path.suffix == SEGMENT_SUFFIX]
     if not paths and not log.has_later_bytes:
         return

@@ -1,7 +1,7 @@
 """Recovery of the segments of one log.
 
 Up to the durable length of its active segment, a log is as the checkpoint says, and the journal has all later records.
-This module reads no frames; `intact_copies.py` then looks at what the segments have beyond that.
+This module opens the segments up to that length; `intact_copies.py` then examines any frames beyond it.
 
 If durable bytes are missing, their records are reported as lost.
 """
@@ -53,12 +53,12 @@ class RecoveredLog:
     calendar: Calendar = field(default_factory=Calendar)  # shared by all logs
     expired: list[Path] = field(default_factory=list)  # segments below the log start: retention was interrupted
     doubtful: list[Path] = field(default_factory=list)  # unused segments that may have the only copy of records
-    adopted: list[Path] = field(default_factory=list)  # segments that are used beyond what the checkpoint names
+    adopted: list[Path] = field(default_factory=list)  # segments with frames beyond the checkpoint that are kept
     named_base: int = NO_SEGMENT  # base offset of the active segment in the checkpoint
     has_later_bytes: bool = False  # the active segment is longer than its durable length
     journal_from: int = NO_END  # the lowest offset in the replayed journal
     block: BlockEntry | None = None  # the journal's copy of the last durable block of the active segment
-    error: OSError | None = None  # why the files of the log can't be used; then they stay as they are
+    error: OSError | None = None  # why the log's files can't be used; once it is set, recovery skips them
 
     @property
     def end(self) -> int:
@@ -85,7 +85,8 @@ class RecoveredLog:
         self.last_entry = entry
         self.journal_from = min(self.journal_from, batch.base_offset)
         if self.segment_end <= batch.base_offset < self.end and find_gap(self.state.gaps, batch.base_offset):
-            # The entries of a stopped log are repeated in the journal, and the replay began among the earlier ones.
+            # This batch is a copy made by `carry_forward`, and the replay began partway through the originals. Drop the
+            # originals that were replayed, so that the copies replace them in order.
             self.tail = [item for item in self.tail if item[1].end_offset <= batch.base_offset]
         if batch.base_offset < self.end:
             if batch.end_offset <= self.end:
@@ -150,7 +151,7 @@ def recover_segments(log: RecoveredLog, directory: Path, filesystem: FileSystem)
     log.segment_end = state.durable_end
     log.named_base = state.active_base
     if not filesystem.exists(directory):
-        # Without records the log was removed, and its directory was deleted before the next checkpoint.
+        # If the log has no records, this is no loss: it was removed, and its directory was deleted.
         if state.active_base != NO_SEGMENT and state.log_start < state.durable_end:
             log.damaged(directory, 0, "the directory of the log is missing")
             log.lose(state.log_start, state.durable_end)
@@ -206,8 +207,8 @@ def _open_active(log: RecoveredLog, path: Path, filesystem: FileSystem) -> None:
 def rebuild_state(directory: Path, filesystem: FileSystem) -> LogState | None:
     """Return the state of a log from its directory, without a checkpoint.
 
-    Its newest segment counts as the active one, which is durable up to its last valid frame. Returns None if this isn't
-    the directory of a log, or if the log's name is shortened and no record has the rest.
+    The newest segment counts as the active one, and as durable up to its last valid frame. Returns None if this isn't
+    the directory of a log, or if the directory name is shortened and no readable record supplies the full log name.
     """
     uuid8 = directory.name.rpartition("-")[2]
     try:

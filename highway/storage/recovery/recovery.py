@@ -1,6 +1,6 @@
 """Recovery of the state of a data directory.
 
-`Recovery.run` reads the directory, and changes nothing. Commands use the result too, also while a broker is running.
+`Recovery.run` reads the directory, and changes nothing. CLI commands use it too, even while a broker is running.
 
 1. Read the newest valid checkpoint. It has the end of each log's durable part, and the journal position to read from.
 2. Open the segments of each log, see log_recovery.py. Sealed segments aren't read.
@@ -9,7 +9,7 @@
    Offsets were assigned before the records were written, so replaying an entry twice has the same result.
 5. Use intact copies of what is torn, damaged or missing, see intact_copies.py.
 6. After an unclean stop, raise the epoch of each log, and continue FAST and BALANCED logs at their reserved ceiling.
-   run_mark.py knows whether the offsets below it were all unused.
+   run_mark.py determines whether the skipped offsets are known to be unused.
 
 If the journal has records that are damaged in segments, these are mended (segment_repair.py), and recovery runs again.
 Then `Recovery.apply` cuts a torn tail, deletes files that aren't needed any more, and syncs the journal, because
@@ -65,7 +65,7 @@ _logger = logging.getLogger(__name__)
 
 
 class Recovery:
-    """The recovery of a locked data directory, and its result, with which Storage starts."""
+    """The recovery of a data directory. After `run`, the attributes hold the state with which `Storage` starts."""
 
     def __init__(self, filesystem: FileSystem, layout: Layout, configured: Sequence[LogSettings], now_ms: int) -> None:
         self._filesystem = filesystem
@@ -80,7 +80,8 @@ class Recovery:
         self._scan: JournalScan
         self._unknown: dict[int, list[RecordBatch]] = {}  # the records of logs whose creation is lost, by log id
         self._ids: dict[str, int] = {}  # ids of the logs, by name
-        self._damage_entry = math.inf  # the first journal entry after the first lost one that no snapshot covers
+        # The first journal entry after the earliest loss that no snapshot covers; 0 if the snapshot itself is lost.
+        self._damage_entry = math.inf
         self._changed: dict[bytes, int] = {}  # the last entry of each key that changed after the damage
         self.report = RecoveryReport()
         self.slots = CheckpointSlots(filesystem, layout.directory)
@@ -122,7 +123,7 @@ class Recovery:
     def apply(self) -> None:
         """Make the directory match the result of `run`, so that appends can begin.
 
-        The quarantine keeps a copy of everything that is cut or damaged.
+        Bytes that are cut or damaged are copied to the quarantine, unless the quarantine or the disk is full.
         """
         filesystem, layout = self._filesystem, self._layout
         for path in (layout.journal, layout.meta, layout.logs, layout.quarantine):
@@ -205,7 +206,7 @@ class Recovery:
             for error in self.slots.damaged:
                 _logger.warning("a checkpoint is incomplete, as after a power cut; using the other one: %s", error)
         elif not self._has_data():
-            self.report.new = True  # also if the first open was interrupted before its first checkpoint
+            self.report.new = True  # this includes a first open that was interrupted before its first checkpoint
         elif rebuild:
             names = self._filesystem.listdir(self._layout.logs)
             states = [rebuild_state(self._layout.logs / name, self._filesystem) for name in names]
@@ -241,7 +242,7 @@ class Recovery:
             recover_segments(log, self._layout.log_directory(state.name, state.uuid), self._filesystem)
 
     def _load_snapshot(self) -> None:
-        """Load the newest valid snapshot. If it is older than the checkpoint says, report the newer one as damaged."""
+        """Load the newest valid snapshot. Report damage if the checkpoint refers to a newer snapshot than that."""
         expected = self._checkpoint.meta_entry
         failed: list[CorruptionError] = []
         for _, path in reversed(list_snapshots(self._filesystem, self._layout.meta)):
@@ -396,7 +397,7 @@ class Recovery:
         self.floors = self.floors._replace(new_logs=floor)
 
     def _lose_state(self, entries: Sequence[Entry] | None, next_entry: float) -> None:
-        """Record the keys whose values may be old: those in the lost entries, or all keys if these are unknown.
+        """Record the keys whose values may be stale: those in the lost `entries`, or all keys if `entries` is None.
 
         Keys that changed again after the lost entries are left out.
         """
@@ -409,7 +410,7 @@ class Recovery:
         lost.keys.update(key for key in keys if self._changed.get(key, -1) < next_entry)
 
     def check_refusal(self) -> None:
-        """Raise CorruptionError if there is damage and a log has `on_corruption: refuse`."""
+        """Raise CorruptionError if there is damage that may affect a log with `on_corruption: refuse`."""
         damaged = self.report.damaged
         lost = {name.partition("/")[0] for name, gap in self.report.gaps if gap.reason == "corruption"}
         refusing = [name for name, settings in self._configured.items() if settings.on_corruption == "refuse"]
@@ -426,7 +427,11 @@ class Recovery:
 
 @contextmanager
 def _stopping_at_errors(log: RecoveredLog) -> Iterator[None]:
-    """On a file error, stop only this log. Re-raise if the error affects more, or the log has adopted segments."""
+    """On a file error, stop only this log.
+
+    Re-raise the error if it affects other logs too, if it is a missing file or a failed sync, or if the log has adopted
+    segments.
+    """
     try:
         yield
     except OSError as error:

@@ -16,7 +16,7 @@ class LostState:
 
     # Keys whose last change is lost, or may be lost: their values may be old.
     keys: set[bytes] = field(default_factory=set)
-    # Whether it is unknown which keys a lost frame changed. Then keys that were new in it are missing in `keys`.
+    # True if it is unknown which keys the lost changes affected. `keys` then lacks any keys that they created.
     unknown: bool = False
     # The values before the damage, for keys that changed after it.
     earlier: dict[bytes, bytes | None] = field(default_factory=dict)
@@ -59,7 +59,7 @@ class RecoveryReport:
         return sum(gap.to_offset - gap.from_offset for _, gap in self.gaps if gap.reason == "corruption")
 
     def damage_lines(self) -> list[str]:
-        """Return a line for the log for each damaged place and each range of lost offsets."""
+        """Return log lines that describe the damage and the lost offsets. Lines beyond `_MAX_LINES` are omitted."""
         lines = [f"damaged: {error}" for error in self.damaged]
         lines += [
             f"log {name}: offsets {gap.from_offset} to {gap.to_offset - 1} are lost"

@@ -1,7 +1,7 @@
 """A mark in the LOCK file, which lets the next start distinguish a killed process from a loss of unsynced writes.
 
-A BALANCED record is acknowledged when it is written. So none is lost if the next run finds the same files in the same
-mount. The mark needs no sync, because whatever loses it also changes the mount.
+A BALANCED record is acknowledged once it is written. No acknowledged BALANCED record is therefore lost if the next run
+finds the same files in the same mount. The mark needs no sync, because any event that loses it also changes the mount.
 
 Every process that takes the lock erases the mark, and a run writes its own only after its first checkpoint. So a mark
 always describes the run whose end is being recovered. Without a mark, every log may have lost records.
@@ -45,9 +45,9 @@ def read_last_run(filesystem: FileSystem, layout: Layout) -> LastRun:
 
 
 def _identify(filesystem: FileSystem, layout: Layout) -> str:
-    """Return a text that differs in another mount and in a copy of the directory; "" if that can't be noticed.
+    """Return an identifier that changes if the directory is remounted or copied; "" if that can't be detected.
 
-    A copy that replaces all files changes FORMAT. One that replaces only changed files gives SYNCED a new inode.
+    Restoring all files from a copy changes the ctime of FORMAT. Restoring only changed files gives SYNCED a new inode.
     """
     constant, changed_ns = filesystem.identity(layout.format)
     changing, _ = filesystem.identity(layout.synced)

@@ -1,8 +1,8 @@
 """Mending segments whose damaged or missing records the journal still has.
 
-Only the frames with offsets from the journal are checked, so the time of a start stays bounded. A segment is mended by
-writing a new file with all intact records. After a crash in between there is a `.tmp` file, and the next start mends
-the segment again.
+Only the frames whose offsets are also in the journal are checked, which bounds the startup time. A segment is mended by
+writing a new file with all intact records. A crash during that write leaves a `.tmp` file, and the next start mends the
+segment again.
 """
 
 import logging
@@ -89,7 +89,7 @@ def _read_copies(scan: JournalScan, missing: Mapping[int, list[tuple[int, int]]]
 
 
 def _by_segment(log: RecoveredLog, batches: list[RecordBatch]) -> dict[int, list[RecordBatch]]:
-    """Return the batches by the base offset of their segment. Those of a missing file begin a new one."""
+    """Group batches by the base offset of their segment. If that segment's file is missing, start a new segment."""
     bases = [segment.base_offset for segment in log.segments]
     grouped: defaultdict[int, list[RecordBatch]] = defaultdict(list)
     for batch in batches:
@@ -110,7 +110,7 @@ def _write_again(
     frames = [] if old is None else intact_frames(old)
     header = SegmentHeader(log.state.uuid, base, copies[0].base_ms, 1)
     if old is not None and frames:
-        # With the same salt, the old file stays readable with the copy of the header in the new index.
+        # Reuse the old salt. The new index is written first, and its copy of the header must also fit the old file.
         header = replace(header, salt=old.header.salt, epoch=old.header.epoch)
     temporary = path.with_suffix(COPY_SUFFIX)
     delete_file(filesystem, temporary)
@@ -130,7 +130,7 @@ def _write_again(
         new.sync()
     finally:
         new.close()
-    # The index comes first: without it, a start would open the new file at the durable length of the old one.
+    # Write the index before the rename. Without an index, a start would use the old file's durable length.
     new.path = path
     new.write_index()
     if filesystem.exists(path):
@@ -142,7 +142,7 @@ def _write_again(
 
 
 def report_remaining_losses(log: RecoveredLog, mended: Mended) -> None:
-    """Record the offsets that the journal didn't have either, because the new file shows no damage in their place."""
+    """Record the offsets that a mended segment still lacks as lost, because its new file shows no sign of damage."""
     explained = [
         (0, log.state.log_start),
         *intact_ranges(log.segments, *mended.offsets),

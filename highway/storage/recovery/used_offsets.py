@@ -1,6 +1,6 @@
-"""The file FLOORS: offsets that readers may have seen, although no log of this data directory knows them.
+"""The file FLOORS: lower bounds for new offsets, so that offsets which readers may have seen aren't reused.
 
-This happens after a restore, and when the journal entry that created a log is lost.
+The logs themselves may have no record of such offsets after a restore, or if a log's creation entry is lost.
 """
 
 import json
@@ -22,7 +22,7 @@ class Floors(NamedTuple):
 
 
 def read_floors(filesystem: FileSystem, layout: Layout) -> Floors:
-    """Return the floors of a data directory; most have none."""
+    """Return the floors of a data directory; zeros if FLOORS is missing, as it usually is, or damaged."""
     if not filesystem.exists(layout.floors):
         return Floors()
     try:

@@ -44,8 +44,9 @@ SEGMENT_HEADER_BYTES = 2 * HEADER_COPY_BYTES
 FRAME_MAGIC = b"\xca\xfe"
 # As large as the largest MQTT packet (256 MiB). The limit keeps a forged length from allocating all memory.
 MAX_FRAME_BYTES = 256 * 1024 * 1024
-# The maximum number of records that a writer puts into one frame. One damaged byte destroys a whole frame, so frames
-# are no larger than good compression requires. Small frames also let a reader of one topic skip more data.
+# The usual maximum number of records in one frame; an append with puts isn't split, and may have more. One damaged byte
+# destroys a whole frame, so frames are no larger than good compression requires. Small frames also let a reader of one
+# topic skip more data.
 FRAME_RECORDS = 1000
 
 CODEC_NONE = 0
@@ -191,8 +192,8 @@ def encode_frame(
 ) -> tuple[FrameHeader, bytes, bytes]:
     """Encode a batch as a frame, and return (header, encoded header, payload).
 
-    The payload is stored uncompressed if compression would not make it smaller. Raises ValueError if there are no
-    records, or too many for a frame.
+    The payload is stored uncompressed if compression would not make it smaller. Raises ValueError if the records exceed
+    `MAX_FRAME_BYTES`, or if the batch is empty and not sparse.
     """
     data, is_sparse = batch.data, isinstance(batch, SparseBatch)
     if not (0 if is_sparse and not batch.count else 1) <= len(data) <= MAX_FRAME_BYTES:

@@ -148,7 +148,7 @@ class FrameWalk:
         return header if header.extended and header.base_offset >= self.next_offset else None
 
     def _find_magics(self, position: int) -> Iterator[int]:
-        """Yield every position of the frame magic, from `position` up to where the last extended header could start."""
+        """Yield the positions of the frame magic from `position` on. Those too near the end may be omitted."""
         last = self.length - FRAME_HEADER_BYTES
         while position <= last:
             data = self.peek(position, _HUNT_BYTES)
