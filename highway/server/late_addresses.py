@@ -39,7 +39,10 @@ def wait_for_addresses(settings: Settings, systemd: SystemdNotifier) -> None:
 
 
 def _is_missing(host: str) -> bool:
-    """Return whether the network has yet to provide an address. The listener reports all other errors when it opens."""
+    """Return whether `host` can't be resolved, or has an address that this machine doesn't have.
+
+    Other errors return False, because the listener reports them when it opens.
+    """
     try:
         for family, kind, _, _, address in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM):
             with socket.socket(family, kind) as probe:

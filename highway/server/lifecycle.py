@@ -135,7 +135,8 @@ async def _close(reloader: Reloader, http: HttpServer, monitor: Monitor, to_abor
     if to_abort is not None:
         to_abort.abort_all()  # including clients that wait for their CONNACK
     await asyncio.to_thread(reloader.authenticator.close)
-    reloader.listeners.shut_down()  # an embedding or rejoining process keeps running
+    # Needed because the process keeps running if it embeds the broker or rejoins its cluster.
+    reloader.listeners.shut_down()
     await close_storage(reloader.broker.core.storage)
 
 
@@ -200,7 +201,8 @@ async def serving(
         reloader.start()
         monitor.start()
         reloader.histories.use_entries()
-        await reloader.record_run()  # only now, so that the next start repeats the warnings if this one fails
+        # Record the run only now, so that the next start repeats the warnings if this start fails earlier.
+        await reloader.record_run()
         await http.start(settings.data_dir / ADMIN_SOCKET, settings.file.http)
         yield reloader, http
     finally:

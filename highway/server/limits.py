@@ -2,8 +2,8 @@
 
 Each connection takes a slot when it is accepted, before its TLS handshake. It is half-open until its client has logged
 in. When all slots are taken, or all slots of one IP address, the oldest half-open connection is closed to free one. So
-an attacker who opens connections and sends nothing can't lock clients out: a client that sends its CONNECT at once is
-never the oldest half-open connection.
+an attacker who opens connections and sends nothing can't lock clients out: the attacker's idle connections are closed
+before the newer connection of a client that sends its CONNECT at once.
 
 Owner: the event loop.
 """
@@ -180,7 +180,8 @@ class ConnectionSlots:
     def set_unfinished_bytes(self, slot: ConnectionSlot, size: int) -> None:
         """Record the size of the incomplete packet of a client that has logged in.
 
-        Above `max_held_bytes` for all of them, this closes the connections that have sent nothing for longest.
+        While the total exceeds both `max_held_bytes` and twice `max_packet_bytes`, this closes the least recently
+        active of the connections with a large incomplete packet.
         """
         self._unfinished_bytes -= self.unfinished.pop(slot, 0)
         size += slot.frame_bytes
@@ -199,7 +200,7 @@ class ConnectionSlots:
             stalled.evict()
 
     def logged_in(self, slot: ConnectionSlot) -> None:
-        """Keep the slot for its client: from now on it can't be evicted."""
+        """Mark a connection as no longer half-open, so that it isn't evicted to free a slot for a new one."""
         if slot in self._half_open:
             del self._half_open[slot]
             if not slot.is_proxy:

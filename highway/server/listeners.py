@@ -86,9 +86,9 @@ class OpenListener:
         self._sockets: list[socket.socket] = []
 
     def configure(self, name: str, settings: ListenerSection, tls: Tls | None, *, anonymous: bool = True) -> None:
-        """Use other settings for new connections. After `open`, the address must stay the same.
+        """Set the name, settings and TLS context for new connections. After `open`, the address must not change.
 
-        `anonymous` is the value in `auth:`, for listeners without their own.
+        `anonymous` is the global `auth.anonymous`, which applies if the listener has no `auth` section.
         """
         self.name = name
         if settings.websocket is not None:
@@ -156,12 +156,12 @@ class OpenListener:
             self._sockets.append(opened)
 
     def start(self) -> None:
-        """Accept connections. Since `open`, they have waited in the kernel."""
+        """Start accepting connections, including those that have waited in the kernel's backlog since `open`."""
         for opened in self._sockets:
             self._watch(opened)
 
     def close(self) -> None:
-        """Stop listening, and close the sockets that have no connection yet. Established connections stay open."""
+        """Stop listening, and abort the connections that are still being set up. Established ones stay open."""
         for arrival in self.arrivals:
             arrival.abort()
         for opened in self._sockets:
@@ -273,8 +273,8 @@ class Listeners:
     def commands_to_try(self, settings: Settings) -> list[str]:
         """Return two commands, one that publishes and one that replays.
 
-        There are none if clients need WebSocket or a certificate, or if the logins, the access rules or the topic entries
-        of `settings` would refuse them. Plugins are not asked.
+        Return [] if clients need WebSocket or a certificate, or if the login settings, access rules or topic entries in
+        `settings` would refuse the commands. Plugins are not asked.
         """
         usable = [listener for listener in self if listener.client_options]
         for listener in sorted(usable, key=lambda listener: listener.tls is not None):
@@ -288,7 +288,7 @@ class Listeners:
         return []
 
     def expiry_times(self) -> dict[str, float]:
-        """Return when the certificate of each TLS listener expires, in Unix seconds, except for not yet valid ones."""
+        """Return each TLS listener's certificate expiry in Unix seconds. Omit certificates that aren't valid yet."""
         return {item.name: item.tls[1] for item in self if item.tls is not None and item.tls[1]}
 
     async def open(self, wanted: Mapping[str, ListenerSection], *, anonymous: bool = True) -> Callable[[], None]:
@@ -330,12 +330,12 @@ class Listeners:
             certificates = self._connections.certificates
             self._earlier_trusts, certificates.trusts = certificates.trusts, trusts
             for name in new:
-                self._open[name].start()  # only now, or its first clients would log in under the old configuration
+                self._open[name].start()  # start last, or the first clients would log in under the old configuration
 
         return complete
 
     async def disconnect_untrusted(self) -> None:
-        """Disconnect the clients that a full TLS handshake would refuse now. Call it after each change."""
+        """Disconnect the clients that a full TLS handshake would refuse now. Call this after each reload."""
         certificates, connections = self._connections.certificates, list(self._connections.open)
         for start in range(0, len(connections) if certificates.trusts else 0, CHECKED_AT_ONCE):
             doubts = {}

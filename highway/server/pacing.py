@@ -4,8 +4,8 @@ A PINGRESP or PUBACK arrives after everything that was written before it, whethe
 kernel or in a modem. So the bytes that TCP has not acknowledged are limited to a window: what the link carries in one
 round trip plus `AHEAD_S`. While the link isn't full, that window grows at least as fast as TCP's congestion window.
 
-MQTT's acknowledgements can't serve instead, because QoS 0 has none, and programs send theirs in batches. Small socket
-buffers can't either: they slow fast links down.
+MQTT acknowledgements are unsuitable for pacing, because QoS 0 has none, and clients send them in batches. Small socket
+buffers are unsuitable too, because they slow down fast links.
 
 Owner: the event loop.
 """
@@ -20,19 +20,23 @@ from .tcp_progress import TcpProgress
 # A link with a shorter round trip counts as a local network. Pacing would only cost CPU time there.
 LOCAL_ROUND_TRIP_S = 0.02
 AHEAD_S = 1.0
-# As long as each sample of the rate exceeds the last one by this factor, the window looks further ahead.
+# At the start of a backlog, the window uses `_STARTING_AHEAD_S` instead of `AHEAD_S`. This phase lasts while each rate
+# sample exceeds the previous one by the factor `_STARTING_GROWTH`.
 _STARTING_GROWTH, _STARTING_AHEAD_S = 1.2, 2.0
 # Added to every window, so that it exceeds two segments. A receiver delays its ACK for a single segment.
 MIN_WINDOW_BYTES = 4 * 1024
 # A large window is granted in parts, so that unused credit can't flood a link that has become slow.
 MAX_GRANT_BYTES = 64 * 1024
-# Each grant costs CPU time, so a full link is left alone until it has carried this much, or for this long.
+# Each grant costs CPU time, so the next check of a full window is delayed. The delay is at most the time that the link
+# needs for `_REFILL_BYTES`, and at most `_MAX_WAIT_S`.
 _REFILL_BYTES, _MAX_WAIT_S = 10 * 1024, 1.2
-# A client whose PUBACKs cause deliveries anyway gets smaller grants at this interval, which fill its link more evenly.
+# If a sender asks for credit before the next check is due, as after a PUBACK, the window is still checked at this
+# interval. The resulting smaller grants fill the link more evenly.
 _MIN_INTERVAL_S = 0.4
 # A sample of the rate spans at least this time, because a throttled link lets a short burst pass at full speed.
 _MIN_SAMPLE_S = 0.5
-# Samples are averaged until they span this many bytes or seconds, because one that has few packets is noisy.
+# A rate sample with few packets is noisy, so it is averaged with the previous rate. Its weight grows with its size, and
+# is 1 from this many bytes or seconds on.
 _AVERAGED_BYTES, _AVERAGED_S = 48 * 1024, 6.0
 # After this time without a backlog, the measured rate is out of date.
 _IDLE_S = 5.0
@@ -55,7 +59,8 @@ class LinkWindow:
     def grant(self, progress: TcpProgress, unwritten_bytes: int, now: float) -> int:
         """Return how many more bytes may be sent now; 0 if the window is nearly full."""
         acknowledged, outstanding, round_trip_s = progress
-        # During a long backlog, the kernel's minimum would come to include the queue that the backlog itself causes.
+        # Keep the lowest round-trip time seen. The kernel's minimum covers only the last few minutes, so during a long
+        # backlog it would include the queueing delay that the backlog itself causes.
         self._round_trip_s = min(self._round_trip_s, round_trip_s)
         rate, is_complete = self._measure_rate(acknowledged, now)
         ahead_s = _STARTING_AHEAD_S if self._is_starting else AHEAD_S
@@ -71,14 +76,18 @@ class LinkWindow:
         self.wait_s = 0 if free_bytes > MAX_GRANT_BYTES else min(backoff_s, _REFILL_BYTES / (rate + 1), _MAX_WAIT_S)
         if free_bytes < MIN_WINDOW_BYTES // 2:
             return 0
-        # After a lost packet, the ACKs pause and then jump. A sample includes both, because it ends only with a grant.
+        # End a rate sample only when credit is granted. After a lost packet, the ACKs pause and then jump ahead; this
+        # way, one sample includes both the pause and the jump.
         if is_complete:
             self._is_starting &= rate > _STARTING_GROWTH * self._rate
             self._rate, self._sample_start = rate, (now, acknowledged)
         return min(free_bytes, MAX_GRANT_BYTES)
 
     def _measure_rate(self, acknowledged: int, now: float) -> tuple[float, bool]:
-        """Return the rate in bytes per second, and whether the current sample is complete. Only then can it lower the rate."""
+        """Return the rate in bytes per second, and whether the current sample is complete.
+
+        An incomplete sample can raise the returned rate above the previous rate, but can't lower it.
+        """
         began, acknowledged_before = self._sample_start
         size, elapsed_s = acknowledged - acknowledged_before, now - began
         sample_s = max(self._round_trip_s, _MIN_SAMPLE_S)

@@ -74,7 +74,10 @@ class Poller:
     def __init__(
         self, loop: asyncio.AbstractEventLoop, after_reads: Callable[[], None], max_delay_ms: Callable[[], int]
     ) -> None:
-        """`after_reads` handles what a turn has read. `max_delay_ms` returns the interval of a busy broker, or 0."""
+        """`after_reads` handles what a turn has read.
+
+        `max_delay_ms` returns the interval between turns while the broker is busy; 0 means no delay.
+        """
         self._loop = loop
         self._after_reads = after_reads
         self._max_delay_ms = max_delay_ms
@@ -87,7 +90,7 @@ class Poller:
         loop.add_reader(self._queue.fileno(), self._turn)
 
     def watch(self, fd: int, events: int, handler: Callable[[int], None]) -> None:
-        """Call `handler` in each turn in which the socket has one of the `events`, or an error. It gets the events."""
+        """Call `handler(ready_events)` in each turn in which the socket has one of `events`, or an error."""
         if fd in self._handlers:
             self._queue.modify(fd, events)
         else:
@@ -137,7 +140,7 @@ class Poller:
     def _plan_next_turn(self, delay_ms: int) -> None:
         """Make the next turn after `delay_ms`; with 0, as soon as a socket is ready.
 
-        The delay counts from the start of this turn, so a broker that needs all of its time doesn't wait at all.
+        The delay counts from the start of this turn, so there is no wait if this turn takes longer than the delay.
         """
         was_gathering = self._next_turn is not None
         self._next_turn = self._loop.call_later(delay_ms / 1000, self._turn) if delay_ms else None

@@ -96,7 +96,10 @@ def _parse_binary(data: bytes) -> ProxyHeader | None:
 
 
 def _plain(address: IPv4Address | IPv6Address) -> str:
-    """Return an address as text. A proxy with one socket for both families writes 192.0.2.1 as ::ffff:192.0.2.1."""
+    """Return an address as text, without a zone, and with ::ffff:192.0.2.1 converted to 192.0.2.1.
+
+    Such IPv4-mapped addresses come from a proxy that uses one socket for both IPv4 and IPv6.
+    """
     mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
     return str(mapped or address).partition("%")[0]
 

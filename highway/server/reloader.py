@@ -3,7 +3,7 @@
     read     the files, and every file that they name; an error ends the reload
     plan     what would change; storage tells what a shorter retention would delete, and which logs hold messages
     prepare  everything that can fail: plugins, certificates, sockets; an error undoes what was prepared before it
-    apply    logs, routes, permissions, limits, log output; this can't fail, and the event loop handles nothing in between
+    apply    logs, routes, permissions, limits, log output; this can't fail, and no other task runs in between
 
 A plan that deletes messages, or stores new messages of a SAFE log less safely, needs the operator's consent. After a
 failed reload the old configuration stays in force, and `Reloader.failure` has the error.
@@ -73,7 +73,7 @@ _LAST_GOOD_HEADER = """\
 
 
 class _Prepared(NamedTuple):
-    """A reload that is planned."""
+    """The result of planning a reload, with what is needed to apply it."""
 
     plan: Plan
     settings: Settings  # the settings to apply
@@ -82,7 +82,7 @@ class _Prepared(NamedTuple):
 
 
 class ReloadFailure(NamedTuple):
-    """Why and when a reload failed. It has changed nothing."""
+    """Why and when a reload failed. A failed reload changes nothing."""
 
     error: str
     when_ms: int
@@ -158,7 +158,8 @@ class Reloader:
             deletions = await result_of(partial(core.storage.plan_retention, applied, only_new=True))
         decisions = await self.holds.decide(new.logs, allows_trim=allow_trim)
         of_holds = self.holds.warnings(decisions)
-        # A limit that needs consent is refused, and not put on hold.
+        # Omit the hold warning for a history in `deletions`: without consent, the reload is refused, so the lower limit
+        # isn't put on hold.
         warnings = [text for log, text in of_holds.items() if history_log_of(log) not in deletions]
         ended_holds = [
             Change(f"topics.{log}", f"the hold ends, and the lower limit applies ({self.holds.held_edit(log)})")
@@ -214,7 +215,7 @@ class Reloader:
             return plan
 
     async def record_run(self) -> None:
-        """Wait until commands and the next start can see which settings are in force."""
+        """Record the settings in force in the data directory, for commands and for the next start."""
         with suppress(StorageError, TimeoutError):  # the engine reports a fault or an outage
             async with asyncio.timeout(STORED_S):
                 # Wait until the descriptions are durable.
@@ -304,7 +305,7 @@ class Reloader:
                 await self._agree_with_cluster()
 
     async def _agree_with_cluster(self) -> None:
-        """Pass new topic entries on to the other nodes, or apply theirs."""
+        """Share this node's new topic entries with the other nodes, or apply the entries that another node shared."""
         before = self.settings
         if self.shared_topics is None:
             return
@@ -361,7 +362,7 @@ class Reloader:
         self._own(self.broker.core.tasks.start("reload", run()))
 
     async def _watch_files(self) -> None:
-        """Store the last good copy, then reload when the files change, if `reload.watch` is set. Never returns.
+        """Write `last-good.yaml`, then reload whenever the files change, if `reload.watch` is set. Never returns.
 
         A change counts once two checks in a row find the same content, so that a file that is still being written isn't
         read. After a failed reload the next one waits for another change.
@@ -397,7 +398,7 @@ def _reading_of_rules(settings: Settings) -> tuple[object, ...]:
 
 
 def _write_last_good(settings: Settings) -> None:
-    """Replace the last good copy atomically if it differs. An error of the disk is only logged."""
+    """Replace `last-good.yaml` atomically if its content differs. A disk error is only logged."""
     write_if_changed(settings.data_dir / LAST_GOOD, (_LAST_GOOD_HEADER + to_yaml(settings)).encode())
 
 

@@ -1,4 +1,4 @@
-"""Tells the operator at the start what the retention settings will delete, and if they don't fit the disk.
+"""Warn at startup about messages that the retention settings will delete, and about size limits that exceed the disk.
 
 An engine may delete messages as soon as it is open. So it is opened with limits that are no lower than those of the
 last run, and gets the new ones when the messages that they delete have been counted. Histories are left without
@@ -118,7 +118,8 @@ def _by_log(counts: dict[str, int]) -> str:
 
 def size_limit_of(settings: Settings) -> int:
     """Return the total bytes that the size limits allow. Without `max_bytes`, unlimited logs are left out."""
-    # The default limit of a history says nothing about the size that the operator expects.
+    # Treat a history without `history_bytes` as unlimited, because its default limit says nothing about the size that
+    # the operator expects.
     unchosen = {history_log_of(entry.log) for entry in settings.file.topics if entry.history_bytes is None}
     logs = [replace(log, retention_bytes=None) if log.name in unchosen else log for log in settings.logs]
     total = sum((log.retention_bytes or 0) * (log.max_logs if log.per_topic else 1) for log in logs)

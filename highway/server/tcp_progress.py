@@ -20,7 +20,10 @@ class TcpProgress(NamedTuple):
 
 
 def read_tcp_progress(fd: int, buffered_bytes: int) -> TcpProgress | None:
-    """Return the progress of a socket for which the broker buffers `buffered_bytes`; None if the kernel has none."""
+    """Return a socket's TCP progress, or None if the kernel doesn't report it.
+
+    `buffered_bytes` are still in the broker's write buffer, and count as outstanding.
+    """
     if sys.platform != "linux":
         return None
     borrowed = socket.SocketType(socket.AF_INET, socket.SOCK_STREAM, 0, fd)

@@ -48,7 +48,7 @@ class Receiver(Protocol):
         """Note that the write buffer has shrunk to a quarter of its limit."""
 
     def connection_lost(self, error: OSError | None, /) -> None:
-        """Note that the socket is closed. This is the last call, and never comes from within a call to the transport."""
+        """Note that the socket is closed. This is the last call, and is never made inside a call to the transport."""
 
 
 class Transport(Protocol):
@@ -102,7 +102,8 @@ class SocketTransport:
         self._deadlines = deadlines
         self._fd = fd  # -1 when it is closed
         self.receiver = receiver
-        # The write buffer has two parts, so that a large message to many clients isn't copied for each of them.
+        # The write buffer has two parts, `_sending` and `_queued`. Appending to a single buffer would copy a large
+        # message for each client that receives it.
         self._sending: bytes | memoryview = b""  # what the socket didn't take at the last attempt
         self._queued: list[bytes] = []  # what was written since
         self._unsent_bytes = 0  # total size of `_sending` and `_queued`
@@ -122,7 +123,8 @@ class SocketTransport:
             if events != READABLE and self._sending:
                 self._drain()
             if self._is_paused:
-                self._update_events()  # deferred until now, because most pauses end before more data arrives
+                # Stop polling for input here, not in `pause_reading`: most pauses end before more data arrives.
+                self._update_events()
                 return
             try:
                 data = os.read(self._fd, READ_BYTES)
@@ -154,7 +156,7 @@ class SocketTransport:
             self._fail(error)
 
     def _fail(self, error: Exception) -> None:
-        """Log an error of the receiver, and close the socket. A bug that one client triggers must not affect the others."""
+        """Log an error of the receiver, and close the socket, so that a bug affects only this client."""
         logger.error("internal error: closing a connection", exc_info=error)
         self.abort()
 

@@ -4,8 +4,8 @@ To the transport it is a `Receiver`; to the `Connection` it is a `Transport` tha
 payload of all frames in one read goes to the `Connection` as one read. Each control packet that the `Connection` writes
 gets a frame of its own: some clients (Paho C, ohmqtt) read one packet from a frame and then wait for the next frame.
 
-The library `websockets` does the handshake and the frames. Its core without sockets takes 3 microseconds per frame. The
-WebSocket support of web frameworks needs a task for each connection and an await for each frame.
+The sans-I/O core of the `websockets` library handles the handshake and parses the frames, in 3 microseconds per frame.
+A web framework would instead need a task for each connection and an await for each frame.
 
 Owner: the event loop.
 """
@@ -40,8 +40,8 @@ logger = logging.getLogger("highway.server")
 
 _SITE = re.compile(r"null|[a-z-]{1,20}://[\w.:\[\]-]{1,260}")  # an Origin is logged only if it has this form
 
-# [MQTT-6.0.0-3] A client must offer one of these. [MQTT-6.0.0-4] The broker selects `mqtt` if it is offered. Some
-# clients for MQTT 3.1 offer only the other one.
+# [MQTT-6.0.0-3] A client must offer one of these. [MQTT-6.0.0-4] The broker selects `mqtt` if it is offered. Some MQTT
+# 3.1 clients offer only `mqttv3.1`.
 SUBPROTOCOLS = [Subprotocol("mqtt"), Subprotocol("mqttv3.1")]
 # A WebSocket message may exceed `max_packet` by this much, because it can contain several MQTT packets.
 EXTRA_MESSAGE_BYTES = 1024 * 1024
@@ -193,7 +193,7 @@ class WebSocketTransport:
         websocket.send_response(response)
 
     def _use_forwarded_address(self, request: Request) -> str:
-        """Give the connection the address that the listener's proxy names. Return why it is refused, or ""."""
+        """Set the client's address from `X-Forwarded-For`, if configured. Return a reason to refuse it, or ""."""
         proxy = self._listener.proxy
         if proxy is None or proxy.header != "x-forwarded-for":
             return ""
@@ -206,7 +206,7 @@ class WebSocketTransport:
         return "" if self._connection.move_to(client) else "too many connections from this address"
 
     def _send_pending(self) -> None:
-        """Send the output of `websockets`, and close the transport at the end of it."""
+        """Send the pending output of `websockets`. An empty chunk means end of stream, and closes the transport."""
         for data in self._websocket.data_to_send():
             if data:
                 self._transport.write(data)
@@ -239,13 +239,15 @@ def _frames(packets: bytes) -> bytes:
 
 
 def is_origin_allowed(listener: ListenerSection, host: str, origin: str | None, *, anonymous: bool) -> bool:
-    """Whether a handshake with these `Host` and `Origin` headers may connect. `anonymous`: clients need no user name.
+    """Return whether a handshake with these `Host` and `Origin` headers may connect.
 
-    Browsers send the web site of a page as `Origin`, and any site can try to reach a listener on its visitor's machine.
-    So the site must be listed in `origins:` if a browser can connect without a password, because the listener accepts
-    anonymous clients or client certificates. Other clients send no `Origin`, or like Paho the address that they connect
-    to. On a listener on the loopback interface it must be a loopback address, since a site can make its own name
-    resolve to 127.0.0.1.
+    Browsers send a page's web site as `Origin`, and any site can try to reach a listener on its visitor's machine. So
+    `Origin` is checked if a browser could connect without a password: if the listener accepts `anonymous` clients or
+    client certificates. It is also checked if `origins:` is set.
+
+    The check passes if `Origin` is absent, is listed in `origins:`, or names the same address as `Host`, as Paho's
+    does. In the last case, a listener on the loopback interface also requires `Host` to be a loopback address, because
+    a site can make its own name resolve to 127.0.0.1.
     """
     if origin is None or origin in listener.origins:
         return True

@@ -1,5 +1,5 @@
 """Sinks: databases, files, web servers and people that get the stored messages of some topics.
 
-`rows` makes the rows, `database` writes them in batches, and `written_offsets` knows which are written. Each target has a module.
-The package `notify` makes no rows: it sends sentences to people.
+`rows` converts messages to rows, `database` writes the rows in batches, and `written_offsets` tracks which messages are
+written. Each target has its own module. The `notify` package sends sentences to people instead of rows.
 """

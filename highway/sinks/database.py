@@ -209,7 +209,7 @@ class DatabaseSink(Sink):
     async def _put(self, progress: Progress, messages: Sequence[list[Row]]) -> None:
         """Write the messages' rows, bisecting the batch to isolate rejected messages.
 
-        Messages on blocked topics wait.
+        A message is queued for a retry instead if an earlier rejected message blocks its topic.
         """
         logs_with_refusals = {log for log in {rows[0].log for rows in messages} if self._tracks[log].refusals}
         if logs_with_refusals:

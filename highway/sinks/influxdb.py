@@ -65,7 +65,7 @@ class InfluxdbTarget(PostingTarget):
     def _check(self, answer: Answer, rows: Sequence[Row]) -> None:
         if answer.status == HTTPStatus.NO_CONTENT:
             return
-        if answer.status < HTTPStatus.BAD_REQUEST:  # another 2xx or 3xx comes from a web page or proxy, not a write
+        if answer.status < HTTPStatus.BAD_REQUEST:  # any other 2xx or 3xx means that a web page or proxy answered
             hint = "`url` needs the path for writes, such as /api/v2/write, and must not be redirected"
             raise TargetError(f"the answer is {answer.status}, and InfluxDB answers a write with 204", hint)
         reason = _QUOTED.sub("'...'", answer.text)

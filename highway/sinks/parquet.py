@@ -9,9 +9,10 @@ missing and none is in two files, even after a crash or a power cut, because of 
 
 At the next start, a file with a dot is published if the stored position is past its end, and deleted otherwise.
 
-After a restore of the broker, the directory may have files beyond the position. The footer of each file says which
-messages it covers: `highway` has the name of the sink, and the first and the last offset of each generation. The sink
-leaves these out. New messages may have the same offsets, and their file then gets a number after the period in its name.
+After a restore of the broker, the directory may have files with messages beyond the position. The sink doesn't write
+those messages again. It finds them by the key `highway` in each file's footer, which holds the sink's client id, and
+the first and the last offset of each generation. New messages may reuse the same offsets. If their file name is then
+taken, a number is appended to the hour or day in the name.
 
 Owner: the event loop. One thread reads and writes the files.
 """
@@ -95,8 +96,8 @@ class ParquetSink(Sink):
                     while feed in logs and await self._write_next(feed, logs[feed].ranges[0]):
                         pass
                 if self.counters.acknowledged > written:
-                    # A write to any file ends the run of rejections: the files cover the same period, so their order is
-                    # arbitrary.
+                    # Reset the count of consecutive rejections if any file was written in this round, even if a later
+                    # log had rejections. The files cover the same period, so their order is arbitrary.
                     self._end_rejections()
                 await self._sleep(TICK_S)
         except ImportError as error:
@@ -107,7 +108,7 @@ class ParquetSink(Sink):
 
     @staticmethod
     def _prefix(feed: Feed) -> str:
-        """Return the file name prefix for a log. Long names, as of `per_topic` logs, are shortened with a hash."""
+        """Return a log's file name prefix. A long name, such as a `per_topic` log's, is shortened with a hash."""
         name = quote(feed.log.name, safe="")
         if len(name) > _MAX_NAME:
             name = f"{name[:_MAX_NAME]}+{sha256(name.encode()).hexdigest()[:8]}"

@@ -247,7 +247,7 @@ def _cell(value: Any) -> str:
 
 
 def _payload(payload: bytes) -> tuple[str, str]:
-    """Return the columns `payload` and `payload_bytes`, one of which is empty."""
+    """Return the COPY values for the columns `payload` and `payload_bytes`. One of the two is NULL."""
     try:
         if b"\0" not in payload:
             return _cell(payload.decode()), r"\N"

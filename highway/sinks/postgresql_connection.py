@@ -1,4 +1,4 @@
-"""Open a connection with asyncpg, treating silent hosts and an inaccessible home directory as libpq does."""
+"""Open a connection with asyncpg. Like libpq, skip hosts that time out, and tolerate an inaccessible home directory."""
 
 import os
 from collections.abc import Iterator

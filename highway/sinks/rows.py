@@ -84,7 +84,11 @@ class RowMaker:
         self._valueless = 0
 
     def take_valueless(self) -> tuple[bool, int]:
-        """Return and reset (whether any reading had a column value, the number of messages if none had)."""
+        """Return and reset two values that cover the messages converted since the previous call.
+
+        The first is whether any reading had a column value. The second is the number of messages without any column
+        value, or 0 if the first is True.
+        """
         result = self._has_values, 0 if self._has_values else self._valueless
         self._has_values = False
         self._valueless = 0

@@ -63,7 +63,7 @@ class Sink(Forwarder):
         super().__init__(broker, name, section, client_id, [address], selectors)
         self._rows = RowMaker(section, broker.core.storage.time.dated, broker.core.description_of)
         self._generations = broker.core.generations
-        # The current run of messages that had no value for any column. No data is lost, so this count isn't persisted.
+        # Counts consecutive messages that had no value for any column. No data is lost, so the count isn't persisted.
         self.valueless = Rejections(has_written=self.rejections.has_written)
 
     @property

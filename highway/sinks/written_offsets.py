@@ -1,17 +1,17 @@
-"""Know which messages a database has, from marks that are written in the same transaction as the rows.
+"""Track which messages a database has, with marks: rows of `highway_positions` that are committed with the data.
 
     sink                            log         next_offset
     <sink>/<generation>             <log>       the generation's messages below this offset are written, or refused
     <sink>/<generation>/<log>       <offset>    a message that was refused: 0, and 1 once it is written
     <sink>/<generation>                         the receipt: the number of writes while this generation was the newest
 
-Offsets repeat after a restore of the broker, but not within a generation, see `highway.broker.extensions.generations`. The sink
-continues at its own position or at the first message that no mark covers, whichever is lower, and leaves out what is
-written. So either the broker or the database may be restored from a backup. A database without a mark for a log has
-none of its messages.
+Offsets repeat after a restore of the broker, but not within a generation; see `highway.broker.extensions.generations`.
+The sink resumes at its own position or at the first message that no mark covers, whichever is lower, and skips messages
+that are already written. So either the broker or the database may be restored from a backup. If the database has no
+mark for a log, the sink assumes that it has none of that log's messages (`Progress.open` has the exceptions).
 
-The broker remembers the last receipt. A lower one in the database shows a restore, which may also have undone messages
-below the positions: those that were written late, after a refusal.
+The broker remembers the last receipt. A lower receipt in the database means that the database was restored. The restore
+may also have removed messages below the positions: those that were first rejected, and later written by a retry.
 """
 
 from collections import ChainMap
@@ -128,7 +128,8 @@ class Progress:
         await self._commit([], moved)
         memory.marked_as = self._first
         starts = {log: await self._first_unmarked(reader, last_ms[log]) for log, reader in readers.items()}
-        # The broker forgets old generations and can't find their marks, so copy ageing positions to the current one.
+        # If a log's newest position belongs to an old generation, copy it to the current generation. The broker
+        # eventually forgets old generations, and could then no longer find their marks.
         oldest_kept = len(self._ranks) - generations.MAX_GENERATIONS // 2
         fading = [log for log in readers if self._ranks[self._newest[log]] < oldest_kept]
         await self._commit([], {(self._current, log): starts[log] for log in fading})

@@ -42,7 +42,7 @@ async def name_ignored_parameters(request: web.Request, response: web.StreamResp
         return
     response.headers[HEADER] = ", ".join(ignored)
     address = request.get_extra_info("peername")
-    # For a peer of the form HOST:PORT, the log writes a repeated line only once a minute.
+    # Format the peer as HOST:PORT, because the log then writes repeats of this line only once a minute.
     peer = format_address(*address[:2]) if isinstance(address, tuple) else "unix:admin.sock"
     reasons = ", ".join(f"{name} ({why})" for name, why in ignored.items())
     logger.warning("HTTP: %s %s: ignored parameters: %s", request.method, path, reasons, extra=about(peer=peer))

@@ -1,4 +1,7 @@
-"""Compute session lags for the API. Logs are read first where that makes a lag exact, as after a restart."""
+"""Compute session lags for the API.
+
+Some lags are only upper bounds until their logs are scanned, as after a restart. Those logs are scanned first.
+"""
 
 import asyncio
 from collections.abc import Iterable

@@ -1,7 +1,8 @@
 """The mean rate of a message counter, over a window that adapts to how often messages arrive.
 
-Most seconds of a sensor have no message, so the rate of the last second is 0. No fixed time suits both a busy broker
-and a sensor that sends once an hour. So the mean is taken over the last ten arrivals, which is at least a minute.
+A sensor sends nothing in most seconds, so its rate in the last second is usually 0. No fixed window suits both a busy
+broker and a sensor that sends once an hour. So the window covers the last ten arrivals. Messages within 6 seconds count
+as one arrival, so a full window is at least a minute long.
 """
 
 from array import array
@@ -14,7 +15,7 @@ _YOUNG_PAUSE_S = 1200.0  # a pause of this length counts as normal until enough 
 
 
 class Meter:
-    """Follows one counter. Times are monotonic seconds."""
+    """Computes the mean rate of one counter from samples of its value. Times are monotonic seconds."""
 
     __slots__ = ("_before", "_count", "_start", "_times")  # `per_topic` may need ten thousand meters
 

@@ -1,4 +1,4 @@
-"""Publish a message, and list or delete retained messages. The access rules of MQTT clients don't apply to operators."""
+"""Publish a message, and list or delete retained messages. MQTT clients' access rules don't apply to operators."""
 
 import heapq
 import logging

@@ -24,7 +24,7 @@ from highway.storage import LogTotals
 from .api import Api
 from .openapi import PLAIN_TEXT, operation
 
-# Limits that refuse nothing. All others are counted.
+# These limits never refuse anything, so the metric `limited_total` has no series for them.
 _UNCOUNTED = {
     "max_keep_alive",
     "max_read_delay",
@@ -48,7 +48,7 @@ async def metrics(api: Api, request: web.Request) -> web.Response:
     encode, content_type = choose_encoder(request.headers.get("Accept", ""))
 
     def encoded() -> bytes:
-        """Runs in a thread, because there may be thousands of logs."""
+        """Add the metrics of the logs and encode the scrape. Runs in a thread, as there may be thousands of logs."""
         return encode(_Scrape(values | _logs(feeds, counts, totals)))
 
     return web.Response(body=await asyncio.to_thread(encoded), headers={"Content-Type": content_type})
@@ -152,7 +152,7 @@ def _server(reloader: Reloader) -> dict[str, Any]:
 
 
 def _configured_periods(reloader: Reloader) -> dict[str, Any]:
-    """Return the settings of the logs that alert rules add to their thresholds."""
+    """Return the configured sync interval and log delays, which Prometheus alert rules add to their thresholds."""
     logs = reloader.settings.logs
     is_cluster = reloader.broker.core.storage.is_shared  # a node sends each message to the NATS servers at once
     sync_interval_ms = 0 if is_cluster else max((log.sync_interval_ms for log in logs), default=0)

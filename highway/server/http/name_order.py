@@ -17,7 +17,8 @@ _REMEMBERED_DIGITS = 20  # longer numbers aren't cached, so that clients can't i
 def _key_of_number(digits: bytes) -> bytes:
     """Return a key that sorts numbers by value, and sorts like a digit relative to other characters."""
     value = digits.lstrip(b"0")
-    # A longer number is larger. The last part tells 07 from 7. Four hex digits hold the length of any topic.
+    # The length without leading zeros comes first, because a longer number is larger. The original length comes last,
+    # to distinguish 07 from 7. Four hex digits are enough for the length of any topic.
     return b"0%04x%b%04x" % (len(value), value, len(digits))
 
 

@@ -39,7 +39,7 @@ async def ask_others(cluster: Cluster, name: str, argument: object, seconds: flo
 
 
 class NodeSampler(Sampler):
-    """The samples of one node, to which it adds the figures of the others."""
+    """A `Sampler` for a cluster node, which adds the figures of the other nodes to its own."""
 
     def __init__(self, cluster: Cluster, reloader: Reloader, health: Health, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(reloader.broker, reloader, health, loop)

@@ -21,8 +21,8 @@ logger = logging.getLogger("highway.server")
 MAX_DETAIL_CHARS = 200  # truncates aiohttp's error message, which quotes the request
 _INVALID_REQUEST = (HttpProcessingError, web.RequestPayloadError)
 _FAULT = re.compile(r"more than \d{1,7} bytes|Invalid (method|header value|header token|HTTP header|HTTP version)")
-# Headers of all answers. No inline scripts, nothing from other sites, no embedding in other pages: so a script in a
-# payload can't run in the dashboard.
+# Headers of all responses. They forbid inline scripts, resources from other sites and embedding in other pages, so that
+# a script in a message payload can't run in the dashboard.
 HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
@@ -59,7 +59,8 @@ async def answer_problems(request: web.Request, handler: Handler) -> web.StreamR
     except Problem as error:
         if error.status == HTTPStatus.UNAUTHORIZED:
             headers = {"WWW-Authenticate": "Bearer"}
-        return error.answer(headers)  # assigning it to `problem` would form a cycle with its traceback
+        # Return here, because storing `error` in `problem` would form a reference cycle with its traceback.
+        return error.answer(headers)
     except OffsetError as error:
         start, end = error.log_start_offset, error.high_watermark
         problem = Problem(404, error.status, str(error), log_start_offset=start, high_watermark=end)
@@ -77,7 +78,7 @@ async def answer_problems(request: web.Request, handler: Handler) -> web.StreamR
 
 
 class HttpProtocol(web.RequestHandler):
-    """One connection. It logs one line about an invalid request, where aiohttp logs a traceback."""
+    """One HTTP connection. For an invalid request, it logs one line instead of aiohttp's traceback."""
 
     is_trusted = False  # whether a request had a valid token, or needed none
 

@@ -23,8 +23,8 @@ from .problems import Problem
 
 logger = logging.getLogger("highway.server")
 
-# Records and payload bytes to write at once. Records may be as large as a packet, and a slow client keeps them in the
-# write buffer.
+# A chunk of the response is written once it has this many records or payload bytes. Chunks are small because a record
+# may be as large as a packet, and stays in the write buffer while the client is slow.
 RECORDS_PER_STEP = 250
 BYTES_PER_STEP = 128 * 1024
 # How often to check whether a throttled client has disconnected.
@@ -125,7 +125,7 @@ def parse_number(text: str, what: str) -> int:
 
 
 def parse_flag(request: web.Request, name: str) -> bool:
-    """Return a parameter that is `true` or `false`; False without it. Raises Problem."""
+    """Parse a `true`/`false` query parameter; return False if it is absent. Raises Problem for other values."""
     text = request.query.get(name, "false")
     if text not in ("true", "false"):
         raise Problem(400, "bad parameter", f"{name} must be true or false")

@@ -24,7 +24,10 @@ class RowAlarms:
 
     @classmethod
     async def now(cls, api: Api) -> "RowAlarms":
-        """Read the gateways' new alarm messages, and return the open alarms. Device topics reveal gateway prefixes."""
+        """Read the gateways' new alarm messages, and return the open alarms.
+
+        The topics of the known devices are used to discover the gateways' topic prefixes.
+        """
         gateways = api.monitor.board.gateways
         await gateways.catch_up(api.broker.core.devices.topics)
         of_gateways: defaultdict[bytes, list[Alarm]] = defaultdict(list)

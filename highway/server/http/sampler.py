@@ -67,7 +67,10 @@ class Sampler:
         return own
 
     async def ask_nodes(self, question: str, names: list[str] | None = None) -> list[tuple[str, Any]]:  # noqa: ARG002
-        """Return the items of the other nodes' answers to one of `device_clients.QUESTIONS`, if there are any."""
+        """Ask the other cluster nodes one of `device_clients.QUESTIONS`; return the (key, value) pairs they answer.
+
+        A single broker returns []. `NodeSampler` overrides this method.
+        """
         return []
 
     def _counted(self, name: str) -> int:
@@ -80,7 +83,7 @@ class Sampler:
         if self._sample_count % HISTORY_INTERVAL == 0:
             received, sent, dropped = map(self._counted, COUNTERS)
             self.samples.append((now_ms, received, sent, dropped))
-        if len(broker.logs.feeds) <= MAX_LOGS:  # with more, the rates are not shown
+        if len(broker.logs.feeds) <= MAX_LOGS:  # with more logs, no rate samples are taken for `rates`
             ends = {name: feed.log.log_end_offset for name, feed in broker.logs.feeds.items()}
             self._ends.append((broker.core.clock.monotonic(), ends))
         self._meters = self._metered(self._meters, {name: self._counted(name) for name in COUNTERS})
@@ -125,7 +128,7 @@ class Sampler:
         return disk.totals
 
     async def state(self) -> dict[str, Any]:
-        """Return the overview for the dashboard. It is computed once a second, however many dashboards are open."""
+        """Return the overview for the dashboard. It is cached for half a second, so that open dashboards share it."""
         now = self._broker.core.clock.monotonic()
         if now - self._state_at > INTERVAL_S / 2:
             self._state = await self.of_all_nodes(await self._compute_state())

@@ -78,7 +78,10 @@ async def _by_urgency(by_state: dict[str, list[bytes]], alarms: set[bytes]) -> l
 
 
 async def _described_first(broker: Broker, topics: list[bytes], start: int, stop: int) -> list[bytes]:
-    """Return a slice of the sorted topics. Those with `fields` come first, or discovery topics would bury the sensors."""
+    """Sort `topics`, and return the slice from `start` to `stop`.
+
+    Topics whose entry has `fields` sort first, so that the sensors aren't lost among discovery topics.
+    """
     description_of = cache(broker.core.description_of)
     described: list[bytes] = []
     others: list[bytes] = []

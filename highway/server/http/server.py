@@ -1,8 +1,8 @@
 """The HTTP server of one broker, for the dashboard, scripts, Prometheus and the `highway` command.
 
 It listens on a unix socket in the data directory, where the permissions of the file decide who may use it, and on TCP
-if the configuration says so. `Application` answers the requests. It takes 14 MB with its libraries, so a broker without
-an HTTP port loads it when the first command connects to the unix socket.
+if the configuration says so. `Application` answers the requests. With its libraries it takes 14 MB of memory, so a
+broker without an HTTP port loads `Application` only when the first command connects to the unix socket.
 
 Owner: the event loop.
 """

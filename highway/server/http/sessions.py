@@ -43,7 +43,7 @@ async def sessions(api: Api, request: web.Request) -> web.Response:
         sessions = [session async for session in in_turns(sessions) if search in _names_of(session).casefold()]
     found = [(lag, session) for session, lag in (await lags_of(api.broker, sessions)).items()]
     furthest_behind = heapq.nlargest(limit, found, key=lambda row: row[0].messages)
-    # Encoding a whole fleet at once would hold up live messages.
+    # Encode the rows one by one, because encoding all sessions in one call would delay live messages.
     rows = [
         json.dumps(administration.session_summary(session, lag)) async for lag, session in in_turns(furthest_behind)
     ]

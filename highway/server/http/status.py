@@ -1,7 +1,7 @@
 """Health checks, and the state of the broker, its logs and its bridges.
 
 `/livez` and `/readyz` answer supervisors and load balancers in plain text. The broker is ready when it accepts
-messages. Other problems don't change that; each is in a line of its own: `degraded: ...`.
+messages. Other health problems don't affect readiness: `/readyz` reports them in extra lines, as `degraded: ...`.
 """
 
 from __future__ import annotations

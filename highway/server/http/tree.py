@@ -1,8 +1,8 @@
 """The topic tree: every topic with its newest message, page by page.
 
 The broker has no table of all topics, since that would cost time for every message. While a client asks for the tree, a
-task reads the logs: new messages first, then older ones, back to the start of each log. A minute after the last
-request, task and table are gone.
+task reads the logs: new messages first, then older ones, back to the start of each log. The task ends a minute after
+the last request, and the next request builds a new table.
 """
 
 import asyncio
@@ -120,7 +120,10 @@ class TopicTable:
         return row
 
     def below(self, parent: bytes | None, page: bytes | None, limit: int) -> tuple[list[dict[str, Any]], bytes | None]:
-        """Return the next levels below a parent, or the first levels of all topics; and where the next page begins."""
+        """Return one page of rows for the children of `parent`, and the topic that starts the next page, or None.
+
+        If `parent` is None, the rows are the top levels of all topics.
+        """
         prefix = b"" if parent is None else parent + b"/"
         at, found = order_key(prefix if page is None else page), list[dict[str, Any]]()
         while (entries := self._entries(at, 1)) and (name := topic_of(entries[0])).startswith(prefix):
@@ -155,7 +158,7 @@ MAX_ROWS = 500
 
 
 class _Reader:
-    """Reads the logs into a table, until there was no request for KEEP_S."""
+    """Reads the logs into a `TopicTable`, and stops once no request has come for KEEP_S."""
 
     def __init__(self, broker: Broker) -> None:
         self.table = TopicTable(broker.core.storage.time.wall_ms, broker.core.description_of)
@@ -180,7 +183,7 @@ class _Reader:
             await asyncio.sleep(INTERVAL_S if complete else monotonic() - began)
 
     async def _read_some(self, feed: Feed) -> bool:
-        """Read all new messages of a log, and one batch of older ones. Return whether it is read to its start."""
+        """Read all new messages of a log, and one batch of older ones. Return True if no older ones are needed."""
         log, visible = feed.log, feed.visible_end
         begin, end = self._read.get(feed, (visible, visible))
         while end < visible and (batch := await batch_at(log, end)) is not None:
@@ -198,7 +201,7 @@ class _Reader:
         return begin <= log.log_start_offset
 
     async def _add(self, log: str, batch: RecordBatch, first: int, end: int) -> None:
-        """Add the messages of a batch with the offsets [first, end), of each topic only the newest."""
+        """Add to the table the newest message of each topic among the batch's offsets [first, end)."""
         offsets, _, times, topics, _, payloads = batch.columns()
         indexes = range(batch.index_of(first), batch.index_of(end))
         newest = dict(zip(pick(topics, indexes), indexes, strict=True))
@@ -245,7 +248,7 @@ async def _running(api: Api) -> _Reader:
 
 
 async def _search(table: TopicTable, text: bytes, page: bytes, limit: int) -> tuple[list[dict[str, Any]], bytes | None]:
-    """Return the next topics that contain a text in lower case, and where the next page begins."""
+    """Return a page of rows whose lower-cased topic contains `text`, and the next page's first topic, or None."""
     found: list[dict[str, Any]] = []
     async for name in in_turns(table.since(page)):
         if text in name.lower():

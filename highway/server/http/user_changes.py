@@ -1,4 +1,4 @@
-"""Let only one request at a time change the stored users, also in a cluster.
+"""Let only one request at a time change the stored users, even across the nodes of a cluster.
 
 Otherwise two requests could answer with different secrets for one new user, of which only one is stored. And a rotation
 could bring back a user that is being removed.
@@ -18,7 +18,7 @@ from .api import Api
 from .problems import Problem
 
 _TASK = "=users"  # the name of the cluster-wide claim; no bridge or sink can have this name
-_CLAIM_S = 25.0  # longer than the lease of a node that has died during a change
+_CLAIM_S = 25.0  # how long to wait for the claim; longer than the lease of a node that has died during a change
 _RETRY_S = 0.1
 
 
@@ -26,8 +26,8 @@ _RETRY_S = 0.1
 async def changing_users(api: Api) -> AsyncIterator[None]:
     """Serialise a change of the stored users across requests and nodes.
 
-    The block starts once this node knows all earlier changes. Leaving it waits until its own changes are durable, and
-    the other nodes were asked to load them.
+    The `with` block starts once this node has loaded all earlier changes. On exit, wait until the block's changes are
+    durable, then ask the other nodes to load them.
     """
     storage = api.broker.core.storage
     async with api.users_lock, _among_nodes(storage.cluster, api.users_lock):

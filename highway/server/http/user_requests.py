@@ -1,6 +1,6 @@
-"""Read a request that changes stored users: its names, the secrets that it brings, and its parameters.
+"""Parse a request that changes stored users: the user names, any secrets, and the query parameters.
 
-No error quotes a secret, or a name beside a wrong secret, because the two may have been swapped.
+The error for an invalid secret quotes neither the secret nor its user name, because the two may have been swapped.
 """
 
 import json
@@ -22,7 +22,7 @@ _MAX_TIME_MS = 2**48
 
 
 async def users_in(request: web.Request, *parameters: str) -> dict[str, str | None]:
-    """Return the users that a request names, each with its secret if it brings one. Raises Problem.
+    """Return the user names of a request, each mapped to its given secret or None. Raises Problem.
 
     `parameters` are the query parameters that are allowed besides `name`.
     """

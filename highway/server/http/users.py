@@ -128,7 +128,7 @@ async def remove_users(api: Api, request: web.Request) -> web.Response:
 
 
 def _stored_users(api: Api) -> StoredUsers:
-    """Return the stored users. Raises Problem without `auth.password_file`, which stored users need to log in."""
+    """Return the stored users. Raises Problem if `auth.password_file` isn't set, because they can't log in then."""
     if api.reloader.settings.auth.passwords is None:
         raise Problem(
             409,
@@ -173,7 +173,7 @@ async def _give_secrets(
     api: Api, given: Mapping[str, str | None], store: Callable[[dict[str, str]], None], event: str
 ) -> list[UserSecret]:
     """Store the given secret for each name, or a new one if none is given; return the names with their secrets."""
-    if (fault := api.broker.core.storage.fault) is not None:  # the request would fail after changing the secrets
+    if (fault := api.broker.core.storage.fault) is not None:  # fail now, before any secret is changed
         raise Problem(503, "storage error", f"nothing was changed: {fault}")
     rows: list[UserSecret] = []
     async for group in _groups(list(given)):

@@ -11,7 +11,7 @@ REPEAT_MS = 20 * 60_000  # a bucket gains one token per interval
 
 
 class Pace:
-    """When a URL gets its next notification: soon after a quiet time, and ever more rarely while messages keep coming."""
+    """Schedules a URL's notifications. The pause between them doubles, up to a limit, while messages keep coming."""
 
     def __init__(self, first_ms: int, longest_ms: int) -> None:
         self._first_s, self._longest_s = first_ms / 1000, longest_ms / 1000
@@ -56,14 +56,14 @@ class Repeats:
         self._buckets: dict[Subject, _Bucket] = {}
 
     def held_until_ms(self, subject: Subject, latest: Latest) -> int:
-        """Return when the state of a subject may be sent, which may be in the past."""
+        """Return the earliest time at which a topic and field's alarm state may be sent. It may be in the past."""
         bucket = self._buckets.get(subject)
         if bucket is None or not all(map(bucket.knows, latest.open)):
             return 0
         return bucket.has_token_at_ms
 
     def begins_hold(self, subject: Subject, latest: Latest, now_ms: int) -> bool:
-        """Return whether the bucket is empty if this change is sent now."""
+        """Return whether sending this change now would leave no token in the subject's bucket."""
         return self._after(subject, latest, now_ms).has_token_at_ms > now_ms
 
     def note_sent(self, subject: Subject, latest: Latest, now_ms: int) -> None:

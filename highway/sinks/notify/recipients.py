@@ -2,9 +2,9 @@
 
 A notification has these sources:
 
-- The messages that the sink has read. Of each subject, only the state after the last one counts.
-- The changes that were held back, because their sensor was muted or changed often, once that is over.
-- The open alarms of the board, as a reminder, at the end of a mute, or before an all-clear.
+- The messages that the sink has read. For each subject (topic and field), only the latest alarm state is sent.
+- Alarm changes that were held back by a mute or by the rate limit for flapping, once the mute or limit has ended.
+- The open alarms from the alarm `Board`: as a reminder, at the end of a mute, or together with an all-clear.
 
 Each attempt builds the notification afresh, so after an outage the URL gets the current state instead of a backlog.
 
@@ -68,7 +68,8 @@ class UrlRecipient:
         now_ms = self._clock.now_ms()
         ended = [mute.until_ms for mute in board.mutes.all() if mute.until_ms <= now_ms]
         self._remembered = Remembered(core, url.sink_name, url.key, Reminded(now_ms, ended))
-        # `Repeats` is only in memory, so after a start, only a mute still holds a change back.
+        # Review the stored held-back changes at once. The rate limits in `Repeats` don't survive a restart, so these
+        # changes are due unless their sensor is muted.
         self._review_at_ms = 0 if self._remembered.held else _NEVER
 
     @property
@@ -77,7 +78,7 @@ class UrlRecipient:
         return self.unsent.count + (0 if self._attempted is None else self._attempted.count)
 
     def due_in_s(self, mutes: Sequence[Mute]) -> float:
-        """Return the time until the next attempt, unless a message comes or the stored `mutes` change first."""
+        """Return the seconds until the next attempt is due. A new message or a change of `mutes` can alter this."""
         now = time.monotonic()
         now_ms = self._clock.now_ms()
         waits_ms = [self._review_at_ms - self._monotonic_ms(), self._reminder_in_ms(now_ms)]
@@ -118,7 +119,8 @@ class UrlRecipient:
                 return None
             await self._note_sent(draft)
             if messages.other_count or not draft.sent.keys().isdisjoint(messages.changes):
-                # Reminders and changes that are held back must not delay the next alarm.
+                # Start a pause only if new messages were sent. Sending just reminders or previously held-back changes
+                # must not delay the next alarm.
                 self._pace.note_sent(messages.first_at, time.monotonic())
             messages.release()
             return messages
@@ -150,7 +152,8 @@ class UrlRecipient:
     def _add_change(self, draft: _Draft, subject: Subject, change: Change) -> None:
         latest, monotonic_ms = change.latest, self._monotonic_ms()
         if draft.muted.until_ms(change.last.sensor):
-            # Keep an open alarm until the mute ends. The board lists it too, but may lag behind for gateway alarms.
+            # Hold back an open alarm until the mute ends, and discard an all-clear. The board lists open alarms too,
+            # but may lag behind for alarms from gateways.
             draft.held[subject] = change if latest.open else None
         elif (until_ms := self._repeats.held_until_ms(subject, latest)) > monotonic_ms:
             draft.held[subject] = change
@@ -163,7 +166,7 @@ class UrlRecipient:
                 draft.summary.add_ended(change.last, change.last_begun)
 
     async def _add_open_alarms(self, draft: _Draft, newly_ended: Sequence[Mute]) -> None:
-        """List the open alarms that are due again, and count the others."""
+        """Add to the draft the open alarms that need a reminder or whose mute has ended, and count the others."""
         summary, was_muted = draft.summary, MutedSensors(newly_ended)
         only_counts = not draft.is_reminder and not newly_ended
         unattended: list[Alarm] = []  # counted, and neither muted nor acknowledged
@@ -184,8 +187,8 @@ class UrlRecipient:
                 if only_counts and counted > MAX_COUNTED + MAX_LISTED:  # counting them all would delay a new alarm
                     draft.leaves_out_reminders = True
                     break
-        # An all-clear alone would suggest that all is well, so list some open alarms too, but not enough to displace
-        # it.
+        # An all-clear alone would suggest that all is well, so list open alarms with it. List at most MAX_LISTED, so
+        # that they don't push the all-clear out of the notification.
         named = nlargest(MAX_LISTED if summary.has_all_clear else 0, unattended, key=attrgetter("urgent", "since_ms"))
         for alarm in named:
             summary.add_lasting(alarm)
@@ -202,7 +205,8 @@ class UrlRecipient:
                 self._repeats.note_sent(subject, draft.sent[subject].latest, monotonic_ms)
             await asyncio.sleep(0)
         self._review_at_ms = draft.review_at_ms
-        # A notification with all open alarms is as good as a reminder, so the first one comes `remind` after an alarm.
+        # A notification that lists all alarms that need reminders restarts the reminder interval. So the first reminder
+        # comes one `remind` interval after the alarm's own notification.
         is_like_reminder = draft.is_reminder or (bool(draft.summary) and not draft.leaves_out_reminders)
         time_ms = draft.now_ms if is_like_reminder and self._remind_ms else self._remembered.reminded.time_ms
         reminded = Reminded(time_ms, [mute.until_ms for mute in draft.ended_mutes])

@@ -16,24 +16,24 @@ _STILL_OPEN = (
 
 
 def sentence_of(alarm: Alarm) -> str:
-    """Return what the message of an alarm says."""
+    """Return the notification sentence for an alarm that has fired or cleared."""
     if not alarm.is_open:
         return _sentence(alarm, _all_clear(alarm))
     return _sentence(alarm, _STILL_OPEN if alarm.stale else alarm.kind.sentence)
 
 
 def lasting_sentence(alarm: Alarm) -> str:
-    """Return what a reminder says of an open alarm."""
+    """Return the reminder sentence for an alarm that is still open."""
     return _sentence(alarm, alarm.kind.reminder)
 
 
 def line_of(topic_name: bytes, payload: bytes) -> str:
-    """Return the topic and the payload of a message that is no alarm."""
+    """Return the line `topic: payload` for a message that is not an alarm."""
     return f"{_name(topic_name)}: {_payload(payload)}"
 
 
 def _all_clear(alarm: Alarm) -> str:
-    """Return the form of the sentence for an alarm that has cleared. The message doesn't say which kind it had."""
+    """Return the sentence template for a cleared alarm. It omits the alarm's kind, which an all-clear doesn't carry."""
     if alarm.field and alarm.value is None:
         return "{sensor}: {field} had an alarm, and is no longer watched ({time})."
     if alarm.field:
@@ -57,12 +57,12 @@ def _sentence(alarm: Alarm, form: str) -> str:
 
 
 def _time(milliseconds: int) -> str:
-    """Return a time in the zone of this machine."""
+    """Format Unix milliseconds in this machine's time zone."""
     return datetime.fromtimestamp(milliseconds / 1000, UTC).astimezone().strftime("%Y-%m-%d %H:%M:%S %Z")
 
 
 def _quantity(value: object, unit: str) -> str:
-    # Ten digits hide the noise of arithmetic, and still tell a value from its limit.
+    # Ten significant digits hide floating-point noise, and still distinguish a value from its threshold.
     if isinstance(value, float):
         text = f"{value:.0f}" if 1e9 <= abs(value) < 1e16 else f"{value:.10g}"  # a meter's count needs no exponent
     else:
@@ -75,7 +75,7 @@ def _name(topic_name: bytes) -> str:
 
 
 def _payload(payload: bytes) -> str:
-    # A character takes up to 4 bytes. `_line` drops one that is cut in two.
+    # A character takes up to 4 bytes. If this slice splits a character, it is beyond the length that `_line` keeps.
     beginning = payload[: 4 * (MAX_PAYLOAD_CHARS + 1)].decode(errors="replace")
     if "\ufffd" in beginning[:MAX_PAYLOAD_CHARS]:
         return f"({len(payload):,} bytes that are not text)"

@@ -1,4 +1,4 @@
-"""Send a text to one URL with the library Apprise, so that the text stays text and the URL stays secret."""
+"""Send a text to one URL with the Apprise library. Escape markup in the text, and keep the URL out of errors."""
 
 import asyncio
 import json
@@ -17,19 +17,20 @@ from highway.sinks.sink import TargetError
 
 T = TypeVar("T")
 
-_TITLE = "Highway"  # Apprise escapes titles for some services only, so this has no text of a message
+_TITLE = "Highway"  # a fixed title without message text, because Apprise escapes titles only for some services
 _MAX_SUBJECT_CHARS = 150
 # Apprise gives limits in characters, but some services count bytes, as WeCom does. A text that fits in bytes fits both.
-_MAX_BODY_BYTES = 3000  # ntfy makes a file of more than 4,096 bytes, and Telegram counts the title too
-# For ntfy, Apprise makes a file of more than 8,000 bytes of JSON, in which a character beyond ASCII takes 6 or 12.
+_MAX_BODY_BYTES = 3000  # ntfy turns a text of over 4,096 bytes into a file; Telegram's limit includes the title
+# For ntfy, Apprise sends the text as a file if its JSON exceeds 8,000 bytes. A non-ASCII character takes 6 or 12 bytes
+# in JSON.
 _MAX_JSON_BYTES = 7000
 # No single status means "text too long": ntfy and Telegram answer 400, and mail servers 552.
 _STATUS = re.compile(r"(?:error=|Exception: \()(\d{3})")  # ntfy's own codes begin with the status
 _MAY_BE_TOO_LONG = {"400", "413", "414", "422", "431", "552"}
 _NOT_TOO_LONG = {"401", "403", "404", "429"}
 _SHORTEST_BYTES = 140  # an SMS
-# Other errors usually mean an outage, and the full text should arrive after it. So the text is shortened only after
-# this many failures, and only down to this size.
+# An error without one of the statuses above usually means an outage, after which the full text should arrive. So the
+# text is shortened only after this many failures, and only down to this size.
 _DOUBTFUL_FAILURES, _DOUBTFUL_BYTES = 3, 500
 _MAX_REASON_CHARS = 300
 # Apprise doesn't escape mentions (@all, <@123>, <!channel>) or labelled links. A zero-width space here disables them.
@@ -68,7 +69,7 @@ class Service:
         self._plugin = await _in_own_thread(self._load)
 
     async def send(self, texts: Sequence[str]) -> str:
-        """Send the first of the texts that fits, or the beginning of the last. Raises TargetError.
+        """Send the first of `texts` that fits the service's size limit, or truncate the last. Raises TargetError.
 
         If the service may have refused the text for its length, retry at half the size, repeatedly. Returns the reason
         if only some of the URL's recipients were reached, and otherwise "".
@@ -94,7 +95,7 @@ class Service:
                 return partial_failure
 
     def _shortest_after(self, said: str) -> int | None:
-        """Return the smallest size in bytes to retry with, given Apprise's error lines; None if shortening won't help."""
+        """Return the smallest size in bytes to retry with after Apprise's errors; None if shortening won't help."""
         statuses = set(_STATUS.findall(said))
         if statuses & _MAY_BE_TOO_LONG:
             return _SHORTEST_BYTES
@@ -104,7 +105,7 @@ class Service:
         return None
 
     def _notify(self, text: str) -> str:
-        """Send a text once; return why some recipients lack it, or "". Raises _NotTakenError."""
+        """Send a text once. Return "", or the reason if only some recipients got it. Raises _NotTakenError."""
         import apprise  # noqa: PLC0415  optional
 
         plugin = self._plugin
@@ -143,7 +144,8 @@ class Service:
                 import apprise  # noqa: PLC0415  optional
             except ImportError as error:
                 raise TargetError(f"`notify` needs Apprise: {install_command('notify')} ({error})") from error
-            # With these, Apprise starts no threads, and lets no reader's device load its logo from the internet.
+            # These options keep Apprise from starting threads, and from linking its logo, which the recipient's device
+            # would load from the internet.
             asset = apprise.AppriseAsset(
                 app_id=_TITLE,
                 app_desc=_TITLE,
@@ -189,7 +191,10 @@ class Service:
         return f"{last[: max(1, too_long - 1)]}…"
 
     def _size(self, text: str) -> int:
-        """Return the bytes that a text takes at the service. Apprise cuts a text after it has escaped it."""
+        """Return a text's size in bytes after escaping, because Apprise applies its size limit to the escaped text.
+
+        The result is higher if the text would reach `_MAX_JSON_BYTES` before `_MAX_BODY_BYTES`.
+        """
         from apprise import NotifyFormat, conversion  # noqa: PLC0415  optional
 
         if self._is_mail:
@@ -211,7 +216,7 @@ class Service:
         return body
 
     def _without_secrets(self, text: str) -> str:
-        """Return a text without any part of the URL. Even a host or a topic may be the secret of a service."""
+        """Mask the parts of the URL in `text`, except very short ones. Even a host or a topic may be a secret."""
         values = re.sub(r"[?&][\w+-]+=", " ", self._url.partition("://")[2])
         parts = set(re.split(r"[^\w.-]+", f"{values} {unquote(values)}"))
         secrets = sorted((part for part in parts if len(part) >= _MIN_SECRET_CHARS), key=len, reverse=True)
@@ -221,7 +226,10 @@ class Service:
 
 
 def _with_whole_mail_password(url: str) -> str:
-    """Encode the colons in a mail password, which Apprise would cut off. In other services, colons may separate tokens."""
+    """Percent-encode the colons in a mail URL's password, because Apprise would truncate the password at a colon.
+
+    URLs of other services are returned unchanged, because their colons may separate tokens.
+    """
     return _MAIL_LOGIN.sub(lambda login: login["user"] + login["password"].replace(":", "%3A"), url)
 
 

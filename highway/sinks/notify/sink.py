@@ -31,7 +31,8 @@ from .sentences import line_of
 from .unsent import Change, Read, forget_other_urls
 from .urls import Urls
 
-_LONGEST_SLEEP_S = 2.0  # a clock may jump meanwhile, and make a reminder, the end of a mute or a held change due
+# The sleep is limited because a clock jump may make a reminder, the end of a mute or a held-back change due.
+_LONGEST_SLEEP_S = 2.0
 
 
 class NotifySink(Sink):
@@ -47,7 +48,7 @@ class NotifySink(Sink):
         self._notify = section.notify
         self._board = board
         for topic_filter in self.positions.topic_filters:
-            board.gateways.expect(topic_filter)  # so that reminders also have the alarms from before the sink
+            board.gateways.expect(topic_filter)  # so that reminders include gateway alarms older than this sink
         self._tick_s = min(TICK_S, section.notify.pause[0] / 1000)
         self.period_s = section.notify.pause[1] / 1000
         self._recipients: list[UrlRecipient] = []
@@ -115,7 +116,7 @@ class NotifySink(Sink):
             await asyncio.sleep(0)
 
     def _understand(self, record: Record) -> Read | None:
-        """Return what a message on one of the sink's topics says; None if `only` leaves it out."""
+        """Convert a record to an alarm change or a line of text. Return None if `notify.only` excludes it."""
         message = message_of(self._broker.core, record)
         if message is None:
             return None if self._notify.only else Read(record[OFFSET], line_of(record[TOPIC], record[PAYLOAD]), None)
@@ -141,7 +142,7 @@ class NotifySink(Sink):
             return
         ends = {reader.track.source.name: offsets.stop for reader, offsets in done.offsets.items()}
         self._marks[recipient.url.key] |= ends
-        self.positions.store()  # first, because the marks that the positions have reached are dropped
+        self.positions.store()  # must come first, because `_store_marks` drops marks that the positions have reached
         self._store_marks()
         waiting = max(one.waiting for one in self._recipients)
         self.counters.acknowledged += self._uncounted - waiting

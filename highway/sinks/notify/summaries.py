@@ -1,4 +1,7 @@
-"""One notification: first what is open, then what has ended, then other messages. Shorter forms are cut from the end."""
+"""Build the text of one notification: open alarms first, then cleared alarms, then other messages.
+
+For services with a size limit, shorter versions omit lines, starting with the last of these sections.
+"""
 
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
@@ -55,12 +58,12 @@ class Summary:
         self._last_ended.append((end, unsent_beginning))
 
     def add_messages(self, count: int, newest_lines: Iterable[str]) -> None:
-        """Add messages that are no alarms."""
+        """Add `count` messages that are not alarms, with the lines of the newest ones."""
         self._messages += count
         self._message_lines += newest_lines
 
     def texts(self) -> list[str]:
-        """Return versions of the summary from longest to shortest, for size-limited services. Requires an entry."""
+        """Return versions of the text from longest to shortest, for size limits. The summary must not be empty."""
         open_lines = [line for rank in sorted(self._open_lines) for line in _in_turns(self._open_lines[rank].values())]
         ended_lines = [_ended_line(*pair) for pair in self._last_ended]
         if len(self) == 1 and (open_lines or not self.others_open):
@@ -71,7 +74,7 @@ class Summary:
         if len(open_lines) < self._open:
             parts = [open_lines]  # list nothing else while some open alarms are omitted
         forms = [_first_lines(parts, count) for count in range(sum(map(len, parts)), 0, -1)]
-        # For a service that takes only a line, a sensor's name is worth more than the headline.
+        # The shortest version is the first line without the headline, because the sensor's name matters more.
         one_line = f"{forms[-1][0]} (+{len(self) - 1:,})" if len(self) > 1 else forms[-1][0]
         return [*map(self._text, forms), one_line]
 

@@ -25,7 +25,8 @@ from highway.stored_keys import NOTIFICATIONS
 from .sentences import sentence_of
 from .summaries import MAX_LISTED
 
-# Below the prefix of a gateway, a client may invent any number of alarms. Further ones count as other messages.
+# The most (topic, field) pairs whose alarm changes are tracked per URL. Further alarms are treated as ordinary
+# messages. The limit is needed because a client can publish any number of alarms below a gateway's prefix.
 MAX_SUBJECTS = 500_000
 
 
@@ -77,7 +78,7 @@ class Unsent:
         self.other_count = 0
         self.other_lines: deque[str] = deque(maxlen=MAX_LISTED)
         self.offsets: dict[Reader, range] = {}  # from the first to the last message of each reader
-        self.first_at = self.last_at = 0.0  # when messages were added
+        self.first_at = self.last_at = 0.0  # monotonic times at which messages were first and last added
 
     def add(self, reader: Reader, messages: Sequence[Read]) -> None:
         """Add the next messages of a reader."""
@@ -102,7 +103,7 @@ class Unsent:
         self.offsets[reader] = range(self.offsets.get(reader, offsets).start, offsets.stop)
 
     def take(self, later: "Unsent") -> None:
-        """Add the messages that have come during an attempt that has failed."""
+        """Take over the messages of `later`, which arrived during a failed attempt to send these messages."""
         for reader, offsets in later.offsets.items():
             self._hold(reader, offsets)
         later.release()

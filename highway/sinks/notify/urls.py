@@ -53,7 +53,7 @@ class _Told(NamedTuple):
 
 
 class Url:
-    """One URL, which gets one text at a time, and a pause after a failure."""
+    """One notification URL. It sends one text at a time, and sets `retry_at` after a failure."""
 
     def __init__(self, sink_name: str, line: int, url: str, section: SinkSection) -> None:
         self.key = hashlib.sha256(url.encode()).hexdigest()[:8]  # for stored keys, which must not show the URL
@@ -98,7 +98,7 @@ def _failure_after(earlier: FailingUrl | None, name: str, description: str) -> F
 
 
 class Urls:
-    """The URLs of one sink, from its creation until `close`. A node that doesn't run the sink may have them too."""
+    """The URLs of one sink, and their queue of health alerts. Also used on cluster nodes that don't run the sink."""
 
     def __init__(self, tasks: Tasks, name: str, section: SinkSection) -> None:
         assert section.notify is not None
@@ -130,7 +130,10 @@ class Urls:
         return any(matches(topic_filter.encode(), topic_name) for topic_filter in self.section.topics)
 
     def tell(self, sentence: str, *, urgent: bool, on_sent: Callable[[], None] = lambda: None) -> None:
-        """Queue a health alert for all URLs, and call `on_sent` once all have it. Urgent alerts aren't batched."""
+        """Queue a health alert for all URLs, and call `on_sent` once all have received it.
+
+        An urgent alert skips the batching delay. With `only: urgent`, other alerts are dropped.
+        """
         if self._notify.only == "urgent" and not urgent:
             return
         self._told_count += 1
@@ -140,11 +143,11 @@ class Urls:
             self._has_urgent.set()
 
     def refresh(self) -> None:
-        """Have the file read within a second, because something is about to be sent."""
+        """Request a reread of the URL file within a second. Call this when something is about to be sent."""
         self._is_needed.set()
 
     async def close(self) -> None:
-        """Stop, after a last attempt to send the sentences that wait: they may say why the broker stops."""
+        """Stop, after a last attempt to send the queued health alerts, which may explain why the broker stops."""
         self._task.cancel()
         await asyncio.wait([self._task])
         if self._told:

@@ -1,8 +1,9 @@
 """The birth certificates that a sink has read, by node, device and offset.
 
-A message is decoded with the last birth below its offset, so it gives the same readings after a restart, a seek or a
-retry. A birth outlives its message, because a node may stay connected for longer than the retention. If messages are
-gone before they were searched, one of them may have been a birth, so no older birth counts for the messages after them.
+A birth is a Sparkplug NBIRTH or DBIRTH message. Each message is decoded with the last birth below its offset, so it
+gives the same readings after a restart, a seek or a retry. A birth is kept after retention deletes its message, because
+a node may stay connected for longer than the retention. Messages that were deleted before the sink searched them may
+have included a birth. So births from before such a gap aren't used to decode the messages after it.
 
 Keys in the broker's key-value store:
 
@@ -34,7 +35,7 @@ from .readings import Arrival
 # Publishers control the size and number of births, so both are limited. Decoded metrics take up to ten times their
 # stored size in memory.
 MAX_BYTES = 32 * 1024 * 1024
-MAX_BIRTHS = 1000  # per node or device; more than one read of the log returns
+MAX_BIRTHS = 1000  # per node or device; higher than the number of messages in one read of the log
 _BIRTH_BYTES = 200  # estimated size of a birth, excluding the node and device names
 _MAX_REQUESTS = 1000  # limits the list of nodes that need a rebirth, because it is stored as one value
 
@@ -84,7 +85,7 @@ def key_prefix(sink_name: str) -> bytes:
 
 
 def nodes_needing_rebirth(meta: KeyValues, sink_name: str) -> list[str]:
-    """Return the connected edge nodes whose last births a sink hasn't unpacked. Any node of a cluster may ask."""
+    """Return the connected edge nodes whose last births a sink hasn't unpacked. Works on any broker of a cluster."""
     return list(json.loads(meta.get(key_prefix(sink_name) + b"r") or b"[]"))
 
 
@@ -97,7 +98,7 @@ class Births:
     """The births of one sink. `node` is the node's topic without the message type; device "" is the node itself."""
 
     def __init__(self, meta: KeyValues, sink_name: str) -> None:
-        """Load what is stored."""
+        """Load the sink's stored births and search progress from `meta`."""
         self.progress: dict[str, Progress] = {}  # by log
         self.is_full = False  # the last birth was dropped because of `MAX_BYTES`
         self.needing_rebirth: set[str] = set()
@@ -132,7 +133,7 @@ class Births:
     # Finding.
 
     def last_below(self, node: str, device: str, offset: int) -> Birth | None:
-        """Return the last birth below an offset. A birth of a node ends the earlier ones of its devices."""
+        """Return the last birth below `offset`; None if there is none, or if an NBIRTH has since ended that DBIRTH."""
         birth = self.last(node, device, offset)
         of_node = self.last(node, "", offset) if device and birth is not None else None
         return None if birth is None or (of_node is not None and of_node.offset > birth.offset) else birth
@@ -163,7 +164,7 @@ class Births:
         return None if of_node is None else of_node.bd_seq
 
     def is_certain(self, birth: Birth, log: str, offset: int) -> bool:
-        """Return whether no other birth can have come between this one and a message."""
+        """Return whether all messages between `birth` and `offset` were searched, so that no birth was missed."""
         holes = self.progress[log].holes
         if birth.log != log:  # the node's topics have moved
             holes = holes + self.progress[birth.log].holes
@@ -174,7 +175,7 @@ class Births:
         return filter(None, sorted(self._nodes.get(node, ())))
 
     def metrics_of(self, birth: Birth) -> Metrics:
-        """Return what a birth with a digest declares."""
+        """Return the metrics that `birth` declares. The birth must be readable (its `digest` isn't empty)."""
         if birth.digest not in self._decoded:
             self._decoded[birth.digest] = Metrics.of(json.loads(self._encoded[birth.digest]))
         return self._decoded[birth.digest]
@@ -192,7 +193,10 @@ class Births:
         *,
         arrival: Arrival | None = None,
     ) -> bool:
-        """Note a birth with its encoded declarations, or b"" if it couldn't be read. Return whether it was added."""
+        """Add a birth, and return whether it was added. A birth that is known or exceeds `MAX_BYTES` isn't added.
+
+        `metrics` is the result of `encode_declarations`, or b"" if the birth couldn't be read.
+        """
         births = self._nodes.get(node, {}).get(device, [])
         index = bisect_left(births, offset, key=_OFFSET)
         if index < len(births) and births[index].offset == offset:
@@ -256,13 +260,16 @@ class Births:
             del self._nodes[node]
 
     def note_hole(self, log: str, end: int, log_start: int) -> None:
-        """Note that some messages below `end` were gone before the search."""
+        """Record that some messages below offset `end` were lost before they could be searched for births."""
         holes = sorted({*self.progress[log].holes, end})
-        # Of the holes below the first message, only the last one makes a difference.
+        # Of the holes up to `log_start`, keep only the last, which already invalidates all births before it.
         self.progress[log].holes = holes[max(0, bisect_right(holes, log_start) - 1) :]
 
     def prune(self, starts: Mapping[str, int]) -> None:
-        """Forget the births whose successor is below the start of its log, because no stored message needs them."""
+        """Forget the births that no stored message needs, because even their successor's message is deleted.
+
+        `starts` has the start offset of each log.
+        """
 
         def is_deleted(birth: Birth) -> bool:
             return birth.log not in starts or birth.offset < starts[birth.log]
@@ -281,7 +288,7 @@ class Births:
                 self._remove(node, device, _count_leading(births[:outdated], is_deleted))
 
     def take_changes(self) -> Puts:
-        """Return what to store, in this order: the progress must not be ahead of the births."""
+        """Return and clear the pending puts. Store them in order, so that the progress is never ahead of the births."""
         puts: Puts = list(self._changes.items())
         self._changes = {}
         if self._has_new_requests:

@@ -12,7 +12,7 @@ from .readings import Format
 
 
 def format_of(core: Core, sink_name: str, section: SinkSection) -> Format:
-    """Return the format of an `unpack` sink, with what it has stored. Raises TargetError if its library is missing."""
+    """Create the decoder for an `unpack` sink's format. Raises TargetError if the format's library is missing."""
     unpack = section.unpack
     assert unpack is not None
     if unpack.format == "json":

@@ -14,7 +14,7 @@ _LEAST_FIELD_BYTES = 5  # "":0,
 
 
 class JsonFormat(Format):
-    """Takes the placeholders from the fields of each reading."""
+    """Decodes JSON messages. The fields of each reading fill the placeholders of the topic template `to`."""
 
     def __init__(self, section: UnpackSection) -> None:
         super().__init__(section)
@@ -37,7 +37,7 @@ class JsonFormat(Format):
         if not isinstance(items, list | dict):
             raise UnfitError(f"the payload has no list or object `{self._each}`")
         shared = fields_beside(items, content, len(path))
-        # Each item gets a copy of the shared fields, which takes time even if the item then has no topic.
+        # Check the limits in advance: copying the shared fields into each item takes time, even for skipped items.
         unpacked.check_limits(len(items), len(items) * len(shared) * _LEAST_FIELD_BYTES)
         for key, item in items.items() if isinstance(items, dict) else enumerate(items):
             fields = shared | as_object(item)

@@ -1,10 +1,10 @@
-"""Decide which message takes a Sparkplug device offline, and which nodes owe the sink a rebirth.
+"""Decide which message takes a Sparkplug device offline, and from which edge nodes the sink needs a rebirth.
 
 Each DBIRTH ends once, and `Birth.end` records the offset of the first of these messages:
 
     the device's next DBIRTH   the device stays online
     its DDEATH
-    an NDEATH of its node      a late one only if it belongs to the connection of that DBIRTH
+    an NDEATH of its node      a late NDEATH (see `is_late`) counts only if it is from the DBIRTH's connection
     an NBIRTH of its node      if none of the above arrives within `TIMEOUT_MS` after it
 
 The result depends only on the order and the arrival times in the log. So a backlog, or a second pass after a crash,
@@ -25,7 +25,10 @@ class LifeCycle:
         self._births = births
 
     def end_birth(self, node: str, device: str, offset: int, arrival: Arrival) -> None:
-        """Note a message that ends the last birth of a device, unless that birth has ended or timed out before."""
+        """End a device's last birth at the message at `offset`, unless the birth has already ended.
+
+        If an NBIRTH in between had timed out before this message arrived, the birth ends at that NBIRTH instead.
+        """
         birth = self._births.last(node, device, offset)
         if birth is None or birth.end is not None:
             return
@@ -77,11 +80,11 @@ class LifeCycle:
         return devices
 
     def request_rebirth(self, node: str, offset: int) -> None:
-        """Note that the sink lacks values of a node at an offset, unless a later NBIRTH has them."""
+        """Mark a node as needing a rebirth, unless it has sent an NBIRTH after `offset`."""
         if not self._births.is_reborn_after(node, offset):
             self._births.set_rebirth_needed(node, is_needed=True)
 
     def cancel_rebirth_request(self, node: str, offset: int) -> None:
-        """Note that a node has sent all of its values at an offset, or has gone offline."""
+        """Clear a node's need for a rebirth after its NBIRTH or NDEATH at `offset`, unless a later NBIRTH exists."""
         if not self._births.is_reborn_after(node, offset):
             self._births.set_rebirth_needed(node, is_needed=False)

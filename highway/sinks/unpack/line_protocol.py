@@ -2,9 +2,9 @@ r"""`format: influx`: the line protocol of InfluxDB, which Telegraf sends by def
 
     measurement,tag=value,tag=value field=1.5,field=-2i,field=3u,field=true,field="text" 1797570000000000000
 
-Tags and the time are optional. In names and in the values of tags, a backslash escapes only a character that would end
-them; any other backslash is itself, as in `C:\Users`. In a string it escapes `"` and itself. Telegraf leaves line breaks
-in strings as they are, so a message can't be split into lines before it is parsed.
+Tags and the time are optional. In names and tag values, a backslash escapes only a character that would end them; any
+other backslash is literal, as in `C:\Users`. In a string, a backslash escapes `"` and itself. Telegraf doesn't escape
+line breaks in strings, so a message can't be split into lines before it is parsed.
 """
 
 import math
@@ -51,7 +51,7 @@ _NS_PER_MS = 1_000_000
 
 
 class Point(NamedTuple):
-    """What one line says."""
+    """One parsed line of the line protocol."""
 
     measurement: str
     tags: dict[str, str]

@@ -1,8 +1,8 @@
 """Recognise the live changes among the Sparkplug values that are marked as historical.
 
 An edge node that flushes its store-and-forward buffer in order sends new changes through that buffer too, so they are
-marked as historical. A metric that reports by exception may never repeat such a change. Only the edge node's own
-timestamps are compared.
+marked as historical. They must be treated as live, because a metric that reports by exception may never repeat such a
+change. They are recognised by comparing the edge node's own timestamps; the broker's clock isn't used.
 
 Owner: the event loop. Nothing is stored: after a restart, `SparkplugFormat.restore_context` rereads the log.
 """
@@ -17,17 +17,22 @@ class LiveChanges:
 
     birth_offset: int
     birth_ms: int  # the payload timestamp of the birth
-    newest_ms: dict[str, int] = field(default_factory=dict)  # by field: the timestamp of its newest unmarked value
+    newest_ms: dict[str, int] = field(default_factory=dict)  # by field: the timestamp of its newest live value
 
     def note_unmarked(self, name: str, time_ms: int) -> None:
-        """Note a live value. If it has no timestamp, no historical value is known to be newer."""
+        """Record `time_ms` as the timestamp of the newest live value of field `name`, unless a later one is known.
+
+        A `time_ms` of 0 (no timestamp) resets the field. `take_live` then treats none of the field's historical values
+        as live, until a live value with a timestamp is recorded.
+        """
         if not time_ms or time_ms > self.newest_ms.get(name, 0):
             self.newest_ms[name] = time_ms
 
     def take_live(self, historical: Iterable[tuple[int, str]], payload_ms: int) -> set[tuple[int, str]]:
         """Return the historical (timestamp, field) pairs that are really live.
 
-        Call `note_unmarked` for the rest first.
+        A pair is live if it is newer than both the birth and the field's newest live value, and not newer than
+        `payload_ms`. First call `note_unmarked` for the message's values that aren't marked as historical.
         """
         live = set()
         for time_ms, name in sorted(historical):

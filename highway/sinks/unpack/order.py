@@ -1,4 +1,4 @@
-"""Keep the order of a topic's readings recognisable once each is a message of its own.
+"""Preserve the order of a topic's readings when each reading is stored as a separate message.
 
 The last stored reading counts as the current value. For entries with `alarm_time: arrival`, the readings of one message
 are therefore sorted. A reading is marked as late if a newer source message may have been unpacked before it. Source
@@ -27,7 +27,10 @@ class LateReadings:
         self._started_ms = core.time.now_ms()  # an earlier run or another node may have unpacked up to this time
 
     def mark(self, routed: list[Routed], origin: Origin, commit_ms: int) -> None:
-        """Mark the late readings of a source message in place. Forwarded ones need no mark: their gateway orders them."""
+        """Mark the late readings of a source message, in place in `routed`.
+
+        Readings that a gateway has forwarded need no mark, because the gateway determines their order.
+        """
         newest_ms = self._newest_ms
         for row, (route, reading) in enumerate(routed):
             known_ms = newest_ms.get(reading.topic_name, 0)

@@ -19,8 +19,8 @@ class Origin(NamedTuple):
 
     flags: int
     properties: bytes
-    time_ms: int | None  # when the source was first stored; None if the commit time of the readings stands for that
-    heard_ms: int | None  # when the sensor was alive; None if the source doesn't show that
+    time_ms: int | None  # when the source message was first stored; None means use the readings' commit time
+    heard_ms: int | None  # when the sensor was last heard; None if the source message is no sign of life
     is_forwarded: bool
 
     def arrival(self, commit_ms: int) -> Arrival:

@@ -46,8 +46,8 @@ logger = logging.getLogger("highway.bridge")
 
 _ROUND_S = 0.1  # the sink reads for this long, then waits until the readings are stored
 _TURN_S = 0.005  # the sink unpacks for this long, then yields to the event loop
-# How often the sink starts on new messages. Each start costs a write to the journal and one to each subscriber, so the
-# messages of a steady stream gather for half a second. A single message, or a short burst, doesn't wait.
+# Limits how often the sink wakes up for new messages. Each wake-up costs a write to the journal and one to each
+# subscriber, so a steady stream is batched for half a second. A single message, or a short burst, doesn't wait.
 _STARTS = Rate(10, 5)
 _REPORT_S = 60.0  # minimum interval between warnings about skipped items
 
@@ -188,7 +188,7 @@ class UnpackSink(Sink):
             positions.notify(reader)
 
     def _is_skipped(self, coming: Sequence[Record], feed: Feed, offset: int) -> bool:
-        """Return whether a message is neither unread nor among those that are about to be unpacked."""
+        """Return whether the sink has read past `offset`, and the message isn't in `coming`, the next to unpack."""
         track = self.positions.logs.get(feed)
         if track is not None and offset >= track.ranges[0].next_offset:
             return False
@@ -205,7 +205,7 @@ class UnpackSink(Sink):
     async def _unpack(
         self, decoder: Format, writer: UnpackWriter, reader: Reader, records: Sequence[Record]
     ) -> list[Outcome]:
-        """Append the readings of some messages, in as many turns as that takes."""
+        """Unpack `records` and append their readings, yielding to the event loop regularly. Return the outcomes."""
         track = reader.track
         topics = {record[TOPIC] for record in records if self._is_source[record[TOPIC]]}
         if self._core.devices.has_bundles and not self._core.devices.topics.keys() >= topics:
@@ -259,7 +259,8 @@ class UnpackSink(Sink):
             except UnfitError as error:
                 place = about(log=timeout.log, topic=timeout.topic.encode())
                 logger.warning("sink %s: deaths left out: offset %d: %s", self.name, timeout.offset, error, extra=place)
-            # The message's own readings have used its offset as their sequence, so these need another producer.
+            # Use a separate producer name for deduplication. The NBIRTH's own readings have already used this offset as
+            # their sequence number, so the timeout's readings would otherwise be dropped as duplicates.
             family = f"{self._family(timeout.log, timeout.commit_ms)}/timeout"
             writer.flush()
             routed = self._route(unpacked)

@@ -1,8 +1,9 @@
 """Read the payloads of Sparkplug B, as chapter 6 of its specification (3.0) defines them. Needs the extra `sparkplug`.
 
-The message types here have only the fields that the sink reads; protobuf skips the others. Texts are declared as bytes,
-so that invalid UTF-8 spoils no message. So are the parts that nest, which are parsed only when they are needed: a metric
-takes fifty times as much memory as its two bytes on the wire, so metrics are counted before they are parsed.
+The message types here have only the fields that the sink reads; protobuf skips the others. Strings are declared as
+bytes, so that invalid UTF-8 doesn't make a whole message unreadable. Templates and property sets are declared as bytes
+too, and are parsed only when needed. A metric of two bytes on the wire takes fifty times as much memory once parsed, so
+the metrics of a large payload are counted before they are parsed.
 """
 
 import math
@@ -163,7 +164,7 @@ def _unsigned(bits: int, value: int) -> int:
 
 
 def _signed(bits: int, value: int) -> int:
-    """Libraries extend the sign of a negative number to 32 bits, to 64, or not at all."""
+    """Return the low `bits` bits as a signed integer. Libraries sign-extend to 32 bits, to 64, or not at all."""
     value &= (1 << bits) - 1
     return value - (1 << bits) if value >> bits - 1 else value
 
@@ -206,14 +207,17 @@ _TYPES: dict[int, tuple[tuple[str, ...], Callable[[Any], object]]] = {
 
 
 def is_bad(metric: Any, datatype: int) -> bool:
-    """Return whether a metric for which `value_of` returns None is null, NaN or of bad quality, and not just absent."""
+    """Return whether a metric is null, NaN or of bad quality rather than absent. Call it if `value_of` gave None."""
     if metric.is_transient or datatype == TEMPLATE:
         return False
     return metric.WhichOneof("value") is not None or is_left_out(metric)
 
 
 def value_of(metric: Any, datatype: int) -> object:
-    """Return the value of a metric whose birth has named its type; None if it has none. Raises MisfitError."""
+    """Return a metric's value, converted to the `datatype` from its birth. Raises MisfitError.
+
+    Return None for a template, and for a value that is absent, null, transient, not finite or of bad quality.
+    """
     field = metric.WhichOneof("value")
     if field is None or datatype == TEMPLATE or is_left_out(metric):
         return None

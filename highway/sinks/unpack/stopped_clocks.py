@@ -36,7 +36,7 @@ class StoppedClocks:
     def note(
         self, topic_name: bytes, time_ms: int, arrival_ms: int, values: Mapping[str, object], *, is_change: bool
     ) -> None:
-        """Note the newest reading of a message. `is_change` is False for a birth, which reports unchanged values too."""
+        """Note a message's newest reading. `is_change` is False for a birth, which reports unchanged values too."""
         hashes = dict(zip(values, map(hash, values.values()), strict=True))
         run = self._runs.get(topic_name)
         if run is None or run.time_ms != time_ms:

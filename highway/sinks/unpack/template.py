@@ -1,4 +1,7 @@
-"""Make the topic of a reading from `to`. No value can add a level or a wildcard, and different texts stay different."""
+"""Build a reading's topic from the template `to`.
+
+Placeholder values are percent-encoded, so they can't add a level or a wildcard, and different texts stay distinct.
+"""
 
 import re
 from collections.abc import Callable

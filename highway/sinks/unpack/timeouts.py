@@ -1,7 +1,7 @@
 """The timeouts of Sparkplug rebirths: after an NBIRTH, the node's devices have 30 seconds for their DBIRTH.
 
-A timeout expires before the node's first message that arrived after the deadline. If the node is quiet, it expires by
-the clock, but only when no DBIRTH can still be waiting at a gateway or in a log.
+A timeout expires just before the sink unpacks the node's first message that arrived after the deadline. If the node
+sends nothing, the timeout expires by the clock, but only once no DBIRTH can still be waiting at a gateway or in a log.
 
 A timeout is stored before the sink's position passes its NBIRTH, and removed after its readings are stored. So it may
 expire twice, which `UnpackWriter` recognises, but it is never lost.
@@ -45,7 +45,7 @@ class Timeout(NamedTuple):
 
     @property
     def origin(self) -> Origin:
-        """The deaths are dated at the NBIRTH, so that no DBIRTH after it can be taken for backfill."""
+        """The `Origin` of the offline readings. It has the NBIRTH's time, so no later DBIRTH looks like backfill."""
         return Origin(self.flags, bytes.fromhex(self.properties), None, None, self.gateway_ms is not None)
 
 
@@ -53,7 +53,7 @@ class Timeouts:
     """The running timeouts of one sink."""
 
     def __init__(self, positions: Positions, sink_name: str) -> None:
-        """Load what is stored."""
+        """Load the sink's stored timeouts."""
         self.by_node: dict[str, dict[int, Timeout]] = {}  # keyed by node, then by the NBIRTH's offset
         self._positions = positions
         self._core = positions.broker.core
@@ -78,7 +78,7 @@ class Timeouts:
         self._check_at_ms = min(self._check_at_ms, self._core.time.now_ms() + _MIN_PAUSE_MS)
 
     def remove(self, timeouts: Iterable[Timeout]) -> None:
-        """Forget expired timeouts. Their readings must be stored."""
+        """Remove expired timeouts. Call this only after their offline readings are stored."""
         for timeout in timeouts:
             del self.by_node[timeout.node][timeout.offset]
             if not self.by_node[timeout.node]:
@@ -123,7 +123,10 @@ class Timeouts:
         return [one for one, ends in self._ends.items() if self._has_unpacked(ends)]
 
     async def _note_ends(self, due: list[Timeout]) -> None:
-        """Note how far the sink has to read for each timeout, unless a gateway may still have messages for it."""
+        """Record in `_ends` the log offsets that the sink must reach before each `due` timeout expires.
+
+        A timeout is skipped while a gateway may still have messages from before its deadline.
+        """
         core = self._core
         if core.is_storage_blocking:
             return  # publishers are blocked, so a DBIRTH may still be waiting

@@ -1,4 +1,4 @@
-"""`max_topics`: payloads name the topics, so a noisy radio or a hostile device could invent any number of them."""
+"""Enforce `max_topics`. Topic names come from payloads, so a noisy or hostile device could create any number."""
 
 import re
 

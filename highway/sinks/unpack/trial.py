@@ -57,7 +57,7 @@ async def try_unpacking(broker: Broker, name: str, section: SinkSection) -> Tria
 
 
 async def _last(source: LogSource, is_wanted: Callable[[Record], bool]) -> Record | None:
-    """Return the last wanted message of a log. Logs are read forwards, so it searches ever longer parts from the end."""
+    """Return a log's last wanted record, or None. Reads go forwards, so search ranges of doubling size from the end."""
     end, length = source.end, SCAN_RECORDS
     while end > source.start:
         start = offset = max(source.start, end - length)

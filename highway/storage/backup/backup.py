@@ -1,8 +1,8 @@
 """Making a consistent copy of a data directory, while the broker may be running.
 
 A checkpoint names the active segment of each log and its durable length, the snapshot of the broker's state, and the
-journal position to read from. While it is in one of the two slots, the broker keeps all of this: it recycles no journal
-file that a slot needs, and rewrites no segment that a slot names as active. So the copy is made in passes:
+journal position to read from. While the checkpoint is in one of the two checkpoint files (slots), the broker recycles
+no journal file that it needs, and rewrites no segment that it names as active. So the copy is made in passes:
 
 1. Take the newest checkpoint, and copy everything that it names and that isn't copied yet: segments first, then the
    snapshot, then the journal up to its last complete frame.
@@ -120,7 +120,8 @@ def create_directories(filesystem: FileSystem, directory: Path) -> list[Path]:
 def measure_backup(directory: Path, filesystem: FileSystem = DISK) -> BackupSize:
     """Return the size of a backup without making it. Raises DataDirectoryError if there is no readable checkpoint.
 
-    Journal files are mostly empty, so the size of the directory would be far too much for a small broker.
+    Only the used part of each journal file counts. Journal files are mostly empty, so the size of the data directory
+    would be a large overestimate for a small broker.
     """
     source = Layout(directory)
     checkpoint = _load_checkpoints(filesystem, source)[0]
@@ -295,7 +296,7 @@ class _Copier:
         return _load_checkpoints(self.filesystem, self.source)
 
     def _was_kept(self, checkpoint: Checkpoint) -> bool:
-        """Return whether the broker has kept everything that a checkpoint names until now."""
+        """Return whether the broker has deleted nothing that `checkpoint` needs while it was being copied."""
         slots = self._checkpoints()
         if slots[0].sequence == checkpoint.sequence:
             return True  # nothing was deleted since, so missing files are missing in the source too

@@ -22,9 +22,11 @@ class DeferredSyncs:
         self._root = filesystem.open_directory(directory) if can_sync_whole(filesystem, directory) else None
 
     def note_written(self, fd: int, length: int, *, is_new: bool) -> None:
-        """Record that `length` bytes were added to an open file, and sync if that completes a step.
+        """Record that `length` bytes were added to an open file, and sync if enough data has been written.
 
-        Small additions to earlier copies never cause a sync, so the last passes don't wait for the disk.
+        A write of at least `SMALL_BYTES` is synced at once. Where `syncfs` is usable, small new files are synced
+        together every `STEP_BYTES`. Small additions to earlier copies never cause a sync, so the last passes of a
+        backup don't wait for the disk.
         """
         if length >= SMALL_BYTES:
             self._filesystem.fdatasync(fd)

@@ -50,7 +50,8 @@ class Manifest:
     checkpoint: int
     logs: list[BackupLog] = field(default_factory=list)
     files: list[BackupFile] = field(default_factory=list)
-    # Whether a restore skips the offsets that the source can have used since. Manifests of 0.1.0 lack the key.
+    # Whether a restore skips the offsets that the original broker may have used since the backup. Manifests of 0.1.0
+    # lack this key, and are read as False.
     skip_offsets: bool = True
 
     @property

@@ -73,7 +73,7 @@ def verify_backup(
 
 
 def _compare(backup: Path, files: Iterable[BackupFile], read: Callable[[Path], Copied]) -> list[Finding]:
-    """Let `read` read each file, and return the differences from the manifest."""
+    """Get each file's size and checksum with `read`, and return the differences from the manifest."""
     findings = []
     for file in files:
         path = backup / file.path
@@ -104,8 +104,8 @@ def restore_backup(
     With `accept_damage`, damaged files are restored too, and the broker handles the damage. Raises TargetNotEmptyError,
     DirectoryInUseError, FileNotFoundError if there is no manifest, and CorruptionError if a file is damaged.
 
-    The logs skip the offsets that the source can have used since the backup. For a backup of 0.1.0, they only do so
-    with `skip_offsets`.
+    The restored logs skip the offsets that the original broker may have used since the backup. For a backup made by
+    0.1.0, they do so only with `skip_offsets`.
     """
     started = time.monotonic()
     manifest = read_manifest(filesystem, backup)
@@ -142,7 +142,7 @@ def _as_storage_error(directory: Path) -> Iterator[None]:
 
 
 def _first_unused_offset(manifest: Manifest, backup: Path, filesystem: FileSystem) -> int:
-    """Return an offset above all that the source can have used since the backup, and that readers may have stored.
+    """Return an offset above any that the original broker may have used, and readers stored, since the backup.
 
     The result grows with time, so it also exceeds the offsets used after an earlier restore of the same backup. It is
     the same for all logs, because a topic that moves to another log continues above its former log's offsets.
@@ -151,7 +151,7 @@ def _first_unused_offset(manifest: Manifest, backup: Path, filesystem: FileSyste
     ends += read_floors(filesystem, Layout(backup))
     for checkpoint in CheckpointSlots(filesystem, backup).load():
         ends += [max(log.next_offset, log.ceiling) for log in checkpoint.logs]
-    elapsed_ms = abs(SystemClock().now_ms() - manifest.created_ms)  # a clock that is behind must not make it 0
+    elapsed_ms = abs(SystemClock().now_ms() - manifest.created_ms)  # `abs`, because the local clock may be behind
     return max(ends, default=0) + RESERVATION_BOUND + elapsed_ms * _MAX_OFFSETS_PER_MS
 
 

@@ -3,8 +3,8 @@
 Two backups are never deleted: the newest complete one, and the newest intact one. A backup is complete if it has a
 manifest. It is intact if it passes a verification now, because it may have been damaged after it was made.
 
-The folder may have other content, which stays: other names, links, backups of other brokers, data directories, and
-what this user can't delete, such as a backup that root has copied there.
+Other content of the folder is left alone: entries without a timestamp name, symbolic links, backups of other brokers,
+data directories, and anything that this user can't delete, such as a backup that root has copied there.
 """
 
 import json
@@ -71,7 +71,7 @@ class Series:
         return self._folder / next(name for name in names if name not in taken)
 
     def delete_unfinished(self) -> None:
-        """Delete what a kill or a power cut has left of a backup, or of its deletion."""
+        """Delete the partial backups left by a kill or a power cut during their creation or deletion."""
         for backup in self._deletable():
             if self._is_unfinished(backup):
                 self._delete(backup)

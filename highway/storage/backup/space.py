@@ -16,7 +16,8 @@ from highway.storage.settings import MIB
 
 from .backup import measure_backup
 
-# On a small disk, a journal file and a checkpoint each take up to a sixteenth: see `fit_to_machine`.
+# The margin is at most an eighth of the disk. That fits a journal file and a checkpoint, which each take up to a
+# sixteenth of a small disk: see `fit_to_machine`.
 _MARGIN_SHARE = 8
 # On a large disk, a margin of an eighth would refuse harmless backups. So the margin is capped at the size of the data
 # directory, or at this value if that is larger.
@@ -24,7 +25,7 @@ _LEAST_GROWTH_BYTES = 256 * MIB
 
 
 class BackupSpace:
-    """The disk of one backup, whose folder need not exist yet. Any method may raise OSError."""
+    """Checks the free space on a backup's disk. The folder need not exist yet. Any method may raise OSError."""
 
     def __init__(self, data_dir: Path, backup: Path) -> None:
         self._backup = backup

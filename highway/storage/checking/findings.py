@@ -31,7 +31,7 @@ class Finding:
     reason: str
     log: str = ""
     lost: tuple[LostOffsets, ...] = ()
-    damaged: bool = True  # False: a normal result of a crash; nothing is lost, and the next start handles it
+    damaged: bool = True  # False if the finding isn't known to be damage, such as a torn frame after a crash
     remedy: str = ""  # what `highway log repair` does about it
     stale_keys: tuple[bytes, ...] = ()  # keys of the broker's state whose last change is lost
 

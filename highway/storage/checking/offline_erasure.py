@@ -37,7 +37,7 @@ from .offline_repair import open_quietly
 # Opens a progress bar, given a label and the total bytes. Its context yields a function that advances the bar.
 Show: TypeAlias = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
 
-# Large journal files and a new RESERVE would take the space that the copy of a segment needs.
+# Use small journal files and create no RESERVE file, to leave disk space for rewriting a segment.
 _FRUGAL = StorageSettings(journal_file_bytes=256 * KIB, reserve_bytes=0)
 _SAME_FRAMES = LogSettings("", merges_frames=False)  # don't merge frames: a history log relies on its small frames
 _AGAIN = "no other message is lost; check the disk and its free space, and run the command again"
@@ -47,7 +47,7 @@ class Selection(Protocol):
     """The topics to erase."""
 
     def has(self, topic_name: bytes, /) -> bool:
-        """Return whether the records of a topic are erased."""
+        """Return whether a topic is selected for erasure."""
 
     def count(self, log: str, batch: RecordBatch) -> bool:
         """Count the records to erase in a batch, and return whether there are any."""
@@ -105,10 +105,11 @@ def erase_records(
     puts: Callable[[], Iterable[tuple[bytes, bytes | None]]],
     show: Show,
 ) -> list[Path]:
-    """Erase and count the selected records, within `erasing`. Return the damaged segments, which stay as they are.
+    """Erase and count the selected records. Return the damaged segments, which are left unchanged.
 
-    `puts` is called after the search. Its changes are durable before a record is erased, because a repeated erasure
-    would not find that record again.
+    Call this inside a `with erasing(...)` block. `puts` is called after the search, and returns changes to the
+    key-value store. These changes are made durable before any record is erased, because an erasure that is repeated
+    after a crash would not find the erased records again.
     """
     logs = storage.logs
     write_tails(storage, logs.values())
@@ -149,7 +150,7 @@ def _raise_faults(storage: Storage) -> None:
 
 @contextmanager
 def erasing(layout: Layout, filesystem: FileSystem) -> Iterator[Storage]:
-    """Open a data directory. Afterwards, no journal file or snapshot has what the `with` block has deleted.
+    """Open a data directory. On exit, purge what the `with` block has deleted from the journal files and snapshots.
 
     Raises DirectoryInUseError while a broker has the directory open, and StorageError if the disk fails or is full.
     """

@@ -4,7 +4,7 @@ Before bytes are cut, replaced or overwritten, they are copied to `quarantine/`.
 records them as gaps, so that the next start finds no unknown damage. Unreadable bytes only count as lost if the
 operator says so. A repair has these steps:
 
-1. Copy the bytes that will be replaced to the quarantine, and restore damaged segment headers. A segment without any copy
+1. Copy the bytes that will be replaced to the quarantine, and restore damaged segment headers. A segment with no copy
    of its header is deleted, because none of its frames can be checked.
 2. Open the directory with the broker's own recovery. It cuts a torn tail, replays the journal, and records its lost
    records as gaps. Without a readable checkpoint, it rebuilds the state from segments and journal.
@@ -78,9 +78,10 @@ def repair(
 ) -> RepairResult:
     """Repair a data directory, and return the verifications before and after.
 
-    With `write_off_unreadable`, unreadable bytes count as lost; otherwise these files aren't changed. If changes of the
-    broker's state are lost, `restore` returns the puts that correct it, because the next start won't know about the
-    loss. Raises DirectoryInUseError while a broker has the directory open.
+    With `write_off_unreadable`, unreadable bytes count as lost; otherwise files with read errors aren't changed.
+    `restore` gets the broker's key-value state and a description of its lost changes, and returns the puts that correct
+    the state. The repair applies these puts, because the next start won't know about the loss. Raises
+    DirectoryInUseError while a broker has the directory open.
     """
     layout = Layout(directory)
     with locked(filesystem, layout, SystemClock()):
@@ -105,7 +106,7 @@ def repair(
 
 
 def _replace_unreadable(directory: Path, filesystem: FileSystem) -> None:
-    """Replace files with unreadable blocks by copies with zeros in their place, which then count as damage."""
+    """Replace each file that has unreadable blocks by a copy with zeros there. The zeros then count as damage."""
     for path, size in list_files(directory, filesystem):
         missing: list[tuple[int, int]] = []
         with opened(filesystem, path) as fd:

@@ -188,8 +188,7 @@ class CheckpointSlots:
     def load(self) -> list[Checkpoint]:
         """Return the valid checkpoints, newest first; errors for the damaged ones are added to `damaged`.
 
-        If the disk can't read a checkpoint, it counts as damaged if the other one is valid; otherwise raise the
-        OSError.
+        A file that the disk can't read counts as damaged. If no valid checkpoint remains, its OSError is raised.
         """
         self._has_old = True
         refused: OSError | None = None
