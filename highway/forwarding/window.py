@@ -1,6 +1,7 @@
-"""How many messages a bridge or sink may hand over at once."""
+"""Limit the number of messages that a bridge or sink has in flight."""
 
-# The window grows by this much per delivered message, so about one attempt in seven fails at a target's limit.
+# The window grows by this much per delivered message. If the target limits how many messages it accepts at once, about
+# one attempt in seven then exceeds that limit and fails.
 GROWTH = 1 / 8
 
 
@@ -16,7 +17,10 @@ class Window:
         return int(self._size)
 
     def shrink(self, failed: int) -> None:
-        """Shrink to half of the `failed` messages of an attempt, or half the window if that is less; at least 1."""
+        """After a failure, shrink to half of `failed` (a message count) or half the current size, whichever is less.
+
+        The size never falls below 1.
+        """
         self._size = max(1.0, min(failed, self._size) // 2)
 
     def grow(self, arrived: int) -> None:

@@ -1,1 +1,1 @@
-"""Keep the readings of topic entries with `history` for longer than their messages."""
+"""Keep sensor readings after retention has deleted their messages, for topic entries that have the `history` key."""

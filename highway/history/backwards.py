@@ -23,8 +23,10 @@ from highway.turns import Turns
 
 from .running import read_coverage
 
-_BATCHES_PER_FILTER = 8  # renew the topic filters only this often, because the index takes time to resolve each new set
-_MAX_FILTERS = 1000  # with more topics, the index would skip too few batches to be worth using
+# Rebuild the set of topic filters only once per this many batches, because the topic index takes time to resolve each
+# new set.
+_BATCHES_PER_FILTER = 8
+_MAX_FILTERS = 1000  # a search for more topics than this uses no topic index, which would skip too few batches
 # Limits on what is decoded without yielding to the event loop.
 _STEP_RECORDS = 128
 _STEP_BYTES = 64 * 1024
@@ -58,7 +60,7 @@ class Backwards:
         self.messages_passed = 0  # the number of records scanned, including those on unwanted topics
 
     def log_of(self, source: Source) -> Log | None:
-        """Return the log that has the records of a source; None for a history that doesn't exist."""
+        """Return the source's message log or history log. Return None if the history log doesn't exist."""
         log = source.feed.log
         return self._core.storage.logs.get(history_log_of(log.name)) if source.is_history else log
 
@@ -70,10 +72,11 @@ class Backwards:
         description: Description,
         fields_of: Callable[[bytes], Collection[str] | None] = lambda _: None,
     ) -> AsyncIterator[list[Found]]:
-        """Yield the readings of the `wanted` topics within `offsets`, the newest first, in short and possibly empty steps.
+        """Yield the readings of the `wanted` topics within `offsets`, the newest first, in short lists (steps).
 
-        When a topic is finished, the caller removes it from `wanted`, and skips it in the rest of the current step. If
-        `fields_of` returns field names for a topic, blocks without any of those fields are yielded without readings.
+        A step may be empty. When the caller has enough readings of a topic, it removes the topic from `wanted`, and
+        skips it in the rest of the current step. If `fields_of` returns field names for a topic, blocks without any of
+        those fields are yielded without readings.
         """
         feed = source.feed
         log = self.log_of(source)
@@ -106,7 +109,10 @@ class Backwards:
         return list(found.values())
 
     async def _records(self, log: Log, start: int, before: int, wanted: set[bytes]) -> AsyncIterator[list[Record]]:
-        """Yield the wanted records below an offset in steps, the newest first; at least one step for each batch."""
+        """Yield the `wanted` topics' records from `start` to `before` (exclusive) in short lists, the newest first.
+
+        Each batch that is read yields at least one list, which may be empty.
+        """
         batches = 0
         filters: frozenset[bytes] = frozenset()
         while wanted and before > max(start, log.log_start_offset):
@@ -139,7 +145,10 @@ def _wanted_records(batch: RecordBatch, offsets: range, wanted: set[bytes]) -> l
 
 
 def _in_steps(records: list[Record], wanted: set[bytes]) -> Iterator[list[Record]]:
-    """Yield the records that are still wanted, in steps that start small, because one message per topic often suffices."""
+    """Yield the records whose topic is still in `wanted`, in lists of growing size.
+
+    The first list is short, because one message per topic often suffices.
+    """
     most = len(wanted)
     step: list[Record] = []
     size = 0
@@ -168,7 +177,7 @@ def _has_any(block: bytes, names: Collection[str], description: Description) -> 
 def _in_block(block: Block, commit_ms: int) -> list[Reading]:
     """Return a block's readings, the newest first.
 
-    Blocks store no arrivals, so FOLLOWED makes `fold` go by timestamp.
+    Blocks don't store arrival times, so each reading gets the FOLLOWED flag, which makes `fold` order it by timestamp.
     """
     newest_first = zip(reversed(block.contents()), reversed(block.times()), strict=True)
     return [

@@ -1,7 +1,7 @@
-"""Where a history ends once its entry, or the key `history`, has been removed.
+"""Store the offset at which a history ends after its topic entry, or the entry's `history` key, was removed.
 
-Its writer still copies the messages that were stored until then, even after a restart. The end is stored together with
-the removal of the history's limits (`server/history_holds.py`), and is deleted when the key returns.
+The history writer still copies the messages below that offset, even after a restart. The offset is stored in the same
+write that deletes the history's limits (`server/history_holds.py`). It is deleted when `history` is configured again.
 
     key: HISTORY_END, the log of messages      value: the first offset that gets no history, as a decimal number
 """
@@ -22,10 +22,10 @@ def read_end(state: KeyValues, log: str) -> int | None:
 
 
 def logs_with_writer(state: KeyValues) -> set[str]:
-    """Return the logs of messages whose history has limits or an end.
+    """Return the names of the message logs that have stored history limits or a stored history end.
 
-    A cluster node may see an entry's removal before it sees the stored end. The stored limits keep its writer until
-    then.
+    Both count, because a cluster node may see a topic entry's removal before it sees the stored end. In between, the
+    stored limits keep the node's history writer running.
     """
     prefixes = HISTORY_LIMITS, HISTORY_END
     return {key.removeprefix(prefix).decode() for prefix in prefixes for key, _ in state.items(prefix)}

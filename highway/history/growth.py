@@ -58,7 +58,7 @@ class _Sample:
         return joined
 
     def period_ms(self) -> float:
-        """Return the time in which the sensor took the readings of all `count` messages."""
+        """Estimate from the sample's timestamps how much time all `count` messages cover, or return 0 if unknown."""
         times = sorted(time_ms for block in self.blocks() for time_ms in Block(block).times())
         outliers = len(times) // 10
         usual = times[outliers : len(times) - outliers]
@@ -68,7 +68,11 @@ class _Sample:
         return interval_ms * len(times) * self.count / len(self.records)
 
     def stored_bytes(self, messages: float, added_bytes: dict[Keys | None, float]) -> float:
-        """Estimate the topic's bytes in a span that has `messages` of its messages on average."""
+        """Estimate the stored size of this topic's blocks in one span.
+
+        `messages` is the topic's average number of messages per span. `added_bytes` is the size that each message
+        beyond the sample adds to each column.
+        """
         taken = min(max(1, round(messages)), len(self.records))
         size = sum(len(block) + len(self.topic) + _RECORD_BYTES for block in self.blocks(taken))
         if messages <= taken:
@@ -89,7 +93,7 @@ def bytes_per_ms(log: RecoveredLog, description: Description, wait_ms: int) -> f
     samples = _samples(log, start, {topic: counts[topic] for topic in shares}, description)
     if not samples:
         return None
-    # The counted messages may be one burst, so their arrivals are taken at the average rate of all recent ones.
+    # Use the average arrival rate of all recent messages, because the counted messages alone may be one burst.
     first = next(iterate_records(log, recent, log.end, lambda _: None), None)
     recent_ms = 0 if first is None else last_ms - first[COMMIT_MS]
     recent_count = sum(end - start for start, end in subtract([(recent, log.end)], log.state.gaps))

@@ -1,8 +1,9 @@
-"""Search back for held samples, however old: for the pages, and for a new alarm rule.
+"""Search backwards for held values, for the web pages and for new alarm rules.
 
-With `only_changes`, the last value of a field may lie behind any number of other changes, in a former log of its topic,
-or in a history. So the search for a described field has no bound. It goes in short steps, and can be continued after any
-of them. The search for other fields needs a bound, because nothing tells when all are found.
+With `only_changes` (report by exception), a field holds its value until the next change. The last change may be any
+number of messages back, in a former log of the topic, or in a history. The search for a configured field is therefore
+unbounded. It runs in short steps, and can be resumed after any step. The search for unconfigured fields is bounded,
+because it can't know when it has found them all.
 
 Owner: the event loop.
 """
@@ -41,7 +42,7 @@ class HeldSearch:
 
     @property
     def wanted(self) -> list[str] | None:
-        """The fields that the search still looks for; None for any."""
+        """The names of the fields that the search still looks for, or None while it collects all fields."""
         return None if self.discovery_left else self.last.unsettled
 
     @property
@@ -49,21 +50,21 @@ class HeldSearch:
         return not self.parts or not (self.discovery_left or self.last.unsettled)
 
     async def add(self, found: Found, backwards: Backwards) -> None:
-        """Add the next message or block."""
+        """Add the readings of the next older message or block."""
         for content, stamp, reported_ms in found.readings:
             self.last.add_held(content, stamp, reported_ms, all_fields=self.discovery_left > 0)
             self.discovery_left = max(0, self.discovery_left - 1)
             await backwards.turns.give_way()
-            # Without `only_changes`, only a Last Will's value is held. Searching past other readings could scan entire
-            # logs.
+            # Without `only_changes`, stop at the first reading that isn't a Last Will, because only a Last Will's value
+            # is held. Searching further could scan entire logs.
             if not self.last.description.only_changes and not stamp[ORIGIN] & WILL:
                 self.parts = []
                 break
         self.before = found.offset
 
     def leave_part(self) -> None:
-        # Fold consecutive message logs together, so that backfill is recognised across them. Fold a history separately,
-        # because it repeats its log's readings.
+        # `conclude` folds the readings collected so far into the last values. Skip it between two message logs, so that
+        # backfill is recognised across them. A history is folded separately, because it repeats its log's readings.
         continues_in_log = [part.source.is_history for part in self.parts[:2]] == [False, False]
         if not continues_in_log:
             self.last.conclude()
@@ -72,10 +73,11 @@ class HeldSearch:
 
 
 def parts_of(logs: Logs, topic_name: bytes, with_history: Collection[Feed]) -> list[Part]:
-    """Return where to search for a topic, the newest messages first. The first part is in the topic's present log, if any.
+    """Return the parts to search for a topic, newest first, starting with the topic's current log if it has one.
 
-    A topic may have left a log and returned, so whole logs have no order. But a topic's offsets increase across logs, and
-    between two moves, only one log has its messages. The logs are therefore cut at the offset of each move.
+    A topic may have left a log and returned, so the logs themselves can't be sorted by age. But a topic's offsets
+    increase across logs, and between two moves, only one log has its messages. The logs are therefore cut at the offset
+    of each move.
     """
     feeds = newest_first(logs.holding([topic_name]))
     present = logs.find(topic_name)

@@ -31,7 +31,7 @@ _WANTED = "history is wanted"  # the cluster request that asks each node to copy
 _INTERVAL_S = 1.0  # the minimum time for which an idle writer sleeps, unless it is woken
 _WAIT_S, _LONGEST_WAIT_S = 0.02, 20.0
 _SIZE_WAIT_S = 60.0  # how long a size limit waits for a writer; no log is trimmed meanwhile
-_PATIENCE_S = 600.0  # retention waits this long for a writer that fails, so that a passing fault loses nothing
+_PATIENCE_S = 600.0  # how long retention waits for a failing writer, so that a temporary fault loses no readings
 _ALL_OFFSETS = 1 << 63
 
 
@@ -77,7 +77,8 @@ class Histories:
                 )
                 self._tasks[name] = self._core.tasks.keep(_TASK, partial(self._run, history))
             self._by_log[name].writer.look()
-            self._hold(self._by_log[name])  # after an edit of the time keys, the writer needs older messages again
+            # After an edit of the timestamp settings, the writer must copy older messages again.
+            self._hold(self._by_log[name])
         self.wake()
 
     def wake(self) -> None:
@@ -86,7 +87,7 @@ class Histories:
             history.wake.set()
 
     async def close(self) -> None:
-        """Stop the writers. The next start writes an unfinished span again."""
+        """Stop the writers. A span that is interrupted is written again after the next broker start."""
         tasks = [*self._tasks.values(), *self._waits]
         for task in tasks:
             task.cancel()
@@ -156,7 +157,10 @@ class Histories:
         self._hold(history)
 
     def _hold(self, history: _History) -> None:
-        """Make retention by age wait for the writer, unless it has long been unable to write."""
+        """Make retention by age keep the messages that the writer still needs.
+
+        Nothing is kept if the writer has been failing for over `_PATIENCE_S`, or its history has ended and is complete.
+        """
         writer = history.writer
         is_stuck = bool(history.error) and self._core.clock.monotonic() - history.failing_since > _PATIENCE_S
         self._core.storage.keep_from(
@@ -164,14 +168,15 @@ class Histories:
         )
 
     def reaches(self, log: str, end: int) -> bool:
-        """Return whether the history of a log has the messages below an offset, or will get them."""
+        """Return whether the log has a history writer that doesn't stop copying before the offset `end`."""
         history = self._by_log.get(log)
         return history is not None and (history.writer.final_end is None or end <= history.writer.final_end)
 
     async def write_below(self, log: str, end: int, longest_s: float = _LONGEST_WAIT_S) -> None:
-        """Return when the history of a log has the messages below an offset, or can't be written.
+        """Copy a log's messages below the offset `end` to its history, and wait until that is done.
 
-        Raises StorageError after `longest_s` seconds.
+        Returns early if the log has no history writer, or if the writer fails. Raises StorageError after `longest_s`
+        seconds.
         """
         history, cluster = self._by_log.get(log), self._core.storage.cluster
         if history is None:
@@ -193,8 +198,8 @@ class Histories:
 
     def _before_retention(self, log: str, end: int, reason: str, proceed: Callable[[], None]) -> None:
         storage, history = self._core.storage, self._by_log.get(log)
-        # Wait for the writer, because the segment to delete may be most of the log. Don't wait in a cluster, which
-        # deletes only the oldest eighth, or if the disk is full.
+        # A size limit waits for the writer, because the segment to delete may be most of the log. It doesn't wait in a
+        # cluster, which deletes only the oldest eighth, or during a storage fault such as a full disk.
         may_wait = reason == SIZE and not storage.is_shared and storage.fault is None
         if may_wait and history is not None and history.writer.position < end:
             task = self._core.tasks.start(_TASK, self._write_before_deletion(history.writer, end, proceed))

@@ -1,4 +1,4 @@
-"""Append the records of an import to a history log. Any node of a cluster may do that, beside the `Writer`.
+"""Append imported records to a history log. Any cluster node may do this, concurrently with the history's `Writer`.
 
 Owner: the event loop.
 """
@@ -12,7 +12,7 @@ from highway.storage import SAFE, Engine, Log
 
 
 async def append_imports(storage: Engine, history: Log, records: Sequence[tuple[bytes, bytes]]) -> None:
-    """Store (topic, payload) records durably. After a StorageError or a crash, only a prefix of them may be stored."""
+    """Store (topic, payload) records durably. A StorageError or a crash may leave just the first ones stored."""
     for frame in _in_frames(records, history.settings.flush_bytes):
         topics, payloads = zip(*frame, (SIGNPOST_TOPIC, SIGNPOST), strict=True)
         history.append(topics, [0] * len(topics), [b""] * len(topics), payloads, SAFE)

@@ -26,8 +26,8 @@ from .recent import Recent, RecentSearch
 
 MAX_ROWS = 2000  # enough for four result pages of the maximum size
 HELD_SEARCH_S = 2.0  # how long one request may search for held values
-# After this much work (about a quarter of a second), a search stops early for each topic. One scanned message is one
-# unit.
+# After this much work (about a quarter of a second), a search may stop at `_HURRIED_READINGS` readings per topic.
+# Scanning a message costs one unit of work, and decoding a reading costs `_WORK_OF_A_READING` units.
 _THOROUGH_WORK = 100_000
 _WORK_OF_A_READING = 20
 _HURRIED_READINGS = 2  # read at least two readings per topic, because the newest may be a Last Will without values
@@ -35,7 +35,7 @@ _RETRIED_ROWS = 5  # each request repeats the search for this many rows whose se
 
 
 class _Extent(NamedTuple):
-    """A log as a search has seen it."""
+    """A snapshot of a log's end offset and interpretation, taken when a search starts."""
 
     feed: Feed
     end: int
@@ -60,14 +60,14 @@ class _RowSearch(RecentSearch):
         self._all_fields = all_fields
 
     def discovers(self, description: Description) -> bool:
-        """Return whether a row also keeps the held values of fields that aren't described."""
+        """Return whether a row also keeps the held values of fields that aren't configured."""
         return description.only_changes and (self._all_fields or not description.fields)
 
     def description_for(self, topic: bytes, recent: Recent) -> Description:
         """Return the description with which to read a topic's values.
 
-        If the searched log has no `fields`, the topic's current `only_changes` entry applies, as it does for alarm
-        rules.
+        This is normally the description of the searched log. If that has no `fields`, but the topic's current entry has
+        both `fields` and `only_changes`, the current entry applies, as it does for alarm rules.
         """
         if not recent.description.fields and (found := self._broker.logs.find(topic)) is not None:
             present = self._core.description_of(found.log.name if isinstance(found, Feed) else found.name)
@@ -76,7 +76,7 @@ class _RowSearch(RecentSearch):
         return recent.description
 
     def parts_from(self, topic: bytes, recent: Recent) -> list[Part]:
-        """Return the part with the newest message of a topic, and all older parts."""
+        """Return the topic's parts (see `parts_of`), starting with the one that has the newest record of `recent`."""
         parts = parts_of(self._broker.logs, topic, self.with_history)
         return list(dropwhile(lambda part: part.source != recent.source or recent.offset not in part.offsets, parts))
 
@@ -109,9 +109,10 @@ class LastValueCache:
         self._lock = asyncio.Lock()
 
     async def find(self, topics: Collection[bytes], is_cancelled: Callable[[], bool]) -> dict[bytes, HeldSearch]:
-        """Return the last values of those topics that have readings, and whether all held ones are found.
+        """Return a `HeldSearch` for each topic that has readings.
 
-        Raises StorageError, and ConnectionError once `is_cancelled` returns True.
+        Its `last` has the last values, and its `is_done` tells whether the search for held values has finished. Raises
+        StorageError, and ConnectionError once `is_cancelled` returns True.
         """
         async with self._lock:
             search = _RowSearch(self._broker, is_cancelled, all_fields=self._all_fields)
@@ -119,7 +120,8 @@ class LastValueCache:
             for topic in retried:
                 self._hurried.remove(topic)
                 del self._rows[topic]
-            # A search for a topic in a log that doesn't have it would go back to the start of the log.
+            # Group the topics by the logs that hold them. Searching a log for a topic that it lacks would scan the
+            # whole log.
             by_feeds: defaultdict[frozenset[Feed], set[bytes]] = defaultdict(set)
             for topic in topics:
                 by_feeds[frozenset(self._broker.logs.holding([topic]))].add(topic)
@@ -163,7 +165,7 @@ class LastValueCache:
     async def _update_rows(
         self, search: _RowSearch, extents: tuple[_Extent, ...], topics: set[bytes]
     ) -> dict[bytes, _Row]:
-        """Return the rows of those topics for which it is enough to read the new messages."""
+        """Update the cached rows of `topics` with the new messages. Return the rows that don't need a rebuild."""
         by_ends: defaultdict[tuple[int, ...], set[bytes]] = defaultdict(set)
         for topic in topics:
             if (known := self._rows.get(topic)) is not None and self._is_valid(search, topic, known, extents):
@@ -220,7 +222,8 @@ def _new_row(search: _RowSearch, topic: bytes, extents: tuple[_Extent, ...], rec
     if not description.only_changes or is_all_in_future:
         return _Row(extents, recent, HeldSearch(last, []))
     parts = search.parts_from(topic, recent)
-    # If the topic has left this log and returned, `last` lacks the changes that were stored elsewhere meanwhile.
+    # Restart with empty values if `last` was read with another description, or if the topic has left this log and
+    # returned. In the second case, `last` lacks the changes that were stored in other logs meanwhile.
     if parts and (recent.oldest_offset not in parts[0].offsets or description != recent.description):
         afresh = LastValues(description, last.horizon_ms)
         return _Row(extents, recent, HeldSearch(afresh, parts, recent.offset + 1, discovery))
@@ -254,7 +257,7 @@ def _updated(
 def _is_partly_renewed(before: LastValues, after: LastValues) -> bool:
     """Return whether some but not all fields have a new sample.
 
-    Backfill updates none, and so causes no costly rebuild.
+    Backfill updates no field, so it returns False and causes no costly rebuild of the row.
     """
     stamps = {name: state.stamp for name, state in before.fields.items()}
     are_kept = [state.stamp == stamps.get(name) for name, state in after.fields.items()]

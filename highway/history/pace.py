@@ -1,8 +1,8 @@
 """Limit the history writer's share of the event loop.
 
-    no client has sent anything for a second     turns of a millisecond, one after the other
+    no message has arrived for a second          turns of 1 to 10 ms, without pauses
     clients are active                           short turns with a pause after each, so that few messages are delayed
-    the writer would fall behind the publishers  turns as long as those of everything else together
+    the writer would fall behind the publishers  each turn is as long as the loop's other work took (1 to 10 ms)
 
 Without the last rule, a broker that is always busy would never write its history, and retention would wait for ever.
 """

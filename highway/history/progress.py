@@ -1,4 +1,4 @@
-"""From one mark to the next: which spans a mark lists, which blocks it cancels, and what counts as lost."""
+"""Compute the contents of a history's next mark: its spans, its cancelled blocks, and the number of lost messages."""
 
 from collections.abc import Sequence
 
@@ -8,7 +8,8 @@ from highway.readings.marks import Span
 from highway.storage import Log
 
 # Adjacent spans are merged while together they have at most 1/_PARTS of the log's messages, which keeps marks small.
-# The drawback: once retention has deleted part of a merged span, an edit of the time keys rewrites none of that span.
+# The drawback: once retention has deleted part of a merged span, an edit of the timestamp settings rewrites none of
+# that span.
 _PARTS = 16
 
 
@@ -19,7 +20,10 @@ def lost_between(log: Log, start: int, end: int) -> int:
 
 
 def listed_spans(spans: Sequence[Span], end: int, log: Log) -> tuple[Span, ...]:
-    """Return the spans for a mark, without those whose messages are gone. The last one ends at offset `end`."""
+    """Return the spans to list in a mark: merge small neighbours, and omit spans whose messages are all deleted.
+
+    `end` is the offset at which the last of `spans` ends.
+    """
     most = messages_between(log, log.log_start_offset, end) // _PARTS
     listed: list[Span] = []
     ends = [*(span.start for span in spans[1:]), end] if spans else []

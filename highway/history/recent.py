@@ -31,7 +31,7 @@ class Recent:
         self.default_field = DefaultField(description)
         self.last = LastValues(description, horizon_ms or 0)
         self.readings = 0
-        self.stopped_at: int | None = None  # the oldest offset that was read; None if the search has read all
+        self.stopped_at: int | None = None  # the offset at which the search stopped early, or None if it didn't
         self._has_values = horizon_ms is not None
 
     def add(self, reading: Reading) -> None:
@@ -104,7 +104,7 @@ class RecentSearch:
         return newest
 
     async def run_with_histories(self, offsets: Mapping[Feed, range], topics: Collection[bytes]) -> dict[bytes, Recent]:
-        """Return the result of `run`, and for a topic whose messages are gone, its readings in a history."""
+        """Like `run`, but also search the histories for the topics that have no messages within `offsets`."""
         found = await self.run(offsets, topics)
         if len(found) == len(topics):
             return found

@@ -11,15 +11,16 @@ from highway.storage import Deletion, Engine, Log, skip_gaps
 
 
 async def span_to_refill(storage: Engine, log: Log, history: Log, mark: Mark) -> Span | None:
-    """Return the first span that has lost blocks which today's limits would keep. Raises StorageError.
+    """Return the first span whose blocks were deleted, but would be kept under the current limits; None if none.
 
-    The span starts at a message that the log still has.
+    The span's start is moved up to the log's start if necessary. Raises StorageError.
     """
     age_ms = history.settings.retention_ms
     young_from: int = 0 if age_ms is None else await result_of(partial(log.offset_younger_than, age_ms))
     if not await _has_free_space(storage, history):
         return None
-    # All later spans are written again too, and their blocks may be the only copy of damaged messages.
+    # Start after the last damaged message. A refill also replaces the blocks of all later spans, and those blocks may
+    # be the only copy of the damaged messages' readings.
     damage = Extent(log.log_start_offset, log.gaps).damage()
     usable_from = max([young_from, *(gap.to_offset for gap in damage if gap.from_offset < mark.end)])
     ends = [*(span.start for span in mark.spans[1:]), mark.end]
@@ -31,7 +32,10 @@ async def span_to_refill(storage: Engine, log: Log, history: Log, mark: Mark) ->
 
 
 async def _has_free_space(storage: Engine, history: Log) -> bool:
-    """Return whether the histories fit into half of their size limits, because replaced blocks stay on the disk."""
+    """Return whether the histories fit into half of their size limits.
+
+    A refill needs the other half, because the blocks that it replaces stay on the disk.
+    """
     halved = replace(history.settings, retention_ms=None, retention_bytes=_half(history.settings.retention_bytes))
     preview = partial(storage.plan_retention, [halved], only_new=True, max_bytes=_half(storage.max_bytes))
     deletions: dict[str, Deletion] = await result_of(preview)

@@ -1,4 +1,4 @@
-"""The coverage of a history in a running broker."""
+"""Find out which messages a history covers, in a running broker."""
 
 from functools import partial
 
@@ -23,13 +23,13 @@ def feeds_with_history(broker: Broker) -> list[Feed]:
 
 
 async def read_coverage(core: Core, log: Log) -> Coverage:
-    """Return where the readings of a log of messages are now. Raises StorageError if its history can't be read."""
+    """Return which of a log's messages its history covers. Raises StorageError if the history can't be read."""
     history = core.storage.logs.get(history_log_of(log.name))
     return Coverage() if history is None else coverage_after(await last_mark(history), core, log, history)
 
 
 def coverage_after(mark: Mark | None, core: Core, log: Log, history: Log) -> Coverage:
-    """Return the coverage for the last mark."""
+    """Return which of a log's messages its history covers, given the history's last mark."""
     description = core.settings.description_of(log.name)
     return coverage_of(mark, _extent_of(log), _extent_of(history), description, core.storage.time.wall_ms)
 

@@ -1,4 +1,4 @@
-"""Find the readings of some topics in a running broker: in the blocks of histories, and in the messages beside them."""
+"""Find the readings of some topics in a running broker, in history blocks and in the messages that no block covers."""
 
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Mapping
@@ -37,7 +37,7 @@ _STEP_BYTES = 128 * 1024
 
 
 class _History(NamedTuple):
-    """The history of a log of messages, as a search has found it."""
+    """A history log, with the coverage and the description that one search uses for it."""
 
     log: Log
     coverage: Coverage
@@ -59,7 +59,7 @@ class _ImportedBlock(NamedTuple):
 class Requester(NamedTuple):
     """The callbacks of the client that requests a search.
 
-    Offset lookups are among them, because each client has a queue.
+    Offset lookups go through the requester, because they are queued per client.
     """
 
     is_cancelled: Callable[[], bool]
@@ -82,7 +82,7 @@ class RunSearch:
         *,
         margins: Margins | None = None,
     ) -> None:
-        """With `margins`, the search may skip readings between the positions that are no longer wanted."""
+        """With `margins`, the search may skip a topic's readings outside of `margins.wanted(topic)`."""
         self._margins = margins
         self._broker = broker
         self._core = broker.core
@@ -100,7 +100,7 @@ class RunSearch:
         self.is_outdated = False
 
     async def runs(self) -> AsyncGenerator[tuple[bytes, Run, Description], None]:
-        """Yield the runs with their topics. Raises ConnectionError if the search is cancelled."""
+        """Yield (topic, run of readings, description). Raises ConnectionError if the search is cancelled."""
         with_history = self._feeds_with_history()
         feeds = sorted({*self.feeds, *with_history}, key=_log_start)
         descriptions = [self._core.description_of(feed.log.name).timed_by(self._time_field) for feed in feeds]
@@ -131,23 +131,24 @@ class RunSearch:
         return self._period if self._margins is None else self._margins.wanted(topic)
 
     async def _in_reading_order(self, log: Log, offsets: range) -> AsyncGenerator[range, None]:
-        """Yield the offsets near and after the period's start first.
+        """Yield `offsets` as one or two ranges, in the order in which to read them.
 
-        Older offsets come last, when few topics need them.
+        If the search reaches back beyond `margins.near_ms`, the older offsets come last, because by then few topics
+        still need them. They are skipped if no topic does.
         """
         if self._margins is None or self._margins.near_ms <= self._period.from_ms:
             yield offsets
             return
         near = await result_of(partial(log.offset_at, max(0, self._margins.near_ms - MAX_LEAD_MS)))
         yield range(max(near, offsets.start), offsets.stop)
-        # A filter with wildcards is never narrowed, because further topics may have only older readings.
+        # This is always true for a filter with wildcards, because topics not yet seen may have only older readings.
         if self._wanted(self._topic_filter).from_ms < self._margins.near_ms:
             yield range(offsets.start, min(near, offsets.stop))
 
     async def _in_both(
         self, feed: Feed, offsets: range, start: From, description: Description
     ) -> AsyncGenerator[tuple[bytes, Run], None]:
-        """Yield the runs of a log with a history. `offsets` are those of its messages that may have readings."""
+        """Yield the runs in a log's history, and then those in the messages at `offsets` that it doesn't cover."""
         log = feed.log
         whole = await read_coverage(self._core, log)
         # Hide the blocks of messages that `delay` still withholds.
@@ -279,7 +280,7 @@ class RunSearch:
         return [record for record in messages.records() if record[TOPIC] in wanted] if wanted else []
 
     async def newest_in_blocks(self, topics: Collection[bytes]) -> dict[bytes, Recent]:
-        """Return the newest readings of some topics in the histories that were searched, if they have numbers."""
+        """Return each topic's newest readings in the searched histories. Topics without numeric values are omitted."""
         found: dict[bytes, Recent] = {}
         for feed in self._with_history:
             recent = await RecentSearch(self._broker, self._requester.is_cancelled).in_history(feed, topics)

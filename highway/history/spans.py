@@ -1,8 +1,8 @@
 """Hold the messages of one span, and group them by topic, in steps of a fraction of a millisecond.
 
-A block costs about 250 bytes besides its readings, so a span needs many messages of each topic. If these don't fit into
-memory as they were sent, the span packs them: it divides the topics into partitions, and compresses the messages of each.
-To make the blocks, it unpacks one partition at a time.
+A block costs about 250 bytes besides its readings, so a span needs many messages of each topic. If the messages don't
+fit into memory uncompressed, the span packs them: it divides the topics into partitions, and compresses the messages of
+each. To make the blocks, it unpacks one partition at a time.
 """
 
 import marshal
@@ -99,7 +99,7 @@ class _Loose:
         yield self._columns(rows, names)
 
     def _columns(self, rows: Sequence[int], topics: list[bytes]) -> Columns:
-        # With a single index, `itemgetter` would return no sequence.
+        # Use a slice for a single row, because `itemgetter` with one index returns the item instead of a sequence.
         pick: Callable[[Any], Any] = itemgetter(*rows) if len(rows) > 1 else itemgetter(slice(rows[0], rows[0] + 1))
         offsets = pick(self._offsets) if self._common_offset is None else [self._common_offset] * len(rows)
         return Columns(
@@ -122,7 +122,8 @@ class SpanMessages:
     def __init__(self, description: Description, start: int) -> None:
         """`start` is the lowest offset that a message of the span can have."""
         self._description = description
-        # Offsets are needed only to recognise messages from before an edit of the time keys.
+        # Each message's own offset is kept only if the span starts before the last edit of the timestamp settings.
+        # Offsets serve only to recognise the messages from before that edit.
         self._loose = _Loose(start if start >= description.edited_at else None)
         # Each partition's compressed messages, oldest first.
         self._chunks: defaultdict[int, deque[bytes]] = defaultdict(deque)
@@ -137,7 +138,7 @@ class SpanMessages:
 
     @property
     def topic_count(self) -> int:
-        """The number of topics; it may lack those that are new since messages were last packed."""
+        """A lower bound on the number of topics. It is exact as long as no messages have been compressed."""
         return max(len(self._loose.rows), len(self._packed_topics))
 
     @property
@@ -160,7 +161,10 @@ class SpanMessages:
             yield from self._pack()
 
     def _needs_packing(self) -> bool:
-        """Return whether the memory would be full before the topics have enough messages. Packing costs CPU time."""
+        """Return whether the span would exceed MAX_BYTES before it averages `_MESSAGES_OF_TOPIC` messages per topic.
+
+        Only then is compression worth its CPU time.
+        """
         message_bytes = self._loose.size / len(self)
         return _MESSAGES_OF_TOPIC * self.topic_count * message_bytes > MAX_BYTES
 

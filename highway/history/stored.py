@@ -1,4 +1,4 @@
-"""The last mark of a history for commands that read a data directory."""
+"""Read a history's last mark directly from a data directory, without a running broker."""
 
 from collections.abc import Callable
 

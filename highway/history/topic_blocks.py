@@ -49,7 +49,7 @@ def in_steps(messages: Columns, most: int, most_bytes: int) -> Iterator[Columns]
 
 
 def _parsed_bytes(readings: Columns) -> int:
-    """Return about how much memory some readings take on their way into a block, without parsing them."""
+    """Estimate the memory needed to parse the readings and encode them as a block, without parsing them."""
     text = b",".join(readings.payloads)
     # Testing with `in` is much faster than counting.
     containers = text.count(b"{") + (text.count(b"[") if b"[" in text else 0)
@@ -78,7 +78,7 @@ class _Readings:
         self._bytes += parsed_bytes
 
     def blocks(self) -> Iterator[bytes | None]:
-        """Yield the block; several if the readings compress so little that one would be too large."""
+        """Yield the readings as one block, or as several if one would be too large. Yield None at points to pause."""
         if self._times:
             yield from self._blocks_between(0, len(self._times))
 

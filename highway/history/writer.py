@@ -42,7 +42,7 @@ _WORTHY_OF_TOPIC, _LEAST_MESSAGES = 1024, 4096
 _WORTHY_AFTER_BURST, _BURST_MS, _QUIET_S = 128, 600_000, 2.5
 _STEP_MESSAGES = 256
 # The writer polls, because no event signals damage, a clock correction, or other logs approaching `storage.max_bytes`.
-# The first two can wait longer, because readers detect them without the writer.
+# It polls more often for `storage.max_bytes`, because readers detect damage and clock corrections by themselves.
 _LONGEST_REST_S, _REST_WITH_COMMON_LIMIT_S = 30.0, 5.0
 # The writer checks again when the backlog has grown by an eighth or by 64 messages, whichever is less.
 _GROWTH_PARTS, _MAX_GROWTH = 8, 64
@@ -60,7 +60,7 @@ def longest_wait_ms(*retentions: int | None) -> int:
 
 
 class Writer:
-    """The history of one log. In a cluster each node has a writer, which follows the marks; only one of them writes."""
+    """Writes the history of one log. In a cluster, only the leader's writer writes; the others just read the marks."""
 
     def __init__(self, core: Core, feed: Feed, one_span: asyncio.Lock) -> None:
         """All writers of a broker share `one_span`, so that only one span is in memory."""
@@ -79,7 +79,8 @@ class Writer:
         self._grown_at = 0.0  # the monotonic time at which `_seen_end` last changed
         self._coverage = Coverage()
         self._span_start: int | None = None  # the first offset of the span that is being written, if any
-        self._refill: tuple[Mark, Span] | None = None  # a span to write again, as long as that mark is the last one
+        # (mark, span): a span to write again, valid only while `mark` is the history's last mark.
+        self._refill: tuple[Mark, Span] | None = None
         self._refill_settings: LogSettings | None = None  # the history's settings at the last `_look_for_refill`
         self.final_end: int | None = None  # the offset at which copying stops after `history` was removed; see `ends`
         self.position = 0  # the first message offset that no valid block covers
@@ -88,7 +89,10 @@ class Writer:
     # The state.
 
     def look(self) -> None:
-        """Recompute `position`. It moves back if the time keys have changed, a clock was wrong, or blocks are lost."""
+        """Recompute the coverage, `final_end` and `position`.
+
+        `position` moves back if the timestamp settings have changed, the clock was corrected, or blocks were lost.
+        """
         self._coverage = coverage_after(self._mark, self._core, self.log, self.history)
         if (span := self._refilled_span) is not None and span.start < self._coverage.messages.stop:
             self._coverage = self._coverage.until(span)
@@ -102,7 +106,10 @@ class Writer:
 
     @property
     def _may_refill(self) -> bool:
-        """Whether the oldest messages have lost their blocks, and the limits may have been raised since."""
+        """Whether `_look_for_refill` has work to do.
+
+        It has if the log's oldest messages have no blocks, and it hasn't yet run with the history's current settings.
+        """
         has_new_settings = self._refill_settings != self.history.settings
         return has_new_settings and self._coverage.messages.start > self.log.log_start_offset
 
@@ -134,7 +141,7 @@ class Writer:
 
     @property
     def lag_ms(self) -> int:
-        """The age of the oldest message that is in no block."""
+        """The age of the oldest message that waits to be copied, or 0 if there is none or its age is unknown."""
         return self._core.time.age_ms(self._oldest[1]) if self._oldest is not None and self.lag_records else 0
 
     @property
@@ -189,7 +196,8 @@ class Writer:
         if self._oldest is None or self._oldest[0] != position:
             end, has_lag = self.end, self.lag_records > 0
             commit_ms = await time_at(self.log, position) if has_lag else None
-            if has_lag and commit_ms is None:  # the waiting messages are erased, so their age can't make a span due
+            # The waiting messages were erased and have no age that could make a span due, so request one now.
+            if has_lag and commit_ms is None:
                 self.wanted_end = max(self.wanted_end, end)
             self._oldest = None if commit_ms is None else (position, commit_ms)
 
@@ -230,7 +238,7 @@ class Writer:
         return common_limit is not None and 2 * sum(one.stored_bytes for one in storage.logs.values()) >= common_limit
 
     def _is_worthy(self, messages: int) -> bool:
-        """Return whether this many messages make large blocks, which use less space per reading and are faster to read."""
+        """Return whether this many messages make large blocks, which are more compact and faster to read."""
         is_quiet = self._core.clock.monotonic() - self._grown_at >= _QUIET_S
         return messages >= self._worthy_count(is_quiet=is_quiet)
 
@@ -253,7 +261,7 @@ class Writer:
         return min(longest_s, (self.span_ms - self.lag_ms) / 1000), end
 
     async def write_if_due(self) -> bool:
-        """Write the next span if it is time for that; return whether the history has advanced. Raises StorageError."""
+        """Write the next span if it is due. Return whether the history has a new mark. Raises StorageError."""
         await self._look_for_refill()
         if self._unrecorded(self.lost) and await self._is_in_charge():
             self._record_loss(self.lost)  # record the loss now, because the next mark may be a day away
@@ -311,7 +319,8 @@ class Writer:
         await self._append_mark(Mark(self.log.log_start_offset, time_keys, (), with_cancelled((), unmarked, 0)))
 
     async def _write_span(self, before: Mark) -> None:
-        # Read both before the first await. If the entry changes during the write, the next span replaces this one.
+        # Read the coverage and the description before the first await. If the topic entry changes during the write, the
+        # next span replaces this one.
         coverage, description = self._coverage, self._core.settings.description_of(self.log.name)
         is_urgent, lag = self._is_urgent(), self.lag_records
         pace = self._new_pace(lag)
@@ -331,7 +340,7 @@ class Writer:
             spans.append(Span(offsets.start, first_block, messages.last_ms, shift_ms))
         lost += await self._append_blocks(messages.blocks(self._core.time.wall_ms), pace)
 
-        # Blocks left by a crash, and the old blocks of rewritten spans.
+        # Cancel the blocks left by a crash, and the old blocks of rewritten spans.
         unmarked = range(coverage.blocks.stop, first_block)
         cancelled = with_cancelled(before.cancelled, unmarked, self.history.log_start_offset)
         listed = listed_spans(spans, offsets.stop, self.log)
@@ -348,7 +357,8 @@ class Writer:
     def _new_pace(self, lag: int) -> Pace:
         """Return the pace for a span.
 
-        The writer hurries once publishers add a quarter of the span, or a caller is waiting.
+        The writer stops pausing once the log has grown by a quarter of the span's size, or if a caller waits for the
+        span (`wanted_end`).
         """
         crowded_end = self.log.log_end_offset + min(lag, messages_in_full_span(self._topic_count)) // 4
         return Pace(
@@ -356,7 +366,10 @@ class Writer:
         )
 
     async def _gather(self, messages: SpanMessages, start: int, pace: Pace) -> tuple[range, int]:
-        """Add the messages of the span at `start`. Return their offsets, and how many were lost up to its end."""
+        """Read one span from the log into `messages`, beginning at the offset `start`.
+
+        Return the span's offset range, and the number of messages lost between `start` and the end of that range.
+        """
         log, end = self.log, self.end
         first = position = min(skip_gaps(log.gaps, max(start, log.log_start_offset)), max(start, end))
         lost = lost_between(log, start, first)

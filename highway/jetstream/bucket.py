@@ -17,7 +17,10 @@ def hashed(name: bytes) -> str:
 
 
 class Bucket:
-    """One bucket. A key's revision is the stream sequence number of its latest value. All methods raise StorageError."""
+    """One bucket. A key's revision is the stream sequence number of its latest value.
+
+    All methods raise StorageError.
+    """
 
     def __init__(self, link: Link, name: str) -> None:
         self._link = link
@@ -65,7 +68,7 @@ class Bucket:
         return int((await self._link.describe(self._stream))["state"]["last_seq"])
 
     async def ends_at(self, revision: int) -> bool:
-        """Return whether `revision` is the bucket's latest.
+        """Return whether `revision` is the bucket's latest. If it is, this call adds a revision by writing a key.
 
         The check uses a conditional write instead of a read. A server that has just lost the leadership could answer a
         read with stale data.

@@ -19,7 +19,8 @@ from .node import Node
 from .state_copy import StateCopy
 from .streams import STATE, Streams
 
-_FOLLOWED_S = 3600  # checkpointed state changes are kept this long, so that a disconnected node can catch up
+# How long `HW_state` keeps changes after they are checkpointed, so that a disconnected node can catch up.
+_FOLLOWED_S = 3600
 
 
 class Checkpoints:

@@ -56,8 +56,8 @@ class ClientCopy:
         self._lock = asyncio.Lock()
         self._last = 0  # the sequence number of this node's last message in `HW_sessions`
         self._end: _End | None = None  # the closing message of the last checkpoint
-        self._added = 0  # the number of keys written since the last full checkpoint
-        self._whole = 0  # the number of keys in the last full checkpoint
+        self._added = 0  # the number of keys and closing messages written since the last full checkpoint
+        self._whole = 0  # the number of keys in the last full checkpoint; set to -_FOREVER to force a new one
 
     @property
     def exists(self) -> bool:
@@ -69,7 +69,7 @@ class ClientCopy:
         await self._node.link.create_stream({**config, "num_replicas": self._node.replicas})
 
     async def update(self) -> None:
-        """Checkpoint the changed keys, or all keys if most stored values are outdated. Raises StorageError."""
+        """Checkpoint the changed keys, or all keys if a full checkpoint is due (`_SMALL_KEYS`). Raises StorageError."""
         async with self._lock:
             clients = self._node.meta.clients
             changed, clients.uncopied = clients.uncopied, set()

@@ -1,8 +1,8 @@
 """Find the node that owns a client, and move the client to this node.
 
-Exactly one node owns each client's connection, session and will: the node of the last connection. Reconnecting there
-costs no request. The servers have no directory of clients, so for any other login, a node asks all other nodes.
-Concurrent logins share one request. The possible answers are:
+Exactly one node owns each client's connection, session and will: the node of the last connection. A client that
+reconnects to its owner causes no request between nodes. The NATS servers have no directory of clients, so for any other
+login, a node asks all other nodes. Concurrent logins share one request. The possible answers are:
 
     KEYS      The owner has closed the old connection, and offers the client's keys to the asking node only.
               The asking node stores the keys as its own. The previous owner sees that write, and drops them.
@@ -36,8 +36,8 @@ from .node import Node
 from .nodes import Nodes
 from .streams import Streams
 
-# A node that ignores a handover request for this long is fenced. The time is long enough for a healthy node to switch
-# to another NATS server.
+# A node that ignores a handover request for this long is fenced (barred from writing to the streams). The time is long
+# enough for a healthy node to switch to another NATS server.
 HAND_OVER_S = 6.0
 ABSENT_S = 2.0  # replaces HAND_OVER_S if the other node isn't connected to NATS, usually because it has exited
 # How long a node waits for its appends to be stored before it answers a handover request. If the time runs out, the
@@ -158,7 +158,7 @@ class Clients:
             pass
         if self.is_leaving:  # refuse the logins; the other node will take its sessions back
             return [(search, _FULL) for search in searches]
-        # That node has left the cluster meanwhile. Ignore its answers, because all of its clients now go to the oldest
+        # If `node` has left the cluster meanwhile, ignore its answers, because all of its clients now go to the oldest
         # node.
         if self._nodes.is_gone(node):
             answers.clear()
@@ -167,8 +167,9 @@ class Clients:
     async def _insist(self, node: str, request: Callable[[float], Awaitable[None]]) -> None:
         """Retry a request to `node` until it succeeds. After `HAND_OVER_S`, remove that node from the cluster.
 
-        `node` isn't to blame for a stall here or at the NATS servers. Time beyond an attempt's timeout therefore
-        doesn't count towards `HAND_OVER_S`, except for the pause before the retry.
+        Each attempt counts towards `HAND_OVER_S` with at most its timeout plus the pause before the retry. Any further
+        time is a stall of this node or of the NATS servers, for which `node` must not be removed. If `node` isn't
+        connected to NATS, the limit drops to `ABSENT_S`.
 
         Raises StorageError if the other node can't be fenced.
         """
@@ -232,7 +233,10 @@ class Clients:
             self._end(search, Arrival(is_here=True))
 
     def _conclude(self, search: _Search) -> None:
-        """Finish a search in which no node has handed the client over. Retry if a node may still have the client."""
+        """Finish a search in which no node has handed the client over.
+
+        If a node may still have the client, `done` gets an empty `Arrival` after a pause, so that the caller retries.
+        """
         client = search.wish.client_id.encode()
         if self._nodes.refusal is not None:
             self._end(search, Arrival(error=self._nodes.refusal))
@@ -335,7 +339,7 @@ class Clients:
         asker, view, can_take, rows = request
         wishes, bound = [Wish(*row) for row in rows], self._bound_clients()
         can_move = can_take and self._can_store
-        # `missing` is the answer for an unknown client id.
+        # `missing` is the answer for an unknown client id. It is NONE only if both nodes have the same node list.
         # A device that a leaving node has disconnected may return with a new id. A leaving node therefore answers
         # AGAIN. The login then waits until the oldest node has taken over the device's old will. Only a login at the
         # oldest node can replace that will.

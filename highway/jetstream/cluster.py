@@ -38,7 +38,7 @@ class NatsCluster(ReleasedSteps):
     """Implements `storage.interface.Cluster`, which describes the methods without a docstring. Call `open` first."""
 
     def __init__(self, node: Node, streams: Streams, owners: Owners, settle: Callable[[], Awaitable[None]]) -> None:
-        """`settle` waits until this node's appends are stored."""
+        """`settle` must wait until this node's appends are stored."""
         self._node = node
         self._streams = streams
         self._read_streams = node.read_streams
@@ -193,7 +193,7 @@ class NatsCluster(ReleasedSteps):
         before = time.monotonic() - min_age_s
         return [client.decode() for client, (_, offered_at) in self.clients.offered.items() if offered_at <= before]
 
-    # Tasks that one node does for all.
+    # Tasks that a single node runs for the whole cluster.
 
     async def claim(self, task: str) -> bool:
         key, own = _key_of(task), self._node.node

@@ -220,9 +220,9 @@ class Connection:
 
         The new server must be able to reach the JetStream leader.
 
-        The current server never qualifies: after a network partition, an isolated leader still looks healthy for up to
-        20 seconds. This method recognises the current server by its id, because servers behind a load balancer share an
-        address.
+        The current server never qualifies, even if it passes this check, because after a network partition, an isolated
+        leader still looks healthy for up to 20 seconds. This method recognises the current server by its id, because
+        servers behind a load balancer share an address.
         """
         probe = Connection([address], self._access)
         try:
@@ -269,7 +269,7 @@ class Connection:
 
     @asynccontextmanager
     async def request(self, what: str, seconds: float) -> AsyncIterator[Client]:
-        """Yield the client. The block ends with UnavailableError after `seconds`, or when the connection is lost."""
+        """Yield the nats-py client. The block raises UnavailableError after `seconds`, or if the connection is lost."""
         if self._ended.is_set() or not self._client.is_connected:
             raise UnavailableError(f"{what}: no connection to the NATS servers")
         try:

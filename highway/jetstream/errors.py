@@ -1,4 +1,4 @@
-"""What can go wrong with a request to the NATS servers. The codes are those of `server/errors.json` in nats-server."""
+"""The exceptions for failed NATS requests. The error codes come from `server/errors.json` in nats-server."""
 
 from typing import Any
 

@@ -55,10 +55,13 @@ class FollowedStream(ABC):
         self.holders: dict[str, float] = {}  # the running servers that have a replica; see `holders_of`
         self.absent: set[str] = set()  # the servers that should have a replica, but don't respond
         self._node = node
-        self._end = position.sequence  # the highest sequence number that this node has heard of
+        # `_read_missed` reads the stream up to this sequence number. `position` may be higher, because messages that
+        # arrive in order don't change this value.
+        self._end = position.sequence
         self._deleted = 0  # the stream messages up to this sequence number are known to be deleted
         self._refreshed_at = 0.0  # this node has every message that was stored before this monotonic time
-        # True until the first refresh. A node that has only just opened the stream may skip deleted messages.
+        # True until the first refresh after this node has opened or recreated the stream. Until then, the node may skip
+        # deleted messages without rejoining the cluster.
         self._is_new = True
         self._reading = asyncio.Lock()
 
@@ -141,7 +144,10 @@ class FollowedStream(ABC):
         self.position = max(self.position, start)
 
     async def _mark(self, end: Position) -> None:
-        """Store the log's end offset in a marker. Raises UnavailableError if another node has appended meanwhile."""
+        """Store the log's end offset in a marker, unless the engine is read-only.
+
+        Raises UnavailableError if another node has appended meanwhile.
+        """
         if not self._node.replicas:
             return
         try:

@@ -51,7 +51,7 @@ from .format import Position, Stored, size_of
 from .node import Node
 
 PARTS = 32
-BLOCK_BYTES = 4 << 20  # bytes of records per index block; records that aren't indexed yet stay in memory
+BLOCK_BYTES = 4 << 20  # the amount of log data per index block, as measured by `weight_of`
 BLOCK_MESSAGES = 4096
 GROUP_BYTES = 64 * 1024
 # A block has at most 255 groups, because the count is stored in one byte. A group must therefore hold up to 17 stream
@@ -116,10 +116,13 @@ class TopicIndex:
         self._node = node
         self._stream = f"HW_index-{stream}"
         self._subject = f"hw.index.{stream}"
-        self._new_bytes = 0  # the size of the records that aren't indexed yet
+        # The weight (`weight_of`) of the batches counted towards the next index block; reset when it reaches
+        # BLOCK_BYTES.
+        self._new_bytes = 0
         # The topics of this node's recent batches, by offset. Each dict covers about one index block.
         self._own: deque[dict[int, Collection[bytes]]] = deque([{}], maxlen=_REMEMBERED_BLOCKS)
-        self._own_bytes = 0  # bytes appended by all nodes since the newest dict in `_own` was started
+        # The weight (`weight_of`) of all nodes' batches since the newest dict in `_own` was started.
+        self._own_bytes = 0
         self._is_adding = False
         self._has_turn = False  # whether this node, rather than another one, is extending the index now
         # Topic filters that match most of the log, so that the index doesn't help.

@@ -76,7 +76,7 @@ class Link:
 
     @classmethod
     async def open(cls, servers: Sequence[str], access: Access = NO_FILES, tasks: Tasks | None = None) -> Link:
-        """Connect to one of the servers, and to another one whenever the connection is lost."""
+        """Connect to one of the servers. The returned link reconnects by itself if the connection is lost."""
         connection = Connection(servers, access)
         await connection.open(tasks or Tasks(SystemClock()))
         return cls(connection)
@@ -265,7 +265,7 @@ class Link:
         return Stored(found["seq"], time_ms(found["time"]), b64decode(found.get("data", "")))
 
     async def _read_replica(self, stream: str, query: dict[str, Any]) -> list[Stored]:
-        """Return messages from any replica; none if that replica has no match or reports an error."""
+        """Return messages from any replica, or an empty list if that replica has no match or reports an error."""
         async with self.connection.request(f"can't read stream {stream}", _READ_S) as client:
             messages = await ReplicaRead(client, stream, json.dumps(query).encode()).messages()
         return [_stored(message) for message in messages]

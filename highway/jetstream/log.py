@@ -58,7 +58,7 @@ _MIN_AGE_MS = 100  # the servers accept no shorter retention
 
 
 def _join_runs(found: Sequence[RecordBatch]) -> list[RecordBatch]:
-    """Return one batch for each run of consecutive offsets."""
+    """Join neighbouring batches whose offsets are consecutive, and return the resulting batches."""
     runs: list[list[RecordBatch]] = []
     for batch in found:
         if not runs or batch.base_offset != runs[-1][-1].end_offset:
@@ -88,7 +88,7 @@ class StreamLog(EntryStream):
         self.stored_bytes = 0
         self.kept_from = 0  # messages from this offset on must not be deleted by age; see `Engine.keep_from`
         self._tail = Tail()
-        self._is_filled = False  # whether this node has started to load the newest records into `_tail`
+        self._is_filled = False  # set by the first `open`, so that `_fill_tail` runs at most once
         # Cache of recent reads, for readers that take one record at a time. Gaps split a read into several batches.
         self._loaded: deque[list[RecordBatch]] = deque(maxlen=_LOADED_BATCHES)
         self._marks = [position]
@@ -139,7 +139,7 @@ class StreamLog(EntryStream):
         return self._counter.between(from_offset, to_offset)
 
     def _bytes_of(self, records: int) -> int:
-        """Return the estimated size of a number of records."""
+        """Estimate the stored size in bytes of `records` records, from the log's average record size."""
         return self.stored_bytes * records // max(1, self.totals().records)
 
     def _offset_after(self, records: int) -> int:
@@ -156,7 +156,7 @@ class StreamLog(EntryStream):
 
     @property
     def _nodes_expire(self) -> bool:
-        """Whether Highway deletes this log's old messages. If False, the NATS servers do. See `retention.py`."""
+        """Whether the Highway nodes enforce this log's age limit. If False, the NATS servers do. See `retention.py`."""
         return self.settings.retention_is_built_in or self.settings.is_held or self.name.startswith(HISTORY_LOG_PREFIX)
 
     def change(self, settings: LogSettings) -> None:
@@ -177,7 +177,8 @@ class StreamLog(EntryStream):
         if end > self.high_watermark:
             await self.refresh()  # catch up first: the index may cover records that this node hasn't read yet
         if end > self.high_watermark:
-            # The index describes records that the servers have lost, and their offsets will be reused.
+            # Delete the index, because it describes records that the servers have lost, and whose offsets will be
+            # reused.
             await self._index.delete()
         if not self._is_filled and self.log_start_offset < self.high_watermark:
             self._node.start(self._fill_tail())
@@ -555,8 +556,8 @@ class StreamLog(EntryStream):
     def expirable_end(self) -> int:
         """The offset below which retention may delete by age.
 
-        Messages that aren't in the history yet are normally kept. If the NATS servers are out of space, those messages
-        may be deleted too.
+        Messages that the history writer hasn't copied yet are normally kept. If the NATS servers are out of space,
+        those messages may be deleted too.
         """
         if not self.settings.is_held or isinstance(self._node.fault, DiskFullError):
             return self.high_watermark

@@ -41,21 +41,26 @@ class Nodes:
         self._calls = calls
         self.prepare: Callable[[], Awaitable[None]] | None = None  # called after each membership change
         self.on_prepared: Callable[[], None] = lambda: None
-        # Set while this node can't take over clients, because the NATS servers are full.
+        # Set while this node can't join the cluster or take over clients, because the NATS servers refuse its writes
+        # (usually for lack of space).
         self.refusal: StorageError | None = None
         self._owners = owners
         self._has_joined = False
         # The nodes that have left the cluster. This node has read everything that they stored.
         self._gone: set[str] = set()
-        self._seen: set[str] = set()  # all other nodes that this one has heard of
+        # The nodes that the next `refresh` looks up in the node list, to see whether they have left; may include this
+        # node.
+        self._seen: set[str] = set()
         self._oldest = ""
         self.revision = 0  # the version of the cluster's node list that this node last processed
         self._prepared = 0  # the last version of the node list for which `prepare` has finished
         self._is_preparing = self._is_refreshing = False
         self._fence = fence
         self._leases = Bucket(node.link, LEASES)
-        self._renewed_at = math.inf  # monotonic time at which the last successful renewal was sent
-        self._steady_since = math.inf  # monotonic time since which every lease renewal has succeeded
+        # Monotonic time of the last lease renewal that the servers answered, even if they refused it.
+        self._renewed_at = math.inf
+        # Monotonic time since which every lease renewal has succeeded; infinity after a failure.
+        self._steady_since = math.inf
 
     def is_gone(self, node: str) -> bool:
         """Return whether a node has left the cluster. An unknown node counts as present until the next `refresh`."""
@@ -220,7 +225,7 @@ class Nodes:
         self._renewed_at, self._steady_since = now, since
 
     async def check(self) -> None:
-        """Take over from the nodes whose lease has expired."""
+        """Take over from the nodes whose lease has expired. If this node couldn't join earlier, try again first."""
         if not self._has_joined and not self._node.is_closed:
             await self._enter()
         # List the nodes before the leases. Otherwise, a node that joins in between would seem to have no lease.

@@ -66,7 +66,7 @@ class Owners:
         return iter([(key, value) for key, (_, value) in self._values.items() if value and key.startswith(prefix)])
 
     def assume(self, key: bytes, value: bytes) -> None:
-        """Set a value in the cache only, unless the key already exists."""
+        """Set a value in the local cache, without storing it. Do nothing if the key is already cached."""
         self._values.setdefault(key, (0, value))
 
     def _follow(self, _subject: str, message: Stored) -> None:

@@ -1,8 +1,9 @@
 """Read a batch of stream messages from any replica (a JetStream direct get), even if one server is silent.
 
-NATS routes each request to a random replica. A machine that loses power closes no connection, so its server keeps getting
-a share of the requests until the other servers miss its pings. With NATS's default settings, that takes up to 90 seconds.
-An unanswered request is therefore repeated early. Earlier requests stay valid, so a slow replica can still answer.
+NATS routes each request to a random replica. A machine that loses power closes no connection, so its server keeps
+getting a share of the requests until the other servers miss its pings. With NATS's default settings, that takes up to
+90 seconds. An unanswered request is therefore repeated early. Earlier requests stay valid, so a slow replica can still
+answer.
 """
 
 import asyncio

@@ -6,7 +6,7 @@ acknowledging the PUBLISH. A starting node reads this stream only if retention h
 node needs.
 
 Each stream message here is an `Entry` with state changes, but no records. Its `after` field is the log position just
-after the original changes. The field for a change's append number holds the change's rank instead.
+after the original changes. Each change is stored with its rank (see `state.py`) in place of the append number.
 """
 
 import asyncio

@@ -52,7 +52,7 @@ class StreamReaper:
     def __init__(
         self, node: Node, cluster: NatsCluster, logs: Mapping[str, StreamLog], settle: Callable[[], Awaitable[None]]
     ) -> None:
-        """`settle` waits until this node's appends are stored."""
+        """`settle` must wait until this node's appends are stored."""
         self._node = node
         self._cluster = cluster
         self._logs = logs
@@ -93,13 +93,14 @@ class StreamReaper:
                 request = [log.name, end.offset, reason]
                 is_complete = await self._announce(request)
                 await self._cluster.refresh()
-                # The `announced` handler needs every node to have looked for sessions that lose messages. A silent node
-                # may not have looked. No node looks when messages reach an age limit that the operator set.
+                # Call the `announced` handler only if every node has checked which of its sessions lose messages. A
+                # silent node may not have checked. No node checks when messages reach an age limit that the operator
+                # set.
                 all_have_looked = is_complete and (reason != AGE or settings.retention_is_built_in)
                 if all_have_looked and (announced := self._cluster.handlers.get("announced")) is not None:
                     await announced((log.name, end.offset))
-            # The history writer may need these messages again by now. It may have to reread them after a change to a
-            # topic's timestamp settings.
+            # Skip a deletion by age if the history writer now needs these messages again, for example after a change to
+            # a topic's timestamp settings.
             is_needed_again = reason == AGE and end.offset > log.expirable_end
             if log.settings == settings and not is_needed_again:
                 await log.delete_before(end)
@@ -111,7 +112,7 @@ class StreamReaper:
             self._reaping.discard(log.name)
 
     async def _announce(self, request: list[Any]) -> bool:
-        """Wait until all nodes are prepared for a deletion; return False if some don't answer."""
+        """Wait until all nodes are prepared for a deletion. Return False if a node stays silent for `PATIENCE_S`."""
         cluster, answered_at = self._cluster, time.monotonic()
         token, others = "", cluster.others()
         while True:

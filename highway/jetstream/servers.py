@@ -19,7 +19,8 @@ from .access import takes_anyone
 from .errors import UnavailableError
 
 _ANSWER_S = 3.0
-_RUNNING_S = 5.0  # a replica counts as down after this long; a healthy one answers its leader every second
+# A replica counts as down if it hasn't answered its leader for this long; a healthy one answers every second.
+_RUNNING_S = 5.0
 _RESERVE_BYTES = 256 << 20  # space that logs leave free on each server, capped at an eighth of its store
 _UNKNOWN_BYTES = 1 << 62  # stands for unknown free space; large enough never to cause a warning
 _OPEN = (
@@ -73,7 +74,8 @@ class Servers:
     def __init__(self, monitors: Sequence[str], tls: ssl.SSLContext | None) -> None:
         needs_tls = any(monitor.lower().startswith("https:") for monitor in monitors)
         self._tls = tls or (client_context() if needs_tls else None)
-        # By server name: the monotonic time until which the server is known to have synced every write.
+        # By server name: the monotonic time until which the server is known to have synced every write. It is +inf if
+        # the server synced at the latest poll, and -inf if it last reported that it doesn't sync.
         self._synced_until: dict[str, float] = {}
         self._answers: dict[str, dict[str, Any]] = {}
         self._silent: dict[str, float] = {}  # by monitoring URL: the monotonic time at which it stopped answering
@@ -156,12 +158,12 @@ class Servers:
 
     @property
     def up(self) -> dict[str, int]:
-        """1 for each server that answers, and 0 for the others."""
+        """For each monitoring URL, 1 if it answered the last poll, and otherwise 0."""
         return {monitor: int(monitor in self._answers) for monitor in self._monitors}
 
     @property
     def free_bytes(self) -> int:
-        """The free space of the fullest server."""
+        """The lowest free space among the servers that answer, or `_UNKNOWN_BYTES` if none answers."""
         answers = self._answers.values()
         return min((one["config"]["max_storage"] - one["stats"]["storage"] for one in answers), default=_UNKNOWN_BYTES)
 

@@ -43,8 +43,8 @@ class State:
         # The deleted keys (tombstones) that a checkpoint already includes. A key stays here until no older value for it
         # can arrive any more.
         self.deleted: dict[bytes, Rank] = {}
-        # An index of the keys by their text before the first NUL. It lets `items` find a prefix without scanning all
-        # keys.
+        # An index of the keys that contain a NUL, by the text before the first NUL. It lets `items` find a prefix
+        # without scanning all keys.
         self._keys: defaultdict[bytes, dict[bytes, None]] = defaultdict(dict)
 
     def get(self, key: bytes) -> bytes | None:
@@ -118,7 +118,10 @@ class State:
                         del self._keys[head]
 
     def values(self) -> Iterator[tuple[bytes, Value]]:
-        """Yield each shared key with its rank and value, including tombstones. The state may change during iteration."""
+        """Yield each shared key with its rank and value, including tombstones.
+
+        The state may change during iteration.
+        """
         for key in list(self._values):
             if (found := self._values.get(key)) is not None:
                 yield key, found

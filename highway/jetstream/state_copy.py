@@ -67,7 +67,7 @@ class StateCopy:
         self.replicas = replicas
         self._sequence = 0  # the last sequence number of `HW_keys` that this node has read or written
         self._is_complete = True  # False if `HW_keys` ended in the middle of a checkpoint when last seen
-        self._state_bytes = 0  # the estimated size of a full checkpoint, when this node last wrote or loaded one
+        self._state_bytes = 0  # the estimated size of the whole state, as of `open` or this node's last full checkpoint
 
     async def open(self, *, create: bool = True) -> str:
         """Load the checkpoint into the state, and return the creation time of `HW_keys`.
@@ -95,7 +95,7 @@ class StateCopy:
                     take(_decode(data))
 
     async def update(self, followed: Callable[[], Mapping[str, Any]], settle: Callable[[], Awaitable[None]]) -> None:
-        """Checkpoint the changed values, unless another node is doing so.
+        """Checkpoint the changed values, unless another node is doing so or the last checkpoint is ahead of this node.
 
         `followed` must return this node's stream positions. `settle` must wait until this node's appends are stored.
         """

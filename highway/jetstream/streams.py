@@ -79,15 +79,15 @@ class Streams(dict[str, EntryStream]):
                 await self[name].read_to(sequence)
 
     async def _find(self, name: str) -> None:
-        """Try to open a stream that another node uses, but this node doesn't know yet.
+        """Catch up with the cluster to find a stream that another node uses, but this node does not know yet.
 
-        Do nothing if the stream doesn't exist. Raises StorageError if catching up with the cluster doesn't add the
-        stream.
+        Do nothing if the stream doesn't exist. If it is still unknown after catching up, make this node rejoin the
+        cluster, and raise StorageError.
         """
         if await self._node.link.stream_names(f"hw.append.{name}"):
             await self._node.read_streams()  # raises an error while this node's topic entries are outdated
-            # This node has missed two reloads: the first added the log, and the second removed it from the
-            # configuration. The node can now open the log's stream only by rejoining the cluster.
+            # If the stream is still unknown, this node has missed two reloads: the first added the log, and the second
+            # removed it from the configuration. The node can now open the log's stream only by rejoining the cluster.
             if name not in self:
                 self._node.expelled(f"another node has the stream HW_{name}, which no topic entry names")
                 raise UnavailableError(f"this node doesn't know stream HW_{name}")

@@ -25,7 +25,10 @@ class TimeSearch:
         return None if message is None else decode_entry(message.data, self._stream).first_ms or message.time_ms
 
     async def newest_ms(self, first: int, last: int) -> int:
-        """Return the commit time of the newest record in the messages [first, last]; 0 if there is none."""
+        """Return the commit time of the newest record in the stream messages [first, last].
+
+        Only the last `_MAX_FENCES` messages are searched. Return 0 if they have no record.
+        """
         for sequence in range(last, max(first - 1, last - _MAX_FENCES, 0), -1):
             message = await self.read_one(seq=sequence)
             if message is not None and decode_entry(message.data, self._stream).records:

@@ -1,4 +1,4 @@
-"""The clock of the logs of a cluster."""
+"""The time source for a cluster's logs: the wall clock, without corrections."""
 
 from highway.clock import Clock
 from highway.storage import Record

@@ -1,10 +1,10 @@
 """`highway import mosquitto`: makes a configuration and a data directory from those of mosquitto.
 
 conf_file       reads mosquitto.conf, and assigns each of its `lines` to the broker, a listener, a bridge or `plugins`
-database        is what `binary_database` reads from mosquitto.db, and `sqlite_database` from mosquitto.sqlite3
+database        holds the state read by `binary_database` (mosquitto.db) or `sqlite_database` (mosquitto.sqlite3)
 translation     makes the configuration, with `listeners` and `bridges`; `draft` holds it and writes it as YAML
-access          makes passwords and rules; `roles` makes them of what `dynamic_security` reads
-defaults        lists what differs although no line mentions it
+access          translates passwords and access rules; `roles` converts the roles that `dynamic_security` reads
+defaults        lists the differences between the two brokers' defaults
 data_directory  stores retained messages and sessions; `queues` turns queues into positions in a log
-installation    does all of it, or nothing
+installation    runs the whole import, and leaves no partial result if it fails
 """

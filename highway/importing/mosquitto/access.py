@@ -23,7 +23,7 @@ _MAX_ACL_BYTES = 16 * 1024 * 1024
 _MAX_JSON_BYTES = 64 * 1024 * 1024
 _NAME_IN_LEVEL = re.compile(r"[^/]%[cu]|%[cu][^/]")
 
-# These rules match mosquitto without an ACL file. If Highway had no rules at all, it would also allow replays.
+# These rules allow what mosquitto allows without an ACL file. Omitting the rules would also allow replays.
 _OPEN_RULES: list[Rule] = [
     {"allow": ["publish", "subscribe"], "topic": topic} for topic in ("#", DOLLAR_TOPICS.decode())
 ]
@@ -52,7 +52,10 @@ class Access:
 
 
 def translate_access(draft: Draft, chain: list[Plugin], *, with_anonymous: bool) -> Access:
-    """Return the users and rules defined by `chain`, which lists plugins and files in the order mosquitto consults them."""
+    """Return the users and rules that `chain` defines.
+
+    `chain` lists the plugins and files in the order in which mosquitto consults them.
+    """
     report = draft.conf.report
     logins = _asked(draft, chain, Kind.PASSWORD_FILE)
     permissions = _asked(draft, chain, Kind.ACL_FILE)
@@ -80,7 +83,7 @@ def translate_access(draft: Draft, chain: list[Plugin], *, with_anonymous: bool)
 
 
 def _asked(draft: Draft, chain: list[Plugin], last: Kind) -> list[Plugin]:
-    """Return the sources that mosquitto consults: the first file of kind `last`, and dynamic security if it comes earlier."""
+    """Return the sources that mosquitto consults: the first file of kind `last`, and any dynamic security before it."""
     found: list[Plugin] = []
     for plugin in chain:
         if plugin.kind not in (last, Kind.DYNAMIC_SECURITY) or plugin in found:
@@ -116,7 +119,8 @@ def _passwords(draft: Draft, logins: list[Plugin], security: DynamicSecurity) ->
     content = draft.read(last.file, _MAX_PASSWORD_BYTES) if last.kind is Kind.PASSWORD_FILE else b""
     lines = [text for _, text in numbered_lines(decode_text(content, original, errors="replace"))]
     if logins[0].kind is Kind.DYNAMIC_SECURITY:
-        # Overridden users become blank lines, so that error messages keep the original line numbers.
+        # Dynamic security overrides users of the same name. Blank their lines instead of removing them, so that error
+        # messages keep the original line numbers.
         lines = ["" if text.partition(":")[0].strip() in security.users else text for text in lines]
         lines += _password_lines(draft, logins[0].file, security)
         content = "".join(f"{text}\n" for text in lines).encode()

@@ -30,7 +30,10 @@ FIRST_LINE_DECIDES = "a topic that several of its lines match crosses once, as t
 
 
 def translate_bridges(draft: Draft, sessions: Mapping[str, StoredSession]) -> dict[str, str]:
-    """Add `bridges` to the draft. Return, by bridge name, the client id of the mosquitto session that holds its queue."""
+    """Add `bridges` to the draft.
+
+    Return, by bridge name, the client id of the mosquitto session that holds its queue.
+    """
     sections: dict[str, Commented] = {}
     local_ids = {}
     for block in draft.conf.bridges:
@@ -63,7 +66,10 @@ def _default_id(name: str, client_ids: Collection[str]) -> str:
 
 
 def _state(block: Block, remote_id: str) -> dict[str, Any]:
-    """Return the keys for the bridge's state topics. mosquitto uses the same topic on the local and the remote broker."""
+    """Return the keys for the bridge's state topics.
+
+    mosquitto uses the same topic on the local and the remote broker.
+    """
     line, is_local = block.take("notification_topic"), block.switch("notifications_local_only")
     if not block.switch("notifications", default=True):
         return {"notifications": "off"}

@@ -52,7 +52,7 @@ class Block:
     def choice(self, keyword: str, *choices: str) -> str | None:
         """Consume a keyword's line, and return its value.
 
-        Return None if it is absent or, with an error, not in `choices`.
+        Return None if the keyword is absent. If the value isn't in `choices`, report an error and return None.
         """
         line = self.take(keyword)
         if line is None:
@@ -107,7 +107,7 @@ class ConfFile:
         return next((plugin for block in blocks for plugin in block.plugins if plugin.kind is kind), None)
 
     def _check_plugins(self) -> None:
-        """Keep only the plugins that can be translated."""
+        """Report unused plugins, and remove the plugins that can't be translated from all blocks."""
         blocks = (self.broker, self.default_listener, *self.listeners)
         for plugin in self.plugins:
             if not any(plugin in block.plugins for block in blocks):

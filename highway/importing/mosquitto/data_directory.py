@@ -1,4 +1,4 @@
-"""Stores the content of a database in a new data directory, in the form that `broker.sessions.stored_format` describes."""
+"""Write mosquitto's stored state to a new data directory, in the format of `broker.sessions.stored_format`."""
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
@@ -38,7 +38,7 @@ _Put: TypeAlias = tuple[bytes, bytes | None]
 
 AS_RESENT = "gets some of its queued messages as resent ones: with DUP, at least QoS 1, and no expiry"
 
-_ORDINARY = b""  # the source of subscriptions that are neither shared nor replays
+_ORDINARY = b""  # the `source` part of the stored keys of subscriptions that are neither shared nor replays
 _MAX_EXPIRY_S = 0xFFFF_FFFF
 # A batch for the journal ends when it reaches either limit.
 _STEP_BYTES, _STEP_ITEMS = 1024 * 1024, 4096
@@ -128,7 +128,7 @@ class _State:
         return not stored.expires_at_s or stored.expires_at_s > self._now_s
 
     def _current(self, session: StoredSession) -> StoredSession:
-        """Return a copy of a session without expired messages, shared subscriptions, or filters such as `$replay/...`."""
+        """Copy a session without expired messages, shared subscriptions, or filters such as `$replay/...`."""
         subscriptions = {name: options for name, options in session.subscriptions.items() if is_ordinary_filter(name)}
         for name in sorted(session.subscriptions.keys() - subscriptions.keys()):
             self._note(f"left out: the subscription of {session.client_id!r} to {name.decode()!r}")
@@ -191,7 +191,7 @@ class _State:
             yield packet_key(UNRELEASED, client_id, item.packet_id), b""
 
     def _expiry(self, session: StoredSession) -> dict[str, int | None]:
-        """Return the lifetime of a session, such that it ends when it would have ended in mosquitto."""
+        """Return a session's expiry fields: the lifetime that it had left in mosquitto, capped by `session_expiry`."""
         left_s = session.expires_at_s - self._now_s if session.expires_at_s else session.expiry_s
         limit_ms = self._settings.broker.session_expiry_ms
         lifetimes = [ms for ms in (left_s and min(left_s, _MAX_EXPIRY_S) * 1000, limit_ms) if ms is not None]
@@ -235,7 +235,7 @@ class _State:
         return items
 
     def _bridge_puts(self, bridge: str, items: list[Queued], log: list[StoredMessage]) -> Iterator[_Put]:
-        """Yield the positions of a bridge, as `bridge.positions` describes them."""
+        """Yield the positions of a bridge, as `forwarding.positions` describes them."""
         selects = self._selects(bridge)
         matching = [offset for offset, message in enumerate(log) if selects(message.topic)]
         for start, position in ranges_of({self._offsets[item.message.number] for item in items}, matching).items():

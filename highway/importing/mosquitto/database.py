@@ -1,4 +1,7 @@
-"""The content of a mosquitto database, binary or SQLite. The `add` methods raise ValueError or MqttError for bad data."""
+"""The content of a mosquitto database, binary or SQLite.
+
+The `add` methods raise ValueError or MqttError for bad data.
+"""
 
 from dataclasses import dataclass, field
 from typing import NamedTuple, Self

@@ -1,4 +1,7 @@
-"""Reports where Highway differs from mosquitto's defaults. Differences that affect every site are in the guide."""
+"""Reports where Highway differs from mosquitto's defaults.
+
+Differences that affect every installation are listed in docs/from-mosquitto.md instead.
+"""
 
 from collections.abc import Iterable
 

@@ -79,14 +79,14 @@ class Draft:
             return None
         cafile, capath = block.take("cafile"), block.peek("capath")
         if cafile is not None and capath is not None and self.is_of_system(capath):
-            # Devices already have the system's root CAs, and merging them would copy `cafile`, which then misses
-            # renewals.
+            # Ignore the system's CA folder, because devices already have those root CAs. Including it would require a
+            # merged copy of `cafile`, and renewals wouldn't update that copy.
             capath = None
         has_folder = capath is not None and any(self._trusted(capath).glob(_HASHED_NAME))
         return self.authorities(name, cafile, block.take("capath") if has_folder else None)
 
     def is_of_system(self, line: Line) -> bool:
-        """Return whether a line names the system's CA folder, or a system CA bundle that is missing at its resolved path."""
+        """Return whether a line names the system's CA folder, or a system CA bundle missing at its resolved path."""
         is_missing_bundle = line.value in _SYSTEM_BUNDLES and not self.conf.resolve(line.value).exists()
         return is_missing_bundle or line.value.rstrip("/") in _SYSTEM_FOLDERS[:2]
 
@@ -111,7 +111,7 @@ def unique_name(wanted: str, taken: Container[str]) -> str:
 
 
 def yaml_lines(tree: dict[str, Any], indent: str = "", origin: Line | None = None) -> Iterator[tuple[str, Line | None]]:
-    """Yield each YAML line of `tree`, paired with the mosquitto line from which that line or its section was translated."""
+    """Yield each YAML line of `tree`, with the mosquitto line that it or its section was translated from."""
     for key, item in tree.items():
         value, comment, source = _parts(item, origin)
         if value is None:

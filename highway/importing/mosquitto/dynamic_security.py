@@ -1,7 +1,8 @@
 """Reads dynamic-security.json, the users, groups and roles of mosquitto's plugin for dynamic security.
 
-Like the plugin, it ignores the case of keys, takes the first of two entries with one name, and skips references to names
-that don't exist. The plugin also skips a value of a wrong type. That is an error here, because it may be a restriction.
+Like the plugin, this module ignores the case of keys, takes the first of two entries with one name, and skips
+references to names that don't exist. The plugin also skips a value of a wrong type. This module raises an error
+instead, because the value may have been meant to restrict access.
 """
 
 import json

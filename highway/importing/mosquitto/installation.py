@@ -38,8 +38,8 @@ _NOTES_IN_FILE = 1000
 def import_mosquitto(conf_path: Path, target: Path, report: Report, root: Path | None = None) -> Imported:
     """Write a configuration and a data directory to `target`, and add the differences from mosquitto to `report`.
 
-    Absolute paths in the configuration are resolved below `root`. Raises HighwayError or OSError after removing its
-    output.
+    Absolute paths in the configuration are resolved below `root`. On failure, removes what it has written, and raises
+    HighwayError or OSError.
     """
     if content_of(DISK, target):
         raise TargetNotEmptyError(f"{target} is not empty", "choose a new or empty directory")

@@ -1,4 +1,4 @@
-"""A line of mosquitto's files, and the report that names such lines."""
+"""Defines `Line`, a line in one of mosquitto's files, and `Report`, which collects notes and errors about lines."""
 
 import re
 from dataclasses import dataclass, field
@@ -20,7 +20,7 @@ class Line:
 
     @property
     def words(self) -> list[str]:
-        """The words of the value before a comment. The first one may be the topic filter `#`."""
+        """The words of the value, without a trailing comment. A `#` as the first word is a topic filter."""
         return re.split(r"\s#", self.value)[0].split()
 
     def __str__(self) -> str:

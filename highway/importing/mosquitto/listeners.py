@@ -1,4 +1,4 @@
-"""Translates the listeners of mosquitto with their TLS, and gives each its passwords and access rules."""
+"""Translates mosquitto's listeners, including their TLS settings, passwords and access rules."""
 
 import socket
 from functools import cache
@@ -34,7 +34,10 @@ class _Login(NamedTuple):
 
 
 class Listeners:
-    """Adds `listeners`, `auth` and `insecure` to a draft. After `translate`, `owner` assigns stored sessions to users."""
+    """Adds `listeners`, `auth` and `insecure` to a draft.
+
+    After `translate`, `owner` assigns stored sessions to users.
+    """
 
     def __init__(self, draft: Draft) -> None:
         # (limit, source line) for each listener. A negative limit means unlimited.
@@ -73,7 +76,7 @@ class Listeners:
         self._note_unchecked_names()
 
     def owner(self, session: StoredSession) -> str | None:
-        """Return the user who owns a session, or None if the name wasn't authenticated or the client was probably anonymous."""
+        """Return the user who owns a session, or None if its user name is unauthenticated or probably not its own."""
         at_port = [login for login in self._logins if session.port and login.port == session.port]
         logins = at_port or self._logins
         is_known = any(login.by_certificate or session.user in login.access.users for login in logins)
@@ -157,7 +160,10 @@ class Listeners:
                 )
 
     def _note_closed(self, place: Line | Path) -> None:
-        """Note a listener that accepts no login. If a plugin checked its clients, don't advise anonymous access."""
+        """Report a listener at which no client can log in.
+
+        The note suggests anonymous access only if the file may be for mosquitto 1 and loads no plugin.
+        """
         if any(plugin.kind is None for plugin in self._conf.plugins):
             return  # the unknown plugin has already been reported as an error
         may_be_1 = not self._conf.plugins and not self._conf.is_2_1 and "allow_anonymous" not in self._conf.keywords

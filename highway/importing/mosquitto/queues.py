@@ -1,9 +1,9 @@
 """Turns the queues of mosquitto into one log, and a position in it for each session.
 
-Each queued message is in the log once. A session reads everything from its position on that its subscriptions match.
-That may differ from its queue: mosquitto drops messages when a queue is full, or the client has subscribed later, or
-has acknowledged a message already. So the position is after the last difference, and the queued messages below it are
-stored one by one as messages in flight.
+Each queued message is stored in the log once. A session reads all messages from its position on that match its
+subscriptions. Those may differ from its mosquitto queue: mosquitto may have dropped a message because the queue was
+full, or the client may have subscribed later or already acknowledged the message. The position is therefore set after
+the last such difference. The queued messages before the position are stored individually, as messages in flight.
 """
 
 from collections.abc import Collection, Sequence
@@ -19,7 +19,7 @@ _NOT_BY_POSITION = -1
 
 
 def is_logged(session: StoredSession, item: Queued) -> bool:
-    """Return whether a session can get a queued message from a log."""
+    """Return whether a queued message can be delivered from the log. If not, it must be stored with the session."""
     topic = item.message.topic
     if is_reserved(topic) or item.is_released:
         return False

@@ -63,7 +63,7 @@ def _deciding(verdicts: Iterable[_Verdict]) -> list[_Verdict]:
 
 
 def _needed(verdicts: Iterable[_Verdict]) -> list[_Verdict]:
-    """Drop unreachable verdicts, and denials that are redundant because no later verdict allows their topics."""
+    """Drop the verdicts that can never apply, and the denials whose topics no later verdict allows."""
     found: list[_Verdict] = []
     for verdict in reversed(_deciding(verdicts)):
         if verdict.allow or any(later.allow and _may_overlap(later.topic, verdict.topic) for later in found):
@@ -112,7 +112,7 @@ class RoleRules:
         return [_Verdict(topic, allow=True) for topic in _ALL_TOPICS if self._defaults[kind]]
 
     def _verdicts(self, roles: Iterable[Role], kind: str) -> Iterator[_Verdict]:
-        """Yield a verdict for each role entry of type `kind`, with the current user's name and client id substituted."""
+        """Yield a verdict for each role entry of type `kind`, with the current user's name and client id filled in."""
         for role in roles:
             for entry in role.entries:
                 topic = self._filled(entry.topic, has_names=kind != LITERAL) if entry.kind == kind else None
@@ -133,7 +133,10 @@ class RoleRules:
                     yield _Verdict(_for_all_names(topic), allow=False)
 
     def _filled(self, topic: str, *, has_names: bool) -> bytes | None:
-        """Substitute %u and a fixed %c if `has_names` is set. Return None if a name isn't usable as that topic level."""
+        """Return `topic` with %u and %c replaced by the current user's name and client id, if `has_names` is set.
+
+        %c stays if the user has no fixed client id. Return None if a name isn't valid as that topic level.
+        """
         user, levels = self._user, topic.split("/")
         names = {"%u": "" if user is None else user.name, "%c": (user and user.client_id) or "%c"}
         for depth, level in enumerate(levels):
@@ -144,7 +147,10 @@ class RoleRules:
         return "/".join(levels).encode()
 
     def _subscribing(self, roles: list[Role]) -> list[_Verdict]:
-        """Return verdicts on the topics that the user can subscribe to. They approximate the plugin's checks of filters."""
+        """Return which topics the current user may subscribe to.
+
+        The result is an approximation, because the plugin checks the subscription's filter instead of topics.
+        """
         found: list[_Verdict] = []
         # Denied `subscribeLiteral` filters with wildcards. Their topics stay reachable through other filters.
         refused: set[bytes] = set()
@@ -175,7 +181,7 @@ class RoleRules:
 
 
 def _without_share_names(verdicts: list[_Verdict]) -> Iterator[_Verdict]:
-    """Yield the verdicts for ordinary subscriptions, then each allowed shared filter without its `$share/GROUP/` prefix."""
+    """Yield the verdicts for ordinary subscriptions, then each allowed shared filter without `$share/GROUP/`."""
     yield from (verdict for verdict in verdicts if verdict.topic.partition(b"/")[0] != b"$share")
     for topic, allow in verdicts:
         first, *rest = topic.split(b"/", 2)

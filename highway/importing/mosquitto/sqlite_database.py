@@ -69,7 +69,10 @@ def read_sqlite_database(path: Path) -> Database:
 
 @contextmanager
 def _opened(path: Path, journal: Path | None) -> Iterator[sqlite3.Connection]:
-    """Open a database without writing to its folder. Reading a write-ahead log needs write access, so that uses a copy."""
+    """Open a database without writing to its folder.
+
+    If there is a write-ahead log (`journal`), a temporary copy is opened, because SQLite needs write access to read it.
+    """
     with TemporaryDirectory() as folder:
         address = f"{path.absolute().as_uri()}?immutable=1"
         if journal is not None:

@@ -73,7 +73,7 @@ def _topics(database: Database) -> Commented:
 
 
 def _limits_for(database: Database) -> dict[str, Any]:
-    """Return twice the current usage for each limit of which the database uses more than half the default."""
+    """Return the limits to raise. If the database uses over half of a default limit, the limit is twice that usage."""
     sessions = database.sessions.values()
     used = {
         "max_connections": min(len(sessions), 500_000),

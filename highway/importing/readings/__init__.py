@@ -1,1 +1,1 @@
-"""`highway import readings`: from a file of old readings to the records of a history. See README.md."""
+"""`highway import readings`: convert a file of old readings into history records. See README.md."""

@@ -70,8 +70,9 @@ def read_iso(text: str) -> Timestamp:
 def read_with_pattern(text: str, pattern: str) -> Timestamp:
     """Parse a timestamp with a `strptime` pattern. Raises ValueError.
 
-    `strptime` rejects `24:00` and `1:30p`, ignores %p beside %H, and discards %Z. So each part of the text that could be
-    one of these is tried as a literal in the pattern, and the parts that fit are interpreted here.
+    `strptime` rejects `24:00` and `1:30p`, ignores %p beside %H, and discards %Z. This function therefore replaces
+    those codes in the pattern with candidate literals (24, or an AM/PM or zone found in the text) until `strptime`
+    succeeds. It then applies the meaning of the literals itself.
     """
     if "%p" not in pattern and "%Z" not in pattern:
         with suppress(ValueError):  # the search below gives the same result, but takes twice as long

@@ -1,7 +1,7 @@
 """Find the separator and the header of a CSV file, which may have a title, and rows with units below the header.
 
-`csv.Sniffer` is misled by titles and by decimal commas. A table of readings has a surer sign: a row of names, soon followed
-by a row in which one whole cell is a timestamp.
+`csv.Sniffer` isn't used, because titles and decimal commas mislead it. Instead, this module looks for a row of names
+that is soon followed by a row in which one whole cell is a timestamp.
 """
 
 import csv
@@ -96,7 +96,7 @@ def _is_above_dates(header: Header, time_columns: list[int], below: list[tuple[i
     if time_columns or True not in are_readings:
         return True in are_readings
     # No cell is named like a time column, so this row may be a title above `Exported,2024-04-01` or above the real
-    # header.
+    # header. Accept it only if its unit rows follow directly, and no other row of names follows the first reading.
     units = are_readings.index(True)
     are_units_adjacent = not units or below[units - 1][0] == header.line + units
     return are_units_adjacent and not any(_may_be_names(row) for _, row in below[units:] if row != header.cells)

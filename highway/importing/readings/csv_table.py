@@ -18,7 +18,8 @@ from .timestamps import has_date
 
 _MISSING = frozenset(["-", "--", "---", "NA", "N/A", "n/a", "#N/A", "null", "NULL", "None", "\\N"])
 _BOOLEANS = {"true": True, "false": False}
-_IDENTIFIER = re.compile(r"0\d+|\d+(\.\d+){3}")  # as a number, 007 would lose its zeros, and an IP address its dots
+# Cells that stay text: as a number, 007 would lose its zeros, and an IP address its dots.
+_IDENTIFIER = re.compile(r"0\d+|\d+(\.\d+){3}")
 _SURVEYED_ROWS = 100_000  # the number of rows that are searched for the decimal mark
 _CACHED_VALUES = 20_000  # caching pays because a sensor repeats the same few values
 
@@ -68,10 +69,11 @@ class CsvTable:
         return numbers[self._decimal_mark or self._mark_for(column, text)]
 
     def _mark_for(self, column: str, text: str) -> str:
-        """Infer the decimal mark of an ambiguous number such as 1,234 from its column, or else from the other columns."""
+        """Infer the decimal mark of an ambiguous number such as 1,234 from its column, or else from other columns."""
         marks = self._marks_seen[column] or set().union(*self._marks_seen.values())
         if len(marks) == 1:
             return next(iter(marks))
+        # If no other number decides, take a point as the decimal mark, unless the separator is a semicolon.
         # Spreadsheets that group thousands with points separate their cells with semicolons.
         if not marks and POINT in text and self._header.separator != ";":
             return POINT

@@ -1,7 +1,7 @@
 """Turn the cells of a row into the payload that the device would have sent.
 
-Readers then need no second rule for imported values: `path`, `scale` and `valid` apply as to any reading. A key may have
-dots, so `gps.lat` needs no nested object.
+Imported readings then need no special handling: `path`, `scale` and `valid` apply as they do to published readings. A
+payload key may contain dots, so the column `gps.lat` needs no nested object.
 """
 
 from collections import defaultdict
@@ -28,9 +28,11 @@ _SIGNS_OF_EXPORT = ({"time", "topic", "log_offset", "commit_time"}, {"time", "to
 _MESSAGE_COLUMNS = frozenset(
     ["log", "qos", "retain", "payload", "payload_base64", "payload_bytes", "payload_time", "properties_base64"]
 )
-# If this is the only field, it is stored as a bare payload such as `21.5`, which charts find as `value` and as `.`.
+# If a row's only field has this name, the value is stored as a bare payload such as `21.5`. Charts find a bare payload
+# under the paths `value` and `.`.
 _BARE = "value"
-# A first column that is unnamed or named `#` holds row numbers. It is skipped, because they change between downloads.
+# A first column that is unnamed or named `#` holds row numbers. It is skipped, because the numbers change between
+# downloads.
 _ROW_NUMBERS = "column_1"
 _MAX_COLUMNS = 10_000
 
@@ -71,7 +73,7 @@ class Field:
     described: DescribedField | None
     key: str  # the key in the stored payload
     is_text: bool
-    charted: int = 0  # the number of values that a chart can show
+    charted: int = 0  # the number of values, except texts that a chart can't show
     uncharted: int = 0
     first_uncharted: tuple[int, Any] | None = None  # (line, value) of the first text that a chart can't show
 
@@ -110,7 +112,10 @@ class Fields:
         return [column for column, field in self.by_column.items() if field is None and column not in self._ignored]
 
     def text_columns(self) -> dict[str, FirstValues]:
-        """Return the first values of the columns, imported or not, in which at least half of those values are text."""
+        """Return the first few distinct values of each text column, whether or not the column is imported.
+
+        A column counts as text if at least half of those values are. The columns in `_ignored` are omitted.
+        """
         return {
             column: first
             for column, first in self._first_cells.items()
@@ -121,7 +126,9 @@ class Fields:
     def _is_text(self, column: str, cell: str) -> bool:
         if (field := self.by_column[column]) and field.is_text:
             return field.name != WHOLE
-        if not cell.isdigit() and numbers_in(cell):  # an ambiguous 1,234 in an unused column must not raise an error
+        # Test for a number first, because `Table.value` would raise an error for an ambiguous 1,234, even in an unused
+        # column.
+        if not cell.isdigit() and numbers_in(cell):
             return False
         return isinstance(self._table.value(column, cell, is_text=False), str)
 

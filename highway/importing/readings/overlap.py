@@ -1,14 +1,17 @@
 """Detect rows that may repeat published readings under slightly different timestamps.
 
-While Highway runs in parallel with an older system, each stamps a reading on arrival. The old system's export then matches
-none of the published readings exactly, and importing it doubles every sum.
+While Highway runs in parallel with an older system, each system timestamps a reading on arrival. The timestamps in the
+old system's export then differ slightly from Highway's, so an import would store those readings twice.
 """
 
 MAX_SKEW_MS = 5000  # how far apart two systems are assumed to stamp the same reading
 
 
 class Overlap:
-    """Compares one sensor's new rows with its published readings that match no row. Add both in order of time."""
+    """Detects whether one sensor's new rows overlap in time with published readings that match no row.
+
+    Call `add_published` and `add_new_row` in timestamp order.
+    """
 
     def __init__(self) -> None:
         self._first_published_ms: int | None = None

@@ -51,8 +51,10 @@ class Plan:
         # How many previously imported readings are superseded and how many remain, by (sensor, file id).
         self._superseded: Counter[tuple[int, bytes]] = Counter()
         self._spared: Counter[tuple[int, bytes]] = Counter()
-        self.from_same_file = 0  # readings that this file imported earlier, and that share a field with its rows
-        self.replaceable = 0  # imported readings that --replace would supersede, and that share a field with the rows
+        # The number of readings imported earlier from this same file that share a field with its rows.
+        self.from_same_file = 0
+        # The number of imported readings that --replace would supersede and that share a field with the file's rows.
+        self.replaceable = 0
         self.lost_by_replace: set[str] = set()  # fields that --replace would delete, and that the rows don't have
         self.overlaps = {sensor.topic: Overlap() for sensor in file.sensors.values()}
         self.new = 0
@@ -79,7 +81,10 @@ class Plan:
         return keys
 
     def compare_with(self, stored: Iterable[Part | BlockPart]) -> None:
-        """Record the stored readings. Pass all imported readings, and the published ones in `compared_period`."""
+        """Add the broker's stored readings to the spool, for comparison with the file's rows.
+
+        `stored` must have all imported readings, and the published readings within `compared_period`.
+        """
         for part in stored:
             if isinstance(part, Part):
                 self._spool.add_stored(self._in_messages(part), is_published=True)
@@ -178,7 +183,7 @@ class Plan:
     def _note_overlap(self, moment: Moment, new_rows: int) -> None:
         """Add a timestamp to its sensor's `Overlap`.
 
-        Published readings count only if they share a field but match no row.
+        Published readings count only if they have one of the file's fields, and no row at this time is already stored.
         """
         sensor = self._file.sensors[moment.sensor]
         if moment.published and new_rows == len(moment.in_file):
@@ -190,7 +195,10 @@ class Plan:
 
 
 def compared_period(rows: Period) -> Period:
-    """Return the period to search for stored readings. It starts early, because a row may be stamped after its original."""
+    """Return the period in which to look for stored readings, given the period of the file's rows.
+
+    It starts MAX_SKEW_MS earlier, because the file may have a later timestamp than Highway for the same reading.
+    """
     return Period(max(0, rows.from_ms - MAX_SKEW_MS), rows.until_ms)
 
 

@@ -1,6 +1,6 @@
 """Undo an import: find the readings that carry a file's id, and make the records that cancel them.
 
-The file's times and values aren't parsed, so a removal works whichever flags or release once read them.
+The file's times and values aren't parsed, so a removal doesn't depend on the flags or release used for the import.
 """
 
 from collections.abc import Collection, Iterable, Iterator

@@ -1,7 +1,7 @@
-"""Decide which readings belong to the second pass of the hour that the clocks repeat when summer time ends.
+"""Resolve local times in the hour that occurs twice when daylight saving time ends.
 
-The order of the file decides, for each sensor. A file may list the newest reading first, so nothing is decided before its
-end.
+The order of each sensor's rows shows whether a row belongs to the hour's first or second occurrence (pass). The
+decision waits until the whole file is read, because the file may list the newest reading first.
 """
 
 from collections import defaultdict
@@ -29,7 +29,8 @@ class RepeatedHours:
         self._previous_ms: int | None = None
         self._oldest_ms: int | None = None  # the earliest time among the rows outside repeated hours
         self._direction = 0  # forward steps minus backward steps; negative if the newest row comes first
-        self.undecided: list[int] = []  # after `second_passes`: the first line of each hour that the file has only once
+        # Set by `second_passes`: the first line of each repeated hour whose rows couldn't be assigned to a pass.
+        self.undecided: list[int] = []
 
     def add(self, line: int, day: date, first_ms: int, second_ms: int) -> None:
         """Add the next row with its earlier and later possible Unix time. The two differ only in a repeated hour."""
@@ -53,7 +54,8 @@ class RepeatedHours:
             raise UnusableFileError(what, "put them in order, or add their UTC offsets", rows[steps_back[1]].line)
         if steps_back:
             return rows[steps_back[0] :]
-        # An hourly logger writes 02:00 twice in a row, and so does a sheet that was sorted by local time.
+        # If each time occurs an even number of times, the second half of its rows is the second pass. An hourly logger
+        # writes 02:00 twice in a row, and so does a sheet that was sorted by local time.
         groups = [list(group) for _, group in groupby(rows, key=lambda row: row.first_ms)]
         if all(len(group) % 2 == 0 for group in groups):
             return [row for group in groups for row in group[len(group) // 2 :]]

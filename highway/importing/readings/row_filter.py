@@ -71,5 +71,5 @@ class RowFilter:
 
     @property
     def seen_values(self) -> str:
-        """The first values of each compared column, which reveal a misspelling in the flag or in the file."""
+        """A text that lists the first values of each --where column, to help the operator spot a misspelling."""
         return "; ".join(f"column {quoted(column)} has {values}" for column, values in self._seen.items())

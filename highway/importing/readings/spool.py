@@ -1,6 +1,7 @@
 """Hold the readings of an import on disk, so that a file of any size and order needs little memory.
 
-It is a temporary database of SQLite, which sorts on disk, and whose file has no name that a crash could leave behind.
+The spool is a temporary SQLite database. SQLite sorts on disk, and the file is unnamed, so a crash leaves nothing
+behind.
 """
 
 import marshal
@@ -76,7 +77,7 @@ class Spool:
         self._database.executemany("insert into stored values (?, ?, ?, ?)", packed)
 
     def moments(self) -> Iterator[Moment]:
-        """Yield the times that have a row or a stored reading, sorted by sensor and time."""
+        """Yield a `Moment` for each sensor and time that has a row or a stored reading, sorted by sensor and time."""
         rows = self._database.execute(
             "select sensor, time, line, content, 0 from file"
             " union all select sensor, time, null, content, is_published from stored order by 1, 2, 3"

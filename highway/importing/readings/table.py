@@ -1,4 +1,4 @@
-"""What the readers of all file formats share."""
+"""The interface and the error class that the readers of all file formats share."""
 
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol, TypeAlias
@@ -22,11 +22,11 @@ class UnusableFileError(HighwayError):
 class Table(Protocol):
     """The rows of a file. The methods raise UnusableFileError."""
 
-    size: int  # what `rows` passes to `advance` in total
+    size: int  # the total for the progress bar: the sum of all amounts that `rows` passes to `advance`
     summary: str  # how the file is read, for the preview
 
     def rows(self, advance: Advance | None = None) -> Iterator[tuple[int, Cells]]:
-        """Yield the rows that aren't empty, each with its line. Each call starts at the top."""
+        """Yield (line number, cells) for each non-empty row. Each call starts at the top of the file."""
 
     def value(self, column: str, cell: Any, *, is_text: bool) -> Any:
         """Return the JSON value of a cell; None for a missing one. With `is_text`, digits stay as they are written."""

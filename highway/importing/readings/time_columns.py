@@ -32,7 +32,7 @@ def time_names_of(description: Description) -> list[str]:
 
 
 def column_named(name: str, columns: Iterable[str]) -> str | None:
-    """Return the column with a name; failing that, one whose name differs only in case and spacing."""
+    """Return the column called `name`, or else one whose name differs only in case and spacing, or else None."""
     alike = [column for column in columns if column.casefold().split() == name.casefold().split()]
     return name if name in alike else next(iter(alike), None)
 
@@ -54,7 +54,8 @@ def find_time_columns(first_row: Cells, chosen: Sequence[str], preferred: Sequen
     if is_clock(texts[main]):
         return [*_only_one([column for column, text in others.items() if is_day(text)]), main]
     if is_day(texts[main]):
-        # A column such as `Time` belongs to the date even if it can't be read, or all readings would be at midnight.
+        # Include a column with a name such as `Time` even if its cell can't be parsed. Ignoring the column would
+        # silently put all readings at midnight.
         undated = {column: text for column, text in others.items() if not has_date(text)}
         clocks = [
             column
@@ -71,7 +72,10 @@ def find_time_columns(first_row: Cells, chosen: Sequence[str], preferred: Sequen
 
 
 def _dotted_clocks(texts: dict[str, str]) -> dict[str, str]:
-    """Return clock cells rewritten with colons. In a column `Time` beside `Date`, `18.00.00` is a time and not a date."""
+    """Return the time-of-day cells with their dots replaced by colons, if the row also has a date column.
+
+    For example, `18.00.00` looks like a date, but in a column `Time` beside `Date` it means 18:00:00.
+    """
     named = {column: text for column, text in texts.items() if is_time_name(column)}
     dates = [column for column, text in named.items() if "dat" in column.lower() and is_day(text)]
     with_colons = {column: text.replace(".", ":", 2) for column, text in named.items() if column not in dates}
@@ -96,7 +100,7 @@ def _main_column(texts: dict[str, str]) -> str:
 
 
 def _only_one(columns: list[str]) -> list[str]:
-    """Narrow candidate columns to at most one, preferring common time names. Raises UnusableFileError if several remain."""
+    """Narrow `columns` to at most one, preferring common time names. Raises UnusableFileError if several remain."""
     best = [column for column in columns if is_time_name(column)] or columns
     if len(best) > 1:
         raise _unclear_column(best)

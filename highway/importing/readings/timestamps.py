@@ -1,7 +1,8 @@
 """Read the timestamps of a file. Ambiguous dates are refused, and missing parts are never filled in from today's date.
 
 A general date parser decides for each value alone, so it reads 12/03 and 13/03 of one file in different orders. Here a
-file has one order of day, month and year: the only one in which all its dates exist and aren't in the future.
+file has one order of day, month and year: the only one in which all its dates exist and aren't in the future. Dates
+with dots have their own rule; see `_orders_with_dots`.
 """
 
 import re
@@ -71,7 +72,11 @@ class Timestamps:
     def __init__(
         self, chosen_format: str | None, entry_format: str | None, all_texts: Callable[[], Iterable[str]], today: date
     ) -> None:
-        """`entry_format` is tried last, because it describes the device's messages and not the file."""
+        """If `chosen_format` (--time-format) is set, no other format is tried.
+
+        Otherwise, the topic entry's `entry_format` is tried after the usual formats, because it describes the device's
+        messages and not the file.
+        """
         self._chosen_format = chosen_format
         self._entry_format = entry_format
         self._all_texts = all_texts
@@ -108,7 +113,7 @@ class Timestamps:
         if found := _COMPACT.fullmatch(text):
             return read_iso(f"{found[1]}T{found[2] or '00'}")
         number = text.replace(",", ".")
-        # Unlike `float`, this refuses 1.71E+12, to which a spreadsheet has rounded a Unix time.
+        # Accept only plain digits as a Unix time. `float` would also accept 1.71E+12, which a spreadsheet has rounded.
         return _unix_time(number, None) if number.replace(".", "", 1).isdigit() else read_iso(text)
 
     def _read_day(self, text: str) -> date:
@@ -149,9 +154,11 @@ class Timestamps:
 
 
 def _orders_with_dots(timestamps: Iterable[re.Match[str]]) -> list[str]:
-    """Return day first, and any other order in which the rows continue across the first change of the date.
+    """Return the possible orders of day, month and year for dates that are written with dots.
 
-    People write the day first with dots. Logger software may not: `21.04.08 23:45` is followed by `21.04.09 00:00`.
+    Such dates normally have the day first, but some loggers differ: `21.04.08 23:45` is followed by `21.04.09 00:00`.
+    So the two rows around the first change of date are compared. If day first doesn't put them within
+    `_LOGGING_INTERVAL` of each other, the orders that do are returned in addition to day first.
     """
     for before, after in pairwise(timestamps):
         if before["day"] != after["day"]:

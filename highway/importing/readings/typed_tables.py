@@ -83,7 +83,8 @@ class ParquetTable(_TypedTable):
         pa = self._arrow
         if pa.types.is_temporal(column.type):  # read times as text, because `datetime` can't hold nanoseconds
             column = column.cast(pa.string())
-        elif pa.types.is_float32(column.type):  # widened directly, 21.3 would become 21.299999237060547
+        # Convert through text, because a direct cast to float64 turns 21.3 into 21.299999237060547.
+        elif pa.types.is_float32(column.type):
             column = column.cast(pa.string()).cast(pa.float64())
         cells: list[Any] = column.to_pylist()
         return cells

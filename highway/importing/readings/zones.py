@@ -1,7 +1,7 @@
 """Find the time zone of a file's timestamps, and convert them to Unix time.
 
-An abbreviation never selects a zone, because CST is used in Chicago, Havana and Shanghai. It is only checked against the
-zone that the operator or the header has named.
+An abbreviation never selects a zone, because CST is used in Chicago, Havana and Shanghai. The abbreviation is only
+checked against the zone that the operator or the header has named.
 """
 
 import re
@@ -24,8 +24,8 @@ _NAME_IN_HEADER = re.compile(r"[a-z]+(?:/[\w+-]+)+|(?<=[(\[])\w{5,}(?=[)\]])", r
 _ABBREVIATION = re.compile(r"(?<![a-z])(?:[a-z]{1,3}t|mes?z|msk|wib|wita)(?![a-z.]|-zeit)", re.IGNORECASE)
 # These have the shape of an abbreviation, but in a header they are ordinary words or just mean "local time".
 _NOT_A_ZONE = re.compile(r"DS?T|L[DS]?T|[TU]T|INT|LAST|OUT|SENT|TEXT|[Cc]at|[Ee]at|[Ii]st|[Mm]et|[Ww]es?t")
-# These abbreviations also name measurements, as in `WET_TIME`, where they precede the rest of the column's name. Outside
-# brackets, SST is the sea surface temperature far more often than Samoa's zone.
+# Matches zone abbreviations that probably name a measurement instead: those that begin a longer name, as in `WET_TIME`,
+# and SST outside brackets, which means sea surface temperature far more often than Samoa's zone.
 _MEASUREMENT = re.compile(r"(?:CAT|EAT|MET|WES?T|Est)[ _-][A-Za-z]|(?<![(\[])(?i:SST)")
 # Local meanings that tzdata lacks, as hours from UTC: Arabia, Bangladesh and Singapore Standard Time.
 _OTHER_MEANINGS = {"AST": 3, "BST": 6, "SST": 8}
@@ -75,7 +75,7 @@ class FileZone:
     def meanings_ms(self, moment: datetime, abbreviation: str | None) -> tuple[int, int]:
         """Return the earlier and the later Unix time that a timestamp may mean. Raises UnusableFileError.
 
-        They differ only in the hour that is repeated when daylight saving time ends.
+        The two times differ only in the hour that is repeated when daylight saving time ends.
         """
         if moment.tzinfo is not None:
             time_ms = round(moment.timestamp() * 1000)
@@ -98,7 +98,11 @@ class FileZone:
         return first_ms, second_ms
 
     def _check_header(self, label: str, year: int) -> None:
-        """Check the header's label against both seasons, because a header says CET above summer rows too."""
+        """Check that the header's zone label fits `zone` in winter or in summer.
+
+        One season suffices, because a header says CET above summer rows too. A mismatch raises UnusableFileError,
+        unless the zone comes from --time-zone.
+        """
         if _canonical(label) in _known_offsets():
             fits = any(self._fits(label, local) for local in _seasons(year, self.zone))
         else:
@@ -121,7 +125,8 @@ class FileZone:
         offset = local.utcoffset()
         if abbreviation in _known_offsets():
             return offset in _known_offsets()[abbreviation]
-        # A second abbreviation for the same offset would be a change of the clocks that the zone doesn't have.
+        # Accept one unknown abbreviation per non-zero offset. A second one suggests that the file has a daylight saving
+        # change that the zone lacks.
         return bool(offset) and self._unknown_by_offset.setdefault(offset, abbreviation) == abbreviation
 
     def _unclear_zone(self, label: str) -> UnusableFileError:
