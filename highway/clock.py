@@ -11,7 +11,7 @@ END_OF_TIME_MS = 2**63 - 1  # later than every Unix time
 
 
 class Clock(Protocol):
-    """The interface through which all other modules get the time.
+    """The interface to the wall clock and the monotonic clock.
 
     Two members are optional. `boot` is a string that identifies the current boot: `monotonic` values with the same
     `boot` are comparable, even across processes. `synchronised_ms` works like `kernel_clock.synchronised_ms`.

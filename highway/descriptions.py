@@ -1,4 +1,4 @@
-"""The payload format that a topic entry declares: fields, timestamps and batching. `highway.readings` applies it."""
+"""Describes a topic entry's payloads: fields, timestamps and batching. `highway.readings` decodes by these rules."""
 
 from typing import Any, NamedTuple, TypeAlias
 
@@ -73,7 +73,7 @@ class EarlierKeys(NamedTuple):
 
 
 class Description(NamedTuple):
-    """The keys of a topic entry that describe its payloads. By default nothing is known about them."""
+    """The settings of a topic entry that describe its payloads. The defaults mean that the format is unknown."""
 
     fields: tuple[DescribedField, ...] = ()
     time_field: str | None = None
@@ -118,9 +118,9 @@ class Description(NamedTuple):
     def replacing(self, before: "Description", stored: range) -> "Description":
         """Return this description with `earlier` updated for a configuration change from `before`.
 
-        `stored` is the log's current offset range. Settings that apply only to deleted messages are dropped from
-        `earlier`, but only when the timestamp settings change. Any change to `earlier` makes the history rewrite
-        blocks.
+        `stored` is the log's current offset range. If the timestamp settings changed, the old ones are appended to
+        `earlier`, and items that apply only to deleted messages are dropped. Otherwise `earlier` stays as in `before`,
+        because any change to it makes the history rewrite blocks.
         """
         if self.time_keys == before.time_keys:
             return self._replace(earlier=before.earlier)

@@ -67,7 +67,7 @@ def has_months_or_years(duration: str) -> bool:
 
 
 def format_duration(milliseconds: int) -> str:
-    """Return the shortest text that `parse_duration` converts to `milliseconds`."""
+    """Format a duration exactly, with units from days down to milliseconds, such as `1d12h`."""
     parts = []
     for unit, size in _DURATION_UNITS.items():
         number, milliseconds = divmod(milliseconds, size)

@@ -124,18 +124,18 @@ class Broker:
 
     @property
     def host(self) -> str:
-        """The address at which clients on this machine reach the first listener."""
+        """The address at which clients on this machine reach the first TCP listener."""
         bind, _ = self._first_listener()
         return _ON_THIS_MACHINE.get(bind, bind)
 
     @property
     def port(self) -> int:
-        """The port of the first listener."""
+        """The port of the first TCP listener."""
         return self._first_listener()[1]
 
     @property
     def ports(self) -> dict[str, int]:
-        """The port of each listener, by name."""
+        """The port of each listener, by name. Listeners on Unix sockets are omitted."""
         return {name: port for name, (_, port) in self._addresses().listeners.items()}
 
     @property

@@ -1,4 +1,4 @@
-"""All exceptions that Highway raises deliberately. They are subclasses of `HighwayError`."""
+"""The exceptions that Highway's packages share, and their base class `HighwayError`."""
 
 
 class HighwayError(Exception):

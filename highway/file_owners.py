@@ -1,8 +1,9 @@
-"""Letting root create files that belong to the broker's user from their first moment.
+"""Lets a root process create files that belong to the broker's user from the start.
 
-A `chown` after the creation would be too late for a process that is killed in between. Instead, the creating thread
-takes that user's file system ids for the one system call, which only Linux supports. This happens only in directories
-that the user owns, and no existing file changes its owner, so a planted link can't give the user anybody else's file.
+A `chown` after the creation would leave a file owned by root if the process were killed in between. Instead, the
+creating thread switches to the user's file system ids for that one system call, which only Linux supports. The switch
+happens only in directories that the user owns, and no existing file changes its owner, so the user can't gain someone
+else's file by planting a link.
 """
 
 import ctypes
@@ -30,7 +31,10 @@ def creating_for(uid: int, gid: int) -> Iterator[None]:
 
 
 def create_entry(create: Callable[..., T], path: Path, *arguments: int) -> T:
-    """Return `create(path, *arguments)`. `create` must accept `dir_fd`, as `os.open` and `os.mkdir` do."""
+    """Call `create(path, *arguments)`, as the parent directory's owner if `creating_for` is active for that user.
+
+    `create` must accept `dir_fd`, as `os.open` and `os.mkdir` do. Its result is returned.
+    """
     if not _users or sys.platform != "linux":
         return create(path, *arguments)
     # Root opens the directory, because the user may have no access to its parents, such as /var/lib/private.

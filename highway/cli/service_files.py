@@ -32,9 +32,10 @@ def load_for_service(source: Source) -> Settings:
 
 
 def unreadable_files(broker: Installed, file: Path | None) -> list[str]:
-    """Return an error for each configured file that the service can't read. `file` overrides its configuration.
+    """Return an error for each configured file that the service can't read.
 
-    If the configuration has other problems, the result is empty.
+    If `file` is given, it is checked instead of the service's own configuration file. If the configuration can't be
+    loaded, the result is empty.
     """
     try:
         settings, document = load_document(Source(file or broker.file, broker.data_dir))
@@ -66,9 +67,12 @@ def _broker_of(source: Source) -> Installed | None:
 
 
 def _files_of(settings: Settings, document: Document) -> list[tuple[KeyPath, Path]]:
-    """Return each file of a configuration once, with the key that names it; the key is empty for a YAML file."""
+    """Return (key, path) once for each file that the configuration uses.
+
+    The key is empty unless the file is named by a key that ends in "file" or "credentials".
+    """
     keys: dict[Path, KeyPath] = {file.absolute(): () for file in settings.digests}
-    # The broker opens some files only when it connects, such as the certificates of a sink.
+    # `settings.digests` lacks the files that the broker opens only when it connects, such as a sink's certificates.
     for key, name in _file_names(document.tree, ()):
         keys[(document.folder / name).absolute()] = key
     return [(key, file) for file, key in keys.items()]
@@ -83,7 +87,7 @@ def _file_names(tree: Any, key: KeyPath) -> Iterator[tuple[KeyPath, str]]:
 
 
 def _fault_of(file: Path, permissions: ServicePermissions) -> str:
-    """Return why the service can't read a file or list a folder, with the command that repairs it; or ""."""
+    """Explain why the service can't read a file or list a folder, and how to fix that. Return "" if it has access."""
     real = file.resolve(strict=True)
     needs = dict.fromkeys(_folders_to(file), os.X_OK)
     needs[real] = os.R_OK | os.X_OK if real.is_dir() else os.R_OK

@@ -135,7 +135,10 @@ def _mount_point(bind: str) -> Path:
 
 
 def _owner_of(data_dir: Path) -> str:
-    """Return the owner of `data_dir`, or "". It is taken as the broker's user without a unit, as in a container."""
+    """Return the owner of `data_dir`, or "" if unknown.
+
+    The owner counts as the broker's user when no systemd unit names a user, as in a container.
+    """
     with suppress(OSError, KeyError):
         return data_dir.owner()
     return ""

@@ -1,4 +1,4 @@
-"""`highway sessions`: list, show, move and end the sessions of the running broker."""
+"""`highway sessions`: list, show, reset and delete the sessions of the running broker."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -51,7 +51,8 @@ def _configuration(found: dict[str, Any]) -> str:
 
 def _history(found: dict[str, Any]) -> str:
     text = f"log {found['log']}: {size(found['bytes'])}"
-    # Lag is normal: messages wait up to a day for their block. A late history is reported under "attention".
+    # Lag is normal: messages are collected for up to a day before they are written as one history block. A history that
+    # falls behind is reported in an "attention" line.
     if found["lag_records"]:
         text += f", {counted(found['lag_records'], 'message')} collected for the next block"
     return f"{text}, {number(found['lost'])} LOST" if found["lost"] else text

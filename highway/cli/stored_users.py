@@ -54,7 +54,7 @@ def _change(
     data_dir: Path, new: Sequence[object], existing: Sequence[object], until: str | None, dry_run: str | None = None
 ) -> Iterator[list[Row]]:
     """Send the requests that create users and rotate secrets, and yield each response."""
-    # The rotation comes first, so that a wrong `until` changes nothing.
+    # Rotate first: only these requests include `until`, so an invalid time is rejected before any user is created.
     for part in _parts(existing):
         yield ask(data_dir, "POST", "users/rotate", body=part, old_until=until, dry_run=dry_run)
     for part in _parts(new):
@@ -62,7 +62,7 @@ def _change(
 
 
 def _report(made: int, rotation: str, answers: Sequence[Row], until: str | None) -> None:
-    """Say what has changed, and until when the old secrets work."""
+    """Print how many users were created (`made`) or given new secrets, and when the old secrets expire."""
     if made:
         say(f"{counted(made, 'user')} stored", err=True)
     # `earlier_than_asked` is missing if the running broker is still version 0.4.0.

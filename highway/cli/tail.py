@@ -63,7 +63,10 @@ def tail(data_dir: Path, log: str, lines: int, start: str | None, topic: str | N
 
 
 def _known_logs(data_dir: Path, name: str) -> list[str]:
-    """Return [name] if that log exists. Only otherwise fetch all log names, of which there may be thousands."""
+    """Return [name] if a log has that name, or else all log names.
+
+    The single lookup comes first, because there may be thousands of logs.
+    """
     try:
         return [ask(data_dir, "GET", f"logs/{in_path(name)}")["log"]]
     except CommandError as error:
@@ -130,7 +133,11 @@ def _pause(asking_s: float) -> None:
 
 
 def _check_topic(follower: _Follower, topic_filter: str, start: str, logs: list[str]) -> None:
-    """Raise CommandError for a misspelt log, or for an offset that doesn't say which log it means."""
+    """Check the topic argument of `highway tail`, and print a note if no stored message matches it yet.
+
+    Raises CommandError if `start` is an offset and the filter covers several logs, or if nothing matches and the
+    argument looks like a misspelt log name.
+    """
     ends = follower.ends()
     if start.isdigit() and len(ends) > 1:
         raise several_logs(topic_filter, ends, "each has its own offsets")

@@ -1,7 +1,7 @@
 """Escape untrusted text for terminals, so that a topic or payload can't clear the screen or forge a line.
 
-Lines for people are always escaped. Data, such as payloads and CSV, is escaped only on a terminal, so that pipes and
-files get its exact bytes.
+Status and error messages are always escaped. Data, such as payloads and CSV, is escaped only on a terminal, so that
+pipes and files get its exact bytes.
 """
 
 import sys

@@ -12,7 +12,7 @@ from highway.errors import HighwayError
 from highway.mqtt.topics import matches
 from highway.typos import nearest
 
-_MAX_ROWS = 200  # maximum devices to fetch; if a search finds more, a filter can't be declared unknown
+_MAX_ROWS = 200  # maximum devices to fetch; if a search finds more, the "no known topic" note is not printed
 _LIKENESS = 0.8
 
 
@@ -34,7 +34,7 @@ def remark_if_unknown(data_dir: Path, topic_filter: str) -> None:
         with suppress(CommandError):  # the broker needn't be running
             topics, is_complete = _known_topics(data_dir, fixed_part)
             is_listed = any(matches(topic_filter.encode(), topic.encode()) for topic in topics)
-            # Imports store retained messages and readings, but add nothing to the device list.
+            # Check retained messages and histories too, because imported topics are not added to the device list.
             if is_listed or _is_retained(data_dir, topic_filter) or _is_in_history(data_dir, topic_filter):
                 return
             if is_complete and not filter_advice(topic_filter):

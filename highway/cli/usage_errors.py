@@ -24,7 +24,7 @@ _FOREIGN_COMMANDS = {
 
 
 class SuggestingGroup(click.Group):
-    """A group that answers an unknown command with the nearest one, or else with all of its commands."""
+    """A command group whose "No such command" error suggests a similar command, or lists the available ones."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -36,7 +36,7 @@ class SuggestingGroup(click.Group):
 
 
 class PasswordCommand(click.Command):
-    """A command that refuses extra arguments without repeating them, because one of them may be a password."""
+    """A command that refuses extra arguments without printing them, because one of them may be a password."""
 
     allow_extra_args = True
 
@@ -94,7 +94,7 @@ def _long_options(context: click.Context) -> list[str]:
 
 
 def _wrong_dashes(words: Sequence[str], context: click.Context) -> str:
-    """Explain a long option typed with one hyphen, or with a typographic dash in place of `--`."""
+    """Return advice for a mistyped character, such as one hyphen or a typographic dash in place of `--`, or ""."""
     known = _long_options(context)
     for word in words:
         typed = word.partition("=")[0]

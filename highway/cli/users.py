@@ -99,7 +99,7 @@ def _place_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _find(config_file: Path | None) -> Path:
-    """Return the password file that a configuration names. It may not exist yet."""
+    """Return the path of the configured password file, which may not exist yet."""
     source = find_configuration(config_file)
     config_file = source.path
     if config_file is None:
@@ -127,7 +127,7 @@ def _read_password() -> bytes:
 
 
 def _write(path: Path, name: str, password: bytes, done: str) -> None:
-    """Change the password file, and print what was `done`."""
+    """Set a user's password in the file, and report the change with the words in `done`, such as "added to"."""
     stored = hash_password(password)
     with editing(path):
         is_new = not path.exists()
@@ -136,7 +136,7 @@ def _write(path: Path, name: str, password: bytes, done: str) -> None:
 
 
 def _say_changed(done: str, path: Path, *, is_new: bool = False) -> None:
-    """Report a change to a password file. The absolute path reveals a command that ran in the wrong folder."""
+    """Report a change to a password file, with its absolute path so that the operator notices a wrong folder."""
     if is_new:
         advice = "a broker reads it only if its `password_file` names this file"
         say(f"{done} the new file {path.absolute()}; {advice}", err=True)
@@ -272,7 +272,7 @@ def _say_no_password_is_read() -> None:
 
 
 def _names_in(arguments: tuple[str, ...]) -> NameList:
-    # Setting the heading turns off the guess that the first name might be a title.
+    # With a heading set, `_names_to_use` doesn't mistake the first name for a title or a column heading.
     return NameList([("NAME", name) for name in arguments], heading="user")
 
 
@@ -299,7 +299,7 @@ def _check_new_names(given: list[tuple[str, str]], fault_of: Callable[[str], str
         fault = fault_of(name)
         if name in seen:
             fault = "this name is given twice"
-        elif _OWN_HEADINGS.fullmatch(name):  # an unsplit header means that the following "names" contain secrets
+        elif _OWN_HEADINGS.fullmatch(name):  # the CSV columns weren't split, so the following "names" contain secrets
             fault = "these are the headings of a table; pass it on standard input, with commas between its columns"
         elif name.startswith(("=", "+", "-", "@")):
             # Refuse the name rather than escape it in the CSV output, where it would no longer match the real user

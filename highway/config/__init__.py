@@ -1,4 +1,4 @@
-"""The configuration: YAML files, environment variables and the command line become checked settings.
+"""Builds validated settings from YAML files, environment variables and the command line.
 
 `Source.load` returns `Settings`, or raises ConfigError with every problem. An invalid configuration never takes
 effect, not even in part.

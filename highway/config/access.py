@@ -1,6 +1,6 @@
 """Reads `auth:` of the configuration: access rules, and the files with passwords and secrets.
 
-An error in one of these files is a problem of the configuration, so a reload with it changes nothing.
+An error in one of these files makes the whole configuration invalid, so a reload then changes nothing.
 """
 
 import re
@@ -21,7 +21,7 @@ from highway.log_lines import counted
 
 _AUTH: KeyPath = ("auth",)
 _FLOAT = re.compile(r"-?[0-9]+\.[0-9]+")
-# An option with such a name, followed by `_file`, names a file that holds a secret.
+# Matches the names of options that hold secrets. With `_file` appended, the option names a file with the secret.
 _SECRET_NAME = re.compile(r"secret|passw|token|private|(^|_)key$", re.IGNORECASE)
 _IN_ADDRESS = re.compile(r"(://[^/@:]*:)[^/@]*@")  # a password in a URL
 HIDDEN = "(hidden)"
@@ -37,7 +37,7 @@ class PluginSettings:
 
     @property
     def secret_files(self) -> list[Path]:
-        """The files with secrets that the options name."""
+        """The paths of the secret files that the plugin's options refer to."""
         return list(_secret_files(self.options))
 
 
@@ -50,7 +50,7 @@ class HttpTokens:
 
 
 def read_tokens(http: HttpSection | None) -> HttpTokens:
-    """Return the tokens that `http:` names. Raises SecretError."""
+    """Read the token files that the `http` section names. Raises SecretError."""
     sections = () if http is None else (http.token, http.read_token)
     return HttpTokens(*(None if section is None else read_token(Path(section.file)) for section in sections))
 
@@ -81,8 +81,8 @@ class AuthSettings:
     plugin_digests: Mapping[Path, str] = field(default_factory=dict)
     # The password files of the listeners that have their own, keyed by listener name.
     listener_passwords: Mapping[str, Passwords] = field(default_factory=dict)
-    # Contains only the listeners whose access differs from `auth:`, so that adding an ordinary listener leaves these
-    # settings equal and doesn't restart the plugins.
+    # Access settings by listener name, only for listeners whose access differs from `auth:`. Adding any other listener
+    # therefore leaves `AuthSettings` unchanged, and doesn't restart the plugins.
     listeners: Mapping[str, ListenerAccess] = field(default_factory=dict)
 
     def at(self, listener: str) -> ListenerAccess:
@@ -91,16 +91,16 @@ class AuthSettings:
 
     @property
     def password_files(self) -> dict[str, Passwords]:
-        """All password files, by the key that names them."""
+        """All password files, by configuration key, such as "auth.password_file"."""
         files = {f"listeners.{name}.auth.password_file": file for name, file in self.listener_passwords.items()}
         return files if self.passwords is None else {"auth.password_file": self.passwords, **files}
 
     def has_in_files(self, user: str) -> bool:
-        """Return whether any password file has a user."""
+        """Return whether `user` is in any password file."""
         return any(user in file.hashes for file in self.password_files.values())
 
     def hides(self, stored_user: str) -> bool:
-        """Return whether these settings keep a stored user from logging in with its secret."""
+        """Return whether a stored user is locked out, because `auth.password_file` is unset or has the same name."""
         return self.passwords is None or stored_user in self.passwords.hashes
 
     def hidden_users_warning(self, hidden: Collection[str]) -> str:
@@ -217,7 +217,7 @@ def _options(document: Document, key: KeyPath, value: Any) -> Any:
 
 
 def _secret_files(options: Any, name: str = "") -> Iterator[Path]:
-    """Yield the files of secrets, and files such as `password_file` that a plugin reads itself."""
+    """Yield the path of each `Secret` in the options, and of files that the plugin reads itself (`password_file`)."""
     if isinstance(options, Secret):
         yield options.path
     elif isinstance(options, dict):
@@ -231,7 +231,7 @@ def _secret_files(options: Any, name: str = "") -> Iterator[Path]:
 
 
 def reveal_options(options: Any) -> Any:
-    """Return the options with the values of their secrets, for the plugin."""
+    """Return a copy of the options to pass to the plugin, with each `Secret` replaced by its value."""
     if isinstance(options, Secret):
         return options.value
     if isinstance(options, dict):
@@ -240,7 +240,7 @@ def reveal_options(options: Any) -> Any:
 
 
 def shown_options(options: Any, name: str = "") -> Any:
-    """Return options without secrets, for display: the path of a secret's file, or a placeholder."""
+    """Return a copy of the options for display, with each secret replaced by its file's path or by a placeholder."""
     if isinstance(options, Secret):
         return {"file": str(options.path.absolute())}
     if isinstance(options, dict):

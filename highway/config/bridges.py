@@ -317,7 +317,7 @@ class BridgeSection(Section):
     later."""
 
     def rules(self) -> list[TopicRule]:
-        """Return the rules of all topics. The first one that matches a topic decides."""
+        """Return the bridge's forwarding rules in order. A topic is forwarded by the first rule that matches it."""
         rules = [rule for topic in self.topics for rule in _rules(topic)]
         if self.local_state_topic is None or self.notifications == "off":
             return rules

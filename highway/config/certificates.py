@@ -1,4 +1,4 @@
-"""Loads the files of `tls:`, and reports which of them can't be used, and why.
+"""Loads and validates the certificates, key and revocation lists of a listener's `tls` section.
 
 The check is an in-memory handshake with a client that trusts only this certificate. It finds the errors that real
 clients would meet later, such as a certificate that isn't for servers or a key that is too short. An expired
@@ -33,14 +33,17 @@ _EXPLANATIONS = {
 
 
 def make_context(tls: TlsSection) -> ssl.SSLContext:
-    """Return a context with the files of `tls`. Raises CertificateError for the first one that can't be used."""
+    """Create a listener's TLS context. Raises CertificateError for the first file that can't be used."""
     context = _certificate_context(tls)
     _load_authorities(context, tls)
     return context
 
 
 def check_files(tls: TlsSection) -> tuple[float, list[CertificateError]]:
-    """Return when the certificate expires, as `certificate_end` does, and everything that is wrong with `tls`."""
+    """Return (result of `certificate_end`, errors). The result is 0.0 if the certificate is unusable.
+
+    There is at most one error for the server's certificate and key, and one for the client certificate settings.
+    """
     end, faults = 0.0, []
     try:
         end = certificate_end(tls)
@@ -56,8 +59,8 @@ def check_files(tls: TlsSection) -> tuple[float, list[CertificateError]]:
 def certificate_end(tls: TlsSection) -> float:
     """Return when the certificate expires, as Unix time. Raises CertificateError if it can't be used.
 
-    For a certificate that isn't valid yet, the result is 0.0: a gateway whose clock has no battery must start before it
-    knows the time.
+    A certificate that isn't valid yet returns 0.0 instead of raising an error, because a gateway without a
+    battery-backed clock must be able to start before its clock is set.
     """
     server = _certificate_context(tls)
     client = probing_context()
@@ -81,7 +84,10 @@ def certificate_end(tls: TlsSection) -> float:
 
 
 def _check_ciphers(server: ssl.SSLContext, certfile: str) -> None:
-    """Raise CertificateError if no cipher works with TLS 1.2, which rechecking client certificates also needs."""
+    """Raise CertificateError if none of the configured ciphers works with the certificate in TLS 1.2.
+
+    The broker itself needs TLS 1.2 to recheck client certificates.
+    """
     try:
         _shake_hands(server, probing_context(only_tls_1_2=True))
     except ssl.SSLError as error:
@@ -121,7 +127,7 @@ def _certificate_context(tls: TlsSection) -> ssl.SSLContext:
 
 
 def _is_readable(certfile: str) -> bool:
-    """Return whether `certfile` parses on its own. OpenSSL's errors don't say if the certificate or key is bad."""
+    """Return whether `certfile` can be parsed. This tells a bad certificate from a bad key; OpenSSL's errors don't."""
     try:
         server_context().load_verify_locations(certfile)
     except ssl.SSLError:

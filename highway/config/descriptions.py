@@ -18,7 +18,7 @@ from highway.readings.times import ISO_8601, UNITS_PER_S, zone_named
 from highway.readings.values import to_number
 
 NAME = "[A-Za-z_][A-Za-z0-9_]{0,62}"  # a valid column name; PostgreSQL truncates names after 63 characters
-# The PostgreSQL columns that identify a message. A column named `offset` would need quotes, as it is an SQL keyword.
+# The PostgreSQL columns that identify a message. The name `offset` is avoided because it is an SQL keyword.
 LOG_COLUMNS = ("log", "log_offset")
 _TAKEN_NAMES = {*RESERVED_NAMES, *LOG_COLUMNS, "commit_time"}
 _EXAMPLE_TIME = datetime(2031, 11, 23, 17, tzinfo=UTC)
@@ -168,7 +168,7 @@ class DescriptionKeys(Section):
     still use `time_field`. Default: `timestamp`, which suits data loggers that upload old readings."""
 
     def alarms(self) -> dict[str, AlarmSection]:
-        """Return the alarms by the name of their field."""
+        """Return the alarm rules, keyed by field name."""
         return {name: field.alarm for name, field in (self.fields or {}).items() if field.alarm is not None}
 
     def description(self) -> Description:
@@ -182,7 +182,7 @@ class DescriptionKeys(Section):
 
 
 def check_description(document: Document, path: KeyPath, entry: DescriptionKeys) -> None:
-    """Add to the problems of `document` the keys of an entry that contradict each other, or would have no effect."""
+    """Report to `document` any payload description keys of a topic entry that conflict or have no effect."""
     time_keys = [key for key in ("time_field", "time_format", "time_zone") if getattr(entry, key) is not None]
     if entry.readings == SENML:
         for key in time_keys:

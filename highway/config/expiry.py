@@ -134,7 +134,7 @@ def _revocation_lists(crlfile: str | None) -> tuple[Expiry, ...]:
 
 
 def _certificates(path: str | None) -> tuple[Certificate, ...]:
-    """Return the certificates in a file, or () if it is unreadable. The code that loads it for TLS reports that."""
+    """Return the certificates in a file, or () if it is unreadable. The TLS code reports unreadable files."""
     if path is None:
         return ()
     try:
@@ -144,6 +144,6 @@ def _certificates(path: str | None) -> tuple[Certificate, ...]:
         return ()
 
 
-@lru_cache(maxsize=256)  # the dashboard polls the expiry dates every few seconds
+@lru_cache(maxsize=256)  # cached, because the dashboard polls the expiry dates every few seconds
 def _read(path: str, _version: object) -> tuple[Certificate, ...]:
     return read_certificates(read_bytes(Path(path), _MAX_FILE_BYTES))

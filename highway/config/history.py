@@ -13,13 +13,13 @@ from highway.storage.settings import DAY_MS, KIB, MIB, LogSettings
 
 DEFAULT_HISTORY_BYTES = 10 * 1024 * MIB
 FRAME_BYTES = 16 * KIB  # kept small, because a chart must read a whole frame to get the one block that it needs
-_SEGMENT_AGE_MS = 30 * DAY_MS  # with daily segments, reading a year takes four times as long
+_SEGMENT_AGE_MS = 30 * DAY_MS  # segments are long, because reading a year of daily segments takes four times as long
 _SEGMENT_BYTES = 64 * MIB
 _SEGMENTS_IN_LIMIT = 8  # segments are at most 1/8 of `history_bytes`, so that retention deletes little at a time
 
 
 class HistoryLimits(NamedTuple):
-    """The values of `history` and `history_bytes`. None means unlimited, as after the topic entry is removed."""
+    """The values of `history` and `history_bytes`. None means no limit, as for a log whose topic entry was removed."""
 
     age_ms: int | None = None
     size_bytes: int | None = None
@@ -41,7 +41,7 @@ class HistoryLimits(NamedTuple):
         return HistoryLimits(*map(higher_limit, self, other))
 
     def below(self, other: "HistoryLimits") -> "HistoryLimits":
-        """Return only the limits that are lower than those of `other`."""
+        """Return a copy that keeps the limits that are lower than those of `other`, and has None for the rest."""
         pairs = zip(self, self.at_least(other), strict=True)
         return HistoryLimits(*(None if own == higher else own for own, higher in pairs))
 
@@ -84,7 +84,7 @@ def history_settings(entry: TopicSection) -> LogSettings:
 
 
 def check_history(document: Document, path: KeyPath, entry: TopicSection, defaults: LogKeys) -> None:
-    """Add to the problems of `document` the keys of an entry that contradict its `history`."""
+    """Report to `document` any keys of a topic entry that conflict with its `history` setting."""
     if entry.history is None:
         if entry.history_bytes is not None:
             document.warn((*path, "history_bytes"), "has no effect without `history`")

@@ -1,4 +1,4 @@
-"""Compares what two configurations do with histories, for `config diff`, a reload and a start.
+"""Warns of configuration changes that lose or alter stored readings. Used by `config diff`, reloads and startup.
 
 At startup, the old settings are known only from the stored state, so both sides are reduced to `HistoryRules`. This
 module only warns: `plan.py` decides what a reload refuses, and `server/history_holds.py` postpones deletions.
@@ -19,7 +19,10 @@ from highway.matching import DOLLAR_TOPICS
 
 
 class HistoryRules(NamedTuple):
-    """The settings that decide which readings each history keeps, and for how long. Keys are message log names."""
+    """The settings that decide which readings each history keeps, and for how long.
+
+    `limits` and `descriptions` are keyed by the name of the message log.
+    """
 
     routes: Sequence[Route]
     limits: Mapping[str, HistoryLimits]  # contains only the logs whose topic entry has `history`
@@ -81,7 +84,7 @@ class _Comparison:
         self._moves = self._moves_since(old.routes)
 
     def _moves_since(self, routes: Sequence[Route]) -> list[Move]:
-        """Return the topics that leave a log with a history when the new routes replace `routes`."""
+        """Return the topics that `routes` assigns to a log with a history, and the new configuration to another log."""
         logs = {route.log for route in routes if route.log in self._old.limits or self._has_readings(route.log)}
         moves = moved_topics(routes, self._new.routes) if logs else ()
         return [move for move in moves if move.old_log in logs and move.topics.encode() != DOLLAR_TOPICS]
@@ -115,7 +118,7 @@ class _Comparison:
                 )
 
     def readings_left_behind(self) -> Iterator[str]:
-        """Yield a warning for topics whose new history omits the earlier messages that they have in another log."""
+        """Yield a warning for moved topics whose history won't include the messages stored in their former log."""
         old, new = self._old, self._new
         moves = list(moved_topics(old.routes, new.routes)) if new.limits else []
         # The topics may have moved in an earlier edit than the one that adds `history`.

@@ -1,7 +1,8 @@
-"""What a data directory remembers of the configuration that it last ran with.
+"""Records in the data directory which configuration the broker last ran with.
 
-A start compares its settings with this, as a reload compares them with those in force. The file LAST_RUN has the
-configuration file (null: built-in), and the settings that delete messages:
+At startup, the broker compares its settings with this record, just as a reload compares new settings with the current
+ones. The file LAST_RUN stores the path of the configuration file (null for the built-in configuration) and the
+retention settings:
 
     {"file": "/etc/highway/highway.yaml", "max_bytes": null, "logs": {"other": [86400000, 268435456, "delete"]}}
 
@@ -54,7 +55,8 @@ class LastRun:
     logs: dict[str, Kept]
     max_bytes: int | None = None
     file: Path | None = None  # None means the built-in configuration or, if `outline` is set, an unknown file
-    outline: dict[str, Any] | None = None  # identifies the settings if an old release ran last; see `upgrades.py`
+    # A summary of the settings, if the last run was by an old release that recorded no file; see `upgrades.py`.
+    outline: dict[str, Any] | None = None
 
     @classmethod
     def of(cls, settings: Settings) -> "LastRun":
@@ -141,8 +143,8 @@ def descriptions_after(earlier: dict[str, Description], settings: Settings) -> d
 def data_dir_in_use(source: Source) -> Path:
     """Return the data directory that a command uses. Raises ConfigError.
 
-    If no configuration file is named and the data directory doesn't exist, use the directory named in ./highway.yaml,
-    provided that it last ran with that file.
+    If no configuration file is given and the default data directory doesn't exist, return the data directory set in
+    ./highway.yaml, provided that a broker last ran on that directory with ./highway.yaml.
     """
     data_dir = find_data_dir(source)
     if source.path is not None or data_dir.exists() or not LOCAL_FILE.is_file():
@@ -183,7 +185,7 @@ def _is_local(file: Path | None) -> bool:
 
 
 def choose_source(source: Source, data_dir: Path) -> Source:
-    """Return what to start with if no file was named: the built-in `source`, or ./highway.yaml.
+    """Choose between the built-in configuration (`source`) and ./highway.yaml, for a start without a named file.
 
     Raises ConfigError if the data directory last ran with another file, whose retention may be longer.
     """
@@ -208,7 +210,8 @@ def choose_source(source: Source, data_dir: Path) -> Source:
         if (data_dir / LAST_GOOD).exists():
             remedy += f", and {copy} has the last settings"
     elif _is_local(last.file):
-        # If the two files are linked across folders, keep the recorded path: conf.d and relative paths depend on it.
+        # If ./highway.yaml is linked to a file in another folder, use the recorded path, because conf.d and relative
+        # paths are resolved from the file's folder.
         return local if last.file.parent.samefile(".") else replace(source, path=last.file)
     else:
         file, remedy = str(last.file), f"run: highway serve -c {shlex.quote(str(last.file))}"

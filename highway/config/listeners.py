@@ -22,7 +22,7 @@ S = TypeVar("S", bound=Section)
 def check_listeners(document: Document, *, refuses_expired: bool) -> None:
     """Check the listeners, and which clients may use them.
 
-    The document may be wrong in other ways, which are reported elsewhere.
+    `document` need not be valid: sections that fail schema validation are skipped here, and reported elsewhere.
     """
     tree = document.tree
     listeners = tree.get("listeners")
@@ -80,7 +80,7 @@ def _check_logins(document: Document, path: KeyPath, listener: ListenerSection) 
 
 
 def _valid(section: type[S], value: object, document: Document) -> S | None:
-    """Return a section of the document, None if it is missing or has errors; these are reported elsewhere."""
+    """Validate `value` as a `section`. Return None if it is missing or invalid; the errors are reported elsewhere."""
     try:
         return section.model_validate(value, context=document.folder)
     except ValidationError:

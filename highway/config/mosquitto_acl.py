@@ -1,8 +1,8 @@
 """Converts an ACL file of mosquitto to access rules.
 
-mosquitto decides about each message in four steps, and the first matching line wins: the `topic deny` lines of the
-client's user, its other `topic` lines, the `pattern deny` lines, the other patterns. `topic` lines above the first `user`
-are for clients without a user name. The rules have the same order.
+mosquitto checks the lines in this order, and the first match wins: the user's `topic deny` lines, the user's other
+`topic` lines, the `pattern deny` lines, then the other `pattern` lines. The converted rules keep this order. `topic`
+lines above the first `user` line apply to clients without a user name.
 """
 
 import re
@@ -34,7 +34,7 @@ _LEVEL_WITH_NAME = re.compile(r"(?<![^/])[^/]*%[cu][^/]*")
 
 @dataclass(slots=True)
 class ConvertedAcl:
-    """The rules of an ACL file. Notes and errors are (line, text)."""
+    """The result of converting an ACL file. Each note and error is (line number, text)."""
 
     rules: list[Rule] = field(default_factory=list)
     notes: list[tuple[int, str]] = field(default_factory=list)  # where the rules allow less than mosquitto
@@ -100,7 +100,10 @@ def _check_line(keyword: str, rest: str) -> None:
 
 
 def _rule_of(words: str, *, is_pattern: bool, names_are_levels: bool) -> tuple[Rule | None, str]:
-    """Return the rule for what follows `topic` or `pattern`, and a note or "". Raises ValueError."""
+    """Convert the text after `topic` or `pattern` to (rule, note or ""). Raises ValueError if it is invalid.
+
+    The rule is None if the line is left out.
+    """
     access, space, topic = words.partition(" ")  # a filter may contain spaces
     access, topic = (access, topic.strip(_BLANKS)) if space else ("readwrite", words)
     if access not in _PERMISSIONS or "\t" in topic:

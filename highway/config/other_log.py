@@ -10,13 +10,13 @@ from highway.config.yaml_loader import Document
 from highway.matching import DOLLAR_TOPICS
 from highway.storage.settings import DAY_MS, MIB
 
-# `defaults` can only raise these limits. In configurations for earlier releases, lower defaults were not meant for this
-# log, and an upgrade must not delete its messages.
+# The built-in retention of the log `other`. The `defaults` section can raise these limits, but not lower them: in
+# earlier releases it didn't apply to this log, and an upgrade must not delete messages.
 _LIMITS = {"retention": DAY_MS, "retention_bytes": 256 * MIB}
 # `defaults` can't override these keys: the log must accept every topic, including those beyond an entry's `max_logs`.
 _FIXED = {"topic": OTHER_FILTER, "log": OTHER_LOG, "delay": 0, "cleanup": "delete", "per_topic": False}
-# These keys identify a file from an old `highway config init`, which wrote every default. Operators rarely set them
-# all.
+# If `defaults` sets all these keys, the file probably comes from an old `highway config init`, which wrote out every
+# default value. Operators rarely set them all.
 _TEMPLATE_KEYS = {*_LIMITS, "flush_bytes", "sync_bytes", "compression_level", "verify", "max_logs"}
 
 
@@ -49,7 +49,7 @@ def alarms_entry(complete: ConfigFile) -> TopicSection | None:
 
 
 def _chosen_limits(defaults: LogKeys) -> dict[str, Any]:
-    """Return the retention limits that the operator set in `defaults`, unless they are below those of `other`."""
+    """Return the retention limits set in `defaults` that are at least the built-in limits of the log `other`."""
     if _has_limits_of_template(defaults):
         return {}
     written = {key: getattr(defaults, key) for key in _LIMITS if key in defaults.model_fields_set}

@@ -7,7 +7,8 @@
 
 Salts and hashes are base64. A hash can't be converted to another kind without the password.
 
-A slow hash protects a password that can be guessed. A generated secret can't be, so its hash is `$7$` with one iteration.
+Chosen passwords need a slow hash, because they can be guessed. Generated secrets are too random to guess, so they are
+stored as `$7$` with one iteration.
 """
 
 import base64
@@ -58,7 +59,7 @@ _ARGON2 = re.compile(r"\$argon2id\$v=19\$m=(\d{1,9}),t=(\d{1,9}),p=(\d{1,3})\$[A
 
 
 class PasswordFileError(HighwayError):
-    """Lines of a password file are wrong; `problems` are (line, what is wrong)."""
+    """A password file has invalid lines. Each item of `problems` is (line number, error message)."""
 
     def __init__(self, path: Path, problems: list[tuple[int, str]]) -> None:
         super().__init__("\n".join(f"{path}:{line}: {text}" for line, text in problems))
@@ -73,15 +74,16 @@ class Passwords:
     hashes: Mapping[str, str] = field(repr=False)  # omitted from repr, so that hashes aren't printed by accident
 
     def decoy(self) -> str:
-        """Return the most expensive hash in the file, "" without users.
+        """Return the hash with the highest estimated cost, or "" if the file has no users.
 
-        It is checked for unknown users, so that the answer takes as long as for known ones.
+        A login with an unknown user name is checked against this hash, so that a quick refusal doesn't reveal that the
+        user doesn't exist.
         """
         return max(self.hashes.values(), key=_cost, default="")
 
 
 def _cost(stored: str) -> int:
-    """Return roughly what checking a hash costs, in iterations of SHA-512."""
+    """Estimate the cost of checking a hash, in SHA-512 iterations. argon2id ranks above all other kinds."""
     fields = stored.split("$")
     if fields[1] == "argon2id":
         return _MAX_ITERATIONS + 1
@@ -138,7 +140,7 @@ def hash_password(password: bytes) -> str:
 
 
 def verify_password(stored: str, password: bytes) -> bool:
-    """Return whether `stored` is a hash of `password`. This may be slow, and releases the GIL."""
+    """Return whether `stored` is a hash of `password`. Slow hashes release the GIL while they are computed."""
     if stored.startswith("$argon2id$"):
         from argon2 import exceptions, low_level  # noqa: PLC0415  a C library that most commands don't need
 
@@ -262,7 +264,7 @@ def editing(path: Path) -> Iterator[None]:
 
 
 def change_password_file(path: Path, name: str, stored: str | None) -> None:
-    """Store the hash of one user, or with None remove the user. See `change_users`."""
+    """Set one user's hash, or remove the user if `stored` is None. See `change_users`."""
     change_users(path, {name: stored})
 
 

@@ -1,10 +1,10 @@
-"""Compares two configurations: what would change, key by key, before anything changes.
+"""Compares two configurations key by key, to show what a reload would change.
 
-The comparison uses the written form of both (`yaml_output.to_tree`), so no key is forgotten. Each change says when it
-takes effect. Some need a restart, and keep their old value until then.
+Both configurations are compared in their serialised form (`yaml_output.to_tree`), so that no key is missed. Each change
+says when it takes effect. Keys that need a restart keep their old value until then.
 
-The storage engine knows what a shorter retention would delete, and which logs hold messages. With this `make_plan`
-tells which changes need consent: `Plan.needs_consent`.
+The caller tells `make_plan` which logs hold messages, and what the new retention would delete. From this, `make_plan`
+finds the changes that need --allow-trim (`Plan.needs_consent`).
 """
 
 from collections.abc import Collection, Iterator, Mapping
@@ -175,7 +175,7 @@ def make_plan(
 ) -> Plan:
     """Return what would change if `new` replaced `old`.
 
-    `deletions` has what retention would delete, by log, and `stored` the names of the logs that hold messages.
+    `deletions` maps log names to what the new retention would delete. `stored` names the logs that hold messages.
     """
     http, tokens = _http_in_force(old, new)
     # Tokens change immediately and are reported separately. Any remaining difference in `http` needs a restart.
@@ -234,7 +234,7 @@ def _losses(
     stored: Collection[str],
     percents: Mapping[str, int],
 ) -> Iterator[Change]:
-    """Yield the changes that need --allow-trim. `percents` is the share that each log's history would lose."""
+    """Yield the changes that need --allow-trim. `percents` maps each log to the percentage of history it would lose."""
     for name, log in weaker_logs(old, new).items() if stored else ():
         if name in stored:
             text = f"new messages of its topics go to the log {log.name}, which is {log.durability.name} and not SAFE"
@@ -279,10 +279,11 @@ def in_force(old: Settings, new: Settings) -> Settings:
 
 
 def exposed_listeners(old: Settings, new: Settings, mixture: Settings) -> list[str]:
-    """Return the listeners that only `mixture`, the result of `in_force`, opens to any client on the network.
+    """Return the listeners that are open to anonymous network clients in `mixture`, but not in `old` or `new`.
 
-    Two safe configurations can mix into an unsafe one. For example, an edit binds a listener to loopback and allows
-    anonymous clients: the new address waits for a restart, but anonymous access applies immediately.
+    `mixture` is the result of `in_force`, which can combine two safe configurations into an unsafe one. For example, an
+    edit binds a listener to loopback and allows anonymous clients: the new address waits for a restart, but anonymous
+    access applies immediately.
     """
 
     def open_in(settings: Settings) -> set[str]:
@@ -345,7 +346,7 @@ def _word(value: Any) -> str:
 
 
 def _content_changes(old: Settings, new: Settings) -> Iterator[Change]:
-    """Yield the changes in the order of the topic entries, and in files that the configuration names."""
+    """Yield a change if the topic entries were reordered, and for edited TLS, plugin secret and password files."""
     before, after = (dict.fromkeys(log.name for log in settings.logs) for settings in (old, new))
     if [name for name in before if name in after] != [name for name in after if name in before]:
         yield Change("topics", "another order: new messages may go to another log")

@@ -1,8 +1,8 @@
-"""Translate a connection URL for libpq, the form that providers print, into one for asyncpg.
+"""Translates a libpq connection URL, as database providers show it, into a URL for asyncpg.
 
-asyncpg knows only some of libpq's parameters. It sends all others to the server as settings, which is right for
-`application_name` or `search_path`. But PostgreSQL refuses a client's parameter such as `connect_timeout`, and a
-connection pooler may silently drop one such as `channel_binding`.
+asyncpg knows only some of libpq's parameters, and sends the others to the server as settings. That works for
+`application_name` or `search_path`, but not for client-side parameters: PostgreSQL refuses `connect_timeout`, and a
+connection pooler may silently drop `channel_binding`.
 """
 
 import re
@@ -12,7 +12,8 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
 from highway.errors import HighwayError
 
-# libpq parameters that the sink ignores: `timeout` detects a dead connection, and one connection needs no balancing.
+# libpq parameters that the sink ignores. Its own `timeout` detects a dead connection, and its single connection needs
+# no load balancing.
 _TUNING = {
     "keepalives",
     "keepalives_count",
@@ -78,7 +79,7 @@ def translate_url(url: str) -> PostgresqlUrl:
 
 
 def failover_dsns(dsn: str) -> list[str]:
-    """Return the URLs to try in turn while attempts time out. Each host comes first in one of them.
+    """Return variants of a URL with the host list rotated. After a connection timeout, try the next variant.
 
     asyncpg has one timeout for all hosts, so it never gets past a silent host. Every URL still names all hosts, because
     asyncpg uses the whole list for `target_session_attrs` and to find a password in .pgpass.
@@ -107,7 +108,7 @@ def _rotated(comma_separated: str, first: int) -> str:
 
 
 def _supported_parameters(query: str) -> dict[str, str]:
-    """Return the parameters that have an effect. Their values stay percent-encoded, so that they keep their meaning."""
+    """Return the query parameters that have an effect, with their values still percent-encoded."""
     parameters: dict[str, str] = {}
     for pair in filter(None, query.split("&")):
         encoded_name, equals, value = pair.partition("=")

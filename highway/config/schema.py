@@ -1,7 +1,7 @@
 """All keys of the configuration file, with their ranges, defaults and descriptions, as pydantic models.
 
-Unknown keys are errors. The defaults come from the settings of the layers below. The text below a key is its description
-in the JSON schema and in docs/configuration.md.
+Unknown keys are errors. Many defaults come from `BrokerSettings`, `LogSettings` and `StorageSettings`. A field's
+docstring is its description in the JSON schema and in docs/configuration.md.
 """
 
 from collections.abc import Callable
@@ -57,7 +57,7 @@ WEBSOCKET_PATTERN = r"^(any|/[!$-;=@-Z_a-z~]*)$"
 ANY_PATH = "any"
 _NO_PATH = "is not a path: it begins with '/', such as /mqtt, and has no '?', '#' or spaces; `any` accepts every path"
 
-# Stands for the IP address of every peer of a Unix socket.
+# Used in place of an IP address for clients that connect through a Unix socket.
 UNIX_PEER = "unix"
 
 _BROKER = BrokerSettings()
@@ -140,7 +140,7 @@ class ProxySection(Section):
 
 
 def _socket_path(path: str, info: ValidationInfo) -> str:
-    """Return the absolute path of a socket. The context of the validation is the folder of the configuration."""
+    """Return a socket's absolute path. A relative path starts at the configuration's folder (`info.context`)."""
     return str((info.context or Path()).absolute() / path)
 
 
@@ -241,7 +241,7 @@ def check_acl_filter(text: str) -> str:
 
 
 def _check_users(value: object, check_name: Callable[[object], object]) -> object:
-    """Check the `user` of a rule, which is one name or a list. Only in a list does `*` have a meaning."""
+    """Validate an access rule's `user`: one name, or a list of names. `*` is a wildcard only in a list."""
     if not isinstance(value, list):
         return check_name(value)
     if not value:
@@ -622,7 +622,7 @@ class _JsonSchema(GenerateJsonSchema):
 
 
 def json_schema() -> dict[str, Any]:
-    """Return the JSON schema of the file, for editors. Defaults have units."""
+    """Return the JSON schema of the configuration file, for editors. Defaults are written with units, as in `10s`."""
     # In the mode `serialization`, pydantic writes the defaults as `model_dump` does.
     found = ConfigFile.model_json_schema(schema_generator=_JsonSchema, mode="serialization")
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **found}

@@ -1,7 +1,8 @@
-"""Secrets are read from files, and never appear in the configuration, an argument or a log.
+"""Reads secrets from files, to keep them out of the configuration, command lines and logs.
 
-{file: token}     a path, from the folder of the configuration file on; or a name in $CREDENTIALS_DIRECTORY, where
-                  systemd puts what `LoadCredential=` names. A file that all users can read is refused.
+In `{file: token}`, `token` is a path relative to the configuration file's folder, or a file name in
+$CREDENTIALS_DIRECTORY, where systemd puts the files of `LoadCredential=`. A file that all users can read or write is
+refused.
 """
 
 import os
@@ -29,7 +30,7 @@ class Secret:
 
 
 def secret_file_fault(path: Path) -> str:
-    """Return why a file can't hold a secret, with a command that helps, or "". Raises OSError if it is missing."""
+    """Return an error if a file isn't regular or is open to all users, else "". Raises OSError if it is missing."""
     found = path.stat()
     if not stat.S_ISREG(found.st_mode):
         return "is not a file"
@@ -43,7 +44,7 @@ def secret_file_fault(path: Path) -> str:
 
 
 def find_secret_file(name: str, folder: Path) -> Path:
-    """Return the path of a file relative to `folder`; a name without folder may also be in $CREDENTIALS_DIRECTORY."""
+    """Resolve `name` relative to `folder`. A bare file name that isn't there is looked up in $CREDENTIALS_DIRECTORY."""
     path = Path(os.path.normpath(folder / name))
     credentials = os.environ.get("CREDENTIALS_DIRECTORY")
     if credentials and Path(name).name == name and (Path(credentials) / name).is_file() and not path.exists():

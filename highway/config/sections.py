@@ -216,7 +216,10 @@ class Section(BaseModel):
         return found
 
     def values_for(self, settings: type[Any]) -> dict[str, Any]:
-        """Return this section's values as arguments for the dataclass `settings`, with its unit suffixes."""
+        """Return this section's values as keyword arguments for the dataclass `settings`.
+
+        A key matches the field of the same name, with or without `_ms` or `_bytes` appended. Other keys are left out.
+        """
         names = {field.name for field in fields(settings)}
         return {key + unit: value for key, value in self for unit in ("", "_ms", "_bytes") if key + unit in names}
 
@@ -228,7 +231,7 @@ def _section_in(annotation: Any) -> type[Section] | None:
 
 
 def _absolute_path(path: str, info: ValidationInfo) -> str:
-    """Return the absolute path of a file. The context of the validation is the folder of the configuration."""
+    """Return a file's absolute path. A relative path starts at the configuration's folder (`info.context`)."""
     absolute = (info.context or Path()).absolute() / path
     if is_special_file(absolute):
         raise ValueError(f"{absolute} can't be used: it is not a regular file")

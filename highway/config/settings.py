@@ -42,8 +42,8 @@ _MAX_DIGESTED_BYTES = 64 * 1024 * 1024
 class Settings:
     """A valid configuration.
 
-    `logs` has the order of the topic entries, and `broker.entries` refers to them by name; the logs of their
-    histories follow. `warnings` are about settings that are valid but probably a mistake.
+    `logs` lists the message logs in the order of their topic entries, followed by the history logs. `broker.entries`
+    refers to the logs by name. `warnings` are about settings that are valid but probably a mistake.
     """
 
     file: ConfigFile  # defaults are filled into each topic entry, and paths are absolute
@@ -53,14 +53,18 @@ class Settings:
     storage: StorageSettings
     auth: AuthSettings
     warnings: tuple[str, ...] = ()
-    digests: Mapping[Path, str] = field(default_factory=dict, compare=False)  # a hash of every file that was read
+    # Hashes of the YAML files, conf.d, the listeners' TLS files, and the password, HTTP token and plugin secret files.
+    digests: Mapping[Path, str] = field(default_factory=dict, compare=False)
     http_tokens: HttpTokens = field(default_factory=HttpTokens)
     # The file position of each topic entry, keyed by its topic filter.
     entry_marks: Mapping[str, Mark] = field(default_factory=dict, compare=False)
 
 
 def digests_of(paths: Iterable[Path]) -> dict[Path, str]:
-    """Return a hash of the content of each file, or of the names in a folder. Times and sizes would not be reliable."""
+    """Return a hash of each file's content, or of the names in each folder.
+
+    Hashes detect changes more reliably than modification times and sizes.
+    """
     found = {}
     for path in paths:
         try:
@@ -102,7 +106,7 @@ def _completed(model: ConfigFile, folder: Path, auth: AuthSettings) -> ConfigFil
         given = {key: value for key, value in topic if key in topic.model_fields_set}
         values = {**defaults, "log": log_name(topic.topic), **given}
         if values["cleanup"] == "compact":
-            # The retention in `defaults` must not delete the only message of a topic.
+            # A compacted log doesn't inherit retention from `defaults`, which could delete a topic's only message.
             values |= {key: given.get(key) for key in ("retention", "retention_bytes")}
         topics.append(TopicSection.model_construct(**values))
     if model.unmatched == "store" and all(topic.per_topic or topic.topic != OTHER_FILTER for topic in topics):

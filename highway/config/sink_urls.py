@@ -24,7 +24,8 @@ KINDS_WITH_URL = frozenset(_HARMLESS)
 
 _HOST_AND_PORT = re.compile(r"(\[[^\]]*\]|[^:&=]*)(:\d*)?")
 _PARAMETER = re.compile(r"([\w.$%-]+)=([^=].*)")  # doesn't match a bare Base64 key, which may end with '='
-_MIN_SECRET_CHARS = 6  # hiding a value such as the `1` of `v=1` everywhere would garble error messages
+# Shorter values stay visible in error messages; hiding every `1` because of `v=1` would garble them.
+_MIN_SECRET_CHARS = 6
 
 
 class MaskedUrl:
@@ -49,7 +50,8 @@ class MaskedUrl:
         user, at, hosts = authority.rpartition("@")
         has_odd_path = self._kind != "http" and not set(path).isdisjoint("@&=")
         if has_odd_path or not all(map(_HOST_AND_PORT.fullmatch, hosts.split(","))):
-            # An unencoded password or a missing '?' has moved the parts, so the secret may be in any of them.
+            # The URL was split wrongly, as with an unencoded password or a missing '?'. Any part may hold the secret,
+            # so hide them all.
             return f"{scheme}://{self._hide(f'{authority}{path}?{query}')}"
         if user and self._kind != "postgresql":  # web services accept a key as the user name
             user = self._hide(user)
@@ -70,9 +72,9 @@ class MaskedUrl:
         return parameter if is_harmless else f"{name}={self._hide(value)}"
 
     def _hide(self, part: str) -> str:
-        """Remember the forms in which a server may quote a part of the URL, and return the part's placeholder."""
+        """Record `part` as a secret for `hide_in`, in encoded and decoded forms, and return the placeholder."""
         for form in part, unquote(part), unquote_plus(part), quote(unquote(part)):
-            # The pieces are path segments, and values such as that of `options=-c name=value`.
+            # A server may quote just one path segment, or just the `value` of `options=-c name=value`.
             pieces = [form, *form.split("/"), *re.findall(r"=([^\s&?]+)", form)]
             self._secrets.update(piece for piece in pieces if len(piece) >= _MIN_SECRET_CHARS)
         return HIDDEN

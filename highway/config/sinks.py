@@ -215,7 +215,10 @@ class Entry(NamedTuple):
 def with_described_columns(
     document: Document, sinks: Mapping[str, SinkSection], entries: Sequence[Entry]
 ) -> dict[str, SinkSection]:
-    """Return the sinks with the columns and types that the topic entries give them. Add problems to `document`."""
+    """Return the sinks with missing columns and column types filled in from the topic entries' `fields`.
+
+    A column with no type, or with conflicting types, is reported to `document`.
+    """
     completed = {}
     for name, section in sinks.items():
         descriptions = _descriptions_for(section.topics, entries)

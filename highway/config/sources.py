@@ -51,7 +51,8 @@ _DROP_INS = "conf.d"
 _PREFIX = "HIGHWAY__"
 # Enough for 40,000 topic entries. Without a limit, reloading the wrong file could exhaust the broker's memory.
 _MAX_FILE_BYTES = 4 * 1024 * 1024
-# Reading 4 MiB takes seconds. So the first values of a large file are checked before the rest is read.
+# Parsing 4 MiB takes seconds. In a file longer than this, the first `_FIRST_VALUES` values are checked before the rest
+# is parsed, so that a wrong file is rejected quickly.
 _LARGE_CHARACTERS = 100_000
 _FIRST_VALUES = 2000
 _WRONG_STRUCTURE = ("extra_forbidden", "model_type", "dict_type", "list_type")
@@ -62,9 +63,10 @@ _EMBEDDED_ONLY = (("per_topic", True), ("cleanup", "compact"))
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """The file (None: built-in configuration), and values from the command line, which take precedence over it.
+    """Where a configuration comes from: a file, and command-line options that override the file.
 
-    `listen` (HOST:PORT) replaces all listeners. `http` is the address of the HTTP API; "" turns it off.
+    Without `path` or `values`, the built-in configuration is used. `listen` (HOST:PORT) replaces all listeners. `http`
+    is the address of the HTTP API; "" turns it off.
     """
 
     path: Path | None = None
@@ -72,9 +74,9 @@ class Source:
     listen: str | None = None
     http: str | None = None
     environ: Mapping[str, str] = field(default_factory=lambda: os.environ)
-    is_isolated: bool = False  # whether the bridges and sinks of the file stay off
+    is_isolated: bool = False  # whether the broker runs without its configured bridges and sinks
     values: Mapping[str, Any] | None = None  # configuration that an embedding program passes instead of a file
-    allows_trim: bool = False  # whether the broker may start with topic entries that delete more stored data
+    allows_trim: bool = False  # --allow-trim: at startup, apply changed limits even if they delete stored data
     refuses_expired: bool = False  # whether a listener's expired certificate is an error, and not only a warning
 
     def load(self, instead: Path | None = None) -> Settings:
@@ -242,9 +244,9 @@ def _load_file(path: Path, mark: Mark) -> Node:
 
 
 def _is_clearly_wrong(start: Node, folder: Path) -> bool:
-    """Return whether the start of a file has a structure that no configuration and no list of topic entries has.
+    """Return whether the structure of a file's first values fits neither a configuration nor a list of topic entries.
 
-    Single values don't count, because variables and later files may still change them.
+    Invalid scalar values are ignored, because variables and later files may still change them.
     """
     tree = start.plain()
     try:

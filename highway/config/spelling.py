@@ -66,7 +66,8 @@ def _scalar(node: Node, kind: Any) -> Any:
     if get_origin(kind) is Literal:
         choices = {str(choice).lower(): choice for choice in get_args(kind)}
         return choices.get("off" if _SWITCH.get(word) is False else word, node.value)
-    # Variables expand to text, so convert them here. Integer keys ignore quotes, which `${NAME}` needs inside `{...}`.
+    # Variables expand to text, so convert the text to its type here. For an integer key, do so even if the value is
+    # quoted, because `${NAME}` must be quoted inside `{...}`.
     if node.template is not None and (kind is int or (kind is Any and node.raw)):
         typed = resolve_plain(str(node.value))
         return node.value if typed is None else typed

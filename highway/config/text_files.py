@@ -1,7 +1,7 @@
 """Reads the text files that people write: configurations, password files, access rules and secrets.
 
-Editors and shells of Windows save them with a byte order mark, with CRLF, or in UTF-16. A wrong path may name a disk
-image or a device, so the kind and the size of a file are checked before it is read.
+Windows editors and shells may save these files with a byte order mark, with CRLF, or in UTF-16. A file's type and size
+are checked before it is read, because a wrong path may name a disk image or a device.
 """
 
 import codecs
@@ -82,7 +82,7 @@ def read_text(path: Path, max_bytes: int, *, errors: Literal["strict", "replace"
 
 
 def encoding_of(data: bytes) -> str:
-    """Return the encoding that the first bytes of a text show; by default UTF-8."""
+    """Detect the encoding of `data` from its first bytes. The default is UTF-8."""
     return next((encoding for start, encoding in _ENCODINGS.items() if start.match(data)), "utf-8")
 
 
@@ -104,7 +104,7 @@ def decode_text(data: bytes, name: str, *, errors: Literal["strict", "replace"] 
 
 def numbered_lines(text: str) -> Iterator[tuple[int, str]]:
     """Yield (number from 1, line without its end). Only LF, CRLF and CR end a line, unlike in `str.splitlines`."""
-    # A StringIO would take four bytes for each character.
+    # Read from bytes to save memory: a StringIO would take four bytes for each character.
     lines = io.TextIOWrapper(io.BytesIO(text.encode()), encoding="utf-8")
     for number, line in enumerate(lines, 1):
         yield number, line.removesuffix("\n")

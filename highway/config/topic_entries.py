@@ -56,7 +56,7 @@ class _Seen:
 
 
 def check_topic_entries(document: Document) -> None:
-    """Check the topic entries. The document may be wrong in other ways, which are reported elsewhere."""
+    """Report duplicate filters, duplicate log names and unreachable entries. `document` need not be valid."""
     tree = document.tree
     entries, defaults, seen = tree.get("topics"), tree.get("defaults"), _Seen()
     common = {"per_topic": defaults.get("per_topic")} if isinstance(defaults, dict) else {}

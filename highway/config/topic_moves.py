@@ -9,7 +9,7 @@ from highway.mqtt.topics import intersection, levels_cover, split_levels
 
 
 class Route(NamedTuple):
-    """The filter and the log of a topic entry. The first route that matches a topic decides."""
+    """The filter and the log of a topic entry. A topic is stored in the log of the first route that matches it."""
 
     topic_filter: bytes
     log: str

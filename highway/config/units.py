@@ -1,7 +1,7 @@
 """Sizes and rates with units, such as `64MiB`, `1000/s` and `64KiB/s`. For durations, see `highway.durations`.
 
-A number without a unit is an error, because it could mean MB or MiB. The same is true for forms that other tools read
-differently (`1e6`, `64M`, `1.500GB`). Spellings with one meaning are accepted: `1.5GB`, `64 mib`.
+A number without a unit is an error, because it could mean MB or MiB. Forms that other tools read in different ways
+(`1e6`, `64M`, `1.500GB`) are errors too. Unambiguous variants such as `1.5GB` and `64 mib` are accepted.
 """
 
 import ipaddress
@@ -39,7 +39,7 @@ _COUNT = re.compile(r"\d{1,12}", re.ASCII)
 
 
 def parse_size(text: object) -> int:
-    """Return a size in bytes, rounded down. Raises ValueError for other texts."""
+    """Parse a size such as `64MiB` into bytes, rounded down. Raises ValueError if the text is invalid."""
     form = "a size: write a number with B, KiB, MiB, GiB or TiB (or kB, MB, GB, TB), such as 64MiB or 10GB"
     match = AMOUNT.fullmatch(str(text))
     if match is None or match[2].lower() not in _BYTES:
@@ -60,7 +60,7 @@ def _split_rate(text: object, form: str) -> tuple[str, int]:
 
 
 def parse_rate(text: object) -> Rate:
-    """Return a rate of messages. Raises ValueError for other texts."""
+    """Parse a rate such as `1000/s`. Raises ValueError if the text is invalid."""
     form = "a rate: write a number for each s, m or h, such as 1000/s or 300/m"
     amount, seconds = _split_rate(text, form)
     if not _COUNT.fullmatch(amount):
@@ -69,7 +69,7 @@ def parse_rate(text: object) -> Rate:
 
 
 def parse_byte_rate(text: object) -> Rate:
-    """Return a rate of bytes. Raises ValueError for other texts."""
+    """Parse a byte rate such as `64KiB/s`. Raises ValueError if the text is invalid."""
     form = "a rate: write a size for each s, m or h, such as 64KiB/s or 1GiB/h"
     amount, seconds = _split_rate(text, form)
     if amount.endswith("b"):  # refuse `kb/s`, which usually means bits
@@ -88,7 +88,7 @@ def format_byte_rate(rate: Rate) -> str:
 
 
 def format_size(size: int) -> str:
-    """Return the shortest text that `parse_size` converts to `size`: a whole number with a binary unit."""
+    """Format a size exactly, in the largest binary unit that gives a whole number, such as `64MiB`."""
     for unit in ("TiB", "GiB", "MiB", "KiB"):
         if size and size % _SIZE_UNITS[unit] == 0:
             return f"{size // _SIZE_UNITS[unit]}{unit}"
@@ -115,7 +115,7 @@ def parse_address(text: str) -> tuple[str, int]:
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether only this machine can reach `host`. The only host name that counts as such is localhost."""
+    """Return whether `host` is a loopback address or "localhost". Other host names are not resolved."""
     try:
         return ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:

@@ -20,7 +20,7 @@ _PLACEHOLDER = re.compile(r"\{([^{}]+)\}")
 
 
 def placeholder_in(level: str) -> str | None:
-    """Return the name between the braces of a template's level; None if the level is fixed."""
+    """Return the placeholder name in a level of a topic template (`id` for `{id}`), or None for a fixed level."""
     found = _PLACEHOLDER.fullmatch(level)
     return None if found is None else found[1]
 

@@ -23,7 +23,7 @@ _ANY = "\x01"  # replaces a wildcard in sample topics; no real filter has this l
 
 
 def check_unpacking(document: Document, model: ConfigFile) -> None:
-    """Add to the problems of `document` what is wrong with the `unpack` sinks."""
+    """Report errors and warnings about the `unpack` sinks to `document`."""
     for name, sink in model.sinks.items():
         if sink.unpack is None:
             continue

@@ -1,7 +1,8 @@
 """Reconstructs the last run of a data directory from a release that wrote no LAST_RUN file.
 
 Those releases wrote only last-good.yaml, which has the settings but not the name of the configuration file. A summary
-of the settings (`outline`) identifies the configuration instead. A backup of such a directory stores it in LAST_RUN.
+of the settings (`outline`) identifies the configuration instead. A backup of such a directory stores the summary in its
+LAST_RUN file.
 """
 
 from typing import Any
@@ -42,7 +43,7 @@ def _outline(tree: dict[str, Any]) -> dict[str, Any]:
 
 
 def has_outline(settings: Settings, earlier: dict[str, Any]) -> bool:
-    """Return whether these may be the settings with which an earlier release last ran."""
+    """Return whether `settings` match `earlier`, the summary of the settings that an old release last ran with."""
     outline = _outline(to_tree(settings))
     other = earlier["topics"].get(OTHER_LOG)
     if other == ["#", "BALANCED", "1d", "256MiB", "delete", False]:

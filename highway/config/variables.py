@@ -22,7 +22,10 @@ def escape(text: str) -> str:
 
 
 def expand(node: Node, path: KeyPath, folder: Path, environ: Mapping[str, str]) -> None:
-    """Expand the value at `path` and all values in it. Relative paths begin at `folder`."""
+    """Expand `${NAME}` and `~` in `node` and its children, in place.
+
+    `path` is the node's key path. Relative file paths start at `folder`.
+    """
     for key, child in node.children():
         expand(child, (*path, key), folder, environ)
     written = node.value

@@ -6,8 +6,8 @@ False, False, 420, 750 and text.
 
 Duplicate keys (PyYAML uses the last one) and missing values (in `topic: #` YAML sees a comment) are errors.
 
-A syntax error normally hides everything after it. So common ones are recorded and corrected in memory, and the text is
-read again, so that all problems of a file are reported at once.
+A syntax error normally hides everything after it. To report more problems at once, the loader records common syntax
+errors, corrects them in memory, and parses the text again.
 """
 
 import re
@@ -187,7 +187,8 @@ def resolve_plain(text: str) -> bool | int | str | None:
 class _Reader:
     """Builds values from the events of PyYAML's parser, and checks the limits while it does.
 
-    `yaml.compose` would build everything first, and with a deep text it overflows the stack, which ends the process.
+    `yaml.compose` isn't used, because it builds the whole tree before any limit can be checked. Deeply nested input
+    would overflow the stack and crash the process.
     """
 
     def __init__(self, text: str, file: str, only_first: int | None) -> None:
@@ -240,7 +241,8 @@ class _Reader:
             raise _error(f"a file may have at most {MAX_VALUES:,} values; is it the right file?", event.start_mark)
         if depth > MAX_DEPTH:
             raise _error(f"nested more than {MAX_DEPTH} levels deep", event.start_mark)
-        if isinstance(event, yaml.AliasEvent):  # a few lines with aliases of aliases can stand for billions of values
+        # Aliases are refused, because a few lines of nested aliases can expand to billions of values.
+        if isinstance(event, yaml.AliasEvent):
             if event.anchor not in self._anchors:
                 raise _error("found undefined alias", event.start_mark)
             raise _error("this value is used again by an alias ('*'): write it out there", self._anchors[event.anchor])
@@ -317,7 +319,7 @@ def _error(problem: str, place: Any) -> yaml.YAMLError:
 
 
 def plain_scalar(text: str, mark: Mark) -> Node:
-    """Return the node of a value without quotes. A missing value is a problem."""
+    """Return the node for an unquoted scalar. If the value is empty or null, the node has a problem attached."""
     node = Node(resolve_plain(text), mark, raw=text)
     if node.value is None:
         node.add(f"{text} is not a valid value here; write a value, or leave the key out" if text else MISSING_VALUE)

@@ -24,7 +24,7 @@ def to_yaml(settings: Settings) -> str:
 
 
 def dump_yaml(tree: Any) -> str:
-    """Return the text that the loader reads as these plain values."""
+    """Serialise plain values as YAML, escaping `${` so that loading the text expands no variables."""
     return yaml.dump(_escaped(tree), Dumper=_DUMPER, sort_keys=False, allow_unicode=True, width=120)
 
 
@@ -48,7 +48,7 @@ def shown_tree(settings: Settings) -> dict[str, Any]:
 
 
 def to_tree(settings: Settings) -> dict[str, Any]:
-    """Return the settings as plain values, under the keys of the file."""
+    """Return the settings as nested dicts, lists and scalars, with the same keys as in the configuration file."""
     tree = settings.file.model_dump(by_alias=True, exclude={"defaults"})
     tree["data_dir"] = str(settings.data_dir.absolute())
     tree["topics"] = [{"topic": entry["topic"], "log": entry["log"], **entry} for entry in tree["topics"]]

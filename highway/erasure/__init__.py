@@ -1,1 +1,1 @@
-"""Erasing whole topics from the data directory of a stopped broker. `directory.py` is the place to begin."""
+"""Erases whole topics from the data directory of a stopped broker. The entry points are in `directory.py`."""

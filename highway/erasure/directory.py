@@ -57,7 +57,8 @@ def erase(
     layout = Layout(directory)
     with erasing(layout, filesystem) as storage:
         lost = storage.report.lost_state
-        # The erasure replaces the damaged journal, so the next start couldn't take these precautions.
+        # If recovery found lost state, store the safeguards against message loss now. The erasure replaces the damaged
+        # journal, so the next start would no longer see the damage.
         if lost.keys or lost.unknown:
             storage.put(cautious_puts(storage.meta, lost))
         storage.put(list(erasing_puts(storage.meta, topics, fetching)))

@@ -1,7 +1,7 @@
-"""What an erasure does with each kind of stored key. A test fails if a prefix of `stored_keys` has no decision here.
+"""Erases topics from the stored state. Each prefix in `stored_keys` must be listed here; a test checks that.
 
-A key is erased if it has a payload or a value of the topic, or says what the sensor has done. It is kept if it has only
-offsets, or belongs to a client or to the operator, even if it names the topic.
+A key is erased if it holds a payload or a value of the topic, or records the sensor's activity. A key is kept if it
+holds only offsets, or belongs to a client or to the operator, even if it names the topic.
 """
 
 import re
@@ -27,7 +27,7 @@ Put: TypeAlias = tuple[bytes, bytes | None]
 # Returns the topic that a stored key and its value are about, or None.
 _TopicOf: TypeAlias = Callable[[bytes, bytes], bytes | None]
 
-# A client may get a message under the name of its request, such as `$fetch/17/flat/7`.
+# Matches the prefix of a fetched or replayed message's topic, such as `$fetch/17/` in `$fetch/17/flat/7`.
 _REQUEST = re.compile(rb"\A\$(?:fetch|replay)/[^/]*/")
 
 
@@ -114,7 +114,10 @@ KEPT = (
 
 
 def erasing_puts(state: KeyValues, topics: ErasedTopics, fetching: Mapping[str, Sequence[TopicRule]]) -> Iterator[Put]:
-    """Yield the changes that erase some topics, and count them. `fetching` has the inbound rules of each bridge."""
+    """Yield the state changes that erase `topics`, and count the erased items in `topics`.
+
+    `fetching` maps each bridge's name to its inbound rules.
+    """
     for prefix, topic_of in DELETED.items():
         for key, value in state.items(prefix):
             topic_name = topic_of(key, value)

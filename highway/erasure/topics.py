@@ -13,7 +13,8 @@ from highway.readings.blocks import head_of
 from highway.readings.imports import imported_readings, is_import
 from highway.storage import RecordBatch
 
-# These internal topics are never erased: without its marks, a history would lose the readings of all topics.
+# Topics with this prefix are never erased. They hold a history's bookkeeping records, without which the history would
+# lose the readings of all topics.
 _BOOKKEEPING = b"$log/"
 _CACHED_TOPICS = 1 << 18
 

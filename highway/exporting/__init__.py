@@ -1,1 +1,1 @@
-"""Readings for other programs: files of JSON Lines, CSV or Parquet, and SQL."""
+"""Exports readings as JSON Lines, CSV or Parquet files, and runs SQL queries over them."""

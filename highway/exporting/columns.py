@@ -1,8 +1,8 @@
 """Choose the columns of the table `readings`: which field each name in a statement means, and its type.
 
-A type comes from the user, else from the topic entry, else from sample messages and what the statement does with them.
-Text becomes numbers only for a statement that computes with it. Where a guess could change the answer, the user gets a
-warning or a refusal that names the `--field` to write.
+A column's type comes from `--field` if given there, else from the topic entry. Otherwise it is guessed from sample
+messages and from how the statement uses the column. A column guessed to be text is read as numbers only if the
+statement computes with it. If a guess could change the result, a warning or an error names the `--field` to add.
 """
 
 import re
@@ -64,8 +64,8 @@ class TableColumns:
     def find(self, chosen: Sequence[Column], sample: Sample, census: Sample, others: Iterable[Description]) -> None:
         """Add the `chosen` columns, the described fields, and the other fields of the sample. Raises SqlError.
 
-        `census` has the fields that the sample may lack. It takes long, and is read only if the statement may need them.
-        `others` are the descriptions to use if the sample is empty.
+        `census` yields further payloads, with rare fields that the sample may lack. Reading it is slow, so it is read
+        only if the statement may need such fields. `others` are the descriptions to use if the sample is empty.
         """
         examples, descriptions = self._examples([_with_bare_value(column) for column in chosen], sample)
         descriptions = descriptions or list(others)
@@ -295,7 +295,7 @@ def _with_bare_value(column: Column) -> Column:
 
 
 def _usual_kind(values: list[Any], numbers: list[int | float]) -> str:
-    """Return the type that most values have. A sensor that sometimes says "unavailable" still has numbers."""
+    """Return the type that most values have. An occasional "unavailable" doesn't turn a numeric field into text."""
     if 2 * len(numbers) < len(values):
         switches = sum(CONVERTERS["boolean"](value) is not None for value in values)
         return "boolean" if 2 * switches > len(values) else "text"

@@ -1,8 +1,8 @@
 """An export of records in chunks, as JSON Lines or CSV. An interrupted export continues after its last chunk.
 
-`FILE.partial` has the records exported so far, and `FILE.partial.state` how much of it is complete. The partial file is
-synced before the state refers to it, and the state is replaced atomically. So a kill or a power cut loses one chunk at
-most.
+`FILE.partial` holds the records exported so far, and `FILE.partial.state` records how much of that file is complete.
+The partial file is synced before the state file refers to it, and the state file is replaced atomically. A kill or a
+power cut therefore loses at most one chunk.
 """
 
 import base64
@@ -87,7 +87,10 @@ class Export:
         self._options = json.loads(json.dumps(options))  # normalised for comparison with the JSON state file
 
     def load(self) -> Progress | None:
-        """Return the progress, or None for a new export; raises HighwayError if the file belongs to another export."""
+        """Return the saved progress, or None for a new export.
+
+        Raises HighwayError if the state file is damaged, or was written with different options.
+        """
         if self._state is None or not self._state.exists():
             return None
         try:
@@ -150,7 +153,7 @@ def _chunks(records: Iterable[Record], until_offset: int) -> Iterator[tuple[list
     size = 0
     for record in records:
         offset, _, _, topic_name, properties, payload = record
-        # The readings of a message share its offset, so an export can't continue between them.
+        # Split only between offsets: an export resumes at an offset, and the readings of one message share theirs.
         if (len(chunk) >= _CHUNK_RECORDS or size >= _CHUNK_BYTES) and offset != chunk[-1][OFFSET]:
             yield chunk, chunk[-1][OFFSET] + 1
             chunk, size = [], 0

@@ -1,9 +1,10 @@
 """Exporting to one Parquet file with pyarrow (the extra `[parquet]`).
 
-A Parquet file is readable only when it is complete. So an unfinished export is a folder of complete files, the parts,
-and the last step joins them. A column of the payload has the common type of its values: integers, floats, booleans or
-text. If the types differ, integers become floats unless that rounds one, and all other values become text
-(JSON).
+A Parquet file is readable only when it is complete. An unfinished export is therefore a folder of complete files,
+called parts, which the last step joins.
+
+A payload column without a declared type gets the common type of its values: integer, float, boolean or text. A mix of
+integers and floats becomes float, unless an integer would be rounded. Any other mix becomes text (JSON).
 """
 
 import os
@@ -71,7 +72,7 @@ class DurableFile:
         return True
 
     def close(self) -> None:
-        """Release the file if it is incomplete."""
+        """Close the writer and the file if they are still open, ignoring I/O errors."""
         for opened in (self._writer, self._file):
             if opened is not None:
                 with suppress(OSError):

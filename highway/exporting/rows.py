@@ -19,7 +19,7 @@ RESERVED_NAMES = {*RECORD_COLUMNS, "payload", "payload_base64", "payload_bytes",
 def parse_columns(texts: Sequence[str]) -> list[Column]:
     """Parse columns of the form `[NAME=]FIELD[:TYPE]`. Without a name, the column of the field `.` is called `value`.
 
-    Raises HighwayError for an empty key, and for a name that is used twice or is one of the fixed columns.
+    Raises HighwayError for an invalid field path, and for a column name that is reserved or used twice.
     """
     columns: list[Column] = []
     for text in texts:

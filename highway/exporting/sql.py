@@ -28,8 +28,8 @@ from .statements import TABLE, Uses
 _RESULT_ROWS = 2048
 _BATCH_BLOCKS = 32  # blocks are batched, because one Arrow call costs as much as decoding a small block
 _BATCH_TOPIC_BYTES = 4 * 1024 * 1024  # bounds a batch's memory, because each row has a copy of its topic
-# Matches DuckDB's suggestions in an error. They mislead, because DuckDB sees only its system tables and the few columns
-# built for the statement.
+# Matches DuckDB's "did you mean" suggestions, which are removed from errors. They would mislead, because DuckDB sees
+# only its system tables and the few columns built for the statement.
 _GUESS = re.compile(r"(Table with name .*)\nDid you mean .*|\n+Candidate bindings:.*")
 _HOW_TO_SELECT = (
     "The messages of all logs are in the table readings, as in: select * from readings where topic = 'cold/box'\n"
@@ -156,7 +156,7 @@ class _Table:
 
 
 def _gathered(parts: Iterable[Part | BlockPart]) -> Iterator[Part | list[BlockPart]]:
-    """Yield the parts in their order, with consecutive blocks of one log in lists."""
+    """Yield the parts in order, grouping consecutive history blocks of the same log into lists of limited size."""
     blocks: list[BlockPart] = []
     topic_bytes = 0
     for part in parts:

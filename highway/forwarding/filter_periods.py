@@ -1,8 +1,9 @@
-"""When a bridge or sink had which topic filters, so that an added filter forwards no older messages.
+"""Records when each topic filter of a bridge or sink applied, so that an added filter forwards no older messages.
 
-A message is forwarded only if some filter matched its topic at its commit time. The rule doesn't ask which filter or
-which log, so a topic skips nothing when its filter is replaced or its log changes. A removed filter keeps its period:
-the backlog may still have messages from that time, and a restored database may ask for them again.
+A message is forwarded only if some filter matched its topic at its commit time. It doesn't matter which filter matched
+or which log holds the message, so no message is skipped when a filter is replaced or a topic moves to another log. A
+removed filter keeps its period, because the backlog may still have messages from that time, and a restored database may
+need them again.
 
 Owner: the event loop.
 """
@@ -19,7 +20,7 @@ MAX_CACHED_TOPICS = 65_536
 
 
 class Selector(NamedTuple):
-    """The topics that match a filter, and none of its exceptions."""
+    """Selects the topics that match `topic_filter` and none of the filters in `exclude`."""
 
     topic_filter: bytes
     exclude: tuple[bytes, ...] = ()
@@ -59,7 +60,7 @@ class FilterPeriods:
 
     @classmethod
     def unlimited(cls, selectors: Iterable[Selector]) -> "FilterPeriods":
-        """Return periods that hold no message back."""
+        """Return periods in which each selector applies at all times, with no start or end."""
         return cls(map(Period, selectors))
 
     def edited(self, selectors: Sequence[Selector], added_ms: int, now_ms: int) -> "FilterPeriods":
@@ -68,8 +69,8 @@ class FilterPeriods:
         periods = []
         for selector, from_ms, until_ms in self.periods:
             is_removed = until_ms is None and selector not in wanted
-            # After `highway migrate`, commit times come from another clock, and a start in the future would skip new
-            # messages.
+            # Limit the start to now. After `highway migrate`, commit times come from another clock, so a stored start
+            # may be in the future, which would skip new messages.
             periods.append(Period(selector, min(from_ms, now_ms), now_ms if is_removed else until_ms))
         periods += [Period(selector, added_ms) for selector in sorted(wanted.difference(self.current))]
         return FilterPeriods(periods)
@@ -77,7 +78,8 @@ class FilterPeriods:
     def select(self, records: Sequence[Record], sought_ms: int) -> Sequence[Record]:
         """Drop the records that no filter matched at their commit time. The caller still applies the current filters.
 
-        A seek asks for old messages, so records from before the last seek (`sought_ms`) use the filters at that seek.
+        Records from before the last seek (`sought_ms`) are matched against the filters that applied at that seek,
+        because a seek explicitly asks for old messages.
         """
         if not records or max(records[0][COMMIT_MS], sought_ms) >= self.last_added_ms:
             return records

@@ -44,15 +44,16 @@ class Counters:
 
     acknowledged: int = 0
     expired: int = 0  # not sent because they are older than max_age, or than their Message Expiry Interval
-    looped: int = 0  # not sent because they have crossed max_hops bridges
+    looped: int = 0  # incoming or outgoing messages dropped because they have crossed max_hops bridges
     received: int = 0  # incoming messages from the other broker
     resent: int = 0
-    skipped: int = 0  # dead letters, and messages without a value that a sink requires
+    # Dead letters, messages without a value that a sink requires, and incoming messages that match no inbound filter.
+    skipped: int = 0
     unconverted: int = 0  # values that don't fit their column of a sink, and messages with none of its fields
 
 
 class StoppedError(Exception):
-    """The configuration has to change before the bridge can go on."""
+    """Forwarding has stopped, and isn't retried until the operator resumes it or changes the configuration."""
 
 
 class Forwarder(ABC):
@@ -127,7 +128,7 @@ class Forwarder(ABC):
         waiting = self.waiting
         self._probes.reset()
         self._wake.set()
-        # Otherwise a crash would turn the messages back into dead letters.
+        # Store the change durably, or a crash would turn the messages back into dead letters.
         await self.positions.store_durably(self.positions.logs)
         return waiting
 
@@ -195,7 +196,7 @@ class Forwarder(ABC):
                 await self._sleep(delay_s)
 
     async def _attempt(self) -> bool:
-        """Serve one connection; return whether it has failed, so that another one must follow."""
+        """Connect and forward until the connection ends. Return True if it failed and must be retried."""
         self.state = "connecting"
         self._is_reachable = False
         self._least_pause_s = 0.0
@@ -210,7 +211,7 @@ class Forwarder(ABC):
             traceback.clear_frames(error.__traceback__)
             return True
         except Exception as error:  # noqa: BLE001  the answer of one address may cause it, so the next one gets its turn
-            # Omits the error's text, because notifications quote this string.
+            # Leave out the exception's text, because `self.error` is quoted in notifications.
             self.error = f"internal error ({type(error).__name__})"
             self._broker.core.tasks.report(self.title, error, again_in_s=self.section.backoff[-1] / 1000)
             return True
@@ -230,7 +231,7 @@ class Forwarder(ABC):
         self._wake.clear()
 
     def _is_wanted(self) -> bool:
-        """Return whether there should be a connection; otherwise set the state that says why not."""
+        """Return whether the forwarder should be connected. If it is paused or off schedule, update `state` too."""
         if self.positions.memory.is_paused:
             self.state = "paused"
         elif self.state != "stopped" and not self._is_scheduled():
@@ -268,7 +269,10 @@ class Forwarder(ABC):
         return any(selector.selects(topic_name) for selector in self.positions.selectors)
 
     async def before_deletion(self, feed: Feed, end: int) -> None:
-        """Examine the unsent messages below `end` before they are deleted, so that `lost` counts only forwarded topics."""
+        """Read the unsent messages below offset `end` before they are deleted, to learn their topics.
+
+        This lets the `lost` counter leave out the topics that aren't forwarded.
+        """
         with contextlib.suppress(StorageError):  # after a failed read, `lost` counts the messages of all topics
             await self.positions.look_for_logs()
             if track := self.positions.logs.get(feed):
@@ -281,7 +285,7 @@ class Forwarder(ABC):
         return False
 
     def _probe(self) -> None:
-        """Try the blocked topics again when that is due."""
+        """Retry the first waiting message of each blocked topic, if the backoff pause has ended."""
         blocked = [track for track in self.positions.tracks if track.refusals.blocked]
         before, self._unblocked = self._unblocked, sum(track.refusals.unblocked for track in blocked)
         if not blocked or self._unblocked != before:
@@ -292,7 +296,7 @@ class Forwarder(ABC):
 
     @property
     def waiting(self) -> int:
-        """Return how many messages wait, because the target refuses their topics."""
+        """Return the number of messages that are waiting for a retry because the target refused their topics."""
         return sum(len(track.refusals.waiting) for track in self.positions.tracks)
 
     @property
@@ -306,7 +310,7 @@ class Forwarder(ABC):
         return bool(self.error) and self.state in ("connecting", "connected", "waiting")
 
     def refusal(self) -> str:
-        """Return what holds messages back although there is a connection; "" if there is nothing."""
+        """Describe the first unreadable log or refused topic that holds up messages, or return "" if there is none."""
         for reader, error in self.positions.unreadable.items():
             return f"log {reader.track.source.name} can't be read: {error}"
         for each in self._waiting_topics():
@@ -338,7 +342,7 @@ class Forwarder(ABC):
 
     @property
     def expected_lag_s(self) -> float:
-        """Return the highest `lag_seconds` that the configuration explains: the period, plus the `delay` of a log."""
+        """Return the highest lag in seconds that the configuration causes: `period_s` plus the longest log `delay`."""
         delay_ms = max((feed.delay_ms for feed in self.positions.logs), default=0)
         return self.period_s + delay_ms / 1000
 
@@ -348,7 +352,7 @@ class Forwarder(ABC):
         return self.expected_lag_s + TOLERATED_LAG_S
 
     def results(self) -> dict[str, int]:
-        """Return the number of messages by what happened to them."""
+        """Return the message counts by outcome, such as "acknowledged" or "lost"."""
         return {**asdict(self.counters), "lost": self.positions.lost}
 
     def status(self) -> dict[str, Any]:

@@ -37,18 +37,18 @@ class OffsetSet:
             self._set(page, self._bits[page] & ~(1 << bit))
 
     def remove_range(self, start: int, end: int) -> int:
-        """Remove the offsets from `start` on and below `end`; return their number."""
+        """Remove the offsets in [`start`, `end`), and return how many were removed."""
         before = self._count
         for page, bits in self._within(start, end):
             self._set(page, self._bits[page] ^ bits)
         return before - self._count
 
     def count_range(self, start: int, end: int) -> int:
-        """Return the number of offsets from `start` on and below `end`."""
+        """Return the number of offsets in [`start`, `end`)."""
         return sum(bits.bit_count() for _, bits in self._within(start, end))
 
     def between(self, start: int, end: int) -> "OffsetSet":
-        """Return a new set with the offsets from `start` on and below `end`."""
+        """Return a new set with the offsets in [`start`, `end`)."""
         part = OffsetSet()
         for page, bits in self._within(start, end):
             if bits:
@@ -108,7 +108,7 @@ class OffsetSet:
         return bool(self._changed)
 
     def take_changes(self) -> Iterator[tuple[int, bytes | None]]:
-        """Yield each page that has changed since the last call, and its stored form; None if it is empty now."""
+        """Yield (page, encoded value) for each page changed since the last call. An empty page's value is None."""
         while self._changed:
             page, _ = self._changed.popitem()
             bits = self._bits.get(page)

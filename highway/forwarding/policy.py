@@ -22,8 +22,8 @@ class Failure(enum.Enum):
 class Action(enum.Enum):
     """What happens to the message."""
 
-    RECONNECT = "retry"  # connect again, and continue at the first message that isn't done
-    WAIT = "wait"  # the topic waits, and its first message is tried again from time to time; other topics go on
+    RECONNECT = "retry"  # reconnect, and resume at the first unfinished message
+    WAIT = "wait"  # hold back the topic's messages and retry the first one periodically; other topics continue
     DEAD_LETTER = "dead letter"  # the message is kept for `highway bridge retry`; its topic continues
 
 
@@ -60,7 +60,7 @@ def action_after(failure: Failure, earlier_attempts: int = 0) -> Action:
 
 
 class Backoff:
-    """The pauses between attempts, each twice as long as the one before."""
+    """Exponential backoff with jitter: the base pause doubles from `first_ms` up to `last_ms`."""
 
     def __init__(self, first_ms: int, last_ms: int) -> None:
         self._first_ms = self._next_ms = first_ms
@@ -73,14 +73,14 @@ class Backoff:
         self._due_at = None
 
     def pause_s(self, *, grows: bool = True) -> float:
-        """Return the next pause."""
+        """Return the next pause in seconds: a random 50% to 100% of the base pause, which then doubles if `grows`."""
         pause_ms = self._next_ms
         if grows:
             self._next_ms = min(2 * pause_ms, self._last_ms)
         return pause_ms / 1000 * random.uniform(0.5, 1.0)  # noqa: S311  a thousand gateways must not return at once
 
     def is_due(self) -> bool:
-        """Return whether a pause has ended, and then begin the next one. The first call begins the first pause."""
+        """Return whether the current pause has ended, and if so start the next. The first call only starts a pause."""
         now = time.monotonic()
         has_ended = self._due_at is not None and now >= self._due_at
         if has_ended or self._due_at is None:

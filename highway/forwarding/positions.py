@@ -1,4 +1,4 @@
-"""The positions of a bridge or sink in all logs that it reads, and what else it remembers over a restart.
+"""The read positions of a bridge or sink in its logs, and its other state that survives a restart.
 
 Keys in the broker's key-value store:
 
@@ -9,7 +9,8 @@ Keys in the broker's key-value store:
                                                 written late (`l`): a bit for each of 2048 offsets, and the reason
     B/<sink>                                    JSON: the marks of `highway.sinks.notify.sink`
 
-A position is stored together with the refused messages below it, and with the counts of those that were not sent.
+A position is stored together with the offsets of the refused messages before it, and with the counts of lost, expired
+and skipped messages.
 
 Owner: the event loop.
 """
@@ -39,41 +40,46 @@ from .readers import NO_END, RangeReader, Reader, SourceTrack
 from .sources import LogSource, QueueSource, SelectedLogSource
 
 MAX_RANGES = 8  # `live_first` splits a log into at most this many ranges
-# `live_first` starts a new range only for a backlog of more offsets, because a smaller one is sent quickly.
+# `live_first` starts a new range only if the backlog exceeds this many offsets. A smaller backlog is sent quickly.
 MIN_BACKLOG = 2048
 
 
 @dataclass
 class Memory:
-    """What a bridge or sink remembers besides its positions. All times are commit times."""
+    """The persistent state of a bridge or sink, apart from its positions. All times are commit times."""
 
     created_ms: int  # a log without a stored position is read from this time, or from when its filter was added
     is_paused: bool = False
     subscriptions: list[str] = field(default_factory=list)  # the filters that the other broker has granted
     lost: int = 0
     counts: dict[str, int] = field(default_factory=dict)  # the counters in `forwarder.LASTING`
-    # (start time, client id); a message's producer id uses the client id at its commit time.
+    # Each client id that the bridge has used, as (start time, client id). A message's producer id is built from the
+    # client id that applied at the message's commit time.
     client_ids: list[tuple[int, str]] = field(default_factory=list)
     upgraded_ms: int = 0  # an earlier release may have sent the messages before this time; see `messages.Identities`
     sought_ms: int = 0  # the time of the last `highway bridge seek`
-    # Logs whose position after a seek isn't in the sink's database yet.
+    # Names of the logs that had a seek whose new position isn't stored in the sink's database yet.
     sought_logs: list[str] = field(default_factory=list)
     marked_as: str = ""  # identifies this sink and broker in the positions that are stored in the sink's database
     receipt: tuple[str, int] = ("", 0)  # identifies the last write to the database; see `highway.sinks.written_offsets`
-    # Maps each address to the name of its Highway, or to "" for a third-party broker.
+    # Maps each remote address to the name of the Highway broker there, or to "" for a third-party broker.
     peers: dict[str, str] = field(default_factory=dict)
-    # Addresses to which release 0.2.0 had yet to send retained messages.
+    # Remote addresses that still lacked retained messages when release 0.2.0 last ran; see `bridge/upgrades.py`.
     owes_retained: list[str] = field(default_factory=list)
     filter_periods: list[list[Any]] | None = None  # results of `Period.as_stored`; releases up to 0.5.0 stored none
     # The time of each log's last seek, for `FilterPeriods.select`.
     seek_times_ms: dict[str, int] = field(default_factory=dict)
-    # Each log's last seek target; the operator has skipped the dead letters below that offset.
+    # The target offset of each log's last seek that left dead letters. The operator has skipped the dead letters below
+    # this offset, so their deletion is no health problem.
     sought_offsets: dict[str, int] = field(default_factory=dict)
     rejections: tuple[int, int, int, bool] = (0, 0, 0, False)  # see `highway.sinks.sink.Rejections`
 
 
 class Positions:
-    """The readers of one bridge or sink. A reader that may have messages is added to `ready`, which sets `wake`."""
+    """The readers of one bridge or sink, and their stored positions.
+
+    When a reader may have messages, `notify` adds it to `ready` and sets the event `wake`.
+    """
 
     def __init__(self, broker: Broker, name: str, selectors: Sequence[Selector], *, from_earliest: bool) -> None:
         """Load the positions.
@@ -88,9 +94,9 @@ class Positions:
         self.unreadable: dict[Reader, str] = {}  # maps each reader whose last read failed to the error
         self.first: Reader | None = None  # this reader has priority over all others
         self.counts: Callable[[], dict[str, int]] = lambda: self.memory.counts  # returns the counters to store
-        # A hook that stores state which must never lag behind the stored positions.
+        # Called before positions are stored, to store other state that must be at least as recent as the positions.
         self.before_storing: Callable[[], None] = lambda: None
-        self.debts = 0  # counts the calls of `owe_retained`
+        self.debts = 0  # incremented by `owe_retained`; a change makes the bridge look for retained values to resend
         self.title = name  # names the bridge or sink in the record of recent losses
         # If true, dead letters are normal for this sink, so their deletion is no health problem.
         self.expects_foreign = False
@@ -135,13 +141,13 @@ class Positions:
         return self.memory.lost + sum(track.lost - track.stored_lost for track in self.tracks)
 
     def add_lost(self, count: int, *, is_upper_bound: bool = False) -> None:
-        """Count messages that no reader counts, such as those that were deleted on the other side."""
+        """Add to the count of lost messages, for losses that no reader sees, such as deletions on the remote broker."""
         self.memory.lost += count
         self._unrecorded += count
         self._is_upper_bound |= is_upper_bound and count > 0
 
     def owe_retained(self) -> None:
-        """Record that messages were left out, so that the other brokers may have outdated retained values."""
+        """Record that messages were skipped or lost, so the remote broker's retained values may need to be resent."""
         self.debts += 1
 
     # Filters.
@@ -165,14 +171,17 @@ class Positions:
         if not added_ms:
             return
         times_ms[log] = self._storage.time.now_ms()
-        # A seek usually covers all logs, which may be thousands. Then drop the periods instead of storing a time for
-        # each log.
+        # Once every log has had a seek since the last filter was added, drop the periods and the seek times. A seek
+        # usually covers all logs, so this avoids storing a time for each of thousands of logs.
         if len(times_ms) >= len(self.logs) and all(times_ms.get(feed.log.name, 0) >= added_ms for feed in self.logs):
             self._use_filters(FilterPeriods.unlimited(self.selectors))
             times_ms.clear()
 
     def _first_wanted_ms(self) -> dict[Feed, int]:
-        """Return for each log the time at which the first filter for it was added; nothing if none was ever added."""
+        """Return, for each log, the earliest start time of the filters that cover it.
+
+        The result is empty if no filter has a start time.
+        """
         times_ms: dict[Feed, int] = {}
         if self.filters.last_added_ms:
             for selector, from_ms, _ in self.filters.periods:
@@ -215,7 +224,7 @@ class Positions:
         for key, value in reversed(self._stored_ranges.pop(feed.log.name, [])):
             start = int.from_bytes(key, "big")
             position, *stored_end = unpack(f">{len(value) // 8}Q", value)
-            if not was_followed:  # what retention deleted while the filter was removed is no loss
+            if not was_followed:  # messages that retention deleted while no filter covered this log don't count as lost
                 position = max(position, feed.log.log_start_offset)
             track.ranges.insert(0, RangeReader(track, start, position, min([end, *stored_end])))
             end = start
@@ -235,7 +244,7 @@ class Positions:
         return NO_END if self.expects_foreign else self.memory.sought_offsets.get(log, 0)
 
     async def _start_of(self, feed: Feed, since_ms: int) -> int:
-        """Return the first offset that was stored at a commit time or later."""
+        """Return the offset of the first message whose commit time is `since_ms` or later."""
         if not since_ms:
             return feed.log.log_start_offset
         age_ms = self._storage.time.age_ms(since_ms)
@@ -254,7 +263,7 @@ class Positions:
         self.ready.pop(track.retry, None)
 
     def _lose_refused(self, log: str) -> None:
-        """Count the refused messages of a log that was removed before it was opened here."""
+        """Count the refused messages of a log as lost, because it was deleted before this forwarder opened it."""
         puts: Puts = []
         self.owe_retained()
         for key, value in self._stored_refusals.pop(log):
@@ -285,7 +294,10 @@ class Positions:
             self.wake.set()
 
     async def read(self, reader: Reader, most: int) -> Sequence[Record]:
-        """Return the next messages of a reader in `ready`. A failed read returns none, and is noted in `unreadable`."""
+        """Remove `reader` from `ready`, and return up to `most` of its next messages.
+
+        If the read fails, the result is empty, and the error is recorded in `unreadable`.
+        """
         del self.ready[reader]
         try:
             records = await reader.read(most)
@@ -296,7 +308,10 @@ class Positions:
         return records
 
     def ordered_end(self, reader: Reader) -> int:
-        """Return the offset from which a sink's reader could overtake unread messages of its topics in a former log."""
+        """Return the offset at which a sink's reader must pause to keep its topics in order, or NO_END.
+
+        If topics have moved to the reader's log, their unread messages in the former log must be read first.
+        """
         source, end = reader.track.source, NO_END
         assert isinstance(source, LogSource)
         for former in source.feed.former_logs if isinstance(reader, RangeReader) else ():
@@ -316,18 +331,18 @@ class Positions:
                 del self.unreadable[reader]
 
     def rewind(self) -> None:
-        """Let all readers continue at the first message that is not done."""
+        """Move every reader back to its first unfinished message."""
         for track in self.tracks:
             for reader in (track.retry, *track.ranges):
                 reader.rewind()
                 self.notify(reader)
 
     def put_live_first(self) -> None:
-        """Begin another range in each log that has many unsent messages, so that new ones need not wait for them."""
+        """Start a new range at the end of each log with a large backlog, so that new messages can be sent first."""
         for feed, track in self.logs.items():
             newest = track.ranges[-1]
-            # Ranges are stored by their start, which must be unique. A seek can create a backlog while the log still
-            # ends at the newest range's start.
+            # Never start two ranges at the same offset, because a range's start is part of its stored key. That could
+            # happen if a seek creates a backlog while the log still ends at the newest range's start.
             has_capacity = len(track.ranges) < MAX_RANGES and feed.visible_end > newest.start
             if has_capacity and feed.visible_end - newest.position > MIN_BACKLOG:
                 newest.end = feed.visible_end
@@ -415,7 +430,10 @@ class Positions:
             self._storage.put(puts, Durability.FAST, sync_ms=max(intervals_ms, default=None))
 
     def _puts(self, track: SourceTrack) -> Puts:
-        """Return the writes for a log's positions and refusals that have changed. Store `memory` together with them."""
+        """Return the writes for a log's changed positions and refusals, and remove its finished ranges.
+
+        This also adds the log's new losses to `memory`, so the caller must store `memory` in the same write.
+        """
         puts: Puts = []
         for reader in list(track.ranges):
             position, end = current = reader.position, reader.end

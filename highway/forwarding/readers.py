@@ -29,10 +29,10 @@ NO_END = 1 << 64
 
 
 class SourceTrack:
-    """All that a bridge or sink knows about one source.
+    """The progress of a bridge or sink in one log or queue: its readers, refused messages and losses.
 
-    A source normally has one range. With `live_first`, each outage ends the range, and new messages begin another one,
-    so that they need not wait for the older ones.
+    A source is normally read as one range of offsets. With `live_first`, an outage that leaves a large backlog ends
+    that range and starts another, so that new messages need not wait for the backlog.
     """
 
     def __init__(self, source: Source, notify: Callable[[Reader], None]) -> None:
@@ -87,7 +87,8 @@ class SourceTrack:
         if self.refusals.late:
             self.refusals.late.remove_range(0, start)
         if self.refusals:
-            # Deleted messages from a reader's position on are left to that reader, which counts them after a rewind.
+            # Count only the refused messages before the first unfinished position. A range reader counts the later ones
+            # itself after a rewind.
             unfinished = [reader.position for reader in self.ranges if reader.position < reader.end]
             self.lose_refused(0, min([start, *unfinished]))
 
@@ -100,7 +101,10 @@ class SourceTrack:
             logger.warning(what, count, end, extra=about(log=self.source.name))
 
     def take_lost(self) -> int:
-        """Return what to add to the stored count of lost messages, which is stored together with the positions."""
+        """Return the change in `lost` that isn't stored yet, and mark it as stored. The result may be negative.
+
+        Losses at or after a reader's position are left out, because a restart would count them again.
+        """
         if self.lost == self.stored_lost:
             return 0
         before = self.stored_lost
@@ -108,7 +112,7 @@ class SourceTrack:
         return self.stored_lost - before
 
     def take_unplanned(self, lost: int) -> int:
-        """Return how many of the `lost` messages that `take_lost` reported should have been sent."""
+        """Return `lost`, a result of `take_lost`, minus the `unwanted` messages, which weren't to be sent anyway."""
         lost = max(0, lost)  # negative if a rewound reader has withdrawn losses that it had counted
         unwanted = min(lost, self.unwanted)
         self.unwanted -= unwanted
@@ -118,7 +122,7 @@ class SourceTrack:
 class Reader(ABC):
     """Reads messages of a source in order.
 
-    Messages that `read` has returned count as done, except for those that its caller holds:
+    A message counts as done once `read` has returned it, unless the caller holds it:
 
         hold(key, offset)   the messages from `offset` on are not done before `release(key)`
     """
@@ -140,7 +144,7 @@ class Reader(ABC):
         """Take back the messages from `offset` on, so that `read` returns them again."""
 
     def keep_below(self, end: int, records: Sequence[Record]) -> Sequence[Record]:
-        """Return the records of the last `read` that are below an offset, and take back the others."""
+        """Return the records of the last `read` whose offsets are below `end`. The others will be read again."""
         count = bisect_left(records, (end,))
         if count < len(records):
             self.unread(records[count][OFFSET])
@@ -164,7 +168,7 @@ class Reader(ABC):
         self.skip_to(self.position)
 
     def skip_to(self, offset: int) -> None:
-        """Continue at `offset`, without the messages before it."""
+        """Release all holds, and move the reader forwards or backwards to `offset`."""
         self._held.clear()
         self.unread(offset)
 
@@ -180,9 +184,11 @@ class RangeReader(Reader):
         self.start = start
         self.end = end
         self.stored: tuple[int, int] | None = None  # the position and end as they were last stored
-        self.returns_waiting = False  # if set, the caller asks `Refusals.holds_back` itself
-        self._counted: list[tuple[Gap, int, int]] = []  # losses that the reader would find again after a `rewind`
-        self._examined = range(0)  # offsets that were read before retention deleted them
+        # If true, `read` returns waiting messages too, and the caller must check `Refusals.holds_back`.
+        self.returns_waiting = False
+        # (gap, lost count, unwanted count) for counted losses; `unread` subtracts those that will be found again.
+        self._counted: list[tuple[Gap, int, int]] = []
+        self._examined = range(0)  # the offsets that `examine` has read ahead of their deletion
         self._forwarded = OffsetSet()  # the examined offsets whose topics are forwarded
         self._too_old = OffsetSet()  # the offsets in `_forwarded` that `max_age` would have dropped anyway
 
@@ -212,7 +218,7 @@ class RangeReader(Reader):
                 continue  # the reader was moved in the meantime
             if track.refusals and not self.returns_waiting:
                 records, following = self._without_waiting(records, following, most)
-            # Retention may have deleted the records since they were read, but they aren't lost.
+            # Count losses only up to the first record: the records were read, even if retention has since deleted them.
             self.advance(records[0][OFFSET] if records else following)
             self.next_offset = following
             if records:
@@ -233,7 +239,7 @@ class RangeReader(Reader):
     async def examine(
         self, end: int, is_forwarded: Callable[[bytes], bool], is_too_old: Callable[[Record], bool]
     ) -> None:
-        """Note which unsent messages below `end` would be lost if they were deleted. Raises StorageError."""
+        """Read the unsent messages below `end`, and record which would be lost if deleted. Raises StorageError."""
         source = self.track.source
         start = offset = max(self.position, source.start)
         end = min(end, self.visible_end)
@@ -258,12 +264,12 @@ class RangeReader(Reader):
         self._examined = range(self._examined.start, max(end, self._examined.stop))
 
     def advance(self, offset: int) -> None:
-        """Move on to `offset`, and count the messages before it that are gone."""
+        """Move forward to `offset`, and count the deleted or damaged messages on the way as lost."""
         if offset <= self.next_offset:
             return
         track = self.track
         for gap in track.source.losses(self.next_offset, offset):
-            # So that a refused message in the gap isn't counted twice.
+            # Remove the gap's offsets from the refused messages, so that they aren't counted as lost twice.
             track.refusals.remove_range(gap.from_offset, gap.to_offset)
             known = range(max(gap.from_offset, self._examined.start), min(gap.to_offset, self._examined.stop))
             unknown = gap.to_offset - gap.from_offset - len(known)
@@ -287,7 +293,10 @@ class RangeReader(Reader):
         self.next_offset = offset
 
     def reclaim_waiting(self) -> None:
-        """Take over the waiting messages that this reader has yet to deliver, as it may after a crash or a seek."""
+        """Remove the offsets that this reader has yet to deliver from the waiting messages.
+
+        Such an overlap can occur after a crash or a seek.
+        """
         # With `returns_waiting`, the messages that the caller still holds can include waiting ones.
         self._reclaim(self.position if self.returns_waiting else self.next_offset, self.end)
 
@@ -308,7 +317,10 @@ class _Pass(enum.Enum):
 
 
 class RetryReader(Reader):
-    """Reads the messages that wait for a retry, in passes. A pass starts once the previous pass is fully answered."""
+    """Reads the messages that wait for a retry, in passes over the source.
+
+    A new pass starts only when no message of the previous pass is still in flight.
+    """
 
     def __init__(self, track: SourceTrack) -> None:
         super().__init__(track, 0)
@@ -330,7 +342,7 @@ class RetryReader(Reader):
         self.track.notify(self)
 
     def postpone_probes(self) -> None:
-        """Leave the remaining topics to the next `probe`."""
+        """Stop retrying blocked topics for now. The next `probe` continues with the topics not yet retried."""
         self._wants_probes = False
         if self._pass is _Pass.PROBES:
             self._pass = _Pass.NONE
@@ -368,7 +380,7 @@ class RetryReader(Reader):
         return found if found is not None and found < self.end else None
 
     def _begin_pass(self) -> bool:
-        """End the pass, and return whether another one begins."""
+        """End the current pass, and start the next one if any is needed. Return whether a pass was started."""
         refusals = self.track.refusals
         has_probed = self._pass is _Pass.PROBES
         if has_probed:
@@ -376,7 +388,8 @@ class RetryReader(Reader):
             self._unprobed.clear()
         self._probed = []
         self.next_offset = 0
-        # After a restart, a log with a delay needs a moment to find its visible end again.
+        # Take the readers' offsets into account: just after a restart, the visible end of a log with a `delay` can
+        # still be behind them.
         self.end = max([self.track.source.end, *(reader.next_offset for reader in self.track.ranges)])
         if refusals.released or self._wants_everything or (has_probed and refusals.has_overflowed):
             for reader in self.track.ranges:

@@ -1,4 +1,4 @@
-"""The messages of one log that a target has refused. Only their offsets are kept, so there may be any number."""
+"""Tracks the messages of one log that a target has refused. Only offsets are kept, so their number isn't limited."""
 
 import logging
 
@@ -18,9 +18,9 @@ MAX_CLOSINGS = 3  # a topic is blocked after this many consecutive messages were
 class Refusals:
     """A log's messages that wait for a retry, its dead letters, and its blocked topics.
 
-    All later messages of a blocked topic wait too, so that the topic stays in order. When its first waiting message is
-    done, the topic is released, and `readers.RetryReader` sends the others. Only the sets of offsets are stored:
-    after a restart, the target's answers block the topics again.
+    A topic is blocked when one of its messages must wait for a retry. Its later messages then wait too, so that the
+    topic stays in order. When the first waiting message is done, the topic is released, and `readers.RetryReader` sends
+    the others. Only the sets of offsets are stored: after a restart, new refusals block the topics again.
 
     Beyond MAX_BLOCKED topics, a refused message waits without blocking its topic, so a later one may overtake it.
     """
@@ -28,10 +28,11 @@ class Refusals:
     def __init__(self, log: str) -> None:
         self.waiting = OffsetSet()
         self.dead_letters = OffsetSet()
-        # Messages written to a database out of order, which a restore of that database may undo.
+        # Messages that were written to a database out of order. They are retried if that database is restored.
         self.late = OffsetSet()
         self.blocked: dict[bytes, int] = {}  # maps each blocked topic to the offset from which its messages wait
-        self.released: list[bytes] = []  # blocked topics that the target takes again
+        # Blocked topics whose first waiting message is done or gone; `unblock` unblocks them.
+        self.released: list[bytes] = []
         self.has_overflowed = False  # MAX_BLOCKED was reached, so some waiting messages belong to unblocked topics
         self.reason = ""  # why the last topic was blocked
         self.unblocked = 0  # counts the topics that were unblocked since the start
@@ -70,7 +71,7 @@ class Refusals:
         return is_new
 
     def block(self, offset: int, topic_name: bytes, reason: str) -> None:
-        """Let the messages of a topic wait, from an offset on."""
+        """Block a topic, so that its messages from `offset` on wait, unless MAX_BLOCKED other topics are blocked."""
         if topic_name not in self.blocked and len(self.blocked) >= MAX_BLOCKED:
             self.has_overflowed = True
             return
@@ -82,8 +83,8 @@ class Refusals:
     def note_closed(self, offset: int, topic_name: bytes, reason: str) -> None:
         """Count a dead letter that the target refused by disconnecting, and block its topic after MAX_CLOSINGS.
 
-        Each such message costs several connections, which starves other topics. The cause may be just a missing
-        permission.
+        Blocking protects the other topics, because each such message costs several connections. The cause may be just a
+        missing permission.
         """
         if len(self._closings) >= MAX_BLOCKED:
             self._closings.clear()
@@ -114,7 +115,7 @@ class Refusals:
             self.released.append(topic_name)
 
     def remove_range(self, start: int, end: int) -> int:
-        """Forget the refused messages from `start` on and below `end`; return their number."""
+        """Remove the waiting messages and dead letters in [`start`, `end`), and return how many were removed."""
         return self.waiting.remove_range(start, end) + self.dead_letters.remove_range(start, end)
 
     def unblock(self, *, everything: bool = False) -> None:

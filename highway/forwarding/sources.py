@@ -1,4 +1,4 @@
-"""Where a bridge or a sink reads messages: in a log, or in a queue for messages that no log has.
+"""The sources that a bridge or sink reads: a log, or an in-memory queue for messages that aren't in any log.
 
 Owner: the event loop.
 """
@@ -107,7 +107,8 @@ class SelectedLogSource(LogSource):
         records, following = await super().read(offset, end, most)
         selected = self._select(self.name, records)
         if records and not selected and following < end:
-            # `most` may be 1, at which skipping a long backlog would take a turn of the event loop for each message.
+            # Skip ahead with a larger read. `most` may be 1, and skipping a long backlog would then take one event loop
+            # iteration per message.
             records, following = await super().read(following, end, SCAN_RECORDS)
             selected = self._select(self.name, records)
         if len(selected) > most:

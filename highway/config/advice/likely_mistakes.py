@@ -143,7 +143,7 @@ def _mistyped_hosts(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
 
 
 def _missed_alarms(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
-    """Yield (key path, warning) for each `notify` filter that seems meant for alarms, but can't match any."""
+    """Yield (key path, warning) for each `notify` filter that seems meant for sensor alarms, but misses them."""
     watched = [entry.topic.encode() for entry in model.topics if entry.silent_after or entry.alarms()]
     filters: dict[KeyPath, bytes] = {
         ("sinks", name, "topics", number): text.encode()
@@ -173,7 +173,7 @@ def _placeholder_mistake(text: str, *, is_rule: bool) -> str:
 
 
 def _name_mistake(key: str, name: str) -> str:
-    """Return what is probably wrong with the `user` or `client` of a rule and what to do, or ""."""
+    """Return a warning if an access rule's `user` or `client` looks like a pattern or like several names, or ""."""
     if key == "user" and name.endswith("*") and name.count("*") == 1 and name != "*":
         return f"{name!r} is not a pattern, and matches only a user of this very name; for a prefix, write [{name}]"
     if "*" in name or name.endswith(("#", "+")) or name in ("%u", "%c"):
@@ -187,5 +187,5 @@ def _name_mistake(key: str, name: str) -> str:
 
 
 def _item_mistake(name: str) -> str:
-    """Like `_name_mistake`, for an item of a list of users."""
+    """Like `_name_mistake`, but for a name in a list of users, where a trailing `*` is a valid prefix pattern."""
     return "" if name.endswith("*") else _name_mistake("user", name)

@@ -16,8 +16,8 @@ from highway.typos import ONE_LETTER_OFF, character_mistake, nearest
 
 _NAME = "NAME"  # stands for an operator-chosen key in a path, as in listeners.NAME.tls
 _CLOSE = 0.7  # minimum spelling similarity for a suggestion; less similar keys are often wrong guesses
-# Keys that operators copy from other programs into a bridge or sink. Highway has keys with the same names but other
-# meanings elsewhere, so the advice to move them there would do harm.
+# (section, key) pairs that operators copy from other programs. These keys exist in other sections of Highway with a
+# different meaning, so the error must not advise moving them there.
 _FALSE_FRIENDS = {("bridges", "insecure"), ("sinks", "insecure"), ("sinks", "type")}
 # These keys are too generic to reveal which section the operator meant.
 _VAGUE_KEYS = ("file", "path", "type", "format", "user", "topic")
@@ -194,7 +194,7 @@ def _misplaced_name(document: Document, path: KeyPath) -> str:
 
 
 def _key_as_name(path: KeyPath) -> str:
-    """Explain a key of the schema that stands where a name is expected, such as `alarm` directly in `fields`."""
+    """Return advice if a known key is written where a name is expected, like `alarm` directly in `fields`, or ""."""
     if _level_at(path[:-1]).has_names and path[-1] in _level_at(path).known:
         *_, names, key = path
         return f"`{key}` is read as the name of one of the `{names}`; indent it below a name: {names}.{_NAME}.{key}"

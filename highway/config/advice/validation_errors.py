@@ -41,7 +41,7 @@ _TEXTS = {
 
 
 def add_model_problems(document: Document, error: ValidationError) -> None:
-    """Add the errors in `error` to the problems of `document`, except for places that already have one."""
+    """Add pydantic's validation errors to `document`, skipping file positions that already have a problem."""
     if error.error_count() > _MAX_EXPLAINED:
         document.add((), f"{error.error_count():,} values are wrong; are these the right files?")
         return
@@ -64,7 +64,7 @@ def add_model_problems(document: Document, error: ValidationError) -> None:
 
 
 def _wrong_value(document: Document, path: KeyPath, detail: ErrorDetails) -> str:
-    """Return what is wrong with a value, without repeating a secret."""
+    """Return the error message for an invalid value. Values that may be secrets are not quoted."""
     text, given = _TEXTS.get(detail["type"], detail["msg"]), detail["input"]
     is_secret = bool(path) and is_secret_name(str(path[-1]))
     if text == _SECTION and path[:1] == ("sinks",) and path[2:3] == ("notify",):
@@ -102,7 +102,7 @@ def _wrong_value(document: Document, path: KeyPath, detail: ErrorDetails) -> str
 
 
 def _advice(path: KeyPath, detail: ErrorDetails) -> str:
-    """Return the likely cause of an error, if the value or its place shows one."""
+    """Return advice on the likely cause of a validation error, judging by the value and its key, or ""."""
     kind, given = detail["type"], detail["input"]
     if isinstance(given, str) and not is_secret_name(str(path[-1] if path else "")):
         if mistake := character_mistake(given) or comment_mistake(given):

@@ -76,7 +76,7 @@ _EXPLANATIONS = {
 
 
 def diagnose(text: str, error: yaml.YAMLError) -> tuple[int, str, str | None]:
-    """Return the index of a syntax error in `text`, an explanation, and a corrected text if that is possible."""
+    """Return (index of the syntax error in `text`, explanation, corrected text or None)."""
     if isinstance(error, yaml.reader.ReaderError):
         at = len(text.partition(chr(error.character))[0])
         return at, f"the control character U+{error.character:04X} can't be in YAML", None
@@ -173,7 +173,7 @@ def comment_mistake(value: str) -> str:
 
 
 def is_after_secret_key(before: str) -> bool:
-    """Return whether the value that follows a text may be a secret, judging by the last key in the text."""
+    """Return whether the last key in the text `before` is named like a secret, so that its value must not be shown."""
     return any(map(is_secret_name, _KEY.findall(before[-_NEARBY:])[-1:]))
 
 
@@ -189,7 +189,7 @@ def _without_tab(text: str, at: int) -> str:
 
 
 def _swallowing_comment(text: str) -> int | None:
-    """Return the index of the last `#` that hides the end of a list or section on its line."""
+    """Return the index of the last `#` that starts a comment in place of a value inside `{...}` or `[...]`, or None."""
     for comment in reversed(list(_SWALLOWING_COMMENT.finditer(text))):
         at = comment.start(1)
         head = text[text.rfind("\n", 0, at) + 1 : at]
