@@ -33,7 +33,7 @@ logger = logging.getLogger("highway.broker")
 
 
 def serve(served: Served, call: Callable[..., object], *args: Any) -> None:
-    """Call `call`, and let `served` handle an exception."""
+    """Call `call(*args)`, and pass any exception to `served.failed`."""
     try:
         call(*args)
     except Exception as error:  # noqa: BLE001  `failed` logs the error
@@ -86,7 +86,7 @@ class Core:
 
     @property
     def is_storage_blocking(self) -> bool:
-        """Whether publishers have to wait for the storage, so that their silence says nothing about them."""
+        """Whether publishers have to wait for the storage. If so, a silent device may just be blocked by the broker."""
         storage = self.storage
         # Only the embedded engine has a disk of its own that can stall.
         return bool(storage.outage or storage.is_behind or getattr(storage, "is_stalled", False))
@@ -104,7 +104,7 @@ class Core:
                 turn_ends = self.clock.monotonic() + TURN_S
 
     async def sleep(self, seconds: float) -> None:
-        """Continue after a time. With 0, that is after the event loop has read from the sockets."""
+        """Wait for `seconds`. With 0, wait until the event loop has read from the sockets."""
         await wait_for(partial(self.scheduler.call_later, seconds))
 
     def store(self, puts: Puts, durability: Durability = Durability.BALANCED) -> None:
@@ -135,7 +135,7 @@ class Core:
         self.last_missed = reader, log
 
     def charge_catchup(self, name: str, size: int) -> float:
-        """Count `size` stored bytes that a reader gets; return the seconds that `limits.catchup_bytes` delays it."""
+        """Charge `size` bytes to a reader's `limits.catchup_bytes`; return how many seconds the reader must wait."""
         return self._catchup.take(name, self.settings.catchup_bytes, size, self.clock.monotonic())
 
     def after(self, durability: Durability, served: Served, callback: Callable[[StorageError | None], None]) -> None:
@@ -143,5 +143,5 @@ class Core:
         self.storage.after(durability, partial(serve, served, callback))
 
     def description_of(self, log: str) -> Description:
-        """Return what the messages of a log contain, by the settings that are in force now."""
+        """Return the description of a log's messages from the current settings."""
         return self.settings.description_of(log)

@@ -6,9 +6,10 @@
     retained messages for an unchanged subscription      the logs of its topics
     the time at which a session's client came or left    the log with the longest one
 
-Nothing else waits, and nothing that concerns a SAFE log. Changes that are stored together wait for the shortest of
-their intervals. Only the sync is deferred, so only a power cut can lose such a change. That may repeat QoS 1 messages,
-and lose or revive a will, within the time for which the operator has accepted the loss of that log's messages.
+No other change waits, and neither does a change that concerns a SAFE log. Changes that are stored together wait for the
+shortest of their intervals. Only the sync is deferred, so only a power cut can lose such a change. The loss may repeat
+QoS 1 messages, and lose or revive a will. It is limited to the `sync_interval`, for which the operator has already
+accepted the loss of that log's messages.
 
 A CONNECT with both Clean Start and a session expiry replaces a stored session, so it doesn't wait.
 """
@@ -32,7 +33,7 @@ _OF_A_VISIT = dict.fromkeys(("expires_at_ms", "left_ms", "next_packet_id", "hist
 
 
 def sync_delay_ms(core: Core, puts: Puts) -> int | None:
-    """Return how long some changes may stay unsynced; None for the usual time. Call it before they are stored."""
+    """Return how long `puts` may stay unsynced, or None for the default. Call this before storing them."""
     shortest_ms = None
     for key, value in puts:
         delay_ms = _delay_ms(core, key, value)

@@ -1,6 +1,7 @@
 """The names of the logs that hold the `history` of topic entries.
 
-They are logs of the storage, but not of the broker: they get no feed, so no subscriber, bridge or sink reads them.
+These logs exist only in the storage. The broker creates no `Feed` for them, so no subscriber, bridge or sink reads
+them.
 """
 
 from highway.stored_keys import HISTORY_LOG_PREFIX

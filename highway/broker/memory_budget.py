@@ -12,7 +12,8 @@ one user.
     `Inflight`              copies of messages that no log holds      the message is sent with QoS 0
     `Client`                the topic names of its aliases            the connection is closed
 
-Stored state is always loaded, even above the limit. Sizes are estimates in bytes. Owner: the event loop.
+Stored state is always loaded, even above the limit. Sizes are estimates in bytes. Use this module only on the event
+loop's thread.
 """
 
 from collections import Counter
@@ -31,7 +32,7 @@ class MemoryBudget(dict[Hashable, tuple[str | None, int]]):
     """Maps each object that exceeds its free allowance (a "holder") to its user and its charged bytes."""
 
     def __init__(self, limit: Callable[[], int], limited: Counter[str]) -> None:
-        """`limited` counts the refusals."""
+        """Create an empty budget. `limit` returns the quota in bytes, and refusals are counted in `limited`."""
         super().__init__()
         self._limit = limit
         self._limited = limited
@@ -39,7 +40,7 @@ class MemoryBudget(dict[Hashable, tuple[str | None, int]]):
         self.total = 0
 
     def has_capacity(self, holder: Hashable, owner: str | None, size: int) -> bool:
-        """Return whether the quota allows a holder to have `size` bytes, and count a refusal.
+        """Return whether the quota allows a holder to have `size` bytes. If not, count the refusal.
 
         A holder that doesn't grow is never refused.
         """

@@ -95,8 +95,8 @@ def without_publisher(record: Record) -> Record:
 
 AgeOf: TypeAlias = "Callable[[int], int]"
 
-# The position of the four bytes of the expiry interval in a property block, or -1 if it has none. Publishers send the
-# same block again and again.
+# The position of the four bytes of the expiry interval in a property block, or -1 if it has none. It is cached because
+# publishers send the same block again and again.
 _positions: TopicCache[int] = TopicCache(
     4096, lambda block: find_property(block, PropertyId.MESSAGE_EXPIRY_INTERVAL), max_bytes=256
 )
@@ -116,8 +116,8 @@ def expiry_interval_s(block: bytes) -> int:
 def limit_expiry(flags: int, stored: bytes, payload: bytes, seconds: int) -> bytes:
     """Return the properties of a record with a message expiry interval of at most `seconds`.
 
-    The deletion of a retained message gets none, because a subscriber that missed it would keep the old value. Raises
-    ProtocolError if the properties become too long.
+    A message that deletes a retained message is left unchanged: if it expired, a subscriber would keep the old value.
+    Raises ProtocolError if the properties become too long.
     """
     if flags & FLAG_RETAIN and not payload:
         return stored

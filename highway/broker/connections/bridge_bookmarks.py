@@ -1,4 +1,4 @@
-"""Let the bridge of a gateway continue at its bookmarks, and give it new ones: see `extensions.bookmarks`."""
+"""Resume a gateway's subscriptions at its bookmarks, and issue new bookmarks: see `extensions.bookmarks`."""
 
 import secrets
 from bisect import bisect_right
@@ -84,7 +84,7 @@ class Resumption:
             note_visit(session, packet.properties)
 
     async def look_up(self, topic_filter: bytes) -> None:
-        """Find where the topics of a new subscription continue. Raises StorageError if a log can't be read now."""
+        """Find the bookmarked offsets for a new subscription. Raises StorageError if a log can't be read now."""
         if topic_filter in self._reader.subscriptions:
             return
         parts = self._owed[topic_filter] = {}
@@ -197,7 +197,7 @@ class Resumption:
         for feed in reader.logs.read_by(subscription):
             position = reader.position_of(subscription, feed)
             if any(mark.offset > position for mark in reader.offsets.marks_of(subscription, feed)):
-                return None  # some of its topics begin later, and their older messages were never owed
+                return None  # some topics start after `position`, and the gateway must not get their older messages
             offsets[self._signer.alias(feed.log.name)] = position
         generations = session.core.generations.names[-NAMED_GENERATIONS:]
         has_retained = subscription.name not in session.subscriptions.snapshots
@@ -206,7 +206,7 @@ class Resumption:
 
 
 async def _end_of_older(log: Log, offset: int, commit_ms: int) -> int:
-    """Return the offset after the last message below `offset` that was stored up to a commit time.
+    """Return the offset after the last message below `offset` that was committed at or before `commit_ms`.
 
     That is less than `offset` only after a restore, which gives new messages the offsets of lost ones.
     """

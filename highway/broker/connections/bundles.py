@@ -20,12 +20,13 @@ from .client import Client
 
 logger = logging.getLogger("highway.broker")
 
-# The most new topics that a bundle or a read may bring in one turn of the event loop. Routing one takes about 40 us.
+# The maximum number of new topics that are routed for one bundle or one socket read in a turn of the event loop.
+# Routing a new topic takes about 40 us.
 TURN_NEW_TOPICS = 100
 
 
 class IncomingBundle:
-    """One bundle from a connected client, and how much of it has been taken."""
+    """One bundle from a connected client, and the progress of storing its messages."""
 
     def __init__(
         self, packet: PublishPacket, client: Client, router: Router, dispatcher: Dispatcher, rates: ClientRates

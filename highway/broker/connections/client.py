@@ -83,7 +83,7 @@ class Client:
         self.login: Login | None = None  # its password is cleared after authentication, unless a plugin needs it
         self.connack_sent = False  # True after a successful CONNACK; before that, the broker must not send DISCONNECT
         self.has_will = False  # the CONNECT had a Last Will, and no DISCONNECT has deleted it
-        self.leaves_will = False  # don't publish the will at disconnect: this or another node handles it later
+        self.leaves_will = False  # set by `leave_will`: the will is not published when this connection ends
 
     @property
     def is_logging_in(self) -> bool:
@@ -109,9 +109,9 @@ class Client:
         self.version = version
 
     def begin_login(self, packet: ConnectPacket) -> Login:
-        """Return what an authenticator needs to know of a CONNECT."""
+        """Create, keep and return the `Login`, which has the data of the CONNECT that an authenticator needs."""
         username, password = packet.username, packet.password
-        if username == "":  # many clients send the empty fields of a form
+        if username == "":  # treat as no user name: many clients send "" for a form field that was left blank
             username, password = None, password or None
         self.login = Login(
             self.client_id,
@@ -131,7 +131,7 @@ class Client:
         self.identity = identity if identity.listener == listener else replace(identity, listener=listener)
 
     def accept(self, recipient: Recipient, publisher: Publisher, *, has_will: bool) -> None:
-        """Let the client send and get messages."""
+        """Attach the recipient and the publisher, so that the client can receive and publish messages."""
         self.client_id = recipient.session.client_id  # share the session's equal string, to save memory
         self.recipient = recipient
         self.publisher = publisher
@@ -146,7 +146,7 @@ class Client:
         self.connack_sent = True
         self.recipient.resume(ANSWER)
 
-    # While it is connected.
+    # While the client is connected.
 
     def send_suback(self, packet: SubscribePacket, suback: SubackPacket, *, is_unchanged: bool) -> None:
         """Send a SUBACK, and resume deliveries. With `is_unchanged`, missed messages may precede the SUBACK."""
@@ -188,7 +188,7 @@ class Client:
         self.identity = replace(self.identity, observer=observer)
 
     def note_refusal(self, reason: str, topic: bytes | None = None) -> None:
-        """Note for the list of devices why the client was refused something."""
+        """Record why a request of the client was refused, for display in the device list."""
         where = "" if topic is None else f": topic {topic.decode(errors='replace')!r}"
         self._core.note_refusal(self.client_id, self.link.peer, reason + where)
 
@@ -222,8 +222,8 @@ class Client:
     def connection_lost(self) -> None:
         """Cancel the login, or suspend or end the session, after the network connection has closed. Idempotent.
 
-        A client may close the connection without waiting for CONNACK. The packets that it sent before are handled
-        first.
+        A client may close the connection without waiting for CONNACK. If its CONNECT was accepted, the packets that it
+        has already sent are handled before the session is suspended or ended.
         """
         if self.inbox.is_waiting and self.recipient is not None:
             self.inbox.end_after_wait()

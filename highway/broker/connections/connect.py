@@ -1,11 +1,11 @@
 """Answer a CONNECT. Read this file from top to bottom: `_connect` calls the steps, which follow in their order.
 
-    1. authenticate    the authenticator says which user the client is. No state of a session is read before
+    1. authenticate    the authenticator identifies the client's user. No session state is read before this step
     2. check           bans, rates, the owner of the client id, the will, and `max_sessions`: see `admission.py`
     3. take over       an older connection with the same client id ends, and the session is resumed or begun
     4. attach          the client gets its `Recipient` and its `Publisher`
     5. store           the changes reach the disk
-    6. CONNACK         nothing is sent before it: [MQTT-3.2.0-1]. It is sent once, as CONNECT is: 5.0 [MQTT-3.2.0-2]
+    6. CONNACK         is the first packet to the client, [MQTT-3.2.0-1], and is sent only once: 5.0 [MQTT-3.2.0-2]
 
 After the CONNACK, the client gets what it has missed. Read `delivery/catch_up.py` next.
 """
@@ -58,8 +58,8 @@ from .publish import Publisher
 logger = logging.getLogger("highway.broker")
 
 MAX_RECEIVE_MAXIMUM = 65_535  # the largest value of the property
-# The key of each stored subscription and position contains the client id. With a client id of 65,535 bytes, a SUBSCRIBE
-# of 100 KB would take half a gigabyte.
+# Client ids are limited because the key of each stored subscription and position contains the client id. With a client
+# id of 65,535 bytes, a SUBSCRIBE of 100 KB would take half a gigabyte.
 MAX_CLIENT_ID_BYTES = 512
 ASSIGNED_PREFIX = "auto-"  # prefix of the client ids that the broker assigns
 _NO_BRIDGE, _BOOKMARKING = BridgeKind.NONE, BridgeKind.BOOKMARKING  # attributes of an enum are slow
@@ -99,7 +99,7 @@ class ConnectHandler:
         client.inbox.run(self._connect(client, packet))
 
     async def _connect(self, client: Client, packet: ConnectPacket) -> None:
-        """Take the six steps of a CONNECT. The client's next packets wait meanwhile."""
+        """Run the six steps that the module docstring lists. The client's next packets wait meanwhile."""
         permissions, will = None, packet.will
         if not client.identity.is_internal:  # the broker's own clients may do everything
             try:
@@ -144,7 +144,7 @@ class ConnectHandler:
         if packet.properties and packet.properties.authentication_method is not None:  # 5.0 [MQTT-4.12.0-1]
             raise ProtocolError("enhanced authentication is not supported", ReasonCode.BAD_AUTHENTICATION_METHOD)
         _check_length(packet.client_id, "client id")
-        admission.check_bans(client)  # a banned address gets no password check
+        admission.check_bans(client)  # first, so that no password is checked for a banned address
 
         while True:
             authenticator = admission.authenticator
@@ -157,7 +157,8 @@ class ConnectHandler:
 
         answer = verdict.answer
         if isinstance(answer, ProtocolError):
-            raise ProtocolError(answer.detail, answer.reason_code)  # `answer` would form a cycle with its traceback
+            # Raise a copy, because raising `answer` would create a reference cycle with its traceback.
+            raise ProtocolError(answer.detail, answer.reason_code)
         assert answer is not None
         client.authenticated(answer)
         if login.is_id_reserved:
@@ -221,9 +222,9 @@ class ConnectHandler:
             await self._core.sleep(0)
 
     def _check_owner(self, client: Client) -> str:
-        """Return why the session of the client id must end for this client, or "".
+        """Return why the existing session with this client id must be ended, or "" if no session has to end.
 
-        Raises ProtocolError if the client's login is not valid any more, or if it doesn't get the id.
+        Raises ProtocolError if the client's login is no longer valid, or if the client may not use the client id.
         """
         identity, login = client.identity, client.login
         assert login is not None  # set during authentication
@@ -243,7 +244,7 @@ class ConnectHandler:
         return self._admission.check_claim(_claim_of(client))
 
     def _allowed_will(self, client: Client, will: Will, permissions: Permissions | None) -> Will | None:
-        """Return the will to store. Raises ProtocolError if the client is refused because of it."""
+        """Return the will to store, or None if it is dropped. Raises ProtocolError to refuse the connection."""
         allowed = permissions is None or permissions.may(Permission.PUBLISH, will.topic_name)
         if not allowed or is_brokers_own(will.topic_name):
             if self._core.settings.acl_drops_wills:
@@ -263,7 +264,7 @@ class ConnectHandler:
         """Raise ProtocolError if there are too many sessions. This is the last check, because it may end another session."""
         session = self._sessions.get(client.client_id)
         if session is not None and session.persistent:
-            return  # the client keeps the place of its existing persistent session
+            return  # the existing persistent session already counts towards `max_sessions`
         others = len(self._sessions) - (session is not None)
         needs_capacity = packet.session_expiry_interval and others >= self._core.settings.max_sessions
         if needs_capacity and not self._admission.reclaim_capacity(_claim_of(client)):
@@ -273,7 +274,7 @@ class ConnectHandler:
     # 3. Take over.
 
     def _take_over_session(self, client: Client, packet: ConnectPacket) -> tuple[Session, bool, Puts]:
-        """End the older connection of a client id; return (its session, whether that existed, changes to store)."""
+        """Close any older connection with this client id; return (session, whether it is resumed, changes to store)."""
         client_id, clean_start = client.client_id, packet.clean_start
         if packet.properties and not clean_start:
             clean_start = is_foreign(self._sessions.get(client_id), packet.properties)
@@ -293,7 +294,7 @@ class ConnectHandler:
         *,
         has_will: bool,
     ) -> tuple[Recipient, int]:
-        """Join a client and its session; return its recipient, and the granted session expiry in seconds."""
+        """Attach a client to its session; return its recipient, and the granted session expiry in seconds."""
         core = self._core
         bridge = _NO_BRIDGE
         if packet.is_bridge or packet.properties:
@@ -320,7 +321,7 @@ class ConnectHandler:
         return self._wills.set_puts(client.client_id, will, client.identity)
 
     async def _wait_until_stored(self, client: Client, packet: ConnectPacket) -> bool:
-        """Wait until the stored changes are written. Return False if another node of a cluster has the session now."""
+        """Wait until the queued changes are written. Return False if this node has been expelled from its cluster."""
         login = client.login  # the broker's own clients have none
         if login is not None:
             # Suspend the login timeout. If the disk hangs, the timeout would publish the will of every connecting
@@ -389,7 +390,7 @@ class ConnectHandler:
             granted.add_user_property(CLOCK, str(clock_ms(core)))
 
     def _keep_alive_s(self, packet: ConnectPacket) -> int:
-        """Return the keep alive that applies; 0: none. Only in MQTT 5 may the broker shorten it."""
+        """Return the effective keep alive in seconds, or 0 for none. The broker may shorten it only in MQTT 5."""
         limit_ms = self._core.settings.max_keep_alive_ms
         if packet.protocol_version != V5 or limit_ms is None or limit_ms < 1000:
             return packet.keep_alive
@@ -447,5 +448,5 @@ def _about(client: Client, packet: ConnectPacket) -> dict[str, Any]:
 
 
 def _lasting_id(client: Client, packet: ConnectPacket) -> str:
-    """Return the id of a client, or "" if the broker has made one up for this connection."""
+    """Return the client id, or "" if the broker has generated the id for this connection."""
     return client.client_id if packet.client_id or client.client_id == client.identity.user else ""

@@ -1,4 +1,4 @@
-"""The clients whose CONNECT was accepted: how one takes over from another, and what follows when a connection ends."""
+"""Track the clients whose CONNECT was accepted, and handle takeovers and disconnections."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class ConnectedClients(dict[str, Client]):
     def __init__(self, core: Core, router: Router, dispatcher: Dispatcher, sessions: Sessions, wills: Wills) -> None:
         super().__init__()
         self.gateway_clocks = GatewayClocks(core)
-        # Called with each bridge that asks for the open alarms below some prefixes.
+        # Called when a bridge's CONNECT asks for open alarms, with the bridge and the topic prefixes that it asks for.
         self.on_alarm_prefixes: Callable[[Recipient, Sequence[str]], None] = lambda _recipient, _prefixes: None
         self._core = core
         self._router = router
@@ -69,9 +69,9 @@ class ConnectedClients(dict[str, Client]):
         core.counters.clients_connected = len(self)
 
     def take_over(self, client: Client, *, clean_start: bool) -> None:
-        """Close an older connection with the same client id, and publish its will.
+        """Close the older connection with the same client id, and publish or schedule its will.
 
-        The new client gets its answer afterwards: 3.1.1 [MQTT-3.1.4-2], 5.0 [MQTT-3.1.4-3].
+        The new client gets its CONNACK afterwards: 3.1.1 [MQTT-3.1.4-2], 5.0 [MQTT-3.1.4-3].
         """
         older = self[client.client_id]
         session = self._sessions[client.client_id]
@@ -97,9 +97,10 @@ class ConnectedClients(dict[str, Client]):
             client.end(ReasonCode.SERVER_SHUTTING_DOWN)
 
     def _announce(self, event: str, topic_name: bytes, client: Client) -> None:
-        """Tell the subscribers of a `$SYS` topic about a client, after the change of its session is complete.
+        """Log a connect or disconnect event, and publish it on a `$SYS` topic.
 
-        It is logged only at the level `debug`, because a fleet may reconnect at once.
+        Publishing is deferred until the session change is complete. The log level is `debug`, because a whole fleet may
+        reconnect at once.
         """
         if logger.isEnabledFor(logging.DEBUG):
             subject = about(client=client.client_id, peer=client.link.peer, user=client.identity.user)

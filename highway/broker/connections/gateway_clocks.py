@@ -1,4 +1,4 @@
-"""Tell the time to gateways that stay connected. `extensions.bridge_properties` has the packets."""
+"""Send the broker's time to connected gateways. `extensions.bridge_properties` describes the packets."""
 
 from highway.broker.core import Core
 from highway.broker.extensions.bridge_properties import TIME_TOPIC
@@ -18,7 +18,7 @@ class GatewayClocks:
         self._told: dict[Recipient, tuple[int, float]] = {}  # (wall time in ms, monotonic time) of the last send
 
     def add(self, recipient: Recipient, told_ms: int) -> None:
-        """Add a bridge. `told_ms` is the time in its CONNACK; 0 if that has none."""
+        """Add a bridge. `told_ms` is the time that is sent in its CONNACK, or 0 if no time is sent."""
         self._told[recipient] = told_ms, self._core.clock.monotonic() if told_ms else -_REPEAT_S
 
     def tell(self) -> None:

@@ -3,8 +3,8 @@
 The server calls `take_plain` and `receive`. A packet continues at `PacketHandlers.handle` (`packet_handlers.py`), and plain
 messages at the `Publisher` (`publish.py`).
 
-A handler that has to wait, for a password check, a plugin, a rate or the disk, passes a coroutine to `run`. Later packets
-stay in the inbox or in the network until that has ended.
+A handler that has to wait (for a password check, a plugin, a rate limit or the disk) passes a coroutine to `run`. Later
+packets stay in the inbox or in the network until the coroutine has ended.
 """
 
 from __future__ import annotations
@@ -58,19 +58,19 @@ class Inbox:
             max_connect_bytes=core.settings.max_connect_packet_bytes,
             topic_alias_maximum=TOPIC_ALIAS_MAXIMUM,
         )
-        self.is_open = True  # until the client has ended
+        self.is_open = True  # False after `close`
         self.has_more = False  # packets were left when the turn ended; the server calls `receive` again later
         self.is_waiting = False  # a coroutine passed to `run` is suspended
         self._go_on: Callable[[object], None] | None = None  # resumes the suspended coroutine
         self._waits_for_rate = False  # the suspended coroutine is in `wait_for_rates`
-        self._ignores_rates = False  # during `hurry`
+        self._ignores_rates = False  # True while `hurry` runs
         self._is_lost = False  # see `end_after_wait`
 
     def take_plain(self, data: bytes) -> int:
         """Handle a lone PUBACK, or the plain messages at the start of `data`; return the position after them.
 
-        This is a shortcut for most reads from most devices, and the rest of `data` goes to `receive`. Call it only if no
-        earlier bytes are unhandled, and no rate is limited.
+        This fast path handles most reads from most devices. The caller passes the rest of `data` to `receive`. Call it
+        only if all earlier bytes have been handled and no rate limit applies.
         """
         client = self._client
         if client is None or client.recipient is None or client.publisher is None:
@@ -169,7 +169,7 @@ class Inbox:
         self.is_waiting = self._waits_for_rate = False
 
     def end_after_wait(self) -> None:
-        """Note that the connection is lost. The client ends when the packets that it has sent before are handled."""
+        """Note that the connection was lost during a wait. The client ends once its received packets are handled."""
         self._is_lost = True
 
     def close(self) -> None:
@@ -195,7 +195,7 @@ class Inbox:
         self._handle(client, packet)
 
     async def wait_for_rates(self, *, is_message: bool) -> None:
-        """Wait until the client's rates allow another packet. Only a coroutine of `run` may await this."""
+        """Wait until the client's rate limits allow another packet. Await this only in a coroutine passed to `run`."""
         client = self._client
         while client is not None and not self._ignores_rates:
             wait_s, limit = self._rates.delay(client.rate_key, is_message=is_message)
@@ -222,7 +222,7 @@ class Inbox:
         return self._waits_for_rate or (self.has_more and self._core.settings.is_metered)
 
     def handle_last_packets(self) -> None:
-        """Handle all packets that wait for a rate, because the broker stops or gives the client to another node."""
+        """Handle all rate-limited packets now, because the broker is stopping or the client moves to another node."""
         while self.hurry():
             if self.has_more:
                 self.receive(b"")

@@ -44,7 +44,8 @@ from .unsubscribe import UnsubscribeHandler
 
 logger = logging.getLogger("highway.broker")
 
-# The handlers of these packets neither read a log nor depend on what earlier messages store.
+# The append buffer needn't be flushed before these packets: their handlers neither read a log nor depend on what
+# earlier messages store.
 _NEED_NO_FLUSH = frozenset({PublishPacket, PubackPacket, PubrecPacket, PubrelPacket, PubcompPacket, PingreqPacket})
 # These packets release the replies that are delayed behind missed messages: see `Recipient.hold_answers`.
 _RELEASE_ANSWERS = frozenset({PingreqPacket, UnsubscribePacket, DisconnectPacket})
@@ -70,7 +71,7 @@ class PacketHandlers:
         self._unsubscribe = unsubscribe
 
     def handle(self, client: Client, packet: Packet) -> None:
-        """Handle one packet. The protocol has checked that the first one, and no other, is a CONNECT."""
+        """Handle one packet. The protocol has already checked that the first packet, and no other, is a CONNECT."""
         # With `ack-offsets`, flush before every packet, so that the log's end offset is the offset of the next message.
         if type(packet) not in _NEED_NO_FLUSH or (client.publisher is not None and client.publisher.acks_offsets):
             self._buffer.flush()

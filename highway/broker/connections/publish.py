@@ -3,7 +3,7 @@
 A message comes in one of two ways:
 
     1. plain       its topic is known or passes `_check_topic`, and it asks for nothing special (`mqtt/plain_messages.py`)
-    2. checked     any other PUBLISH. After the checks of its topic, `Router.know_topic` may let it be known
+    2. checked     any other PUBLISH. If its topic passes the checks, `Router.know_topic` may make it a known topic
 
 The other sections serve both, and also the bundles in which a bridge packs many messages (`bundles.py`):
 
@@ -117,7 +117,7 @@ class Publisher:
         self._rates = rates
         self._decoder = decoder
         self._known_topics: dict[bytes, Route] | None = None  # the decoder's table; None until a topic is checked
-        self._has_published = False  # since the last call of `pause_until_storage_catches_up`
+        self._has_published = False  # whether the client has published since the last `pause_until_storage_catches_up`
         self._exceeds_new_topics = False
         self._window: ReceiveWindow | None = None
         self._stamps: StampReader | None = None
@@ -134,7 +134,7 @@ class Publisher:
     # 1. Plain messages. The decoder writes them directly into the batch, which all clients share.
 
     def take_plain(self, data: bytes) -> int:
-        """Take the plain messages at the start of a read; return the position after them."""
+        """Add the plain messages at the start of `data` to the batch; return the position after them."""
         decoder = self._decoder
         if not decoder.known_topics and not self._check_topics(data, 0):
             return 0
@@ -148,7 +148,7 @@ class Publisher:
         return position
 
     def take_plain_from(self, protocol: ServerProtocol, *, is_metered: bool) -> None:
-        """Take the plain messages that come next in the inbox; if `is_metered`, as many as the rates allow."""
+        """Add the inbox's next plain messages to the batch. With `is_metered`, stop at the client's rate limits."""
         if not self._decoder.known_topics:
             return
         if not is_metered:
@@ -170,9 +170,10 @@ class Publisher:
         return position
 
     def _check_topics(self, data: bytes, position: int) -> bool:
-        """Check the topics from `position` on, to enable the fast path for them; return whether the first passed.
+        """Check the topics from `position` on, to enable the fast path for them.
 
-        This refuses nothing: it ends at the first topic that doesn't pass, and leaves its message to `on_publish`.
+        Return whether the first topic was new and passed. No message is refused here: checking stops at the first topic
+        that fails, and `on_publish` handles that message.
         """
         topic_name, position = peek_topic(data, position)
         if not topic_name or topic_name in self._decoder.known_topics or not self._check_topic(topic_name):
@@ -207,7 +208,7 @@ class Publisher:
         return not topic_name.startswith(b"$") and self._rates.allows_topic(self._client.rate_key)
 
     def _take_single(self, route: Route, packet_id: bytes, payload: bytes) -> None:
-        """Take a read that is one plain QoS 1 message, in half the time of `_take_columns`."""
+        """Handle a socket read that consists of one plain QoS 1 message. This is twice as fast as `_take_columns`."""
         if not self.admit(count=1, payload_bytes=len(payload), qos_1_count=1):
             return
         puback = PUBACK + packet_id
@@ -252,7 +253,7 @@ class Publisher:
         return position
 
     def _examine_flags(self, begin: int, packet_ids: list[bytes]) -> dict[int, int]:
-        """Note the publisher of the messages with RETAIN; return the packet ids of those with QoS 2, by index."""
+        """Note the publisher of each retained message; return the QoS 2 messages' packet ids by batch index."""
         batch, next_ids = self._buffer.batch, iter(packet_ids)
         qos_2_ids = {}
         for index, flags in enumerate(batch.flags[begin:], begin):
@@ -265,14 +266,14 @@ class Publisher:
         return qos_2_ids
 
     def _note_devices(self, routes: Collection[Route]) -> None:
-        """Record plain messages in the device list. Further messages on these topics are skipped for `resolution_s`."""
+        """Record activity on these topics in the device list. They aren't recorded again for up to `resolution_s`."""
         core, client, devices = self._core, self._client, self._core.devices
         if not devices.just_noted:
             core.scheduler.call_later(devices.resolution_s, devices.note_all_again)
         devices.note_plain(routes, client.client_id, core.clock.now_ms(), client.identity.owner)
 
     def _know_topic(self, route: Route) -> None:
-        """Remember that the client may publish on a topic, so that its next messages there can use the fast path."""
+        """Enable the fast path for a topic that the client may publish on, unless each message needs extra work."""
         permissions, session = self._recipient.permissions, self._recipient.session
         if self.acks_offsets or self._recipient.bridge:
             return
@@ -291,7 +292,7 @@ class Publisher:
         self._router.know_topic(self._known_topics, route)
 
     def forget_topics(self) -> None:
-        """Check the next message on each topic again, because permissions or subscriptions have changed."""
+        """Forget which topics have passed the checks, because the permissions or subscriptions have changed."""
         self._known_topics = None
         self._decoder.use_known_topics({})
 
@@ -381,11 +382,12 @@ class Publisher:
                 raise ProtocolError(why_refused("more slots for stamps"), ReasonCode.QUOTA_EXCEEDED)
         # Only the bridge's own properties count. Requests of the original publisher were meant for the first broker.
         packet.properties, identity = split_identity(packet.properties)
-        # A bridge forgets what is acknowledged, so the message must be synced, whatever the durability of its log.
+        # Sync before acknowledging, whatever the log's durability, because a bridge never resends an acknowledged
+        # message.
         return requests_of(identity)._replace(durability=SAFE if packet.qos else FAST)
 
     def _acknowledge_repetition(self, packet: PublishPacket, requests: Requests) -> None:
-        """Answer a QoS 2 message that was received before, when the first copy is durable."""
+        """Acknowledge a duplicate QoS 2 message as soon as its first copy is durable."""
         route = self.route(packet.topic_name)
         check_writable(route.feed)
         self._answer_publish(packet, durability=max(_durability_of(route), requests.durability))
@@ -480,9 +482,9 @@ class Publisher:
             self._refuse(packet, ReasonCode.NOT_AUTHORIZED)
 
     def _refuse_unstored(self, packet: PublishPacket, error: StorageError) -> None:
-        """Refuse a message that can't be stored. MQTT 3.1.1 clients are disconnected, because PUBACK can't say that.
+        """Refuse a message that can't be stored. 3.1.1 [MQTT-4.8.0-2]
 
-        3.1.1 [MQTT-4.8.0-2]
+        With MQTT 3.1.1 or QoS 0, the connection is closed, because there is no reason code to report the error.
         """
         client = self._client
         if client.version != V5 or not packet.qos:
@@ -526,7 +528,7 @@ class Publisher:
             counters.publish_received += count
             counters.publish_bytes_received += payload_bytes
             return True
-        if is_plain_run:  # remove them before closing the connection, which would append the batch
+        if is_plain_run:  # remove the messages first, because closing the connection would store the batch
             self._buffer.keep_only(range(len(self._buffer.batch.payloads) - count))
         self._client.end_because(why, reason_code)
         return False
@@ -541,9 +543,9 @@ class Publisher:
         return route
 
     async def wait_for_storage(self) -> None:
-        """Wait while storage is behind, before a packet that may expand to many times its size.
+        """Wait while storage is behind. Call this before handling a packet that may expand to many times its size.
 
-        Other packets don't wait: their clients are paused after the read, by `pause_until_storage_catches_up`.
+        Other packets are handled at once, and `pause_until_storage_catches_up` pauses their clients afterwards.
         """
         while self._core.storage.is_behind:
             await wait_for(self._core.storage.when_caught_up)
@@ -571,9 +573,10 @@ class Publisher:
     ) -> None:
         """Queue the acknowledgements of the messages from index `begin` of the batch on.
 
-        `packet_ids` are those of all messages with QoS 1 and 2, and `qos_2_ids` has those with QoS 2 by index.
-        `durability` counts if it is higher than that of their logs. `answer` replaces the acknowledgement of a single
-        message.
+        `packet_ids` has the ids of all the QoS 1 and QoS 2 messages. `qos_2_ids` maps the batch index of each QoS 2
+        message to its id. The acknowledgements wait until the messages have reached `durability` or their logs'
+        durability, whichever is higher. For a single message, the caller may pass the encoded acknowledgement as
+        `answer`.
 
         The acknowledgement has the packet id of the message (3.1.1 [MQTT-2.3.1-6], 5.0 [MQTT-2.2.1-5]). It is sent even
         if the message has expired by then (5.0 [MQTT-4.3.3-13]). At QoS 1 every PUBLISH is a new message, with or without
@@ -585,7 +588,7 @@ class Publisher:
         if qos_2_ids:
             durability = max(durability, self._receive_exactly_once(qos_2_ids))
         count = len(self._buffer.batch.payloads) - begin
-        if not count:  # all were repetitions, which get no offset
+        if not count:  # all messages were duplicates, so send plain PUBRECs without an offset
             answer = ack_bytes(packet_ids, PUBREC)
         self._buffer.answer(self, answer, count, durability, pubacks=len(packet_ids) - len(qos_2_ids))
 
@@ -638,7 +641,7 @@ class Publisher:
         return durability
 
     def _answer_publish(self, packet: PublishPacket, reason_code: int = 0, durability: Durability = FAST) -> None:
-        """Answer a PUBLISH that has added nothing to the batch. One with QoS 0 gets no answer."""
+        """Acknowledge or refuse a PUBLISH that has added nothing to the batch. A QoS 0 message gets no answer."""
         if packet.qos:
             self.queue_ack(_ACKNOWLEDGEMENTS[packet.qos]([packet.packet_id], reason_code), 0, durability)
 

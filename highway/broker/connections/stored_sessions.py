@@ -1,4 +1,4 @@
-"""Load stored sessions and groups, at the start or from another node. `stored_format` describes the format."""
+"""Load stored sessions and groups, at startup or when a session moves from another node. See `stored_format`."""
 
 from collections.abc import Iterable, Iterator
 from itertools import groupby
@@ -26,14 +26,15 @@ from highway.stored_keys import GROUP_HISTORY, GROUP_POSITION, IN_FLIGHT, POSITI
 
 
 def load_sessions(groups: Groups) -> dict[str, Session]:
-    """Return the stored sessions, offline, with their stored positions, and add the groups that they belong to.
+    """Load the stored sessions as offline sessions, and return them by client id. Add their groups to `groups`.
 
-    Sessions that other nodes keep are left out. `enter_logs` adds positions in further logs.
+    Sessions that other nodes keep are left out. Only stored positions are restored; `enter_logs` adds the positions in
+    other logs later.
     """
     storage = groups.core.storage
     stored = {key[2:].decode(): value for key, value in storage.meta.items(SESSION) if storage.keeps(key)}
     sessions = _load(groups, stored)
-    # After a crash, the positions of groups without members may still be stored.
+    # Delete the stored positions of groups without members, which a crash may have left behind.
     puts: Puts = [
         (key, None)
         for kind in (GROUP_POSITION, GROUP_HISTORY)
@@ -52,7 +53,7 @@ def load_foreign_session(groups: Groups, client_id: str) -> Session | None:
 
 
 def _group(key: bytes) -> bytes:
-    """Return the source of the group in a key with the prefix `g/` or `h/`."""
+    """Return the group's `$share/<name>/<filter>` from a stored key with the prefix `g/` or `h/`."""
     return key[2:].rsplit(b"\0", 1)[0]
 
 
@@ -93,7 +94,10 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
 def _subscription_rows(
     items: Iterable[tuple[bytes, bytes]], sessions: dict[str, Session]
 ) -> Iterator[tuple[Session, dict[str, Any]]]:
-    """Yield each stored subscription with its session, oldest first, because a group member's newest one applies."""
+    """Yield (session, subscription row), with each session's oldest subscription first.
+
+    The order matters because a group member uses the options of the subscription that was added last.
+    """
     for client_id, of_client in groupby(sorted(items, key=itemgetter(0)), _client_of):
         owner = sessions.get(client_id.decode())
         if owner is None:

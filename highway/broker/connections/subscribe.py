@@ -1,7 +1,8 @@
-"""Handle SUBSCRIBE: wait for what it needs to know, and answer it at once if it changes nothing.
+"""Handle SUBSCRIBE: wait for plugin decisions and log state, and use a fast path if the packet changes nothing.
 
-Most sensors subscribe after each CONNECT, although their session has the subscriptions. Unless a retained message has to
-be sent again, the SUBACK is all that follows. Every other SUBSCRIBE continues in `subscribe_operation.py`.
+Most sensors subscribe after each CONNECT, although their session already has the subscriptions. Unless a retained
+message has to be sent again, the broker then only sends the SUBACK. Every other SUBSCRIBE continues in
+`subscribe_operation.py`.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ from .subscribe_operation import SubscribeOperation, may_have_retained, parse_fi
 
 # Maximum number of filters in one SUBSCRIBE that need a plugin's decision.
 MAX_QUESTIONS = 1000
-# The fast path for an unchanged SUBSCRIBE applies only up to this product of the packet's filters and the session's
-# logs. Beyond that, looking for a change costs as much as subscribing again.
+# The fast path for an unchanged SUBSCRIBE applies only if (filters in the packet) * (logs that the session reads) is at
+# most this number. Beyond that, looking for a change costs as much as subscribing again.
 MAX_CHECKS = 100
 _NO_RETAINED_AGAIN = (1, 2)  # the Retain Handling values that send no retained messages for an existing subscription
 
@@ -82,7 +83,7 @@ class SubscribeHandler:
             if not feed.is_known:
                 await wait_for(feed.when_known)
         if core.peers.may_publish:
-            # In a cluster, the offsets of the messages that were accepted before are unknown until they are stored.
+            # Wait until earlier messages are stored, because in a cluster their offsets are unknown until then.
             _: StorageError | None = await answer_to(partial(core.storage.after, BALANCED))
         run(operation.run())
 

@@ -70,11 +70,11 @@ logger = logging.getLogger("highway.broker")
 
 REFUSED = 0x80
 _TOO_MANY_REPLIES = "too many replies: read earlier ones first, and request fewer at a time"
-# Filters of one SUBSCRIBE that are answered in the current turn. Each takes about 50 us.
+# The maximum number of filters of one SUBSCRIBE that are answered in the current turn. Each takes about 50 us.
 TURN_FILTERS = 100
 TURN_LEVELS = 2000  # total topic levels of the filters that are answered in one turn; each takes about 3 us
-# Positions in logs that the groups and replays of one session may have, at half a kilobyte each. With `per_topic` there
-# are thousands of logs, and every `$share/<name>/#` and `$replay/<from>/#` has a position in each of them.
+# The maximum number of log positions for the groups and replays of one session. Each takes half a kilobyte. With
+# `per_topic` there are thousands of logs, and every `$share/<name>/#` and `$replay/<from>/#` has a position in each.
 MAX_POSITIONS = 100_000
 
 
@@ -115,10 +115,11 @@ class SubscribeOperation:
         self._unstored: set[bytes] = set()  # filters that can only be granted once they are stored
         self._changed: dict[bytes, None] = {}  # names of changed subscriptions
         self._unchanged = 0  # the number of filters that the session already had, with the same options
-        self._has_moved = False  # a subscription continues with another reader, or a cursor has stepped back
+        self._has_moved = False  # whether a subscription has moved to another reader, or a cursor was rewound
         self._waiting: dict[bytes, list[tuple[int, Cancellable]]] = {}  # (index, its lookup) by filter
         self._reply_bytes_left = self._core.settings.write_buffer_bytes
-        # The SUBACK waits until earlier messages are visible and their retained messages are set.
+        # The durability that the SUBACK waits for. `_begin` raises it if necessary, so that earlier messages are
+        # visible and their retained messages are set before the SUBACK.
         self._due = Durability.BALANCED if session.persistent else Durability.FAST
         self._refused: list[tuple[str, str]] = []  # (filter, reason) that are not logged yet
         self._reason = ""  # why the first refused filter was refused
@@ -159,7 +160,7 @@ class SubscribeOperation:
         return lookups
 
     async def _answer_from_logs(self, lookups: list[Cancellable]) -> None:
-        """Answer the other filters as one lookup, which ends early if the client disconnects."""
+        """Answer the filters that `_answer_at_once` left, as one lookup that ends early if the client disconnects."""
 
         async def answer_each() -> None:
             for answering in lookups:
@@ -176,9 +177,9 @@ class SubscribeOperation:
             recipient.failed(error)
 
     def _withdraw(self, name: bytes) -> bool:
-        """Cancel a filter after an UNSUBSCRIBE, while its start is being looked up.
+        """Cancel the lookup for a filter that the client has unsubscribed from in the meantime.
 
-        It is granted, but gets no messages. Returns False if the operation does not wait for this filter.
+        The SUBACK grants the filter, but no messages are sent for it. Returns False if the filter has no lookup.
         """
         lookups = self._waiting.pop(name, ())
         for index, answering in lookups:
@@ -194,7 +195,7 @@ class SubscribeOperation:
             self._refuse(index, error)
         except StorageError as error:
             self._refuse(index, ProtocolError(error.detail, REFUSED))
-            if self._permissions is not None:  # the error may name the log of a denied topic
+            if self._permissions is not None:  # hide the details, which may name the log of a denied topic
                 self._reason = self._reason or "a log can't be read now"
         else:
             self._codes[index] = request.qos
@@ -265,12 +266,14 @@ class SubscribeOperation:
             self._note_changed(positions.begin(reader, subscription, starts))
         else:
             self._take_over(before, subscription, starts)
-        # 3.1.1 [MQTT-3.3.1-6]; 5.0 [MQTT-3.3.1-9], [MQTT-3.3.1-10], [MQTT-3.3.1-11]. They are sent after the SUBACK.
+        # Queue the retained messages, which are sent after the SUBACK. 3.1.1 [MQTT-3.3.1-6]; 5.0 [MQTT-3.3.1-9],
+        # [MQTT-3.3.1-10], [MQTT-3.3.1-11]
         owed = subscriptions.snapshots.get(name)  # the unsent retained messages of the replaced subscription
         wants_retained = request.retain_handling == 0 or (request.retain_handling == 1 and is_new)
         known: Sequence[bytes] = () if self._resumption is None else self._resumption.known_parts(name)
         if owed and not wants_retained and owed.subscription.options == subscription.options:
-            # Continue them. A bridge subscribes again for each bookmark, so on a slow link they might never end.
+            # Continue with the unsent retained messages instead of starting over. A bridge subscribes again for each
+            # bookmark, so on a slow link it might otherwise never get them all.
             owed.subscription = subscription
         elif owed or (wants_retained and name not in known and may_have_retained(self._core, name, feeds)):
             if owed:
@@ -302,7 +305,10 @@ class SubscribeOperation:
         self._has_moved = True
 
     def _begin(self, feed: Feed) -> int:
-        """Return the start of a new subscription in a log, which is after all messages that were published before."""
+        """Return the offset at which a new subscription starts in a log.
+
+        That is after all messages published so far, except those that a delayed log has not made visible yet.
+        """
         feed.check_known()
         if feed.subscription_start > feed.visible_end:
             self._due = max(self._due, feed.log.acknowledge_at)
@@ -343,7 +349,7 @@ class SubscribeOperation:
         self._joined.append(group)
 
     def _still_there(self, starts: dict[Feed, int]) -> dict[Feed, int]:
-        """Return the result of a look-up without the logs that were removed meanwhile."""
+        """Return `starts` without the logs that were removed while the offsets were being looked up."""
         return {feed: offset for feed, offset in starts.items() if self._logs.feeds.get(feed.log.name) is feed}
 
     def _subscription(self, request: Request, topic_filter: bytes, special: LogRequest | None = None) -> Subscription:
@@ -421,7 +427,7 @@ class SubscribeOperation:
         }
 
     async def _replay(self, request: Request, special: LogRequest) -> None:
-        """Start a replay. If one with the same filter and another <from> exists, move it."""
+        """Start a replay. An existing replay with the same filter and a different <from> restarts at the new <from>."""
         session, name, options = self._session, request.topic_filter, self._options
         subscription = self._subscription(request, special.topic_filter, special)
         reader = session.subscriptions.replays.get(source_of(name))
@@ -481,7 +487,9 @@ class SubscribeOperation:
         reader.set_replay_options(options, until, until_ms)
 
     async def _find_end(self, topic_filter: bytes, before: SessionReader | None) -> tuple[dict[str, int], int]:
-        """Return the end of a replay as (offset by log, time in the future); see `delivery.replay_end`.
+        """Return the end of a replay as (end offset by log name, end time in ms); see `delivery.replay_end`.
+
+        An end time in the future gives ({}, time), any other end gives (offsets, 0), and no end gives ({}, 0).
 
         If the existing reader `before` has the same `replay-until`, its end is kept.
         """
@@ -526,7 +534,7 @@ class SubscribeOperation:
         """Store the changes of a persistent session."""
         session, core = self._session, self._core
         if not self._alive():
-            # Store nothing for a session that has ended.
+            # The client has disconnected. Store the changes only if its session still exists.
             if session.persistent and self._sessions.get(session.client_id) is session:
                 core.store([*self._puts, *session.change_puts(self._changed)])
             return
@@ -577,7 +585,8 @@ class SubscribeOperation:
             # A client that asks for one message gets it even if it has expired.
             reply = message._replace(stored_ms=self._core.time.now_ms())
             if not send_message(recipient, reply, DeliveryOptions(reply.qos)):
-                # The window is full, and a reply can't wait in a log.
+                # The in-flight window is full. Send the reply with QoS 0, because it is in no log and so can't be sent
+                # later.
                 send_message(recipient, reply, DeliveryOptions(0))
         for group in self._joined:
             member = group.members.get(self._session)

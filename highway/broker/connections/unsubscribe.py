@@ -71,7 +71,7 @@ class UnsubscribeHandler:
             if changed := positions.end(ordinary, ended.values()):
                 puts += session.change_puts(changed)
             puts += drop_unneeded(ordinary)
-        session.wake()  # a cursor may have waited for one in a log that the session has left
+        session.wake()  # a cursor may have been waiting for another cursor that has just been removed
         return codes
 
 

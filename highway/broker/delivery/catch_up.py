@@ -1,15 +1,15 @@
 """What a returning sensor gets, from its CONNECT to its next disconnection. Read this file from top to bottom.
 
-    1. attach      each reader continues at its cursors. One that has missed nothing in a log is live there at once
+    1. attach      each reader continues at its cursors. A cursor that has missed nothing becomes LIVE at once
     2. resend      after the CONNACK, the messages that were in flight come again: see `redelivery.py`
     3. missed      the readers take turns, and get the messages after their cursors: see `logs/next_messages.py`
-    4. live        a cursor at the end of its log is LIVE. Its way continues in `live_messages.py`
-    5. retained    those that a SUBSCRIBE asks for follow the messages that were missed before it
-    6. detach      the cursors stay where they are, and are stored with the messages in flight. Groups take theirs back
+    4. live        a cursor at the end of its log is LIVE, and `live_messages.py` delivers its new messages
+    5. retained    the retained messages for a SUBSCRIBE follow the messages that were missed before that SUBSCRIBE
+    6. detach      the positions and the messages in flight are stored. Groups take back their QoS 1 messages
 
-`deliver_pending` takes steps 2 to 5, also for a client that was online but too slow. Step 5 may come in the middle of step
-3: each message and each SUBSCRIBE has a number, its order of arrival, and retained messages are sent at that of their
-SUBSCRIBE. Until then they wait as a `RetainedSnapshot`.
+`deliver_pending` runs steps 2 to 5, including for a client that stayed online but fell behind. Step 5 may come in the
+middle of step 3. Each message and each SUBSCRIBE is numbered in order of arrival, and retained messages are sent when
+the delivery reaches the number of their SUBSCRIBE. Until then they wait as a `RetainedSnapshot`.
 
 Nothing here blocks. Sending stops when the receive window is full, the socket is congested, a slow link grants no credit,
 a read from disk is needed, or the session's share of this turn of the event loop is used. `Recipient.wake` then schedules
@@ -59,7 +59,7 @@ _STEP_RECORDS = 64  # records to examine individually before checking the turn's
 
 
 def attach(recipient: Recipient, now_ms: int) -> None:
-    """Let a connection get the messages of its session, as soon as its pause for the CONNACK has ended."""
+    """Attach a connection to its session's readers and groups. Delivery starts after the CONNACK is sent."""
     session, subscriptions = recipient.session, recipient.session.subscriptions
     session.connected(recipient, now_ms)
     subscriptions.enter_logs()  # add cursors for logs that were created while the client was offline
@@ -73,13 +73,13 @@ def attach(recipient: Recipient, now_ms: int) -> None:
 
 
 def attach_reader(reader: SessionReader, recipient: Recipient) -> None:
-    """Let a reader continue at its cursors."""
+    """Bring a reader online, and resume the delivery at its cursors."""
     reader.go_online(OnlineReader(reader, recipient))
     router = reader.router
     for subscription in reader.subscriptions.values():
         router.filters[subscription.topic_filter].set(reader, subscription, is_online=not subscription.is_paused)
 
-    # Most sensors have missed nothing, and need no turn to find that out.
+    # Make cursors LIVE right here if possible. Most sensors have missed nothing, so this saves them a delivery turn.
     is_small = len(reader.subscriptions) * len(reader.cursors) <= MANY_SUBSCRIPTIONS
     is_replay = reader.source != ORDINARY
     has_waiting = reader.paused_subscriptions or reader.offsets.postponed or recipient.inflight.resend
@@ -188,7 +188,8 @@ _SAME_LOG, _OTHER_LOG, _WAIT = _Step  # attributes of an enum are slow
 class Turn:
     """One turn of one reader, which gets its missed messages from all its logs in the order of their arrival.
 
-    The log with the oldest message goes first, until another log has an older one. So a busy log can't starve a quiet one.
+    The log with the oldest unsent message is read until another log's next message is older. So a busy log can't starve
+    a quiet log.
     """
 
     __slots__ = ("_budget", "_core", "_online", "_outlet", "_reader", "_recipient")
@@ -203,7 +204,7 @@ class Turn:
         self._budget = min(TURN_BYTES, recipient.credit, TURN_BYTES if rate is None else rate.amount)
 
     def run(self, stop_order: int) -> bool:
-        """Send the messages whose order is below `stop_order`; return True if more can be sent in the next turn."""
+        """Send messages with an arrival order below `stop_order`; return True if more can be sent in the next turn."""
         online, reader = self._online, self._reader
         if reader.paused_subscriptions and len(reader.paused_subscriptions) == len(reader.subscriptions):
             return False
@@ -236,14 +237,15 @@ class Turn:
                 return False
             if behind.is_queued and self._is_over():
                 return True
-        return behind.has_moved and bool(behind)  # a parked cursor may have waited for one that has advanced
+        # A parked cursor may be able to continue, now that another cursor has advanced.
+        return behind.has_moved and bool(behind)
 
     def _is_over(self) -> bool:
         core = self._core
         return self._outlet.size >= self._budget or core.clock.monotonic() >= core.deliveries.turn_ends
 
     def _step(self, cursor: Cursor, max_order: int) -> _Step:
-        """Send the next messages of one log whose order is at most `max_order`, or cross a range without any."""
+        """Send a log's next messages up to the arrival order `max_order`, or skip a range with no matching message."""
         reader, feed = self._reader, cursor.feed
         if feed in self._recipient.stopped_logs:
             return _OTHER_LOG
@@ -325,7 +327,7 @@ class Turn:
     def _send_each(
         self, cursor: Cursor, entries: Sequence[BacklogEntry], end: int, max_order: int, moved: MovedTopics | None
     ) -> _Step:
-        """Send records one by one. Those of a moved topic may have to wait for its former log."""
+        """Send records one by one. A moved topic's records may have to wait until its former log has been read."""
         records: list[Record] = []
         for offset, order, record in entries:
             if offset >= end or record is None or order > max_order or len(records) == _STEP_RECORDS:
@@ -355,12 +357,12 @@ class Turn:
         """Let a cursor that has reached the end of its log become LIVE, or end its replay there."""
         reader, feed = self._reader, cursor.feed
         if cursor.postponed:
-            feed.wake_on_advance(cursor)  # a LIVE cursor would not pass over the postponed topics
+            feed.wake_on_advance(cursor)  # stay in CATCHUP, because a LIVE cursor would not skip the postponed topics
         elif cursor.next_offset >= reader.end_in(feed):
             end_replay(self._recipient.session, reader, feed)
             self._online.behind.note_move()
         elif reader.has_end:
-            feed.wake_on_advance(cursor)  # a LIVE cursor would not notice the end
+            feed.wake_on_advance(cursor)  # stay in CATCHUP, because a LIVE cursor would not stop at the replay's end
         else:
             go_live(cursor, reader.router)
 
@@ -369,7 +371,7 @@ class Turn:
 
 
 def _may_send_retained(recipient: Recipient, snapshot: RetainedSnapshot) -> bool:
-    """Return whether the session has got the messages that must come before some retained ones."""
+    """Return whether all messages that must precede the snapshot's retained messages have been sent."""
     return snapshot.is_due(recipient.session.subscriptions.ordinary, recipient.stopped_logs)
 
 

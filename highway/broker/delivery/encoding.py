@@ -102,7 +102,7 @@ class Slice(NamedTuple):
     denied: Sequence[tuple[int, bytes]] = ()  # (offset, topic) of the records that access rules deny
 
     def fits(self, online: OnlineReader) -> bool:
-        """Return whether the client accepts packets as large as these."""
+        """Return whether every packet of the slice is within the client's Maximum Packet Size."""
         return self.packets is None or self.packets.largest <= online.recipient.max_packet_bytes
 
 
@@ -121,7 +121,7 @@ def find_slice(batch: RecordBatch, online: OnlineReader, first: int) -> Slice | 
 
 
 def depends_on_publisher(all_options: Iterable[DeliveryOptions], flags: Collection[int]) -> bool:
-    """Return whether No Local may exclude one of some messages, which have these flags."""
+    """Return whether No Local may exclude any of the messages that have these record `flags`."""
     return any(options.without_no_local for options in all_options) and any(
         flag & FLAG_PUBLISHER for flag in set(flags)
     )

@@ -35,7 +35,7 @@ Matched: TypeAlias = "tuple[Subscribers, ...]"  # the filters of one reader that
 
 
 class _Kind(NamedTuple):
-    """All that the packets of a reader depend on if the same options apply to all its messages."""
+    """Everything that determines a reader's packets, provided that all its messages have the same options."""
 
     is_mqtt_5: bool
     prefix: bytes
@@ -43,7 +43,7 @@ class _Kind(NamedTuple):
 
 
 def deliver_live(feed: Feed, batch: Batch, router: Router) -> None:
-    """Deliver a batch to every live reader of its topics, and list its messages for the other readers."""
+    """Deliver a batch to the live readers of its topics, and add its messages to the other readers' backlogs."""
     indexes_of = router.distribute(batch.routes)
     if not indexes_of:
         return
@@ -150,7 +150,7 @@ class _Delivery:
         return self._feed.visible_end
 
     def _slice(self, online: OnlineReader, matched: Matched, indexes: Sequence[int]) -> Slice | None:
-        """Return the packets of a reader, encoded once for all that get the same; None if they can't be shared."""
+        """Return a reader's packets, which are shared with similar readers; None if they can't be shared."""
         options = self._common_options(online, matched, indexes)
         if options is not None:
             # Consecutive readers usually have the same key, and comparing it is much faster than a dict lookup.
@@ -169,7 +169,7 @@ class _Delivery:
         return self._slices[key]
 
     def _common_options(self, online: OnlineReader, matched: Matched, indexes: Sequence[int]) -> DeliveryOptions | None:
-        """Return the options for all messages of a reader; None if they depend on the topic."""
+        """Return the delivery options that apply to all these messages; None if the options depend on the topic."""
         reader = online.reader
         options, permissions = matched[0].online[reader].options, online.recipient.permissions
         if len(matched) > 1 and (

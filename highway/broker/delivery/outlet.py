@@ -1,4 +1,4 @@
-"""The output path: every PUBLISH that a client gets passes through this module.
+"""The output path: encode the messages for a client's subscriptions and requests, and send them.
 
 Live messages, backlogs, logs, groups, retained messages, resends and replies differ only in where their records come
 from. This module decides whether a message is sent, skipped permanently, or must wait. It checks permissions, No Local,
@@ -42,7 +42,7 @@ _ACKNOWLEDGING = BridgeKind.ACKNOWLEDGING  # attributes of an enum are slow
 
 
 class Outlet:
-    """The packets that one client gets together. The caller must call `flush` once, after it has added them all."""
+    """Collects packets to send to one client together. The caller must call `flush` once, after adding them all."""
 
     __slots__ = ("_parts", "_payload_bytes", "count", "has_qos_2", "recipient", "size")
 
@@ -73,12 +73,15 @@ class Outlet:
         self.has_qos_2 = False
 
     def flush_if_due(self) -> None:
-        """Call `flush_part` if the packets are worth a write, use up the credit, or may have to wait for the disk."""
+        """Call `flush_part` once the packets reach `_PART_BYTES` or the link's credit, or if any has QoS 2.
+
+        A QoS 2 packet may have to wait for the disk.
+        """
         if self.has_qos_2 or self.size >= min(_PART_BYTES, self.recipient.credit):
             self.flush_part()
 
     def add(self, online: OnlineReader, cursor: Cursor, records: Iterable[Record], budget: int = NO_LIMIT) -> int:
-        """Send records of a log, skip them for good, or ignore those that don't match; return how many are done.
+        """Add the packets for records of a log; return how many records were added, skipped for good or didn't match.
 
         The remaining records must wait. Adding stops early once the outlet holds `budget` bytes.
         """
@@ -173,7 +176,7 @@ class Outlet:
         return options.own if publisher == self.recipient.name else options, properties
 
     def add_slice(self, cursor: Cursor, shared: Slice, start: int, end: int, budget: int = NO_LIMIT) -> int:
-        """Send about `budget` bytes of the messages in [start, end); return the offset at which they must wait, or `end`.
+        """Add up to about `budget` bytes of the messages in [start, end); return the first unsent offset, or `end`.
 
         Only the in-flight window is checked here. A slice exists only if all other checks of `add` give the same result
         for all its readers.
@@ -227,7 +230,7 @@ class Outlet:
     def add_again(
         self, online: OnlineReader, options: DeliveryOptions, record: Record, qos: int, packet_id: int
     ) -> str:
-        """Resend an unacknowledged message, or else return why it is skipped: a key of `SKIPPED_BECAUSE`."""
+        """Resend an unacknowledged message and return "". If it is skipped, return a key of `SKIPPED_BECAUSE`."""
         options, stored = self._without_publisher(options, record)
         # An expired command can do harm, so expired messages aren't resent. The exception is a QoS 2 exchange, which
         # must be completed: 5.0 [MQTT-4.3.3-7].
@@ -289,7 +292,7 @@ class Outlet:
         return True
 
     def _warn_if_expiring(self, topic_name: bytes, properties: bytes) -> None:
-        """Warn once for each entry with `expires_after` that one of its messages is sent with QoS 2."""
+        """Warn that a message with `expires_after` is sent with QoS 2. This is logged once for each topic entry."""
         recipient = self.recipient
         entry = recipient.session.subscriptions.router.logs.expiring_entry(topic_name) if expires(properties) else None
         if entry is not None and entry.log not in recipient.core.warned_of_qos_2:

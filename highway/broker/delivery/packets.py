@@ -40,7 +40,7 @@ class Packets:
         levels = {first_byte >> 1 & 3 for first_byte in set(first_bytes)}
         self._qos = levels.pop() if len(levels) == 1 else _MIXED
         self.payload_bytes = sum(map(len, payloads))
-        self.largest = 0  # only MQTT 5 clients have a limit
+        self.largest = 0  # stays 0 before MQTT 5, because only MQTT 5 clients can limit the packet size
         if blocks is not None:
             longest_fields = max(map(len, topic_names)) + max(map(len, blocks)) + max(map(len, payloads))
             self.largest = longest_fields + _MAX_OVERHEAD_BYTES
@@ -69,7 +69,7 @@ class Packets:
         return [index for index in indexes if self._first_bytes[index] & QOS_BITS]
 
     def qos_of(self, indexes: Sequence[int]) -> int | list[int]:
-        """Return the QoS of some packets, as one number if it is the same for all packets."""
+        """Return the QoS of each packet at `indexes`, or one number if all packets of this object have the same QoS."""
         return self._qos if self._qos != _MIXED else [self._first_bytes[index] >> 1 & 3 for index in indexes]
 
     def around_id(self, index: int) -> tuple[int, bytes, bytes, int]:
@@ -106,13 +106,13 @@ def pack(
     *,
     is_mqtt_5: bool,
 ) -> Packets:
-    """Return the packets of stored messages, with the options for each of them, or the same options for all.
+    """Return the packets for stored messages. `all_options` has one item for each message, or one item for all.
 
     DUP is 0, whatever the publisher sent: [MQTT-3.3.1-3], 3.1.1 [MQTT-4.3.2-1], [MQTT-4.3.3-1], 5.0 [MQTT-4.3.2-2],
     [MQTT-4.3.3-2]. The publisher's properties are sent unchanged: 5.0 [MQTT-3.3.2-4], [MQTT-3.3.2-15], [MQTT-3.3.2-16],
     [MQTT-3.3.2-17], [MQTT-3.3.2-20].
     """
-    if max(flags) >= FLAG_PUBLISHER:  # works because FLAG_PUBLISHER is the highest flag
+    if max(flags) >= FLAG_PUBLISHER:  # a cheap pre-check; `split_publisher` tests the flag of each message
         properties = [block for _, block in map(split_publisher, flags, properties)]
     first_bytes: Sequence[int]
     if len(all_options) == 1:
@@ -129,7 +129,7 @@ def pack(
 
 @cache
 def first_bytes_for(max_qos: int, retain_as_published: bool) -> bytes:  # noqa: FBT001  keywords make the cache slow
-    """Return a table with the first byte of a packet for all flags that a record can have.
+    """Return a table that maps a record's flags to the first byte of its PUBLISH packet.
 
     The QoS is the lower one of the message and the subscription: 3.1.1 [MQTT-3.8.4-6], 5.0 [MQTT-3.8.4-8]. RETAIN is 0
     unless the subscription has the option Retain As Published: 3.1.1 [MQTT-3.3.1-9], 5.0 [MQTT-3.3.1-12],

@@ -32,7 +32,7 @@ def resend_unacknowledged(recipient: Recipient) -> bool:
     """
     inflight, outlet = recipient.inflight, Outlet(recipient)
     while inflight.resend and inflight.quota > 0 and not recipient.paused and recipient.has_credit():
-        # After a crash, a packet id that is not stored yet could be used for another message.
+        # Wait for unsynced writes, because after a crash an unstored packet id could be reused for another message.
         if inflight.unsynced_writes or not _resend_first(outlet, *inflight.first_to_resend()):
             break
         outlet.flush_if_due()
@@ -41,7 +41,7 @@ def resend_unacknowledged(recipient: Recipient) -> bool:
 
 
 def _resend_first(outlet: Outlet, packet_id: int, entry: Entry) -> bool:
-    """Resend the first message, or remove it from those to resend.
+    """Resend, withhold or drop the first message in the resend queue.
 
     Returns False if the message must wait for a disk read or a permission decision.
     """
@@ -91,7 +91,8 @@ def _resend_first(outlet: Outlet, packet_id: int, entry: Entry) -> bool:
     elif isinstance(cursor, GroupCursor) and state == SENT_1:
         _return_first(recipient)  # another member may have permission
     elif (state == SENT_2 and options is DENIED) or len(inflight.withheld) >= MAX_WITHHELD:
-        # Skip it, like new messages on this topic. A QoS 2 exchange must not stay open.
+        # Skip the message, as new messages on this topic are skipped. A QoS 2 exchange must not stay open, and at most
+        # MAX_WITHHELD messages are withheld.
         _skip_first(recipient, "denied", record)
     else:  # the permission was lost since the first send, and may be restored
         _withhold(recipient, packet_id)
@@ -126,7 +127,7 @@ def resend_withheld(recipient: Recipient) -> None:
 
 
 def _pause_log(recipient: Recipient, feed: Feed) -> None:
-    """Send nothing of a stopped log for a while, because an unacknowledged message can't be read from it."""
+    """Pause delivery from a stopped log until the next retry, because a message to resend can't be read from it."""
     if not recipient.stopped_logs:
         recipient.core.scheduler.call_later(READ_RETRY_S, _retry_stopped_logs, recipient)
     recipient.note_stopped_log(feed)

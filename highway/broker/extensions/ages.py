@@ -3,7 +3,7 @@
     CONNACK, SUBACK   highway-clock: <ms>             a monotonic clock of this broker
     PUBLISH           highway-age: <age> <clock>      in ms, when it is sent; after the origin
 
-The bridge follows that clock with its own, and so adds the time that a message was on its way.
+The bridge compares `highway-clock` with its own clock, so that it can add a message's transit time to the age.
 """
 
 from highway.broker.core import Core

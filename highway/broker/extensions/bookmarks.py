@@ -1,8 +1,8 @@
 """Bookmarks let the bridge of a gateway own its position in the logs of this broker.
 
-The session of the bridge is only a cache of that position: it may end, or a copy of the gateway may use it. So each
-SUBACK has a bookmark, which the gateway stores, and with which a new subscription continues. The exchange uses user
-properties:
+The bridge's session is only a cache of that position, because the session may end, or a copy of the gateway may use it.
+So a SUBACK carries a bookmark. The gateway stores the bookmark, and sends it with a later SUBSCRIBE to continue at that
+position. The exchange uses user properties:
 
     CONNECT     bridge-visit: <name>                    a random name for this use of the session
                 bridge-visited: <broker> <name> ...     once for each broker that the gateway has bookmarks of: the names
@@ -13,10 +13,10 @@ properties:
                 bridge-bookmark-refused: 1              one of those in the SUBSCRIBE is not from this broker, belongs to another user,
                                                         or is too old to tell what was deleted since
 
-A session whose last visit the gateway doesn't know is replaced by a new one. A bookmark is signed, because it reaches
-into the past without the `replay` permission. Like a session, it serves only its owner, covers only what the owner had
-subscribed to, and needs the `subscribe` permission. Its topics aren't new to the subscription, so their retained
-messages don't come again. The signing secret is stored under `T/`.
+If the gateway doesn't know the session's last visit name, the broker replaces the session with a new one. A bookmark is
+signed, because it gives access to past messages without the `replay` permission. Like a session, a bookmark serves only
+its owner, covers only what the owner had subscribed to, and needs the `subscribe` permission. Retained messages that
+were sent before the bookmark aren't sent again. The signing secret is stored under `T/`.
 """
 
 import hmac
@@ -61,7 +61,7 @@ def follows_retained(text: str) -> bool:
 
 
 class Signer:
-    """Turns bookmarks into text that only this broker can have written, and back."""
+    """Encodes bookmarks as signed text, and verifies and decodes that text."""
 
     def __init__(self, secret: bytes) -> None:
         self._secret = secret

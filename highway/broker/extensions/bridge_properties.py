@@ -8,7 +8,7 @@ In a PUBLISH, they follow the publisher's own properties, which may have the sam
     CONNACK   highway: <name>         the answer of a Highway
               bridge: 2               missing with version 1
               bridge: 3               in addition, if both sides have it
-              time: <Unix time in ms> its clock, unless it doubts it; missing with version 1
+              time: <Unix time in ms> the broker's clock; missing if the clock is unreliable, and with version 1
     PUBLISH   hops, original-time     the trail: bridges that the message has crossed, and when it was first stored
               highway-will: 1         before the trail or the origin: the first broker has published it as a will
               producer, sequence      from a bridge, at the very end: its identity, which the broker doesn't store
@@ -18,12 +18,13 @@ In a PUBLISH, they follow the publisher's own properties, which may have the sam
 A bridge that fetches messages also uses `bookmarks` and `ages`. Version 3 adds three things:
 
 - `stamps` shorten the trail and the identity.
-- With `highway-qos`, the session of a gateway passes a command only when the gateway has stored it, whatever its QoS.
-- The bridge also takes the time after the CONNACK: in a PUBLISH with QoS 0 on TIME_TOPIC, as the payload.
+- With `highway-qos`, even a QoS 0 command stays in the gateway's session until the gateway has stored it.
+- The bridge also accepts time updates after the CONNACK, as the payload of a QoS 0 PUBLISH on TIME_TOPIC.
 
-Subscribers get the trail. If one of them copies it into a message of its own, that is a new message, which has crossed
-no bridge: its record gets FLAG_COPIED_TRAIL. But another broker's bridge, which brings a message back in a loop, looks
-like any publisher. So the trail goes to other brokers in reverse order, and in that order it always counts.
+Subscribers get the trail. If a subscriber copies the trail into a message of its own, that message is new and has
+crossed no bridge, so its record gets FLAG_COPIED_TRAIL. But another broker's bridge, which brings a message back in a
+loop, looks like any publisher. To tell the two apart, the trail's two properties are sent to other brokers in reverse
+order, and a reversed trail is never treated as a copy.
 """
 
 import enum
@@ -58,7 +59,7 @@ ALARM_PREFIX = "alarms"
 FLAG_COPIED_TRAIL = 0b0010_0000
 FLAG_WILL = 0b0100_0000  # record flag: this broker published the message as a client's Last Will
 IS_WILL = user_property("highway-will", "1")
-IS_LATE = user_property("highway-late", "1")  # an unpacked reading whose topic may already have a newer one
+IS_LATE = user_property("highway-late", "1")  # marks an unpacked reading whose topic may already have a newer reading
 # The producer of a retained message that a bridge sends again, because the other broker may have lost it.
 RESTORING = "$retained"
 HAS_QOS_0 = user_property(QOS, "0")
@@ -205,7 +206,7 @@ def _split_trail(block: bytes) -> tuple[bytes, Trail]:
 
 
 def original_time_ms(flags: int, block: bytes) -> int | None:
-    """Return when the first broker stored a record; None unless it was forwarded.
+    """Return the `original-time` in a record's properties; None if it is missing, invalid or a client's copy.
 
     Queries call this for every record, so unlike `split_trail` it doesn't decode the other properties.
     """
@@ -237,7 +238,8 @@ def has_copied_trail(block: bytes) -> bool:
 
 def origin(kind: BridgeKind, generations: Generations, offset: int, flags: int, commit_ms: int, wall_ms: int) -> bytes:
     """Return the user properties that identify a stored message to the bridge of another Highway."""
-    # Version 1 knows no generations, so each generation gets higher sequences. That only fails if the clock goes back.
+    # Give each generation higher sequence numbers than the one before, because version 1 bridges don't know about
+    # generations. This only fails if the clock goes back.
     sequence = offset + generations.period_at(commit_ms).start * _OFFSETS_PER_MS
     if kind is BridgeKind.HIGHWAY_1:
         return user_property("offset", str(sequence)) + user_property("timestamp", str(wall_ms))

@@ -1,8 +1,7 @@
 """Bundles: many small messages in one PUBLISH, which the bridge of another Highway sends.
 
-One acknowledgement confirms all of them. The topic is `$bridge`, and the user properties `producer` and `sequence` are
-as for a single message, with the sequence of the first one. The payload is compressed with zstd. Its numbers are in
-big-endian order:
+One acknowledgement confirms all the messages. The topic is `$bridge`. The user properties `producer` and `sequence` are
+those of the first message. The payload is compressed with zstd, and its numbers are big-endian:
 
     header            number of messages u32, number of property blocks u16, size of the topic names u32
     message columns   all sequences u64, all flags of the stored records u8, the index of each message's property block
@@ -11,12 +10,12 @@ big-endian order:
     topic names       separated by NUL
     payloads
 
-Equal property blocks are in the payload once. Messages that were stored in the same millisecond mostly have equal ones.
-A block counts for the size of the bundle once for each of its messages, as it does in a log.
+Equal property blocks are included only once; messages that were stored in the same millisecond mostly have equal
+blocks. For the size limit of a bundle, a block counts once for each message that uses it, as it does in a log.
 
-If some messages are refused, the others are stored. The acknowledgement then has a reason code, and the sequences of
-the refused messages in the user property `refused`. So the messages of a topic stay in order, although more bundles are
-on their way.
+If some messages are refused, the others are still stored. This keeps the messages of a topic in order while further
+bundles are in flight. The acknowledgement then has a reason code, and lists the sequences of the refused messages in
+the user property `refused`.
 """
 
 from __future__ import annotations

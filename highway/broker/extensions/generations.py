@@ -9,8 +9,8 @@ Commit times never decrease, so the commit time of a message tells its generatio
 
     [[0, "5f0c3a9e"], [1790000000000, "c1d27be04a66"]]      the first commit time and the name of each generation
 
-The name of the first one is also the name of the broker in its CONNACK to a bridge. A cluster has only one generation,
-which its engine names.
+The first generation's name also identifies the broker in its CONNACK to a bridge. A cluster has only one generation,
+whose name comes from the storage engine.
 """
 
 import json
@@ -32,7 +32,7 @@ class Generations:
     """The generations of the stored messages, the oldest first."""
 
     def __init__(self, storage: Engine, first_name: str) -> None:
-        """Load the generations. Without stored ones, all messages belong to `first_name`."""
+        """Load the stored generations. If there are none, all messages belong to the generation `first_name`."""
         self._storage = storage
         stored = self._stored()
         rows = [(0, first_name)] if stored is None else json.loads(stored)
@@ -45,11 +45,11 @@ class Generations:
         return self._storage.meta.get(GENERATIONS)
 
     def name_at(self, commit_ms: int) -> str:
-        """Return the generation of a message."""
+        """Return the name of the generation that contains a commit time."""
         return self.names[bisect_right(self._begins_ms, commit_ms) - 1]
 
     def period_at(self, commit_ms: int) -> range:
-        """Return the commit times of the generation that a message belongs to."""
+        """Return the range of commit times of the generation that contains `commit_ms`."""
         following = bisect_right(self._begins_ms, commit_ms)
         end_ms = self._begins_ms[following] if following < len(self.names) else _NEVER_MS
         return range(self._begins_ms[following - 1], end_ms)
@@ -63,7 +63,10 @@ class Generations:
         return self._begins_ms[following] - 1 if 0 < following < len(self.names) else _NEVER_MS
 
     def begin(self, removed_ms: int = 0) -> None:
-        """Begin a generation, before the broker accepts messages. Removed logs had messages up to `removed_ms`."""
+        """Start a new generation. Call this before the broker accepts messages.
+
+        `removed_ms` is the commit time of the newest message in any log that has been removed.
+        """
         storage = self._storage
         newest_ms = max((log.last_ms for log in storage.logs.values()), default=0)
         # A sink's database may still refer to the messages of removed logs.
@@ -79,11 +82,11 @@ class Generations:
                 self.store()  # store now, because other brokers identify this broker by the first generation's name
 
     def store(self) -> None:
-        """Store a new generation; call this before each append. Raises StorageError if the disk has failed.
+        """Store the new generation if it isn't stored yet. Call this before each append. Raises StorageError.
 
-        The journal keeps its order, so no message survives a crash without its generation. Except for the first start,
-        this write waits for the first message, because a broker that keeps crashing would leave a journal file each
-        time.
+        The journal writes in order, so no message survives a crash without its generation. Except at the first start,
+        the write is deferred until the first message. Otherwise a broker that keeps crashing would leave a new journal
+        file at each start.
         """
         if self._unstored is not None:
             self._storage.put([(GENERATIONS, self._unstored)])

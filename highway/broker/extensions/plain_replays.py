@@ -7,8 +7,9 @@
     $gap, $end            need a subscription                 come without one, too
     $fetch, $range        answer with QoS 0                   answer with the requested QoS
 
-Plain topic names don't match the filter of their subscription, against [MQTT-3.3.2-3], and libraries that dispatch by
-filter drop them. So a replay is plain only if `replay_topics` or the filter says so. It keeps its form until it ends.
+Plain topic names don't match the filter of their subscription, which violates [MQTT-3.3.2-3], and libraries that
+dispatch by filter drop such messages. So a replay is plain only if `replay_topics` or the filter asks for it. A replay
+keeps its form until it ends.
 """
 
 from highway.mqtt import V5
@@ -24,7 +25,7 @@ def split_log_filter(rest: bytes, *, is_plain: bool) -> tuple[bytes, bool]:
 
 
 def plain_prefix(written: bytes) -> bytes:
-    """Return the prefix of delivered topic names for the prefix of a filter; + stands for the offset."""
+    """Return the prefix of a plain replay's delivered topics, given its filter's prefix. `+` stands for the offset."""
     return b"$log/" + _OFFSET_LEVEL if written.startswith(b"$log/") else b""
 
 

@@ -9,9 +9,9 @@
     2026-11-29                    the same for the start of that day in UTC
     90s, 1h30m, 7d, 1y            the first message that is at most that old; see `highway.durations`
 
-MQTT, the command line and HTTP use the same grammar. Invalid text is refused with the rule that it breaks, because a
-replay from another position would look like lost messages. A `+` is only allowed as a whole level of a topic filter, so
-over MQTT a time with a positive UTC offset must be converted to UTC.
+MQTT, the command line and HTTP use the same grammar. Invalid text is refused with the rule that it breaks. The parser
+never guesses, because a replay from the wrong position would look like lost messages. A `+` is only allowed as a whole
+level of a topic filter, so in a filter, a time with a positive UTC offset must be converted to UTC.
 
 An MQTT 5 client requests replay options with user properties on SUBSCRIBE. They apply to every filter of the packet:
 
@@ -95,7 +95,7 @@ class LogRequest(NamedTuple):
 def parse_from(text: bytes, now_ms: int) -> From:
     """Parse `<from>`; an age is converted to a time with `now_ms`.
 
-    Raises ProtocolError with the rule that it breaks.
+    Raises ProtocolError if the text is invalid. The error states the rule that the text breaks.
     """
     if text == b"earliest":
         return From(FromKind.EARLIEST)
@@ -171,9 +171,10 @@ def parse_special(topic_filter: bytes, now_ms: int, *, is_plain: bool = False) -
 
 
 def source_of(name: bytes) -> bytes:
-    """Return the name under which the positions of a replay are stored: its filter without `<from>`, which may change.
+    """Return the name under which a replay's positions are stored.
 
-    An ordinary filter stands for a replay that was requested with the user property `replay-from`.
+    The name is the filter without `<from>`, because a client may change `<from>`. For a replay that is requested with
+    an ordinary filter and user properties, it is `$replay/<filter>`.
     """
     keyword, _, rest = name.partition(b"/")
     if keyword in (b"$replay", b"$log"):

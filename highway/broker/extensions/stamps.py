@@ -1,7 +1,7 @@
 """Stamps: the short form of what a bridge adds to a single message, if both sides have version 3.
 
-The trail and the identity take 140 bytes, and little in them changes from one reading to the next. A stamp replaces them.
-It is the last user property, and its name is empty:
+The trail and the identity (see `bridge_properties`) take 140 bytes, and change little from one reading to the next. A
+stamp replaces both. The stamp is the last user property, and its name is empty:
 
     <slot> <sequence> <original time> <hops> <producer>     sets a slot of this connection, as a topic alias does
     <slot> <sequence> <original time>                       the two numbers are added to those of the slot

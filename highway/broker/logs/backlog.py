@@ -127,7 +127,10 @@ class Backlogs:
             self.discard(backlog)
 
     def find(self, topic_filter: bytes, feed: Feed) -> Backlog | None:
-        """Return the backlog of a filter in a log; None if no message has matched since `feed.routed_from`."""
+        """Return a filter's backlog in a log, or None. A stale backlog is emptied, and the result is then None.
+
+        None means that no message has matched the filter since `feed.routed_from`.
+        """
         by_filter = self._by_feed.get(feed)
         backlog = None if by_filter is None else by_filter.get(topic_filter)
         if backlog is None or backlog.routed_from == feed.routed_from:

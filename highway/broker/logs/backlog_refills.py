@@ -36,7 +36,7 @@ logger = logging.getLogger("highway.broker")
 LONE_SEARCHES = 8
 FILTERS_PER_SEARCH = 512
 _MAX_NAMES = 250_000  # a pass caches the matching filters of up to this many topic names
-# Batches to read before updating the set of filters, because each update repeats all index look-ups.
+# The number of batches to read before the set of filters is updated. Each update repeats all index look-ups.
 _BATCHES_PER_SELECTION = 100
 
 
@@ -205,7 +205,8 @@ class Refills:
             cursor.read_alone()
             return True
         if not demand.is_running:
-            # After the pass, this cursor searches by itself if necessary, so it can't start one pass after another.
+            # Let this cursor search by itself after the pass if it still has to, so that it doesn't trigger another
+            # pass.
             self.refill(cursor.feed, cursor.read_alone)
         if demand.beside is None or not demand.beside.reads_alone:  # the previous cursor has caught up or gone offline
             demand.beside = cursor

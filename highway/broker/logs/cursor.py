@@ -32,7 +32,7 @@ logger = logging.getLogger("highway.broker")
 
 
 class SessionOrGroup(Protocol):
-    """A session or a group: its positions are stored."""
+    """A session or a group, as the owner of stored positions."""
 
     def mark_dirty(self) -> None:
         """Mark the positions as changed, so that they are stored soon."""
@@ -242,16 +242,16 @@ class Cursor:
     # Methods that move the position.
 
     def handed_over(self, end: int) -> None:
-        """Move to `end`, because each message below it was sent, or skipped and counted."""
+        """Advance the position to `end`. The caller has sent, skipped or postponed each message below it."""
         assert not self.live
         assert self._offset <= end <= self.feed.visible_end
         self._offset = end
         self.reader.session_or_group.mark_dirty()
 
     def cross(self, searched: EmptyRange, *, lost_nothing: bool = False) -> None:
-        """Report the gaps in a range that begins at the position, and move to its end.
+        """Move to the end of `searched`, which must start at the cursor's position, and report the gaps in it.
 
-        `lost_nothing` says that retention is known to have deleted only messages for other readers there.
+        With `lost_nothing`, retention gaps aren't reported, because this reader is known to have lost no message there.
         """
         assert searched.start == self._offset
         log = self.feed.log
@@ -260,7 +260,7 @@ class Cursor:
         self.handed_over(searched.end)
 
     def seek(self, offset: int) -> None:
-        """Continue at any offset, in CATCHUP."""
+        """Move the cursor to any offset, and switch it to CATCHUP."""
         self._stop_reading()
         self._offset, self.live = offset, False
         self.reader.session_or_group.mark_dirty()
@@ -271,11 +271,11 @@ class Cursor:
     # Methods that switch between LIVE and CATCHUP.
 
     def takes_live(self, base_offset: int) -> bool:
-        """Return whether the batch that just became visible is what the reader must get next."""
+        """Return whether the newly visible batch at `base_offset` can be delivered live to this cursor."""
         return self.live and self._offset <= base_offset
 
     def go_live(self) -> None:
-        """Change from CATCHUP to LIVE, without a gap or a duplicate, because nothing visible is left.
+        """Switch from CATCHUP to LIVE. The cursor must have reached the visible end, so that no message is missed.
 
         The position is above the visible end in two cases: a delayed log has not determined its visible end after a
         restart, or the reader began after messages that are not synced yet.
@@ -285,13 +285,13 @@ class Cursor:
         self._stop_reading()
 
     def fall_back(self, offset: int) -> None:
-        """Change to CATCHUP if the cursor is LIVE, because the reader has not got the messages from `offset` on."""
+        """Switch a LIVE cursor to CATCHUP at `offset`, the first offset that the reader has not received."""
         if self.live:
             self._offset, self.live = max(self._offset, offset), False
             self._is_behind()
 
     def suspend(self) -> None:
-        """Keep the position while no client is online."""
+        """Stop reading and fix the cursor at its current position, for example because its client is offline."""
         self._offset, self.live = self.next_offset, False
         self._stop_reading()
         self.feed.cancel_wake(self)

@@ -76,7 +76,7 @@ class DelayedFeed(Feed):
         return next((span for span in self._earlier if offset < span.end), None) or Span(NO_LIMIT, self.delay_ms, 0)
 
     async def _update(self) -> None:
-        """Make the messages visible that are due now."""
+        """Make visible the messages whose delay has passed."""
         end = await self._find_due()
         if end is None:
             end = self.visible_end  # the look-up failed, and the timer will retry it

@@ -3,7 +3,7 @@
     e/delays    JSON: [{entry's log: delay of new messages}, {log: spans that were stored with another delay}]
 
 The delay of an existing log changes only at startup. A log whose entry was removed keeps its last delay. Releases up to
-0.2.0 have stored no delays: their messages in a delayed log have the delay that the log has now.
+0.2.0 didn't record delays, so the messages that they stored get their log's current delay.
 """
 
 import json
@@ -53,7 +53,7 @@ class Delays:
                 self._earlier[name] = found
 
     def of(self, log: Log) -> int:
-        """Return the delay of the next messages of a log."""
+        """Return the delay in ms that applies to new messages of a log."""
         return self._of_entry.get(_head(log.name), 0)
 
     def earlier(self, log: Log) -> Sequence[Span]:

@@ -1,7 +1,8 @@
-"""Remember one result for all topic filters that differ only in levels which no topic entry names.
+"""Cache one result for all topic filters that differ only in levels that appear in no topic entry.
 
-`fleet/1/cmd` and `fleet/2/cmd` match the same entries, unless an entry has the level `1` or `2`. A reload and a list of
-sessions need the logs of every filter of a fleet, and a search takes several times as long as this look-up.
+For example, `fleet/1/cmd` and `fleet/2/cmd` match the same entries, unless an entry has the level `1` or `2`. Reloading
+and listing sessions need the logs of every filter of a fleet, and a search takes several times as long as a look-up in
+this cache.
 """
 
 from collections.abc import Callable, Iterable
@@ -9,7 +10,7 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
-# Clients choose the filters, so the memory is bounded.
+# The cache is limited, because clients can invent any number of filters.
 MAX_SHAPES = 4096
 MAX_LEVELS = 32
 
@@ -23,7 +24,7 @@ class FilterCache(Generic[T]):
         self._results: dict[tuple[object, ...], T] = {}
 
     def result_for(self, topic_filter: bytes) -> T:
-        # A wildcard doesn't match a first level that begins with `$`.
+        # A leading `$` is part of the cache key, because a wildcard doesn't match a first level that begins with `$`.
         shape = (topic_filter[:1] == b"$", *map(self._levels.get, topic_filter.split(b"/")))
         try:
             return self._results[shape]

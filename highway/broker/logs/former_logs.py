@@ -16,8 +16,8 @@ its end at that moment. When a topic returns, its new log starts above E, and re
 
 In a cluster, another node may store messages in X for a moment after the change. So X is a former log even if it is empty.
 
-Each former log is stored under `f/<log> NUL <E, u64><F>` until these messages and their copies are deleted. In the
-second case, the key has 0 in place of E and the value is E, because only the last E matters.
+Each former log is recorded under the key `f/<log> NUL <E, u64><F>` until its messages below E and their copies are
+deleted. In the `max_logs` case, the key has 0 in place of E and the value is E, because only the last E matters.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping

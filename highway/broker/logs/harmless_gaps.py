@@ -1,8 +1,8 @@
 """Record the deleted offset ranges in which no reader lost a message, because all undelivered messages were copied.
 
-Backlogs have the same information, but only until a restart. Without these records, a whole fleet would then get gap
-notices. Each log's range is stored under `K/<log>`, as JSON. Forgetting a range is always safe: at worst, a reader gets
-a notice for a gap that had no message for it.
+Backlogs have the same information, but only until a restart. Without these records, a whole fleet would get gap notices
+after a restart. Each log's range is stored under `K/<log>`, as JSON. Forgetting a range is always safe: at worst, a
+reader gets a notice for a gap that had no message for that reader.
 """
 
 import json
@@ -73,7 +73,7 @@ class HarmlessGaps:
     def extend(self, feed: Feed, end: int, losers: Iterable[bytes]) -> Puts:
         """Record that only the filters `losers` lose messages when the start of a log moves to `end`."""
         known = self._range_of(feed)
-        # Messages were deleted without a call of this method, so they may be lost.
+        # Exclude any offsets that were deleted without a call of this method, because readers may have lost them.
         if known.end < feed.log.log_start_offset:
             known.start = max(known.start, feed.log.log_start_offset)
         known.end = end

@@ -19,7 +19,8 @@ from .feed import Feed
 
 logger = logging.getLogger("highway.broker")
 
-# Without this delay, a read would be retried in every turn of the event loop while a disk is unavailable.
+# Seconds before a failed read is retried. Without a delay, it would be retried in every turn of the event loop while a
+# disk is unavailable.
 READ_RETRY_S = 1.0
 
 
@@ -96,8 +97,8 @@ class Loader:
     def read(self, offset: int, topic_filters: frozenset[bytes] = frozenset()) -> RecordBatch | EmptyRange | None:
         """Return the batch that contains `offset`, or an `EmptyRange` starting at `offset` if no message is there.
 
-        With `topic_filters`, the range may have messages that match none of them. Returns None while the log is read
-        from disk; a delivery to the consumer is scheduled afterwards.
+        With `topic_filters`, the `EmptyRange` may contain messages that match none of the filters. Returns None while a
+        disk read is in progress; the consumer is woken when the read finishes.
         """
         log = self.feed.log
         if offset < log.log_start_offset:

@@ -25,7 +25,7 @@ def counts_as_lost(reason: str) -> bool:
 
 
 def describe_gap(gap: Gap) -> str:
-    """Return the end of a log line that begins with the offsets of a reported gap."""
+    """Return the text that follows "offsets <first> to <last>" in the log line about a gap."""
     if counts_as_lost(gap.reason):
         return f"are gone ({gap.reason})"
     if gap.may_be_loss:

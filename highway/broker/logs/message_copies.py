@@ -96,14 +96,14 @@ class MessageCopies:
 
     @property
     def feeds(self) -> Collection[Feed]:
-        """Return the logs that have kept messages."""
+        """Return the logs that have message copies."""
         return self._logs.keys()
 
     def in_log(self, feed: Feed) -> Mapping[int, Copy]:
         return self._logs[feed].copies if feed in self._logs else {}
 
     def holds_below(self, feed: Feed, end: int) -> bool:
-        """Return whether a reader may still get a message of a log below an offset, from the log or as a copy."""
+        """Return whether any message below offset `end` may still exist, in the log or as a copy."""
         return feed.log.log_start_offset < end or any(offset < end for offset in self.in_log(feed))
 
     def record(self, feed: Feed, offset: int) -> Record | None:
@@ -134,7 +134,7 @@ class MessageCopies:
         return _key(feed, offset), copy.value
 
     def remove(self, feed: Feed, offset: int) -> tuple[bytes, None]:
-        """Delete a kept message; return the change to store."""
+        """Delete a message copy; return the change to store."""
         of_log = self._logs[feed]
         copy = of_log.copies.pop(offset)
         for topic_filter in copy.topic_filters:

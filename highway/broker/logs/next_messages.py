@@ -16,11 +16,13 @@ from .harmless_gaps import own_exception
 from .loader import EmptyRange
 from .router import Router
 
-# A reader with more filters reads the whole log, because asking all its backlogs or the index takes too long.
+# A reader with more filters than this reads the whole log, because querying its backlogs or the index takes too long.
 MANY_FILTERS = 2048
-# A reader that is fewer records behind is cheap to serve, so it uses neither shared passes nor shared batches.
+# A reader that is fewer than this many records behind is cheap to serve, so it doesn't wait for a shared refill pass,
+# or switch from its backlogs to whole batches.
 MANY_RECORDS = 64
-# The cache is expected to hold the current batch of this many logs. A reader of more logs copies its records.
+# The cache is expected to hold the current batches of this many logs. A reader of more logs copies the records that it
+# needs, because a batch may be evicted before that log's next turn.
 MANY_LOGS = 16
 # Limit for the records that one reader copies from all its logs, and holds in memory while its client is slow.
 COPIED_BYTES = 256 * 1024
@@ -92,7 +94,7 @@ def _search(cursor: Cursor, end: int, router: Router, logs: int) -> NextMessages
         # single log, because batches lack the arrival order by which several logs are merged.
         is_dense = logs == 1 and count >= MANY_RECORDS and 2 * count > feed.visible_end - offset
         if not is_dense:
-            # A gap ends the result, so that it is reported before the messages that follow it.
+            # End the result at the first gap, so that the gap is reported before the messages that follow it.
             end = next((gap.from_offset for gap in overlapping_gaps(feed.log.gaps, offset, end)), end)
             return _unpacked(merged(tails, end), end, cursor.reader.filters, logs)
     elif _may_share(cursor, router) and not router.refills.admit(cursor):
@@ -104,7 +106,7 @@ def _search(cursor: Cursor, end: int, router: Router, logs: int) -> NextMessages
 
 
 def filters_in(reader: Reader, feed: Feed) -> Collection[bytes] | None:
-    """Return the filters of a reader that may match messages in a log; None if they are too many."""
+    """Return a reader's filters that may match messages in a log; None if there are more than MANY_FILTERS."""
     found = reader.filters_of(feed.topic_name) if feed.topic_name else reader.filters
     return found if len(found) <= MANY_FILTERS else None
 
@@ -182,7 +184,7 @@ def _may_share(cursor: Cursor, router: Router) -> bool:
 
 
 def go_live_if_nothing_waits(cursor: Cursor, router: Router) -> bool:
-    """Let a returning reader take live messages at once if the backlogs show that it has missed none in a log."""
+    """Make a cursor LIVE if the backlogs show that its reader has missed nothing; return whether it became LIVE."""
     offset, feed = cursor.next_offset, cursor.feed
     if (
         not feed.log.log_start_offset <= offset <= feed.visible_end

@@ -4,7 +4,7 @@ A bridge's bookmark, or a sink's position in a restored database, may be older t
 which messages such a reader has missed.
 
     N/<number u64>      JSON: `Removed`
-    N/                  u64: the commit time of the last removal that is forgotten
+    N/                  u64: the commit time of the newest removal whose record was dropped at `MAX_REMOVED`
 """
 
 import json

@@ -19,7 +19,8 @@ from highway.storage import Log, RecordBatch
 Starts: TypeAlias = "dict[Feed, int]"
 Match: TypeAlias = tuple[int, int]  # commit time and offset of a message
 
-# Matches that a search keeps in memory, 120 bytes each, and the minimum for each log.
+# How many matches (120 bytes each) a search for the last n messages buffers in all logs together, and the minimum
+# buffer size for each log.
 BUFFERED_MATCHES = 16_384
 MIN_BUFFERED_MATCHES = 64
 
@@ -29,9 +30,10 @@ async def find_starts(
 ) -> Starts:
     """Return the start offset of a replay in each feed. Run this with `turns.Lookups`.
 
-    A message counts if it matches any of `topic_filters`, or if there are no filters. `taking` are the feeds that get
-    new messages. A numeric start refers to these feeds, because the others hold older messages of the same topics, at
-    lower offsets. Raises ProtocolError if there is no such start, and StorageError if a log can't be read now.
+    `topic_filters` select the messages that a start of the form `-n` counts; with no filters, it counts all. `taking`
+    has the feeds that get the topics' new messages. A start offset refers to these feeds, because the other feeds hold
+    older messages of the same topics, at lower offsets. Raises ProtocolError if there is no such start, and
+    StorageError if a log can't be read now.
     """
     reachable = list(feeds)
     for feed in reachable:
@@ -82,7 +84,7 @@ def _known_starts(start: From, topic_filters: Sequence[bytes], feeds: list[Feed]
 
 
 def _entry_name(feed: Feed) -> str:
-    """Return the name of a log without its topic, which access rules may deny to the client."""
+    """Return a log's name without its topic, because access rules may hide that topic from the client."""
     return feed.log.name.partition("/")[0]
 
 

@@ -1,8 +1,8 @@
 """Routing: map a topic name to its log and to the readers of its messages.
 
-A `Route` is computed once for each topic name. After that, one dict look-up with the bytes of the packet finds it. It also
-remembers the filters that match the topic. These change only when a filter is new or loses its last reader, and not when
-clients connect, leave or subscribe again. So the hot path never searches the trie.
+A `Route` is computed once for each topic name. After that, one dict look-up with the topic's bytes finds the route. A
+route also caches the filters that match its topic. These change only when a filter is new or loses its last reader, and
+not when clients reconnect or subscribe again. So the hot path rarely has to search the trie.
 """
 
 from collections import defaultdict
@@ -31,9 +31,9 @@ from .subscription import Subscription
 from .topic_logs import Logs, TopicLogs
 from .topic_tree import TopicTree
 
-# The table of routes is bounded, because a publisher may use a new topic name for every message. After 110,000 new names
-# of 50 bytes, it keeps only the topics in the list of devices, which has its own limit. If further topics are in regular
-# use, most of their messages need a look-up in the trie, which doubles their cost.
+# The route table is limited, because a publisher may use a new topic name for every message. At the limit (110,000 new
+# names of 50 bytes), all routes are dropped except those in the device list, which has its own limit. If more topics
+# than that are in regular use, most of their messages need a look-up in the trie, which doubles their cost.
 MAX_ROUTE_BYTES = 40 * 1024 * 1024
 ROUTE_BYTES = 330  # memory of a route in addition to its topic name
 # The number of topic names that are remembered as already seen. It must exceed the number of routes. Otherwise a topic
@@ -50,12 +50,13 @@ MAX_KNOWN_TOPICS = 262_144
 # read permissions.
 MAX_MATCHING_ITEMS = 1_000_000
 NODE_ITEMS = 3
-# Time for matching new topics in one turn. A gateway may send the first messages of a thousand devices at once,
-# which take RESOLVE_S each.
+# The time limit for matching new topics in one turn. A gateway may send the first messages of a thousand devices at
+# once, and matching takes about RESOLVE_S for each topic.
 MATCHING_S = 0.01
 RESOLVE_S = 3e-6
-# A changed filter needs a search for the topics whose cached matches it invalidates. Search time beyond this allowance
-# is summed up. Once the sum exceeds the cost of matching all topics again, the whole cache is cleared.
+# Adding or removing a filter needs a search for the topics whose cached matches become invalid. The time that each
+# search takes beyond this allowance is summed up. Once the sum exceeds the cost of matching all topics again, the whole
+# cache is cleared.
 SLOW_SEARCH_S = 50e-6
 # Matching one topic takes this long only if hundreds of filters match, even on a small machine.
 SLOW_RESOLVE_S = 200e-6
@@ -85,9 +86,9 @@ MatchingFilters: TypeAlias = Subscribers | FilterGroup
 class Route(Device):
     """A topic's routing entry: its log and its matching filters. As a `Device`, it also records the topic's activity.
 
-    The decoder finds it by the bytes of the name. From then on routing, permissions, encoding and the list of devices
-    all use this object, and so one copy of the name. `feed` is None if the topic is not logged. `matching` is None
-    until `Router.matching_filters` computes it.
+    The decoder finds the route by the topic name's bytes. Routing, permissions, encoding and the device list then all
+    use this object, so they share one copy of the name. `feed` is None if the topic has no log, or none yet. `matching`
+    is None until the `Router` computes it.
     """
 
     __slots__ = ("barred_by", "feed", "is_in_tree", "matching")
@@ -127,7 +128,7 @@ class Router:
         self.harmless_gaps = HarmlessGaps(core.storage.meta)
 
     def exceeded_by(self, topic: bytes) -> str:
-        """Return the limit that a topic name or filter exceeds; "" for none."""
+        """Return the name of the limit that a topic name or filter exceeds, or "" if it exceeds none."""
         settings = self._core.settings
         if len(topic) > settings.max_topic_bytes:
             return "max_topic_bytes"
@@ -384,7 +385,7 @@ class Router:
     # Readers.
 
     def online_readers(self, topic_filters: Sequence[bytes]) -> list[Reader]:
-        """Return the online readers of some filters, once each."""
+        """Return the online readers of these filters, without duplicates."""
         return list(dict.fromkeys(reader for name in topic_filters for reader in self.filters[name].online))
 
     def add(self, reader: Reader, subscription: Subscription) -> None:

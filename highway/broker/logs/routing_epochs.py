@@ -2,15 +2,15 @@
 
 It determines where a subscription starts in a log that its topics have moved to.
 
-An epoch is a time in which each topic goes to the same log. A new one begins when the topic entries change, and when a
-full `per_topic` entry has to pass a topic on. It records two offsets for each log:
+An epoch is a period in which the routing of topics to logs doesn't change. A new epoch begins when the topic entries
+change, and when a full `per_topic` entry has to pass a topic on. An epoch records two offsets for each log:
 
-    ends       where its logs ended when it began. A topic that has just moved into one has no message below that offset.
+    ends       each log's end when the epoch began. A topic that has just moved into a log has no message below it.
                So an offline session needs no change at a reload, and isn't told of older gaps in that log
-    left_at    where the logs of the epoch before ended. A topic that has moved out of one doesn't wait for later messages
+    left_at    the end of each log of the previous epoch. A topic that has left a log doesn't wait for later offsets
 
-The two differ only in a cluster, because its nodes change one after the other. The logs of single topics are not listed:
-each has only its own topic, from its origin on.
+The two offsets differ only in a cluster, whose nodes apply a change one after the other. Single-topic logs are not
+listed, because each holds only its own topic, from its first offset (`Feed.origin`) on.
 
     e/layouts    JSON: [[commit time, [[filter, log, kind], ...], ends, left_at], ...]
 """
@@ -129,7 +129,7 @@ class RoutingEpochs:
         return any(rule.kind is Kind.FULL for epoch in self._epochs for rule in epoch.rules)
 
     def starts(self, topic_filter: bytes, begun_ms: int, own_origin: Callable[[bytes], int]) -> dict[str, int]:
-        """Return the logs that the topics of a filter have used since a time, each with the offset of the first use.
+        """Return the logs that a filter's topics have gone to since `begun_ms`, each with its offset at the first use.
 
         `own_origin` returns the offset from which a topic has had a log of its own. The offsets of a topic always
         increase, so a full `per_topic` entry can't have passed the topic to another log above that offset.
@@ -151,7 +151,7 @@ class RoutingEpochs:
         return 0
 
     def went_to(self, log: str, topic_name: bytes, commit_ms: int) -> bool:
-        """Return whether a message on a topic with this commit time is certainly in a log."""
+        """Return whether a message with this topic and commit time was certainly routed to `log`."""
         for epoch, uses in self._uses(topic_name):  # the newest first
             if epoch.since_ms > commit_ms:
                 continue

@@ -13,8 +13,8 @@ from .feed import Batch, Feed
 from .subscription import Subscription
 from .topic_logs import Logs
 
-# With up to this many readers of a filter, its backlog begins at the lowest position. With more, finding that position
-# for each batch takes too long, and the backlog keeps the newest messages.
+# If a filter has up to this many readers, its backlog is trimmed to their lowest position. With more readers, finding
+# that position for each batch takes too long, so the backlog keeps the newest messages up to its size limit.
 FEW_READERS = 16
 
 

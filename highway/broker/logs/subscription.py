@@ -26,7 +26,8 @@ _SUBSCRIPTION_IDENTIFIER = bytes((PropertyId.SUBSCRIPTION_IDENTIFIER,))
 class Subscription:
     """One topic filter of a session.
 
-    `name` is the filter as the client wrote it, `topic_filter` the filter for topic names.
+    `name` is the filter as the client wrote it. `topic_filter` is the part that topic names are matched against,
+    without a prefix such as `$share/<name>/` or `$replay/<from>/`.
     """
 
     name: bytes
@@ -72,7 +73,8 @@ class Subscription:
     def prefix(self) -> bytes:
         """Return the part of `name` before the topic filter: b"", `$replay/<from>/` or `$log/<from>/+/`.
 
-        Topic names with this prefix match the filter. [MQTT-3.3.2-3]
+        Delivered topic names get this prefix, so that they match the filter that the client wrote. [MQTT-3.3.2-3] Plain
+        replays are an exception: see `topic_prefix`.
         """
         prefix = self.name.removesuffix(self.topic_filter)
         return prefix.split(b"/", 2)[2] if prefix.startswith(SHARE_PREFIX) else prefix
@@ -88,14 +90,15 @@ class DeliveryOptions(NamedTuple):
     """The combined options of all subscriptions of a reader that match a topic.
 
     `qos` is the highest granted QoS, -1 if no subscription matches: 3.1.1 [MQTT-3.3.5-1], 5.0 [MQTT-3.3.4-2].
-    `identifiers` are the subscription identifiers of all of them as raw properties: 5.0 [MQTT-3.3.4-3], [MQTT-3.3.4-4].
+    `identifiers` has the identifiers of those subscriptions as raw properties: 5.0 [MQTT-3.3.4-3], [MQTT-3.3.4-4].
     Each `$replay` has its own reader, and so its own copy and identifier: 5.0 [MQTT-3.3.4-5].
     """
 
     qos: int
     identifiers: bytes = b""
     retain_as_published: bool = False
-    # The options without the No Local subscriptions; None if there are none. Use `own`.
+    # The combined options of the subscriptions that don't have No Local; None if no subscription has No Local. Read it
+    # through `own`.
     without_no_local: DeliveryOptions | None = None
     # The fast paths of delivery handle only the fields above. Add new fields below, so that `takes_shortcuts` sees
     # them.

@@ -66,7 +66,7 @@ class TopicLogs(TopicMap[Feed]):
 
     def takes(self, topic_name: bytes) -> bool:
         """Return whether a log can be created for a topic."""
-        # Names of up to 65,535 bytes would be too long for checkpoints, and would take too much memory.
+        # Limit the length, because MQTT allows 65,535 bytes: too long for checkpoints, and too costly in memory.
         return not self.is_full and len(topic_name) <= MAX_NAME_BYTES
 
     @property
@@ -85,7 +85,7 @@ class Logs:
         self.entries: Sequence[TopicEntry] = ()
         self.checking: dict[str, TopicEntry] = {}  # the entries with options that examine each message, by log name
         self.begun = 0  # number of topic logs created since the start, plus the calls of `_note_change`
-        # Called when `begun` grows, in the middle of a change, so they must only schedule their work.
+        # Callbacks for each increase of `begun`. They run in the middle of a change, so they must only schedule work.
         self.watchers: set[Callable[[], None]] = set()
         self._changed = 0  # the value of `begun` at the last call of `_note_change`
         self.counts: dict[str, Counts] = {}  # keyed by the entry's log name
@@ -281,7 +281,7 @@ class Logs:
     def pass_on(self, full: TopicLogs, topic_name: bytes, feed: Feed | None) -> None:
         """Pass a topic to the log `feed` of a later entry, because its `per_topic` entry can't create a log for it.
 
-        That log continues above the older messages of the topic, and readers read those first.
+        The offsets of `feed` are raised above those of the topic's older messages, which readers get first.
         """
         if not full.passed_on:
             logger.warning(
@@ -306,7 +306,7 @@ class Logs:
         follows: dict[Feed, set[FormerLog]] = defaultdict(set)
         for former in self._former_logs:
             for feed in self.feeds_of([former.topic_filter]) - {former.feed}:
-                # Needed for every former log, because a move through an empty log may not have raised the offsets.
+                # Raise the offsets for every former log, because a move through an empty log may not have raised them.
                 feed.log.skip_to(former.end)
             for feed in self.holding([former.topic_filter]) - {former.feed}:
                 follows[feed].add(former)
@@ -383,8 +383,8 @@ class Logs:
     def starts(self, subscription: Subscription) -> dict[Feed, int]:
         """Return the logs that a subscription reads, each with the offset at which to start if it has no cursor there.
 
-        A subscription has a cursor in each log that it has read since it began. The other logs therefore have no
-        message for it below these offsets.
+        A subscription has a cursor in each log that it has read since it began. A log in which it has no cursor
+        therefore has no message for the subscription below the returned offset.
         """
         topic_filter, feeds = subscription.topic_filter, self.feeds
         by_name = self._epochs.starts(topic_filter, subscription.begun_ms, self._own_origin)

@@ -1,8 +1,9 @@
 """An index of routes ("records") by topic level, to find the routes that a new filter matches.
 
-Unlike a `TopicMap`, it has no table by name, no node for a few dozen names, and only a short hash of each level. So a
-topic of a large fleet takes 20 bytes here instead of 230. The tree only narrows a search: each record that it finds is
-compared with the filter. Records are only added; the owner begins a new tree from time to time.
+Unlike a `TopicMap`, the tree has no table by name, keeps subtrees of up to MAX_TUPLE routes as plain tuples, and stores
+only a short hash of each level. So a topic of a large fleet takes 20 bytes here instead of 230. The tree only narrows a
+search: each route that it finds is compared with the filter. Routes can't be removed; the `Router` starts a new tree
+from time to time.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ MAX_CHILDREN = 16_384  # level hashes are taken modulo this number, which bounds
 
 
 class TopicTree:
-    """Topic records, with look-up by filter."""
+    """An index of routes, with look-up by topic filter."""
 
     def __init__(self) -> None:
         self._root: _Node = {}
@@ -50,7 +51,7 @@ class TopicTree:
         return iter(_below([self._root]))
 
     def match(self, topic_filter: bytes) -> list[Route]:
-        """Return the records whose names match a filter."""
+        """Return the routes whose topic names match a filter."""
         nearby: list[Route] = []
         nodes = [self._root]
         for level in [*topic_filter.split(b"/"), None]:
@@ -70,7 +71,7 @@ class TopicTree:
 
 
 def _by_level(routes: tuple[Route, ...], depth: int) -> _Node:
-    """Return a node that divides records by the level with the index `depth`."""
+    """Return a node that groups routes by their topic level at index `depth`."""
     groups: dict[int | None, tuple[Route, ...]] = {}
     for route in routes:
         levels = route.topic_name.split(b"/")

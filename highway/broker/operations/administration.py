@@ -1,6 +1,6 @@
 """Functions for operators: report the state of the broker, its logs and sessions, and change sessions.
 
-They return plain values under the names that the HTTP API and `--json` promise, and print nothing.
+The functions print nothing. They return plain values with the field names of the HTTP API and of `--json`.
 """
 
 import heapq
@@ -149,7 +149,7 @@ def _lag(cursor: Cursor) -> Lag:
 
 
 def positions(broker: Broker, limit: int) -> list[dict[str, Any]]:
-    """Return the positions of at most `limit` readers, those with the largest lag first.
+    """Return at most `limit` positions, the largest lag first. A reader has one position in each of its logs.
 
     With many sessions, only readers that catch up are examined, because the dashboard requests this every second.
     """
@@ -218,7 +218,7 @@ def session_detail(session: Session) -> dict[str, Any]:
         if isinstance(member, Member)
         for row in _group_rows(name, member.group)
     ]
-    # Gaps that were reported to the client, and those that it is going to reach.
+    # Gaps that were already reported to the client, and gaps that its cursors have yet to reach.
     missed = list(session.history.missed)
     for cursor in session.subscriptions.cursors():
         log = cursor.feed.log
@@ -250,7 +250,7 @@ def _group_rows(name: bytes, group: Group) -> Iterator[dict[str, Any]]:
 
 
 def _unacked(group: Group) -> dict[Cursor, dict[str, list[int]]]:
-    """Return the oldest offsets that each member of a group has not acknowledged, by position and client id."""
+    """Return the oldest offsets that each member of a group has not acknowledged, by cursor and client id."""
     found: dict[Cursor, dict[str, list[int]]] = {}
     for session in group.holders:
         for _, (cursor, offset, _) in islice(session.inflight, MAX_UNACKED_SHOWN):
@@ -279,7 +279,10 @@ def _filter(session: Session, subscription: Subscription) -> dict[str, Any]:
 
 
 def unread_batches(session: Session) -> list[tuple[Cursor, int]]:
-    """Return (cursor, offset) for each cursor with a lag; the commit time at the offset shows the lag in time."""
+    """Return (cursor, first waiting offset) for each cursor with a lag.
+
+    The commit time at that offset shows how far the cursor is behind in time.
+    """
     cursors: list[Cursor] = list(session.subscriptions.cursors())
     for group in groups_of(session):
         cursors += group.cursors.values()
@@ -342,7 +345,7 @@ def _first_kept(kept: MessageCopies, feed: Feed, topic_filters: Iterable[bytes],
 
 
 def disconnect(broker: Broker, client_id: str) -> None:
-    """Disconnect a client if it is online. Its session stays, and it may reconnect."""
+    """Disconnect a client if it is online. A persistent session is kept, and the client may reconnect."""
     session_of(broker, client_id)
     client = broker.clients.get(client_id)
     if client is not None:

@@ -54,8 +54,8 @@ async def remove_empty_logs(core: Core, router: Router, buffer: AppendBuffer, *,
 def _remove_some(core: Core, router: Router, empty: list[Feed], *, at_once: bool) -> None:
     """Take as many logs out of `empty` as one turn allows, and remove those that are not needed.
 
-    A log is needed if it has delayed or kept messages, if a client may still acknowledge one of its messages, or if a replay
-    ends there.
+    A log is needed if it has delayed messages or message copies, if a client may still acknowledge one of its messages,
+    or if a replay ends there.
     """
     removed: set[Feed] = set()
     puts: Puts = []

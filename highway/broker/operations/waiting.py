@@ -57,7 +57,7 @@ async def waiting_detail(session: Session) -> dict[str, Any]:
 
 
 async def _first_unsent(session: Session, count: int) -> list[WaitingMessage]:
-    """Return the oldest messages after the positions of a session, without those of shared subscriptions."""
+    """Return up to `count` of a session's oldest unsent messages, excluding those of shared subscriptions."""
     subscriptions = session.subscriptions
     behind = (
         (reader, feed, lag.first_offset)
@@ -116,7 +116,7 @@ OLDEST = Choice()
 
 
 async def skip_unacknowledged(broker: Broker, client_id: str, choice: Choice = OLDEST) -> WaitingMessage:
-    """Drop an unacknowledged message of one session, and return it when that is durable.
+    """Drop an unacknowledged message of a session, wait until the change is durable, and return the message.
 
     This departs from [MQTT-4.4.0-1], which demands a resend. Raises HighwayError.
     """

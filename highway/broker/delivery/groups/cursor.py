@@ -31,8 +31,8 @@ class GroupCursor(Cursor):
     """The position of a group in one log.
 
     Every message in a single-topic log matches the group, so the position there moves only with a delivery. Such a
-    cursor stays LIVE while all members are offline, and the log wakes it. So thousands of idle logs cost nothing when
-    the last member leaves or the first one returns.
+    cursor stays LIVE while all members are offline, and the log wakes it when a message arrives. So thousands of idle
+    logs cost nothing when the last member goes offline or the first member returns.
     """
 
     __slots__ = (
@@ -53,7 +53,8 @@ class GroupCursor(Cursor):
     def __init__(self, group: Group, feed: Feed, next_offset: int, returned: Sequence[int] = ()) -> None:
         super().__init__(group, feed, next_offset)
         self.stored: list[int] = []  # the result of `to_store` that was stored last
-        # Messages below this offset were stored as given to members. The stored position must not move back below it.
+        # `to_store` doesn't move the stored position back below this offset. It lists the earlier messages that must be
+        # delivered again individually, so that a crash doesn't repeat the messages between them.
         self.exact_until = next_offset
         # Messages below this offset waited because no member could take them. `limits.catchup_bytes` applies to them, and
         # not to later ones.
@@ -61,14 +62,15 @@ class GroupCursor(Cursor):
         # Messages below this offset are older than the group, which began with a `$replay`. Members need the `replay`
         # permission for them.
         self.history_until = 0
-        self._returned = list(returned)  # offsets that members did not acknowledge, ascending
+        # Offsets to deliver before new messages, ascending: unacknowledged, or no longer held back or postponed.
+        self._returned = list(returned)
         self._held_back: list[int] = []  # offsets that only offline members may get
         # The skipped offsets of moved topics that wait for their former log (see `moved_topics`). `_postponed` has the
         # first such offset for each filter.
         self._behind_former: list[int] = []
         self._postponed: dict[bytes, int] = NO_ITEMS
         self.moved: MovedTopics | None = None  # set only during `advance`, and only if topics have moved to this log
-        # The record that had to wait last, cached so that it isn't read from disk again.
+        # The last record that could not be given to a member, cached so that the retry needn't read it from disk.
         self._refused: Record | None = None
 
     @property
@@ -121,7 +123,7 @@ class GroupCursor(Cursor):
         self.history_until = offset
 
     def note_behind(self) -> None:
-        """Note that the visible messages have had to wait, because no member could take them."""
+        """Mark all visible messages as a backlog that no member could take, so that `limits.catchup_bytes` applies."""
         self.behind_until = self.feed.visible_end
 
     def note_given(self, end: int) -> None:
@@ -167,7 +169,7 @@ class GroupCursor(Cursor):
         self.wake()
 
     def redeliver(self, offset: int) -> None:
-        """Deliver a message again that a member has not acknowledged."""
+        """Queue a message for redelivery, because a member has not acknowledged it."""
         if offset < self.next_offset:  # otherwise the group is going to read it anyway
             self._add_returned(offset)
         self.wake()
@@ -181,12 +183,16 @@ class GroupCursor(Cursor):
     def to_store(self, lowest_in_flight: int, unstored: Callable[[], Mapping[Cursor, list[int]]]) -> list[int]:
         """Return the position to store, followed by the offsets below it that are delivered again after a crash.
 
-        If no messages were stored as given to members, the position is the lowest offset that is neither acknowledged
-        nor stored as in flight. `lowest_in_flight` is the lowest one that a member holds, and `unstored` returns those that
-        go to other members after a crash.
+        Normally the result is only the lowest offset that is neither acknowledged nor stored as in flight. If that
+        offset is below `exact_until`, the position is `exact_until` (at most `next_offset`), and the earlier offsets
+        that still need delivery are listed. Any returned, held-back or postponed message first sets `exact_until` to
+        `next_offset`.
+
+        `lowest_in_flight` is the lowest offset that is in flight to a member and not stored. `unstored` returns, for
+        each cursor, the offsets in flight that go to other members after a crash.
         """
         if self._returned or self._held_back or self._behind_former:
-            # Otherwise a crash would repeat all messages since the oldest waiting one.
+            # List the waiting messages individually, or a crash would repeat all messages since the oldest of them.
             self.exact_until = self.next_offset
         lowest = min([self.first_waiting, lowest_in_flight, *self._held_back, *self._postponed.values()])
         if lowest >= self.exact_until:
@@ -196,7 +202,10 @@ class GroupCursor(Cursor):
         return [position, *sorted({offset for offset in again if offset < position})]
 
     def advance(self, budget: int) -> int:
-        """Give up to `budget` records to members, returned ones first; return the number of records."""
+        """Give up to `budget` records to members, returned records first.
+
+        Return the number of records that were handled, including those that were skipped or held back.
+        """
         if self._postponed and MovedTopics(self).released():
             self.exact_until = self.next_offset  # a crash must not repeat all messages since the first postponed one
             self.release()
@@ -268,7 +277,7 @@ class GroupCursor(Cursor):
             go_live(self, router)
 
     def _pass_to(self, offset: int) -> None:
-        """Record that the message before `offset` was given to a member."""
+        """Move past the message at `offset - 1`, which was given to a member, held back or skipped."""
         if self._returned:
             del self._returned[: bisect_left(self._returned, offset)]
             self.reader.mark_dirty()

@@ -8,14 +8,15 @@ messages return to the group. Those with QoS 2 stay with its session, and end wi
     $share/<name>/<filter>                   the group starts with new messages
     $share/<name>/$replay/<from>/<filter>    the group starts at <from>; members that join later do not move it back
 
-A QoS 2 message is sent only when the position of the group after it is stored, for a persistent session together with its
-packet id. After a crash, it is resent to the same session with the same packet id, or not at all. A group that has never
-had a persistent member ends with the broker, and doesn't wait for the disk.
+A QoS 2 message is sent only after the group has stored a position beyond that message. For a persistent session, the
+packet id is stored together with the position. After a crash, the message is resent to the same session with the same
+packet id, or not at all. A group that has never had a persistent member doesn't survive a restart, so it doesn't wait
+for the disk.
 
 Only the logs with something to do take turns, and only positions that may have changed are examined when they are
 stored. So idle logs cost nothing, and neither do offline members (`offline_members`). A message that access rules deny
-to all online members is held back while an offline member may get it, and later messages go on. All members learn about
-gaps in the log, or if none of them can, the next one that uses MQTT 5.
+to all online members is held back while an offline member may get it, and later messages are still delivered. Gaps in
+the log are reported to the members. If no member can be notified, the next MQTT 5 member is.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class Member(Membership):
     """One session in a group, with its own QoS and options; its position is that of the group.
 
     `$share/g/a` and `$share/g/$replay/earliest/a` are the same group. If a session has several subscriptions to the
-    group, the newest one counts.
+    group, the options of the newest subscription apply.
     """
 
     __slots__ = ("group",)
@@ -121,7 +122,8 @@ class Member(Membership):
         self.wake_group()
 
     def suspend_puts(self) -> Puts:
-        # These messages are stored as in flight now. If the group moved back, it would give them out a second time.
+        # The session now stores its messages in flight. Keep the group's stored position beyond them, or the group
+        # would give them out a second time after a crash.
         for _, (cursor, offset, _) in self.session.inflight:
             if isinstance(cursor, GroupCursor) and isinstance(offset, int):
                 cursor.note_given(offset + 1)
@@ -178,7 +180,7 @@ class OnlineMember(OnlineReader):
     def can_take(self, *, is_logged: bool = True) -> bool:
         """Return whether the member can take a message of any QoS now.
 
-        Unacknowledged messages of an earlier connection are resent first.
+        The result is False until the unacknowledged messages of an earlier connection have been resent.
         """
         recipient = self.recipient
         if recipient.paused and (is_logged or not recipient.admit_unlogged()):
@@ -196,7 +198,7 @@ class OnlineMember(OnlineReader):
         return knows_end(self, self.reader.group.cursors) and offset < self.reader.end_in(feed)
 
     def has_ended(self) -> bool:
-        """Return whether the group has passed the member's `replay-until` in all logs. If not, it is woken later."""
+        """Return whether the group has passed the member's `replay-until` in all logs. If not, arrange a new check."""
         if not knows_end(self, self.reader.group.cursors) or not self.reader.until:
             return False
         while self._unread and not self._is_unread(self._unread[-1]):
@@ -239,7 +241,8 @@ class Group(Reader, Consumer):
         # The one subscription that represents all members in the router.
         self.routed = Subscription(source, topic_filter, 2)
         self.holders: set[Session] = set()  # sessions that may have messages of the group in flight
-        # The `holders` that are online, or whose in-flight messages aren't stored.
+        # The `holders` that may affect the stored positions, because they are online or have unstored messages in
+        # flight.
         self.active_holders: set[Session] = set()
         self._holders_kept = 0  # the size of `holders` after `checkpoint` last pruned it
         self._logs_seen = -1  # value of `Logs.begun` when cursors were last added for new logs
@@ -325,7 +328,7 @@ class Group(Reader, Consumer):
 
     def has_only_waited(self, feed: Feed, start: int) -> bool:
         cursor = self.cursors.get(feed)
-        # In a cluster, another node may have begun the group.
+        # Always False in a cluster, where another node may have created the group.
         return cursor is not None and start >= cursor.history_until and not self.core.peers.may_subscribe
 
     def enter_new_logs(self) -> None:
@@ -357,7 +360,10 @@ class Group(Reader, Consumer):
             self._forget(cursor)
 
     def puts(self, cursors: Iterable[GroupCursor] | None = None) -> Puts:
-        """Return the positions (of some cursors) that changed since they were stored; none if the group has ended."""
+        """Return the changes that store the positions of `cursors` (default: all moved cursors).
+
+        Unchanged positions are left out. The result is empty if the group has ended.
+        """
         if not self.members:
             return []
         puts: Puts = []
@@ -403,7 +409,7 @@ class Group(Reader, Consumer):
         return in_flight
 
     def unstored_offsets(self) -> dict[Cursor, list[int]]:
-        """Return the messages in flight that go to other members after a crash: those with QoS 1 that aren't stored."""
+        """Return, by cursor, the offsets of unstored QoS 1 messages in flight. Other members get them after a crash."""
         found: dict[Cursor, list[int]] = {}
         for session in self.active_holders:
             stored = session.inflight.stored
@@ -429,7 +435,8 @@ class Group(Reader, Consumer):
     def suspend_puts(self) -> Puts:
         """Return the positions to store together with the messages in flight of a member that went offline.
 
-        With many holders, this would take long. The next checkpoint stores the positions then.
+        With more than MANY_HOLDERS active holders, computing the positions is too slow. The result is then empty, and
+        the next checkpoint stores them.
         """
         self.dirty = True
         return self.puts() if len(self.active_holders) <= MANY_HOLDERS else []
@@ -444,7 +451,7 @@ class Group(Reader, Consumer):
     # Members.
 
     def begin(self, begun_ms: int, end_membership: Callable[[Member], None]) -> None:
-        """Get the messages of the filter from now on. `end_membership` is called at a member's `replay-until`."""
+        """Subscribe the group to its filter in the router. `end_membership` is called at a member's `replay-until`."""
         self._end_membership = end_membership
         self.routed = Subscription(self.source, self.topic_filter, 2, begun_ms=begun_ms)
         self.router.add(self, self.routed)
@@ -472,7 +479,7 @@ class Group(Reader, Consumer):
         return puts
 
     def member_changed(self, member: Member) -> None:
-        """Note that a member has joined, left, come online or gone offline, or has other options or permissions."""
+        """Update the group after a change of a member's subscriptions, connection, options or permissions."""
         session, is_member = member.session, bool(member.subscriptions)
         self.is_durable |= session.persistent
         if is_member and member.online is None:
@@ -595,14 +602,14 @@ class Group(Reader, Consumer):
         for member in self.members.values():
             if is_reported(gap, sees_offsets=member.newest.with_offset):
                 member.session.note_gap(self.source, log, gap)
-        # The notices are stored before the position after the gap.
+        # Store the gap notices now, so that they reach the disk before the group's position moves past the gap.
         self.core.store([session.put() for session in self.members if session.persistent], Durability.FAST)
         if not any(session.version == V5 for session in self.members):
             self._unreported.append((log, gap))
             del self._unreported[:-MAX_NOTICES]
 
     def give(self, cursor: GroupCursor, record: Record) -> bool:
-        """Give a record to the next member in turn; return False if no member can take it now."""
+        """Give a record to the next member, or skip, hold back or postpone it; return False if the cursor must wait."""
         offset, _, _, topic_name, _, _ = record
         if cursor.moved is not None and (waiting := cursor.moved.examine(topic_name, offset)) is not None:
             return waiting != WAIT and cursor.postpone(waiting, offset)
@@ -631,11 +638,11 @@ class Group(Reader, Consumer):
     def _pass_over(self, cursor: GroupCursor, topic_name: bytes, offset: int) -> bool:
         """Skip or hold back a message that no online member may ever get; return whether the cursor can move on.
 
-        This is the case if access rules deny its topic. Members without permission for the subscription (NOTHING) are
-        ignored. If all online members are such members, the group waits for another one.
+        This applies if access rules deny the topic to all online members. Members without permission for the whole
+        subscription (NOTHING) are ignored, but if only such members are online, the group waits.
 
-        It is also the case for messages that are older than the group when all members that requested them have left,
-        and no online member has the `replay` permission for them.
+        A message that is older than the group is skipped if all members that requested such messages have left, and no
+        online member has the `replay` permission for its topic.
         """
         is_unwanted = offset < cursor.history_until and not self._wanting_history
         if is_unwanted and not any(member.may_replay(topic_name) for member in self._online):

@@ -1,8 +1,11 @@
 """Find out whether any offline member of a group may get a topic, without asking each of them.
 
-Members differ only in their own rules: those that name them, or have `%c` or `%u`. Members with equal own rules are of
-one kind. If the common rules deny a topic, only a kind with an earlier own rule that matches it can be allowed, and
-an index finds these kinds. If they allow it, the search ends at the first kind without an own rule against it.
+Members differ only in their own access rules: the rules that name them, or that contain `%c` or `%u`. All other rules
+are common rules. Members with equal own rules are of the same kind, and only one member of each kind is checked.
+
+If the common rules deny a topic, only an earlier own rule that matches the topic can allow it. An index finds the kinds
+that have such a rule. If the common rules allow the topic, the search ends at the first kind whose own rules don't deny
+it.
 """
 
 from __future__ import annotations
@@ -57,7 +60,7 @@ class _Members:
 
 @dataclass(slots=True)
 class _Index:
-    """Members by their rules in one version of the settings."""
+    """An index of the offline members by their access rules. It is valid only for `settings`."""
 
     settings: BrokerSettings
     caches: ClientCaches
@@ -134,7 +137,7 @@ class OfflineMembers:
         self._unindexed: dict[Hashable, Reading] = {}  # members that have yet to be added to `_index`, if it exists
 
     def add(self, member: Hashable, reading: Reading) -> None:
-        """Add a member, or replace what is known of it."""
+        """Add a member, or replace its `Reading`."""
         self.discard(member)
         self._readings[member] = reading
         if self._index is not None:
@@ -147,9 +150,10 @@ class OfflineMembers:
             self._index.remove(member)
 
     def may_get(self, settings: BrokerSettings, topic_name: bytes) -> bool | None:
-        """Return whether the rules allow a topic to any member at any listener; None: ask again in the next turn.
+        """Return whether the access rules let any offline member read a topic, at any listener.
 
-        Plugins decide only when the client returns.
+        Returns None while the index is incomplete: call again in the next turn. Plugins aren't asked here; they decide
+        when the client reconnects.
         """
         if settings.acl is None or not self._readings:
             return bool(self._readings)

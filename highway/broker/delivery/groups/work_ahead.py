@@ -4,7 +4,8 @@ A member gets `MIN_AHEAD` messages, plus as many as it acknowledges within `shar
 log for the members that are quicker, or that join later. Only the group's own messages count, so the client's other
 subscriptions neither fill this window nor enlarge it.
 
-It is not the default, because a worker that acknowledges only after more than `MIN_AHEAD` messages would wait for ever.
+The limit is off by default, because a worker that acknowledges only after more than `MIN_AHEAD` messages would wait for
+ever.
 """
 
 from highway.broker.sessions.recipient import Recipient
@@ -27,7 +28,7 @@ class _Rate:
 
 
 class WorkAhead:
-    """What one member has got from its group on this connection, and how quickly it works."""
+    """Tracks a member's unacknowledged group messages on this connection, and its acknowledgement rate."""
 
     __slots__ = ("_acknowledged", "_ahead_s", "_packet_ids", "_recipient", "_without_id")
 
