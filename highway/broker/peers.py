@@ -37,10 +37,10 @@ class Peers:
         return log.log_end_offset
 
     def check_safe(self) -> None:
-        """Raise StorageError if a publisher can't have the durability SAFE."""
+        """Raise StorageError if the storage can't provide the durability SAFE."""
 
     def watch(self, close_connections: Callable[[], None]) -> None:
-        """Call `close_connections` whenever this node loses its lease, or was paused long enough for clients to move."""
+        """Call `close_connections` whenever this node loses its lease, or stalls long enough for clients to move."""
 
     def follow(self, prefix: bytes, changed: Callable[[bytes], None]) -> None:
         """Call `changed` with each stored key that begins with `prefix` when another node has changed it."""

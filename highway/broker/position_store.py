@@ -1,7 +1,7 @@
-"""Store the positions of the online sessions and groups that have moved, in a round every second.
+"""Store the changed read positions of online sessions and groups, in one round per second.
 
-A round that came just after the sync of a lone message would need a sync of its own, and a quiet site would sync nearly
-twice as often. So a round starts early when the storage is about to sync anyway.
+A round starts early when the storage is about to sync, so that the positions share that sync. Otherwise a round just
+after the sync of a single message would need its own sync, and a quiet broker would sync nearly twice as often.
 """
 
 from collections.abc import Callable
@@ -19,8 +19,8 @@ from .logs.topic_logs import Logs
 from .sessions.recipient import Recipient
 from .turns import TURN_S, TimerHandle
 
-# Interval at which changed positions are stored. After a crash, a QoS 1 subscriber gets the messages of at most this
-# time again.
+# Interval at which changed positions are stored. After a crash, a QoS 1 subscriber receives again the messages that
+# were delivered since its position was last stored.
 POSITIONS_INTERVAL_S = 1.0
 # A LIVE cursor also moves past messages that it doesn't receive. On average, at most this many such positions are
 # stored per log and interval.
@@ -78,7 +78,7 @@ class PositionStore:
             await self._sleep(0)
 
     def _store_some(self, left: list[str | Group]) -> bool:
-        """Store positions for as many items of `left` as fit into one turn; return whether to continue with the rest."""
+        """Store the positions of as many items of `left` as fit into one turn; return whether to continue."""
         core = self._core
         puts: Puts = []
         turn_ends = core.clock.monotonic() + TURN_S

@@ -2,8 +2,9 @@
 
     J/ NUL <part> NUL <name>      JSON: the last four members of `Loss`
 
-Lifetime counters can't say what is new, and memory doesn't outlast a restart. A key is written only at a loss. The NUL
-after the prefix lets a cluster list the keys without a scan of its whole state.
+A lifetime counter doesn't show whether a loss is recent, and a record in memory wouldn't survive a restart, so losses
+are stored. A key is written only when a loss occurs. The NUL after the prefix lets a cluster list the keys without
+scanning its whole state.
 
 Owner: the event loop.
 """
@@ -44,7 +45,10 @@ class Loss(NamedTuple):
 def loss_puts(
     core: Core, part: Part, name: str, messages: int, *, total: int = 0, is_upper_bound: bool = False
 ) -> Puts:
-    """Return the puts that record a loss now. Store them no later than the position that passes the lost messages."""
+    """Return the key-value changes that record a loss at the current time.
+
+    The caller must store them before, or together with, the read position that skips the lost messages.
+    """
     earlier = last_loss(core, part, name)
     if earlier is not None and _is_recent(core, earlier):
         messages += earlier.messages
@@ -59,7 +63,7 @@ def last_loss(core: Core, part: Part, name: str) -> Loss | None:
 
 
 def forget_loss(core: Core, part: Part, name: str) -> None:
-    """Delete the record of a part whose lifetime counter starts again."""
+    """Delete the recorded loss of a component, because its lifetime loss counter is reset."""
     if last_loss(core, part, name) is not None:
         core.store([(_key(part, name), None)])
 

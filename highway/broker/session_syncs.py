@@ -27,9 +27,10 @@ class SessionSyncs:
         self._callbacks: list[Callable[[], None]] = []
 
     def request(self, done: Callable[[], None], changes: Callable[[], Puts] = list) -> None:
-        """Store what `changes` returns in the next turn, and call `done` when that and all earlier changes are durable.
+        """Call `changes` in the next turn of the event loop, and store the key-value changes that it returns.
 
-        With a full disk this may take long, and with a failed disk it never happens.
+        `done` is called once these and all earlier changes are durable. While the disk is full, the sync is retried.
+        After any other storage error, `done` is never called.
         """
         if not self._callbacks:
             run(self._sync())

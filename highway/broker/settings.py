@@ -49,7 +49,8 @@ class BrokerSettings:
     """The settings that apply to the whole broker."""
 
     entries: tuple[TopicEntry, ...] = (TopicEntry(b"#", "other"),)
-    time_fields: dict[str, str] = field(default_factory=dict)  # the field with the time of a reading, by log
+    # By log: the payload field that holds a reading's timestamp.
+    time_fields: dict[str, str] = field(default_factory=dict)
     sparkplug_certificates: bool = False  # retain the birth certificates of Sparkplug B
     # The first matching rule decides. If no rule matches, access is denied. None allows everything.
     acl: tuple[AclRule, ...] | None = None
@@ -88,7 +89,8 @@ class BrokerSettings:
     descriptions: dict[str, Description] = field(default_factory=dict)  # by log; they override `time_fields`
     max_read_delay_ms: int = 2  # how long a busy broker may gather packets before it reads them; 0: not at all
     max_held_bytes: int = 128 * 1024 * 1024  # the memory quota that all clients share; see `memory_budget`
-    share_ahead_ms: int | None = None  # see `delivery.groups.work_ahead`; None: a member gets a whole window
+    # See `delivery.groups.work_ahead`. With None, a group member may fill its whole in-flight window.
+    share_ahead_ms: int | None = None
     listener_inflight: dict[str, int] = field(default_factory=dict)  # `max_inflight` of the listeners that set it
     # The `sync_interval` of each log that has a long one; see `deferred_syncs`.
     long_syncs_ms: dict[str, int] = field(default_factory=dict)
@@ -101,9 +103,10 @@ class BrokerSettings:
 
     @property
     def all_entries(self) -> tuple[TopicEntry, ...]:
-        """The entries, and after them one for the topics that begin with `$`, which `#` doesn't match.
+        """The topic entries, followed by an entry for the topics that begin with `$`, which `#` doesn't match.
 
-        If `entries` has no such entry, it is a copy of the entry `#`, or else of the last entry without `per_topic`.
+        The added entry is a copy of the entry `#`, or else of the last entry without `per_topic`. Nothing is added if
+        `entries` already has an entry for these topics, or has only `per_topic` entries.
         """
         shared = [entry for entry in self.entries if not entry.per_topic]
         if not shared or any(entry.topic_filter == DOLLAR_TOPICS for entry in shared):
@@ -113,11 +116,11 @@ class BrokerSettings:
 
     @property
     def rules(self) -> RuleIndex:
-        """The rules of `acl`, by the clients that they name."""
+        """The access rules of `acl`, indexed by the clients to which they apply."""
         return self._rules
 
     def description_of(self, log: str) -> Description:
-        """Return what the messages of a log contain."""
+        """Return the payload description of a log."""
         entry = entry_of(log)
         return self.descriptions.get(entry) or Description(time_field=self.time_fields.get(entry))
 
@@ -143,7 +146,7 @@ class BrokerSettings:
             return [None]
         user = owner if self.checks_names else owner or last_user
         if user is None and not self.checks_names and self._rules.names_users:
-            return []  # the rules depend on the user name, but unauthenticated names aren't stored
+            return []  # the rules depend on the user name, which isn't known for this session
         return [self._rules.permissions_of(user, client_id, listener) for listener in self._rules.listeners]
 
     def may_allow(self, user: str | None, client_id: str, right: Permission, topic: bytes) -> bool:

@@ -1,6 +1,7 @@
 """Memory-saving mappings for zero items or one. Each of a fleet's 100,000 sessions has about a dozen of them.
 
-An empty dict takes 64 bytes, and one that has or had an item 224. `NO_ITEMS` takes none, and `OneItem` 48.
+An empty dict takes 64 bytes, and a dict that has ever held an item takes 224. `OneItem` takes 48 bytes, and the shared
+`NO_ITEMS` takes none.
 
 A mapping that usually has no item starts as `NO_ITEMS`. Reading and removing work as with any dict. To add an item,
 first make it a dict of its own:

@@ -25,14 +25,14 @@ def _decode(value: bytes) -> Description:
 
 
 def read_descriptions(state: KeyValues) -> dict[str, Description]:
-    """Return the description that each log last ran with."""
+    """Return the stored payload descriptions by log: those that the broker last applied."""
     return {key.removeprefix(DESCRIPTION).decode(): _decode(value) for key, value in state.items(DESCRIPTION)}
 
 
 def with_earlier_keys(
     storage: Engine, before: Mapping[str, Description], configured: Mapping[str, Description]
 ) -> dict[str, Description]:
-    """Return the `configured` descriptions, to replace those in `before`.
+    """Return the payload descriptions that apply when `configured` replaces `before`, by log.
 
     For a log with a history, the result also records which time keys applied to the messages that are already stored.
     """
@@ -46,9 +46,10 @@ def with_earlier_keys(
 
 
 def with_stored_edits(storage: Engine, in_force: Mapping[str, Description]) -> dict[str, Description]:
-    """Return this node's descriptions, using the stored offsets at which their time keys changed.
+    """Return the descriptions `in_force`, with their record of earlier time keys taken from the stored state.
 
-    Nodes that apply an edit at the same time may see different ends of the log. The node that stores last decides.
+    Cluster nodes that change a log's time keys at the same time may see different log ends, and so record different
+    offsets for the change. The node that stores its description last decides.
     """
     agreed = dict(in_force)
     for name, description in in_force.items():
@@ -59,7 +60,7 @@ def with_stored_edits(storage: Engine, in_force: Mapping[str, Description]) -> d
 
 
 def description_puts(state: KeyValues, descriptions: Mapping[str, Description]) -> list[tuple[bytes, bytes]]:
-    """Return the puts that give some logs these descriptions; none for a log whose description is unchanged."""
+    """Return the key-value changes that store `descriptions`, skipping logs whose description is unchanged."""
     stored = read_descriptions(state)
     return [
         (DESCRIPTION + log.encode(), json.dumps({"description": description.as_json()}).encode())

@@ -60,7 +60,7 @@ class Counters:
     connects: Counter[str] = field(default_factory=lambda: Counter(accepted=0))
     control_sent: int = 0  # control packets of every type but PUBLISH
     dropped_slow: int = 0  # messages outside logs that were dropped because a reader could not take them
-    dropped_member_left: int = 0  # QoS 2 messages of a group that ended with the session of a member
+    dropped_member_left: int = 0  # QoS 2 messages of a group that were dropped because a member's session ended
     dropped_unmatched: int = 0  # messages on topics without an entry
     gap_messages: int = 0  # offsets that subscribers missed because their messages are lost or deleted
     gap_notices_dropped: int = 0  # gaps that could not be reported to MQTT 5 clients
@@ -94,7 +94,7 @@ class Counters:
 
     @property
     def publish_dropped(self) -> int:
-        """Return the number of messages that were refused, or that a subscriber which may read them did not get."""
+        """Return the number of denied or unmatched publishes, plus deliveries dropped for permitted subscribers."""
         skipped = self.skipped["too_large"] + self.skipped["expired"]
         return self.dropped_slow + self.dropped_member_left + self.dropped_unmatched + self.acl_denied + skipped
 

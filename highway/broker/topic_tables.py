@@ -5,8 +5,8 @@ common with another one. The cost must depend on the depth of the topic and the 
 table. Hence its keys are also in a trie. If only one key exists below a level, and has no `+`, the key itself is stored
 there instead of further nodes. Most tables are wide and shallow (`device/<id>/status`), and so need no node per name.
 
-A client can make one look-up take a millisecond, with 8,192 filters `own/(a|+)/(a|+)/...` that all match the same topic.
-So callers that look up many topics check the time.
+Callers that look up many topics must watch the elapsed time, because a client can make a single look-up take a
+millisecond: with 8,192 filters `own/(a|+)/(a|+)/...` that all match the same topic.
 
 Each node of the trie is a dict with the next levels as keys. The key None stands for the filter or name that ends there.
 There is no recursion, because a filter may have as many levels as the protocol layer allows.
@@ -99,7 +99,7 @@ class TopicMap(dict[bytes, T], Generic[T]):
             node = child
 
     def delete(self, topic: bytes) -> None:
-        """Remove a topic if it exists, and the nodes that no other one needs."""
+        """Remove a topic if it exists, and the trie nodes that become empty."""
         if topic not in self:
             return
         del self[topic]
@@ -115,7 +115,10 @@ class TopicMap(dict[bytes, T], Generic[T]):
         return [self[key] for key in self.find(topic)]
 
     def may_match(self, topic_filter: bytes) -> bool:
-        """Return False if a filter matches none of the keys, which must be topic names. This never takes long."""
+        """Return whether a filter may match a key. This check is fast, but can give false positives.
+
+        The keys must be topic names, not filters.
+        """
         node, levels = self._roots[topic_filter.startswith(b"$")], topic_filter.split(b"/")
         for level in levels:
             if level in (b"+", b"#"):
@@ -127,7 +130,7 @@ class TopicMap(dict[bytes, T], Generic[T]):
         return None in node
 
     def find(self, topic: bytes) -> list[bytes]:
-        """Return all keys that match a topic name, or any name that matches a topic filter."""
+        """Return the keys that match or overlap `topic`. Both the keys and `topic` may be topic names or filters."""
         hits: list[bytes] = []
         names: list[bytes] = []  # keys stored in place of a node; their remaining levels are compared at the end
         nodes, levels = [self._roots[topic.startswith(b"$")]], _IN_TRIE.get(topic, topic).split(b"/")

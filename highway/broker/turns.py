@@ -30,8 +30,8 @@ T = TypeVar("T")
 # Time that deliveries from the logs, and lookups, may each use in one turn of the event loop. It is also the delay that
 # they cause for live messages. One session uses one or two milliseconds at most.
 TURN_S = 0.002
-# Deliveries that are behind get as long as the rest of the event loop has taken, up to this many times TURN_S. Otherwise a
-# returning fleet would log in faster than it gets its messages.
+# When deliveries have a backlog, their time slice grows to the time that the rest of the event loop took, up to
+# MAX_TURNS * TURN_S. Otherwise a reconnecting fleet would log in faster than it receives its messages.
 MAX_TURNS = 4
 
 
@@ -149,7 +149,8 @@ class ReadSlots:
         self._free = MAX_READS
         self._serving = False
         self._waiting: deque[Request] = deque()
-        # Reads in progress, each with the requests for the same position. These find the batch in the cache afterwards.
+        # Reads in progress by (log, offset), each with the other requests for that position. Those requests wait for
+        # the read, and then find the batch in the cache.
         self._reading: dict[tuple[Log, int], list[Request]] = {}
 
     def load(self, log: Log, offset: int, topics: frozenset[bytes], done: Done) -> None:
@@ -208,7 +209,7 @@ def let_others_run() -> Generator[None, object, None]:
 class Cancellable:
     """A coroutine that can be started before it is awaited, and cancelled at any time.
 
-    Python allows neither: it refuses to await a coroutine twice, and warns of one that was never started.
+    A native coroutine allows neither: it can't be awaited once started, and Python warns if it is never started.
     """
 
     __slots__ = ("steps",)
@@ -237,7 +238,7 @@ class Cancellable:
         self.steps.close()
 
 
-# Concurrent reads of all lookups. The storage engine has two threads for reads, which also write.
+# Maximum number of concurrent disk reads for all lookups. The storage engine has two read threads, which also write.
 MAX_LOOKUP_READS = 2
 
 
@@ -258,7 +259,7 @@ class Lookups:
         self._scheduler = scheduler
         self._clock = clock
         self._queues: dict[Hashable, deque[_Lookup]] = {}  # by client; the first lookup of each is active
-        # Clients whose lookup can continue, in the order of their turns, with the answer that it has awaited.
+        # Clients whose active lookup can continue, in turn order, each with the result that the lookup was awaiting.
         self._ready: OrderedDict[Hashable, object] = OrderedDict()
         self._free = MAX_LOOKUP_READS
         self._is_due = False
@@ -271,7 +272,7 @@ class Lookups:
         is_wanted: Callable[[], bool] = lambda: True,
         size: int = 1,
     ) -> None:
-        """Run the lookup that `create` returns, after the others of the same client and in a later turn at the earliest.
+        """Queue the lookup that `create` returns. It starts in a later turn, after the client's earlier lookups.
 
         `size` is the number of requests that the lookup answers. `done` gets the result or the exception, or None if
         the lookup was cancelled or `is_wanted` returned False.

@@ -1,4 +1,6 @@
-"""Read what earlier releases have stored in other forms, and convert it. All other modules know only today's forms.
+"""Convert stored state from the formats of earlier releases to the current formats.
+
+The old formats, and what converts them:
 
     the subscriptions of a session, inside its own key `s/`              `SessionUpgrade`
     a session that never expires, without `left_ms`                      `SessionUpgrade`
@@ -130,7 +132,7 @@ def convert_producers(core: Core) -> list[tuple[bytes, bytes]]:
 
 
 def widen_window(highest: int, missing: int, borders: Sequence[int], window: int) -> tuple[int, list[int]]:
-    """Return `missing` and `borders` of `StoredSequences` with bits for `window` sequences, in place of 1024."""
+    """Convert `missing` and `borders` of `StoredSequences` from the old 1024-bit window to `window` bits."""
     for back in range(_EARLIER_WINDOW, window):
         is_missing = bisect_right(borders, highest - 1 - back) % 2
         missing |= is_missing << back

@@ -1,4 +1,4 @@
-"""What many commands share: checks of arguments, and requests to the admin socket of a running broker."""
+"""Helpers that many commands share: argument checks, and requests to the admin socket of a running broker."""
 
 from __future__ import annotations
 
@@ -97,11 +97,12 @@ def in_path(name: str) -> str:
 
 
 def ask(data_dir: Path, method: str, path: str, *, body: object = None, **query: str | None) -> Any:
-    """Send a request to the broker on `data_dir`, with `body` as JSON, and without the parameters that are None.
+    """Send an API request to the broker that runs on `data_dir`, and return the parsed JSON response.
 
-    Return the JSON answer, a list for JSON Lines, None without a body.
-    Raises CommandError with exit code 1 if no broker runs there, 3 if something doesn't exist, and 6 if the broker or
-    the socket refuses. Raises ConfigError if the broker's configuration is invalid.
+    `body` is sent as JSON, and `query` parameters that are None are omitted. The result is a list for JSON Lines, and
+    None for an empty response.
+    Raises CommandError with exit code 1 if no broker runs there, 3 if something doesn't exist or the request is
+    invalid, and 6 if the broker or the socket refuses. Raises ConfigError if the broker's configuration is invalid.
     """
     parameters = urlencode({name: value for name, value in query.items() if value is not None})
     content = None if body is None else json.dumps(body).encode()

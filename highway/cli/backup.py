@@ -148,7 +148,10 @@ def _make_backup(data_dir: Path, destination: Path, *, link: bool, series: Serie
 
 
 def _add_files(data_dir: Path, directory: Path, target: Path) -> None:
-    """Copy the last-run record and device list to `target`. For a cluster, `directory` is its temporary copy."""
+    """Copy the last-run record from `data_dir`, and the device list from `directory`, to `target`.
+
+    The two source directories differ only for a cluster, where `directory` is a temporary copy of the data.
+    """
     copy_last_run(data_dir, target)
     copy_devices(directory, target)
 
@@ -276,7 +279,7 @@ def restore(
 
 
 def _choose_target(config_file: Path | None, data_dir: Path | None) -> Path:
-    """Return the restore directory if TARGET is omitted. The installed broker's must be named explicitly."""
+    """Return the directory to restore to if TARGET is omitted. Never defaults to the installed broker's directory."""
     if data_dir or "HIGHWAY__DATA_DIR" in os.environ:
         return choose_data_directory(config_file, data_dir)
     if config_file is None:

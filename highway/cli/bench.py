@@ -40,7 +40,7 @@ def bench() -> None:
 
 
 def _load_options(publishers: int) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Add the options for publishing to a command, which gets them as `load`."""
+    """Return a decorator that adds the publishing options to a command, and passes them to it as `load`."""
 
     def add(command: Callable[..., Any]) -> Callable[..., Any]:
         @click.option("-t", "--topic", default="highway-bench", help="Publish to TOPIC/0, TOPIC/1 and so on.")
@@ -106,7 +106,7 @@ def publish(connection: Connection, load: Ingest, qos: int, seconds: float) -> N
 
 
 def _ms(value: float) -> str:
-    """Return a time with two digits: `0.58 ms`, `7.0 ms`, `150 ms`."""
+    """Format milliseconds, with up to two significant digits below 100: `0.58 ms`, `7 ms`, `153 ms`."""
     return f"{value:.2g} ms" if value < 99.5 else f"{value:.0f} ms"
 
 

@@ -131,7 +131,10 @@ def may_find_file() -> bool:
 
 
 def _last_file(data_dir: Path) -> Path | None:
-    """Return the file that a data directory last ran with, None for the built-in one. Raises one of _UNREADABLE."""
+    """Return the configuration file last used with a data directory; None for the built-in configuration.
+
+    Raises one of _UNREADABLE if the record of the last run is missing or invalid.
+    """
     file = json.loads((data_dir / _LAST_RUN).read_bytes())["file"]
     return None if file is None else Path(file)
 
@@ -141,7 +144,10 @@ def _has_local_file() -> bool:
 
 
 def other_data_directory() -> Path | None:
-    """Return the data directory of ./highway.yaml if it isn't ./highway-data, and the environment names none."""
+    """Return the data directory that ./highway.yaml names, if that differs from ./highway-data.
+
+    Returns None otherwise, and if HIGHWAY__DATA_DIR is set.
+    """
     if "HIGHWAY__DATA_DIR" in os.environ or not _has_local_file():
         return None
     from highway.config.sources import Source, named_data_dir  # noqa: PLC0415  slow to import
@@ -151,7 +157,7 @@ def other_data_directory() -> Path | None:
 
 
 def warn_of_other_directory() -> None:
-    """Warn if ./highway-data may be a stale copy: no broker runs on it, and ./highway.yaml names another one."""
+    """Warn if ./highway-data may be stale: no broker runs on it, and ./highway.yaml names another directory."""
     from highway.cli.admin_socket import has_broker  # noqa: PLC0415  Unix only; `main` must load on Windows
 
     if not has_broker(DEFAULT_DATA_DIR) and (other := other_data_directory()):
@@ -160,7 +166,7 @@ def warn_of_other_directory() -> None:
 
 
 def _warn_of_installed(config_file: Path | None, chosen: Path) -> None:
-    """Name the installed brokers that the user may mean, if no broker runs on the `chosen` directory."""
+    """Suggest --data-dir for the installed brokers, if `chosen` belongs to none of them and no broker runs on it."""
     from highway.cli.admin_socket import has_broker  # noqa: PLC0415  Unix only; `main` must load on Windows
 
     if "HIGHWAY__DATA_DIR" in os.environ:
@@ -185,7 +191,7 @@ def warn_of_other_file(data_dir: Path) -> None:
 
 
 def unused_file_hint(source: Source) -> str:
-    """Return how to use ./highway.yaml if the built-in configuration is used in its place, or ""."""
+    """Return a hint to add `-c` if ./highway.yaml exists but the built-in configuration is used; otherwise ""."""
     is_unused = source.path is None and _LOCAL_FILE.is_file()
     return f"using the built-in configuration; to use {_LOCAL_FILE}, add: -c {_LOCAL_FILE}" if is_unused else ""
 

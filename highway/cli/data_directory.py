@@ -1,4 +1,4 @@
-"""What the commands for data directories share: checks, findings as text and JSON, and ranges of a log."""
+"""Helpers for commands that read data directories: checks, damage findings as text and JSON, and log ranges."""
 
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -46,7 +46,7 @@ def check_directory(directory: Path, logs: Sequence[str] = ()) -> None:
 
 
 def view_of(directory: Path, logs: Sequence[str]) -> DirectoryView:
-    """Return what is in a data directory. Raises CommandError unless it has all these logs."""
+    """Return a read-only view of a data directory. Raises CommandError if any of `logs` is missing."""
     check_directory(directory)
     view = look_at(directory)
     check_logs(str(directory), view.logs, logs)
@@ -68,7 +68,7 @@ def choose_log(view: DirectoryView, name: str, topic_filter: str | None) -> tupl
         return name, topic_filter
     lost: dict[str, list[Lost]] = {log: [] for log in logs}
     holding = [log for log, stored in logs.items() if _has_topic(stored, name, lost[log].append)]
-    # The topic may be in a damaged range. Choose that log, so that reading it reports the damage.
+    # If no log has the topic, it may be in a damaged range. Choose the damaged logs, so that the damage is reported.
     holding = holding or [log for log in logs if lost[log]]
     if not holding:
         warn_of_filter(name)
@@ -79,7 +79,7 @@ def choose_log(view: DirectoryView, name: str, topic_filter: str | None) -> tupl
 
 
 def refuse_history(name: str) -> None:
-    """Raise CommandError if a log holds a history, for a command that needs messages."""
+    """Raise CommandError if `name` is a history log, which holds blocks of readings and no messages."""
     if is_history_log(name):
         advice = f"`highway query --log {message_log_of(name)}` reads them"
         raise CommandError(f"{name} has blocks of readings, and no messages; {advice}", Exit.USAGE)

@@ -63,7 +63,7 @@ def _file_system_of(directory: Path) -> str:
 
 
 def _fill(fd: int) -> None:
-    """Write the whole file, so that the writes to measure change no metadata."""
+    """Write the whole file once, so that the timed writes later don't have to update file metadata."""
     block = os.urandom(_BLOCK_BYTES)  # random, because some file systems compress
     for offset in range(0, _FILE_BYTES, _BLOCK_BYTES):
         os.pwrite(fd, block, offset)

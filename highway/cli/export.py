@@ -174,7 +174,8 @@ def export(
             text = f"Parquet needs pyarrow: {install_command('parquet')} ({error})"
             raise CommandError(text) from error
         writer = ParquetOutput(partial, **selected)
-    # `described` must match to resume an export. Omit default options, so that earlier releases' exports still match.
+    # An export resumes only if `described` is unchanged. Default options are omitted, so that an export that an earlier
+    # release started can still be resumed.
     described = [form, [column[:2] if column.kind == "json" else column for column in columns], payload]
     if verbatim or decoder.time_field:
         described.append([verbatim, decoder.time_field])
@@ -184,7 +185,10 @@ def export(
 
 
 def _view_of_any_engine(data_dir: Path, name: str, start: str) -> DirectoryView:
-    """Return a view of the data directory. For a cluster, copy the log `name` first, or all logs for a topic."""
+    """Return a view of the data directory or, for a cluster, of a temporary copy of its data.
+
+    Only the messages of the log `name` are copied. If `name` is not a log (it may be a topic), all logs are copied.
+    """
     first, context = parse_position(start), click.get_current_context()
     starts = {name: first.value if first.kind is FromKind.OFFSET else 0}
     directory = context.with_resource(readable_directory(data_dir, data_dir, starts))
@@ -257,7 +261,7 @@ def export_records(
 
 
 def _range(log: RecoveredLog, start: str, until: str | None, topic: str | None, time_field: str | None) -> Progress:
-    """Return the range of a new export. It doesn't include records that arrive while it runs."""
+    """Return the initial progress of a new export. Its offset range excludes records that arrive during the export."""
     first, last = parse_position(start), parse_position("latest" if until is None else until)
     warn_of_missing_offsets([log.end], first, last)
     committed = search = offsets_between(DirectoryLog(log), first, last, topic)

@@ -34,7 +34,8 @@ from highway.log_lines import counted
 from highway.readings.imports import FILE_ID_BYTES
 from highway.readings.selection import Period
 
-# A request may exceed this by one record. The broker accepts 1 MiB, but does no other work while it appends a request.
+# Target size of an import request; one record may exceed it. The broker accepts 1 MiB, but does no other work while it
+# appends a request's records.
 _REQUEST_BYTES = 128 * 1024
 _RUN_AGAIN = "run it again: the same command completes it, and stores nothing twice"
 
@@ -64,7 +65,7 @@ def import_readings(path: Path, options: Options, data_dir: Path, *, applies: bo
 
 
 def remove_readings(path: Path, options: Options, data_dir: Path, *, applies: bool) -> None:
-    """Print the readings that a file has imported, and remove them if `applies` is set. Raises CommandError."""
+    """Print the readings imported from a file, and remove them if `applies` is set. Raises CommandError."""
     with _explained_errors(path, applies=applies), _locked(path, options) as file_id:
         topics = (
             {options.topic} if options.topic else topics_in(open_table(path, options, options.time_columns), options)
@@ -123,7 +124,7 @@ def _locked(path: Path, options: Options) -> Iterator[bytes]:
         except BlockingIOError:
             raise CommandError(f"{path} is locked, as by another import; try again later", Exit.REFUSED) from None
         except OSError:
-            pass  # NFS locks only files that are open for writing
+            pass  # continue without the lock: NFS locks only files that are open for writing
         digest = hashlib.file_digest(file, "sha256")
         # The id includes the period, so that replacing one period of a file leaves its other periods alone.
         digest.update(b"%d %d" % options.period)

@@ -40,7 +40,7 @@ class PacketCounter:
         self._rest = b""
         self.packets = 0  # PUBLISH packets
         self.bytes = 0  # total size of the complete PUBLISH packets
-        self.done = 0  # PUBACK, PUBCOMP and PINGRESP packets
+        self.done = 0  # PUBACK, PUBCOMP, PINGRESP and any other packets that need no reply
 
     def feed(self, data: bytes) -> bytes:
         """Take received data, and return the PUBACK, PUBREC, PUBREL and PUBCOMP packets to send."""
@@ -87,7 +87,7 @@ class PacketCounter:
 
     @staticmethod
     def _are_short_acks(data: bytes) -> bool:
-        """Return whether all packets are acknowledgements of one kind without a reason code, as most are."""
+        """Return whether `data` consists only of 4-byte packets of one type: acknowledgements without a reason code."""
         count, rest = divmod(len(data), 4)
         return not rest and data[::4] == data[:1] * count and data[1::4] == b"\2" * count
 
@@ -142,7 +142,7 @@ class LoadClient:
         self.socket.sendall(SubscribePacket(1, [Subscription(topic_filter.encode(), qos)]).encode(self._version))
         answer = self.take(2)
         answer += self.take(answer[1] & 0x7F)
-        # A SUBACK of 128 bytes or more (second test) must contain a reason string, which means a refusal.
+        # `answer[1] & 0x80` means a SUBACK of 128 bytes or more. It must contain a reason string, so it is a refusal.
         if answer[0] != 0x90 or answer[1] & 0x80 or answer[-1] & 0x80:
             raise LoadError(f"{self.client_id}: SUBSCRIBE to {topic_filter} refused: {answer.hex()}")
 
@@ -207,9 +207,9 @@ def readings(count: int) -> list[bytes]:
 class Ingest:
     """The publishing load. Each publisher sends `messages` to one of the `topics`, in batches of `window`.
 
-    After `max_seconds`, they send no new windows. With `devices` above 1, each publisher is a gateway that publishes
-    for that many devices, each with its own topic. With `user_property` they use MQTT 5, and each message has a
-    different user property.
+    After `max_seconds`, the publishers start no new batch. With `devices` above 1, each publisher is a gateway that
+    publishes for that many devices, each with its own topic. With `user_property`, the publishers use MQTT 5, and the
+    messages have a user property with a varying value.
     """
 
     publishers: int = 8
@@ -239,9 +239,9 @@ class Ingest:
 
 @lru_cache(maxsize=64)
 def _windows(load: Ingest, topic_number: int) -> tuple[tuple[bytes, int], ...]:
-    """Return the encoded windows of a topic, each with the number of bytes that a subscriber at QoS 0 receives for it.
+    """Return a topic's pre-encoded batches (windows), as (packets, bytes that a QoS 0 subscriber receives for them).
 
-    Each topic uses different payloads, as far as there are enough.
+    Different topics use different payloads, until `load.payloads` is used up.
     """
     names = [str(topic_number)]
     if load.devices > 1:
@@ -265,7 +265,7 @@ def _windows(load: Ingest, topic_number: int) -> tuple[tuple[bytes, int], ...]:
 
 
 class LoadPublisher(LoadClient):
-    """Sends one window after the other, each when the last one was acknowledged.
+    """A publisher that sends a batch (window) of messages, and waits for its acknowledgements before the next batch.
 
     At QoS 0 there are no acknowledgements: the answer to a PINGREQ shows when the broker has read everything.
     `times_ms` has the time from sending each window to its last acknowledgement.
@@ -312,7 +312,7 @@ class LoadPublisher(LoadClient):
 
 
 def _start(publishers: Sequence[LoadPublisher], qos: int) -> None:
-    """Send the first window of each publisher; at QoS 0 all windows, in turns."""
+    """Send the first window of each publisher. At QoS 0, send all windows round-robin, and then a PINGREQ each."""
     sending = [publisher for publisher in publishers if publisher.send()]
     while sending and not qos:
         sending = [publisher for publisher in sending if publisher.send()]
@@ -333,9 +333,10 @@ def _serve(clients: Sequence[LoadPublisher | _Subscriber]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """The result: messages that were published, or delivered to all readers together.
+    """A benchmark result. `messages` counts the messages published or, with readers, delivered to all readers.
 
-    `times_ms` has the sorted times of the windows of all publishers, and `bytes` the size of the messages of a replay.
+    `times_ms` has the sorted times from sending a window to its last acknowledgement. `bytes` is the total size of the
+    packets that a replay received.
     """
 
     messages: int

@@ -306,7 +306,7 @@ class Client:
         self._wait_until(lambda: self._unacknowledged <= most)
 
     def wait_for_file(self, fd: int) -> None:
-        """Handle what the broker sends until a file is readable."""
+        """Process the broker's packets until the file descriptor `fd` is readable."""
         while True:
             connected: Any = self._client.socket()  # None after the broker's DISCONNECT; `_wait` reports that
             if connected is not None and fd in select.select([fd, connected], [], [], _PING_CHECK_S)[0]:

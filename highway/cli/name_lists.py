@@ -1,6 +1,6 @@
 """Parse the input of `highway users`: user names (one per line, or a CSV table), and saved secrets.
 
-The table may be the output of `generate`. So errors here never quote a cell, which may be a secret.
+Errors never quote a cell of a data row, because the table may be the output of `generate`, which contains secrets.
 """
 
 import csv
@@ -188,7 +188,7 @@ def _rows(text: str, source: str) -> Iterator[Row]:
 
 
 def _column_of(head: Row) -> int | None:
-    """Return the index of the heading above the names, or None if this row has none."""
+    """Return the index of the user-name column in a header row, or None if no cell is a heading for user names."""
     for heading in _HEADINGS:
         found = [index for index, cell in enumerate(head.cells) if heading.fullmatch(cell)]
         if len(found) > 1:

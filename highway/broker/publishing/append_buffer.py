@@ -40,7 +40,7 @@ logger = logging.getLogger("highway.broker")
 
 
 class PublishingClient(Served, Protocol):
-    """A client that gets answers to its packets: a `Publisher`. The buffer changes its two fields."""
+    """The part of `Publisher` that `AppendBuffer` uses. The buffer writes directly to the two fields below."""
 
     unsent_answers: int
     """Number of answers that wait for the disk."""
@@ -55,8 +55,8 @@ class PublishingClient(Served, Protocol):
         """Close the connection, because a message can't be stored."""
 
 
-# (client, control packets, index of the first message that must be stored before, index after the last one, minimum
-# durability, number of QoS 1 messages that are acknowledged)
+# An answer to a publisher, such as a run of PUBACKs: (client, encoded packets, start index, end index, minimum
+# durability, number of acknowledged QoS 1 messages). It is sent once the batch's messages [start:end] are stored.
 Answer: TypeAlias = "tuple[PublishingClient, bytes, int, int, Durability, int]"
 
 # The result of an append: the durability that its acknowledgements must wait for, or its error.
@@ -89,10 +89,10 @@ class AppendBuffer:
         self._durability: dict[Feed, Durability] = {}  # the highest durability that a message has requested, by log
 
     def watch_failures(self, restore: Callable[[Puts], None]) -> None:
-        """Call `restore` with the changes of each failed append.
+        """Register `restore`, which is called with the key-value changes of each append that fails.
 
-        State in memory that is ahead of storage must go back to what is stored. Otherwise the broker would take a resent
-        message for a repetition, and acknowledge it without storing it.
+        `restore` must reset its in-memory state for these keys to the stored values. Otherwise the broker would treat a
+        resent message as a duplicate, and acknowledge the message without storing it.
         """
         self._on_failure.append(restore)
 
@@ -133,7 +133,7 @@ class AppendBuffer:
         self._puts.setdefault(feed, []).extend(puts)
 
     def put_packet_id(self, feed: Feed | None, put: tuple[bytes, bytes | None]) -> None:
-        """Store the packet id of a QoS 2 message atomically with it. It replaces the same id of an earlier message."""
+        """Store a QoS 2 packet id atomically with its message, and cancel a pending deletion of the same id."""
         key, _ = put
         self._released.pop(key, None)
         self.put(feed, [put])
@@ -171,7 +171,8 @@ class AppendBuffer:
     ) -> None:
         """Send control packets to a client when the last `count` messages are stored, and after all earlier answers.
 
-        `pubacks` is the number of QoS 1 messages that they acknowledge. `data` is empty after messages with QoS 0 only.
+        `data` holds the packets, and `pubacks` is the number of QoS 1 messages that they acknowledge. `data` is empty
+        if all messages had QoS 0.
         """
         if data:
             end = len(self.batch.payloads)
@@ -182,7 +183,10 @@ class AppendBuffer:
             self.flush()
 
     def end_unless_stored(self, client: PublishingClient, count: int) -> None:
-        """Close a connection if the last `count` messages can't be synced, because a later answer will confirm them."""
+        """Flush, and close the client's connection if the last `count` messages can't be stored and synced.
+
+        If the connection stayed open, a later answer would confirm these messages although they are lost.
+        """
         end = len(self.batch.payloads)
         self._answers.append((client, b"", end - count, end, Durability.SAFE, 0))
         self.flush()
@@ -233,10 +237,11 @@ class AppendBuffer:
             self._core.storage.after(durability, partial(send, answers_due))
 
     def _follow(self, client: PublishingClient, answer: Answer, durability: Durability) -> None:
-        """Send an answer once it has its own `durability`, and an earlier answer that waits for a sync has been sent.
+        """Queue an answer behind the client's earlier answers, which wait for a sync.
 
-        Waiting for the next sync would keep the order too. But then a client that always has a message in flight would
-        cause one sync after the other, and wait for each.
+        The answer is sent once the earlier ones are sent and its own `durability` is reached. Making it wait for
+        another sync would also keep the order, but a client that always has a message in flight would then cause one
+        sync after another, and wait for each.
         """
         follower = _Follower(answer)
         client.unsent_answers += 1
@@ -255,7 +260,7 @@ class AppendBuffer:
                 self._send_followers(client)
 
     def _send_followers(self, client: PublishingClient) -> None:
-        """Send the client's queued answers that are due, unless it still waits for an answer from before the queue."""
+        """Send the client's queued answers that are due, unless an older answer outside the queue is still unsent."""
         while (queue := self._followers.get(client)) and len(queue) == client.unsent_answers and queue[0].is_due:
             follower = queue.popleft()
             if not queue:

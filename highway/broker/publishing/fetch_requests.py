@@ -66,7 +66,7 @@ class Fetcher:
     def _request_of(self, packet: PublishPacket) -> tuple[LogRequest, Properties, bytes] | None:
         """Return (request, properties, Response Topic) of a PUBLISH to `$fetch/...`, or None if it is no valid request.
 
-        Clients can't publish to reserved topics such as `$SYS/...`, so these are no valid Response Topics either.
+        A reserved topic such as `$SYS/...` is not a valid Response Topic, because clients can't publish there.
         """
         asked = publish_properties(packet.properties) if packet.properties else None
         if asked is None or asked.response_topic is None:

@@ -1,11 +1,12 @@
 """Match the wills left over from a broker or node stop with devices that have reconnected under a new client id.
 
-Many clients choose a random id at each start, so their return cancels no will. A *successor* is a client that has
-connected since the stop, under an id that the broker didn't know then, and is still connected. It replaces one will with
-its own *signature*, which consists of the user and the whole will.
+Many clients choose a random id at each start, so reconnecting doesn't cancel the will of their old id. A *successor* is
+a client that has connected since the stop, under an id that the broker didn't know then, and is still connected. Each
+successor cancels ("replaces") one pending will that has the same *signature* as its own will. The signature is a hash
+of the user and the whole will.
 
-The match is made when a will is due, and not at the CONNECT. Until then, the will's own client may still return, and the
-successor may leave.
+Wills are matched when they are due, and not at the successor's CONNECT. Until then, the will's own client may still
+return, and the successor may leave.
 """
 
 from collections.abc import Iterable
@@ -22,7 +23,7 @@ class LeftWills:
         self._signatures: dict[str, bytes] = {}  # id of a new client -> its will signature
 
     def add(self, client_ids: Iterable[str], known: Iterable[str]) -> None:
-        """Add the wills that a stop has left. Clients that are connected now, or are `known`, replace none of them."""
+        """Add the wills left over from a stop. Clients that are connected now, or are `known`, can't be successors."""
         self.waiting.update(client_ids)
         self._known.update(self.waiting, known)
         self._successors.clear()

@@ -10,8 +10,9 @@ bounded: the last 2048 sequences are remembered individually, and below them up 
 remembered gap is refused (0x83), because the broker does not know whether it is stored: an acknowledgement could lose
 the message, and storing it could duplicate it.
 
-A bridge needs more: it sends a refused message days after the later ones. So it uses one producer for each block of
-2048 sequences, see `block_producer`. All but its last blocks are forgotten before any other producer.
+This isn't enough for a bridge, which may resend a refused message days after later messages. A bridge therefore uses
+one producer id for each block of 2048 sequences (see `block_producer`). When producers must be evicted, the old blocks
+of bridges go first.
 
 With authentication, producer ids belong to a user, so that clients of other users can't use up the sequences.
 
@@ -40,11 +41,11 @@ from highway.mqtt import ReasonCode, publish_properties
 from highway.storage import Durability
 from highway.stored_keys import PRODUCER
 
-# Producers that are remembered. After as many others have published, a producer is forgotten, and messages that it
-# resends are stored again. 100,000 producers take about 20 MB, or 100 MB if all of them have many gaps.
+# Maximum number of remembered (log, producer) pairs. Beyond that, one is evicted (see `_forget_one`), and messages that
+# it resends are stored again. 100,000 producers take about 20 MB, or 100 MB if all of them have many gaps.
 MAX_PRODUCERS = 100_000
 MAX_PRODUCER_BYTES = 256
-# Sequences below the highest one that are remembered individually. They take up to 256 bytes, and none without gaps.
+# Number of sequences below the highest one that are tracked in a bitmap. It takes up to 256 bytes, and 0 without gaps.
 WINDOW = 2048
 _PRODUCER_KEY = PRODUCER + b"%b\0%b"  # filled in with the log name and the producer id
 _IS_WHOLE_WINDOW = 0x80

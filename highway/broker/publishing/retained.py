@@ -30,7 +30,8 @@ logger = logging.getLogger("highway.broker")
 class Retained:
     """Sets and deletes the retained messages in `Core.retained`.
 
-    `prepare` stores the changes of a batch at its append. When it is visible, `set` applies them within the limits.
+    `prepare` returns the changes to store when a batch is appended. Once the batch is visible to subscribers, `set`
+    applies the changes in memory and enforces the limits.
     """
 
     def __init__(self, core: Core, feeds: Mapping[str, Feed]) -> None:
@@ -99,7 +100,8 @@ class Retained:
     def set(self, message: Message, *, is_stored: bool = True) -> None:
         """Set the retained message of a topic, or delete it if the payload is empty or a limit is exceeded.
 
-        `is_stored` is False for a message of a delayed log, which `prepare` has stored under another key until then.
+        `is_stored` is False for a message of a delayed log: so far it is stored only as a delayed message, and this
+        method must store it as the topic's retained message.
         """
         core, retained = self._core, self._core.retained
         while self._expiring and message.payload and self._exceeded_limit(message) and self._delete_expired():
@@ -135,7 +137,7 @@ class Retained:
         return message.offset < 0 or message.offset >= before.offset
 
     def _take_delayed(self, message: Message) -> list[tuple[str, int]]:
-        """Forget the delayed changes of a topic up to a message, and return their logs and offsets."""
+        """Remove a topic's delayed retained messages up to the offset of `message`; return their (log, offset)."""
         places = self._delayed.pop(message.topic_name)
         if newer := [place for place in places if place[1] > message.offset]:
             self._delayed[message.topic_name] = newer

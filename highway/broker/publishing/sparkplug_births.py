@@ -1,7 +1,7 @@
 """Keep the birth certificates of Sparkplug B as retained messages.
 
-Edge nodes publish them without RETAIN, so that an application that connects later must ask each node for a new one. The
-specification's "Sparkplug Aware MQTT Server" retains a copy below `$sparkplug/certificates/`:
+Edge nodes publish birth certificates without RETAIN, so an application that connects later must ask each node for a new
+one. The specification's "Sparkplug Aware MQTT Server" retains a copy below `$sparkplug/certificates/`:
 
     spBv1.0/<group>/NBIRTH/<edge node>            [tck-id-conformance-mqtt-aware-nbirth-mqtt-topic]
     spBv1.0/<group>/DBIRTH/<edge node>/<device>   [tck-id-conformance-mqtt-aware-dbirth-mqtt-topic]

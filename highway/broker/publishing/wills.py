@@ -122,10 +122,9 @@ class Wills:
 
         A client may request a will delay without a session expiry interval. The session then ends with the connection,
         but the delay still applies, and a new connection within the delay cancels the will. [MQTT-3.1.2-8] `session`
-        is None in this case, and the will has the limits of a session.
+        is None in this case, and the delayed will is subject to the session limits (expiry and `max_sessions`).
 
-        A will without a delay waits for `grace_s` seconds. Another node may have the client or publish its will; then
-        nothing happens here.
+        A will without a delay waits for `grace_s` seconds. Does nothing if another node is responsible for the will.
         """
         core, stored = self._core, self._own(client_id)
         self._left.disconnected(client_id)
@@ -215,7 +214,7 @@ class Wills:
         return True
 
     def _drop_replaced(self) -> None:
-        """Delete the wills whose devices have reconnected under a new id, before another stop loses that knowledge."""
+        """Delete the wills whose devices have reconnected under a new id. Call this before `_left` forgets the ids."""
         for client_id in list(self._left.waiting):
             self._drop_if_replaced(client_id)
 

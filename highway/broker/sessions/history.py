@@ -11,7 +11,7 @@ from highway.storage import Gap
 # Maps the text of each event to (commit time of its last occurrence, count), oldest event first.
 Events: TypeAlias = "dict[str, tuple[int, int]]"
 
-# Recent gaps and other events that a session keeps for operators. All of them are also logged.
+# Maximum number of recent gaps and of distinct events that a session's history keeps for operators.
 MAX_MISSED = 20
 MAX_EVENTS, MAX_EVENT_CHARS = 10, 300
 BEGUN = "session begun"  # this event is never forgotten

@@ -73,7 +73,8 @@ class Inflight:
     def __init__(self, core: Core, client_id: str, next_id: int = 1) -> None:
         self._core = core
         self._client_id = client_id
-        self.next_id = next_id  # `free_ids` tries it first. It is stored, so that ids continue after a restart
+        # The packet id that `free_ids` tries first. It is stored, so that ids continue after a restart.
+        self.next_id = next_id
         self.stored: dict[int, None] = NO_ITEMS  # packet ids of the messages that are stored
         self.unsynced_writes = 0  # pending writes of packet ids or states; nothing is resent until they are durable
         # Packet ids from an earlier connection, in the order sent. The messages in `resend` will be sent again. Those
@@ -81,7 +82,7 @@ class Inflight:
         self.resend: dict[int, None] = NO_ITEMS
         self.withheld: dict[int, None] = NO_ITEMS
         self.full_since_ms: int | None = None  # commit time at which the window filled up; None if it isn't full
-        self.limit = 0  # the lower one of the client's Receive Maximum and `max_inflight`
+        self.limit = 0  # the window size: the lower of the client's Receive Maximum and `max_inflight`
         self.client_limit = 0  # the Receive Maximum of the last CONNECT; 0 if it had none
         # The `_identity` of the oldest unacknowledged message when the last connection ended, and the number of
         # consecutive connections that ended with that message.
@@ -97,8 +98,8 @@ class Inflight:
     def quota(self) -> int:
         """Return how many more messages may be in flight: 5.0 [MQTT-3.3.4-9], [MQTT-4.9.0-1], [MQTT-4.9.0-2].
 
-        Only PUBLISH packets are subject to it: 5.0 [MQTT-3.3.4-10], [MQTT-4.9.0-3]. Messages of an earlier connection
-        count from the time at which they are resent.
+        The quota applies only to PUBLISH packets: 5.0 [MQTT-3.3.4-10], [MQTT-4.9.0-3]. Messages of an earlier
+        connection use quota only once they are resent.
         """
         return self.limit - len(self._entries) + len(self.resend) + len(self.withheld)
 
@@ -148,7 +149,7 @@ class Inflight:
             yield packet_id, self._unpack(packet_id)
 
     def unacknowledged(self) -> Iterator[tuple[int, Entry]]:
-        """Yield the messages that the client may not have got, which excludes those that only lack their PUBCOMP."""
+        """Yield the messages that still await PUBACK or PUBREC. Those that only await PUBCOMP are excluded."""
         for packet_id, entry in self._entries.items():
             if entry & _STATE_MASK != RELEASED:
                 yield packet_id, self._unpack(packet_id)
@@ -267,7 +268,7 @@ class Inflight:
         return next(reversed(self._entries), 0)
 
     def unused_among(self, packet_ids: set[int]) -> set[int]:
-        """Return those of some packet ids that no message in flight has."""
+        """Return the ids in `packet_ids` that no in-flight message uses."""
         return packet_ids.difference(self._entries)
 
     def skip_id(self, packet_id: int) -> None:
@@ -341,7 +342,7 @@ class Inflight:
         return entries
 
     def holds(self, position: Cursor) -> bool:
-        """Return whether a message that was sent from this position is unacknowledged."""
+        """Return whether any in-flight message was sent from the cursor `position`."""
         return any(cursor is position for _, (cursor, _, _) in self)
 
     # Messages of earlier connections.
@@ -420,7 +421,7 @@ class Inflight:
             self.skip_id(last_id)
 
     def failures_to_store(self) -> list[int]:
-        """Return what the diagnosis of a stuck client needs after a restart, or at the next node of a cluster."""
+        """Return the values to store so that a stuck client is still detected after a restart or on another node."""
         return [self.failed_connections, *self._unanswered, self.client_limit]
 
     def load_failures(self, count: int, packet_id: int, entry: int, receive_maximum: int = 0) -> None:
@@ -429,7 +430,10 @@ class Inflight:
             self.failed_connections, self._unanswered = count, (packet_id, entry)
 
     def puts(self, *, with_logged: bool = True) -> Puts:
-        """Return the changes that store all unstored messages; without `with_logged`, only those outside the logs."""
+        """Return the changes that store the in-flight messages that aren't stored yet.
+
+        If `with_logged` is False, messages that are in a log are left out.
+        """
         packet_ids = self._entries if with_logged else self._messages
         return [self.put(packet_id) for packet_id in packet_ids if packet_id not in self.stored]
 

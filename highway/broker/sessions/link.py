@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 from highway.broker.topic_tables import MAX_NAME_BYTES
 
-# Topic aliases that the broker sets at most for one connection. Each keeps a topic name in memory.
+# Maximum number of topic aliases that the broker sets on one connection. Each keeps a topic name in memory.
 MAX_TOPIC_ALIASES = 256
 # Bytes of a backlog that are sent before the link's speed is known: about TCP's initial window (RFC 6928).
 INITIAL_CREDIT_BYTES = 14 * 1024
@@ -81,7 +81,7 @@ class Link(Protocol):
         """Read from the socket again."""
 
     def go_on(self) -> None:
-        """Handle the packets that were received while the client waited."""
+        """Resume handling the received packets that were buffered while the `Client` was waiting."""
 
 
 def host_of(peer: str) -> str:
@@ -97,7 +97,10 @@ class TopicAliases(dict[bytes, int]):
         self._maximum = min(maximum, MAX_TOPIC_ALIASES)  # 5.0 [MQTT-3.1.2-26], [MQTT-3.3.2-11]
 
     def set(self, topic_name: bytes) -> int:
-        """Set an alias for a topic, and return it; 0 means that none is left. Earlier topics keep theirs."""
+        """Assign the next alias to a topic and return it; 0 if no alias is left or the topic name is too long.
+
+        Aliases are never reassigned to another topic.
+        """
         if len(self) >= self._maximum or len(topic_name) > MAX_NAME_BYTES:
             return 0
         alias = self[topic_name] = len(self) + 1

@@ -6,7 +6,7 @@ from itertools import count
 from highway.broker.arrival_order import NO_BOUND
 from highway.broker.logs.cursor import Cursor
 
-UNKNOWN = 0  # the order of a message that isn't found yet; it may be the oldest one
+UNKNOWN = 0  # the arrival order of a cursor's next message before it is read; sorts early, as it may be the oldest
 INTERRUPTED = -1  # sorts an interrupted cursor first, because its batch from disk is kept for only one turn
 
 _numbers = count()
@@ -44,7 +44,7 @@ class CursorQueue(dict[Cursor, int]):
         self._parked.pop(cursor, None)
 
     def note_move(self) -> None:
-        """Record that a cursor has advanced, which may unblock the cursors parked."""
+        """Record that a cursor has advanced, which may unblock the parked cursors."""
         self.has_moved = True
 
     def retry(self) -> None:

@@ -1,11 +1,11 @@
 """Undelivered notices that tell a client about gaps and ended replays. They are stored with the session.
 
-There are two ways. A client that subscribes to `$gap/<log>` or `$end/<log>` gets a message there. An MQTT 5 client also
-gets each gap as user properties of the next message of the same reader. Such a notice is kept until that message is
-acknowledged, and is resent with it.
+Notices are delivered in two ways. A client that subscribes to `$gap/<log>` or `$end/<log>` gets a message on that
+topic. An MQTT 5 client also gets each gap as user properties on the next message of the same reader. Such a notice is
+kept until that message is acknowledged, and is resent with it.
 
-A notice that was sent with QoS 0 is never acknowledged. It is kept until the client acknowledges a later message, or
-disconnects cleanly.
+A `$gap` or `$end` message that was sent with QoS 0 is never acknowledged. It is kept until the client acknowledges a
+later message, or disconnects cleanly.
 
 The name of a `per_topic` log reveals its topic, so `Recipient.may_know` checks the client's permissions whenever a
 notice about such a log is sent.
@@ -65,8 +65,8 @@ class Notices:
     client_id: str
     messages: list[tuple[str, str, bool]] = field(default_factory=list)  # (topic name, payload, needs no subscription)
     gaps: list[GapNotice] = field(default_factory=list)
-    # Notices sent with QoS 0 on this connection, each with the number of further acknowledgements that prove that it
-    # has arrived.
+    # (notice, n) for notices sent with QoS 0 on this connection. A notice counts as received once the client has
+    # acknowledged n more messages.
     unconfirmed: list[tuple[tuple[str, str, bool], int]] = field(default_factory=list)
     # Held back until the client's permissions are checked again.
     withheld: list[tuple[str, str, bool]] = field(default_factory=list)
@@ -129,7 +129,9 @@ class Notices:
         return [notice for notice in self.gaps if notice.source in (source, ANY_READER) and not notice.packet_id]
 
     def take(self, source: bytes, packet_id: int, free_bytes: int, *, is_repeated: bool = False) -> bytes:
-        """Return the user properties for a message, as many as fit into `free_bytes` bytes; `packet_id` is 0 for QoS 0.
+        """Attach pending gap notices to a message; return them as user properties of at most `free_bytes` bytes.
+
+        `packet_id` is the message's packet id, or 0 for QoS 0.
 
         `is_repeated` marks a resend that the client may discard as a duplicate. Such a message gets only the notices
         that it carried the first time.
@@ -165,7 +167,7 @@ class Notices:
         self.drop(dropped)
 
     def put_back(self, packet_id: int) -> list[GapNotice]:
-        """Take the notices off a message that the client may not have got, and return them."""
+        """Mark the gap notices attached to a message as unsent, and return them. The message may not have arrived."""
         carried = [notice for notice in self.gaps if packet_id and notice.packet_id == packet_id]
         for notice in carried:
             notice.packet_id, self.has_changed = 0, True
@@ -179,7 +181,7 @@ class Notices:
         self.drop([notice for notice in self.gaps if notice.packet_id and inflight.get(notice.packet_id) is None])
 
     def move(self, source: bytes, other: bytes | None) -> None:
-        """Give the notices of a reader to the `other` one that replaces it, or drop them if there is none."""
+        """Reassign the gap notices of the reader `source` to `other`. If `other` is None, drop the unsent ones."""
         own = [notice for notice in self.gaps if notice.source == source]
         if other is None:
             self.drop([notice for notice in own if not notice.packet_id])
@@ -211,4 +213,4 @@ class Notices:
             self.gaps.append(GapNotice(source.encode(), log, Gap(*gap), carrier))
 
 
-NO_NOTICES = Notices(Counters(), "")  # shared by the sessions that have had none; nothing may be added
+NO_NOTICES = Notices(Counters(), "")  # shared by the sessions that have never had a notice; must not be modified

@@ -1,4 +1,4 @@
-"""A reader of a session while its client is connected: how it gets each topic, and in which logs it is behind."""
+"""The state of a session's reader while its client is connected: delivery options by topic, and lagging cursors."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ MAX_DENIED_TOPICS = 100
 
 
 class EncodingKey(NamedTuple):
-    """All that the packets of a reader depend on, apart from packet ids."""
+    """Everything that affects a reader's encoded packets, except packet ids. Readers with equal keys share packets."""
 
     is_mqtt_5: bool
     all_options: frozenset[tuple[bytes, DeliveryOptions]]  # by the name of each subscription
@@ -97,7 +97,7 @@ class OnlineReader:
 
     @property
     def filters(self) -> frozenset[bytes]:
-        """Return `Reader.filters`, as the same object until they change."""
+        """Return the filters of the unpaused subscriptions. The same object is returned until `changed` is called."""
         if self._filters is None:
             self._filters = self.reader.collect_filters()
         return self._filters
@@ -135,7 +135,7 @@ class OnlineReader:
         self.recipient.counters.catchup_fallbacks += 1
 
     def end_turns(self) -> None:
-        """Take no more turns, because no cursor is behind, or the subscription has ended."""
+        """Remove this reader from the delivery queue, because no cursor is behind or the subscription has ended."""
         self.recipient.end_turns(self)
 
     # The end and the rate of a replay.
@@ -170,7 +170,7 @@ class OnlineReader:
         return not (notices.messages or notices.gaps) or not notices.wait_for(self.reader.source)
 
     def encoding_key(self) -> EncodingKey | None:
-        """Return what the reader's packets depend on; None if it must examine the messages one by one."""
+        """Return the key under which the reader shares encoded packets; None if it must handle messages one by one."""
         reader, recipient = self.reader, self.recipient
         if not self.shares_packets() or len(reader.subscriptions) > MANY_SUBSCRIPTIONS:
             return None  # with many subscriptions, matching a whole slice could take longer than one turn
@@ -272,8 +272,8 @@ class OnlineReader:
         if options.qos < 0 or not any(map(offsets.history_ms, selecting)):
             return options
 
-        # A subscription has replaced a replay. A message that is older than all subscriptions needs the replay
-        # permission.
+        # A subscription has taken over from a replay, and continues its backlog. The client needs the replay permission
+        # for a message that is older than all matching subscriptions.
         since_ms = min(offsets.history_ms(one) or one.begun_ms for one in selecting)
         if since_ms <= commit_ms + feed.delay_ms:
             return options

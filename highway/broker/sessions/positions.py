@@ -1,8 +1,8 @@
 """Where each topic of a reader continues, while its subscriptions change and some topics have to wait.
 
-A message is owed as long as some filter of the reader matches it, paused or not. It is sent once, as soon as a filter
-matches that is not paused. A reader has one cursor in each log, and mostly all its topics continue there. `TopicOffsets`
-has the three exceptions:
+A message is *owed* (still to be delivered to the client) as long as some filter of the reader matches it, paused or
+not. It is sent once, as soon as an unpaused filter matches. A reader has one cursor in each log, and usually all its
+topics continue from that cursor. `TopicOffsets` records the three exceptions:
 
     paused      a subscription has lost permission. Its topics wait at `paused_at`, while the cursor goes on
     postponed   the cursor passes over some topics from an offset on: they wait for a former log, or for permission
@@ -13,12 +13,13 @@ One rule, `TopicOffsets.next_offset`, combines them for a topic:
     start = the cursor; if only paused subscriptions match, the lowest of their `paused_at`
     next  = max(min(start, offsets at which the topic was postponed), offsets of the marks that cover it)
 
-When a wait ends, the cursor steps back to the waiting topics. Before that, all other topics get a mark at the cursor, so
-that they aren't sent again. The cursor can't be part of the marks: a crash moves it back, while a mark stays true.
+When a wait ends, the cursor is rewound to the waiting topics. Before that, all other topics get a mark at the cursor,
+so that they aren't sent again. The cursor itself can't serve as a mark, because a crash moves it back, whereas a mark
+must stay valid.
 
-The functions below the class change the subscriptions of a reader, and keep each topic at its offset. They return the names
-of the subscriptions that they have changed. The caller must store these together with the positions and the messages in
-flight, because a mark says that a message was sent, and not that it was acknowledged.
+The functions below the class change the subscriptions of a reader, and keep each topic at its offset. Those that return
+a list return the names of the changed subscriptions. The caller must store these together with the positions and the
+messages in flight, because a mark says that a message was sent, and not that it was acknowledged.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class DoneBelow(NamedTuple):
         return matches(self.topic_filter, topic_name) and not (self.unless and self.unless.find(topic_name))
 
     def implies(self, other: DoneBelow, topic_filter: bytes) -> bool:
-        """Return whether another mark adds nothing to this one for the topics of a filter."""
+        """Return whether this mark makes the mark `other` redundant for the topics that match `topic_filter`."""
         is_as_wide = self.topic_filter in (other.topic_filter, topic_filter)
         return is_as_wide and self.offset >= other.offset and self.unless.keys() <= other.unless.keys()
 
@@ -81,7 +82,7 @@ def topic_set(topic_filters: Iterable[bytes]) -> TopicMap[None]:
 
 
 class TopicOffsets:
-    """The topics of one reader that don't continue at its cursors. Most readers share `NO_OFFSETS`."""
+    """The offsets of a reader's topics that are ahead of or behind its cursors. Most readers share `NO_OFFSETS`."""
 
     __slots__ = ("_history_ms", "_marks", "_paused_at", "check_until", "postponed")
 
@@ -90,14 +91,15 @@ class TopicOffsets:
         self._marks: dict[bytes, dict[str, Sequence[DoneBelow]]] = {}
         self._paused_at: dict[bytes, dict[str, int]] = {}
         self._history_ms: dict[bytes, int] = {}  # see `history_ms`
-        self.postponed: dict[Feed, dict[bytes, int]] = {}  # by filter, the first offset that the cursor has passed over
-        # Delivery asks `next_offset` about each message below these offsets. Above them, no mark can exclude one.
+        # By log and topic filter, the first offset that the cursor has skipped.
+        self.postponed: dict[Feed, dict[bytes, int]] = {}
+        # By log: delivery checks each message below this offset with `next_offset`. No mark affects later messages.
         self.check_until: dict[Feed, int] = {}
 
     # The rule for where a topic continues, and queries derived from it.
 
     def next_offset(self, reader: SessionReader, feed: Feed, topic_name: bytes, cursor_offset: int) -> int:
-        """Return the offset from which a topic's messages in a log are owed, if the cursor is at `cursor_offset`."""
+        """Return the offset at which delivery of a topic continues in a log, if the cursor is at `cursor_offset`."""
         subscriptions = reader.selecting(topic_name)
         start = cursor_offset
         if subscriptions and all(one.is_paused for one in subscriptions):
@@ -108,7 +110,7 @@ class TopicOffsets:
         return max([min([start, *postponed]), *done])
 
     def position_of(self, reader: SessionReader, subscription: Subscription, feed: Feed) -> int:
-        """Return a lower bound of `next_offset` for all topics that a subscription is owed."""
+        """Return a lower bound of `next_offset` for all topics that a subscription has to deliver from a log."""
         cursor = reader.cursors.get(feed)
         if subscription.is_paused:
             start = self._paused_start(reader, subscription, feed)
@@ -135,7 +137,7 @@ class TopicOffsets:
         ]
 
     def differ_in(self, feed: Feed) -> bool:
-        """Return False if all topics continue at the cursor in a log, apart from those of paused subscriptions."""
+        """Return whether some topics may be ahead of or behind the cursor in a log, ignoring paused subscriptions."""
         return feed in self.check_until or feed in self.postponed
 
     def paused_at(self, subscription: Subscription) -> Mapping[str, int]:
@@ -146,7 +148,7 @@ class TopicOffsets:
         return self.postponed.get(feed, {})
 
     def postponed_for(self, subscription: Subscription, feed: Feed) -> dict[bytes, int]:
-        """Return the part of `postponed_in` that has a topic in common with a subscription."""
+        """Return the postponed filters of a log that overlap a subscription's filter, with their offsets."""
         postponed = self.postponed_in(feed).items()
         return {name: offset for name, offset in postponed if intersection(name, subscription.topic_filter)}
 
@@ -168,7 +170,7 @@ class TopicOffsets:
     def has_history(self) -> bool:
         return bool(self._history_ms)
 
-    # Changes. Only this module calls them, on the result of `SessionReader.own_offsets`.
+    # Methods that modify the offsets. To add anything, call them on the result of `SessionReader.own_offsets`.
 
     def add_mark(self, subscription: Subscription, feed: Feed, new: DoneBelow) -> bool:
         """Add a mark to a subscription; return False if the mark is redundant."""
@@ -182,7 +184,10 @@ class TopicOffsets:
         return True
 
     def prune_marks(self, reader: SessionReader, subscription: Subscription) -> None:
-        """Remove a subscription's marks that its cursors have passed, and can't fall behind again even in a crash."""
+        """Remove a subscription's marks that the cursors have passed.
+
+        In a persistent session the stored position must have passed the mark too, because a crash rewinds to it.
+        """
         if subscription.is_paused or subscription.name not in self._marks:
             return
         for log, marks in self._marks.pop(subscription.name).items():
@@ -217,7 +222,7 @@ class TopicOffsets:
             self.postponed[feed] = left
 
     def check(self, feed: Feed, end: int) -> None:
-        """Have each message of a log checked until the cursor has passed `end`."""
+        """Make delivery check each message of a log with `next_offset`, until the cursor has reached `end`."""
         self.check_until[feed] = max(end, self.check_until.get(feed, 0))
 
     def forget_subscription(self, subscription: Subscription) -> None:
@@ -228,14 +233,17 @@ class TopicOffsets:
     # The reader calls the next three methods. They only remove entries, so they are safe on the shared `NO_OFFSETS`.
 
     def passed(self, feed: Feed, offset: int) -> bool:
-        """Note that all topics of a log are at `offset` or above; return True if this ends the last check."""
+        """Stop checking a log's messages if `offset`, the lowest position of its topics, has reached `check_until`.
+
+        Returns True if this was the last log that needed checks.
+        """
         if feed not in self.check_until or offset < self.check_until[feed]:
             return False
         del self.check_until[feed]
         return not self.check_until
 
     def forget_cursor(self, feed: Feed) -> None:
-        """Forget what belongs to the cursor in a log, which no subscription needs any more."""
+        """Forget a log's postponed filters and checks, because the reader's cursor in that log is removed."""
         self.postponed.pop(feed, None)
         self.check_until.pop(feed, None)
 
@@ -248,7 +256,7 @@ class TopicOffsets:
     # The stored state: `stored_format` describes its format.
 
     def to_store(self, reader: SessionReader, subscription: Subscription) -> dict[str, Any]:
-        """Return the fields that are stored with a subscription; none for most."""
+        """Return the offset fields to store with a subscription. The dict is empty for most subscriptions."""
         self.prune_marks(reader, subscription)
         row: dict[str, Any] = {}
         by_log = self.all_marks_of(subscription)
@@ -285,7 +293,7 @@ NO_OFFSETS = TopicOffsets()  # shared by the readers whose topics all continue a
 def begin(reader: SessionReader, subscription: Subscription, starts: Mapping[Feed, int]) -> list[bytes]:
     """Add a subscription whose topics begin at `starts`, except topics that older subscriptions already match.
 
-    Raises ProtocolError, before anything has changed, if it overlaps too many others.
+    Raises ProtocolError, before anything has changed, if the subscription overlaps too many others.
     """
     is_behind = any(start > reader.position_in(feed) for feed, start in starts.items())
     older = reader.overlapping(subscription.topic_filter) if is_behind or reader.paused_subscriptions else ()
@@ -367,7 +375,7 @@ def end(reader: SessionReader, ended: Iterable[Subscription]) -> list[bytes]:
             if _inherit(reader, heir, subscription):
                 changed[heir.name] = None
 
-    for subscription in ended:  # last, because the heirs need their marks
+    for subscription in ended:  # done last, because `_inherit` reads the marks of the ended subscriptions
         reader.offsets.forget_subscription(subscription)
     return list(changed)
 
@@ -387,7 +395,7 @@ def _inherit(reader: SessionReader, heir: Subscription, ended: Subscription) -> 
 
 
 def start_over(reader: SessionReader) -> None:
-    """Let all topics begin at the cursors, after an operator or a client has moved them."""
+    """Reset all topics to the cursor positions, after an operator or a client has moved the cursors."""
     reader.forget_offsets()
     for subscription in reader.paused_subscriptions:
         cursors = {feed.log.name: cursor.next_offset for feed, cursor in reader.cursors.items()}
@@ -447,7 +455,7 @@ def release(reader: SessionReader, feed: Feed, topic_filters: Sequence[bytes]) -
 
 
 def _step_back(reader: SessionReader, offsets: Mapping[Feed, int]) -> list[bytes]:
-    """Move the cursors back to some offsets, or create them there. All topics keep their `next_offset`.
+    """Rewind the cursors to `offsets`, creating missing cursors there. All topics keep their `next_offset`.
 
     Returns the names of the subscriptions that got new marks. The caller must store those subscriptions.
     """
@@ -495,7 +503,7 @@ def _mark_passed(reader: SessionReader, subscription: Subscription, feeds: Itera
 
 
 def _marks_up_to(cursor_offset: int, topic_filter: bytes, postponed: Mapping[bytes, int]) -> list[DoneBelow]:
-    """Return the marks of a filter: its postponed topics are done up to their offsets, and the others up to the cursor."""
+    """Return marks that declare a filter's topics done up to the cursor, or up to where they were postponed."""
     passed = {name: offset for name, offset in postponed.items() if offset < cursor_offset}
     marks = [DoneBelow(cursor_offset, topic_filter, topic_set(passed))]
     for name, offset in passed.items():

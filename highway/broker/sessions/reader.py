@@ -1,4 +1,4 @@
-"""The readers of a session: subscriptions that share their positions. `online_reader` has what a connection adds."""
+"""The readers of a session: sets of subscriptions that share positions. Connection state is in `online_reader`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _NOT_POSTPONED: Mapping[bytes, int] = NO_ITEMS
 
 
 class SessionCursor(Cursor):
-    """The position of one reader in one log. `delivery.catch_up` sends what follows it.
+    """The position of one reader in one log. `delivery.catch_up` sends the messages from this position on.
 
     The stored position is the lowest offset that is neither acknowledged nor stored as in flight. It is never the last
     offset that was sent.
@@ -229,7 +229,7 @@ class SessionReader(Reader):
             self.changed()
 
     def changed(self) -> None:
-        """Let the connection compute again what depends on the subscriptions."""
+        """Invalidate the online reader's cached values that depend on the subscriptions."""
         if self.online is not None:
             self.online.changed()
 
@@ -246,7 +246,7 @@ class SessionReader(Reader):
         self.changed()
 
     def next_offset(self, feed: Feed, topic_name: bytes) -> int:
-        """Return the offset from which the messages of a topic in a log are owed to the reader."""
+        """Return the offset in a log at which delivery of a topic to this reader continues."""
         cursor = self.cursors.get(feed)
         cursor_offset = self.position_in(feed) if cursor is None else cursor.next_offset
         return self.offsets.next_offset(self, feed, topic_name, cursor_offset)
@@ -298,7 +298,7 @@ class SessionReader(Reader):
         return self.key(feed), None
 
     def needs(self, position: Cursor) -> bool:
-        """Return whether a replay ends in this log, or the client may still acknowledge a message of it."""
+        """Return whether a cursor is still needed: a replay with an end reads its log, or it has messages in flight."""
         return bool(self.until and position.feed in self.cursors) or self.session.inflight.holds(position)
 
     def leave_log(self, feed: Feed) -> Puts:
@@ -329,7 +329,8 @@ class SessionReader(Reader):
 
     def note_gap(self, log: str, gap: Gap) -> None:
         """Report a gap: on `$gap/<log>` if the client subscribes to it, and with the next MQTT 5 message."""
-        # An unacknowledged message may outlive its subscription, and then this reader has no next message.
+        # If the reader no longer reads the log, let any reader's next message carry the notice. This can happen because
+        # an unacknowledged message may outlive its subscription.
         is_read = self.router.logs.feeds.get(log) in self.cursors
         self.session.note_gap(self.source if is_read else ANY_READER, log, gap, is_plain=self.is_plain)
 
@@ -355,7 +356,7 @@ class SessionReader(Reader):
         return self.selecting(feed.topic_name) if feed is not None and feed.topic_name else self.subscriptions.values()
 
     def overlapping(self, topic_filter: bytes) -> Sequence[Subscription]:
-        """Return the subscriptions to other filters that have a topic in common with this one, including paused ones."""
+        """Return the subscriptions, paused or not, whose filter overlaps `topic_filter` but isn't equal to it."""
         if not has_wildcard(topic_filter) or len(self.subscriptions) > MANY_SUBSCRIPTIONS:
             found = self.selecting(topic_filter)
         else:

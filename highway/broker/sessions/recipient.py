@@ -2,7 +2,7 @@
 
 A `Recipient` begins when a CONNECT is accepted, and ends with the network connection. Nothing in it is stored.
 
-`paused` has the reasons for which it takes no message. Only `resume` ends a pause, and it schedules what has waited:
+`paused` lists the reasons why no message can be sent. Only `resume` ends a pause, and schedules pending deliveries:
 
     reason     begins                                           ends
     ANSWER     with a CONNECT or SUBSCRIBE, once for each       when its CONNACK or SUBACK is written
@@ -13,8 +13,8 @@ A `Recipient` begins when a CONNECT is accepted, and ends with the network conne
 During a pause, messages wait in their logs. A full window, a rate limit or an unreadable log doesn't pause the
 recipient, because each affects only some messages. A slow link delays only a backlog: see `has_credit`.
 
-A sensor may sleep as soon as it has its PUBACK. So the answers to a returning client wait for its first missed messages:
-see `hold_answers`.
+A sensor may sleep as soon as it has its PUBACK. Replies to a reconnecting client are therefore delayed until its first
+missed messages are sent: see `hold_answers`.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ RETURN_CREDIT_BYTES = 64 * 1024
 _NONE: frozenset = frozenset()  # type: ignore[type-arg]  # of any kind
 
 
-# Cancels one filter of a SUBSCRIBE after an UNSUBSCRIBE, and returns False if the SUBSCRIBE doesn't wait for that filter.
+# Called on UNSUBSCRIBE to cancel one filter of a pending SUBSCRIBE. Returns False if that filter isn't pending there.
 Withdrawal: TypeAlias = Callable[[bytes], bool]
 
 
@@ -73,7 +73,7 @@ ANSWER, SOCKET, OUTBOX, ENDED = Pause  # attributes of an enum are slow
 
 
 class Recipient(Consumer):
-    """One connected client as the target of deliveries. `wake` schedules one, which `delivery.catch_up` carries out."""
+    """One connected client as the target of deliveries. `wake` schedules a delivery; `delivery.catch_up` runs it."""
 
     __slots__ = (
         "_deliveries",
@@ -129,13 +129,14 @@ class Recipient(Consumer):
         self.bridge = bridge
         self.version = packet.protocol_version
         self.max_packet_bytes = MAX_PACKET_BYTES  # the largest packet that the client takes
-        self.topic_aliases: TopicAliases | None = None  # None if the client takes none: 5.0 [MQTT-3.1.2-27]
+        # None if the client accepts no topic aliases: 5.0 [MQTT-3.1.2-27].
+        self.topic_aliases: TopicAliases | None = None
         self.wants_reasons = False  # whether acknowledgements may have a reason string: 5.0 [MQTT-3.1.2-29]
         self.withdrawals: tuple[Withdrawal, ...] = ()  # one for each SUBSCRIBE that waits for a lookup
         self.inflight = session.own_inflight()
         window = core.settings.max_inflight
         self.inflight.set_limit(window if bridge else core.settings.listener_inflight.get(session.listener, window))
-        self.has_receive_maximum = False  # whether the client has chosen how many messages it takes at a time
+        self.has_receive_maximum = False  # whether the CONNECT had a Receive Maximum below 65,535
         self._full_windows = 0  # see `_share_window`
         self.paused = [ANSWER]
         self.credit = INITIAL_CREDIT_BYTES  # bytes that may be sent before `has_credit` asks the link again
@@ -159,7 +160,7 @@ class Recipient(Consumer):
 
     def _take_limits(self, packet: ConnectPacket) -> None:
         asked = packet.properties
-        if asked.receive_maximum:  # the window of a listener is only for clients that can't state their own
+        if asked.receive_maximum:  # a client's Receive Maximum overrides the listener's in-flight limit
             self.inflight.set_limit(self.core.settings.max_inflight, asked.receive_maximum)
         self.has_receive_maximum = (asked.receive_maximum or MAX_PACKET_ID) < MAX_PACKET_ID
         self.max_packet_bytes = asked.maximum_packet_size or MAX_PACKET_BYTES
@@ -263,7 +264,7 @@ class Recipient(Consumer):
         return self._deliveries.call_within(self, delay_s, self.wake_all)
 
     def acknowledged(self, count: int = 1) -> None:
-        """Continue after messages were acknowledged, which `inflight` has removed."""
+        """Resume deliveries after `count` messages were acknowledged and removed from `inflight`."""
         session = self.session
         session.mark_dirty()
         notices, subscriptions = session.notices, session.subscriptions
@@ -275,7 +276,7 @@ class Recipient(Consumer):
             self.wake()
 
     def _share_window(self, freed: int) -> None:
-        """Wake the groups of the client, and its other subscriptions if they wait.
+        """Wake the client's shared subscription groups, and also its other subscriptions if they have a backlog.
 
         Whichever is woken first can fill all free slots of the in-flight window. For fairness, the order rotates each
         time the window was full.
@@ -352,7 +353,7 @@ class Recipient(Consumer):
         return bool(self.inflight.resend)
 
     def release_answers(self) -> None:
-        """Write the held answers, and hold no more on this connection."""
+        """Write the replies that `hold_answers` has delayed, and stop delaying replies on this connection."""
         held, self.held_answers = self.held_answers, None
         if held:
             self.link.write(b"".join(held))
@@ -384,10 +385,10 @@ class Recipient(Consumer):
         return verdict
 
     def may_know(self, log: bytes) -> bool | None:
-        """Return whether the client may get a notice about a log, whose name may hold a topic.
+        """Return whether the client may get a notice about a log. The name of a `per_topic` log reveals its topic.
 
-        Returns None if the notice must wait for a `recheck`: the decision is pending, or a subscription to the topic is
-        paused, and continues after the gap when the client regains permission.
+        Returns None if the notice must wait for a `recheck`. Either the permission decision is pending, or a
+        subscription to the topic is paused and will need the notice when the client regains permission.
         """
         _, _, topic_name = log.partition(b"/")
         if self.permissions is None or not topic_name:
@@ -404,7 +405,7 @@ class Recipient(Consumer):
         return None if is_paused or None in (live, stored) else False
 
     def recheck(self, lost: Iterable[bytes] = ()) -> None:
-        """Schedule deliveries, which first pause the subscriptions `lost`, and resume those that are allowed again."""
+        """Schedule a delivery that first pauses the subscriptions named in `lost`, and resumes those allowed again."""
         self.lost_permissions = {*(self.lost_permissions or ()), *lost}
         self.session.notices.release()
         self.wake_all()
@@ -440,7 +441,7 @@ class Recipient(Consumer):
         return self._resending
 
     def note_stopped_log(self, feed: Feed) -> None:
-        """Send nothing of a log until `retry_stopped_logs`, because an unacknowledged message can't be read from it."""
+        """Stop sending from a log until `retry_stopped_logs`, because a message to resend can't be read from it."""
         self.stopped_logs |= {feed}
         self.stop_resending()
 
@@ -489,7 +490,9 @@ class Recipient(Consumer):
         has_qos_2: bool = False,
         give_back: Callable[[], None] | None = None,
     ) -> None:
-        """Send `count` PUBLISH packets with `payload_bytes` bytes of payload; `has_qos_2` if any begins an exchange.
+        """Send `count` encoded PUBLISH packets, with `payload_bytes` of payload in total.
+
+        `has_qos_2` is True if any of the packets starts a QoS 2 exchange.
 
         With `give_back`, QoS 2 packets wait for a sync even if the session isn't persistent. `give_back` is called if
         such a session ends before the packets are written.
@@ -516,7 +519,7 @@ class Recipient(Consumer):
             self._write_ready()
         elif is_stored:
             session.when_stored(partial(serve, self, self._release, queued), self._progress_puts)
-        else:  # a client gets the PUBREC before its own message
+        else:  # wait one turn, so that a client that receives its own message gets the PUBREC first
             self.core.scheduler.call_soon(serve, self, self._release, queued)
         if self._is_outbox_full() and OUTBOX not in self.paused:
             self.pause(OUTBOX)

@@ -16,10 +16,10 @@ from .reader import SessionReader
 class RetainedSnapshot:
     """The retained messages that a new subscription gets, read one at a time with their current values.
 
-    `options` says how they are sent: always with RETAIN 1. They come after the messages that the reader had missed when
-    the SUBSCRIBE arrived. Retained messages that arrived later are left out, because the subscription gets them from the
-    log. Otherwise a client could get an older value after a newer one. For the same reason, the value of a topic that has left
-    a delayed log comes only after the older messages there; all other values go on.
+    They are sent with RETAIN 1, after the backlog that the reader had when the SUBSCRIBE arrived. Retained messages
+    that arrived later are left out, because the subscription gets them from the log. Otherwise a client could get an
+    older value after a newer one. For the same reason, if a topic has moved out of a delayed log, its retained message
+    waits for the older messages in that log. Other topics don't wait.
 
     A snapshot outlives the connection. When the session resumes, it continues at its position; after a restart of the
     broker it starts again.

@@ -87,7 +87,10 @@ def position_key(client_id: str, log: str, source: bytes) -> bytes:
 
 
 def group_key(source: bytes, log: str, prefix: bytes = GROUP_POSITION) -> bytes:
-    """Return the key of a group's position in a log; with GROUP_HISTORY, of the end of its history."""
+    """Return the key of a group's position in a log.
+
+    With the prefix GROUP_HISTORY, return the key of the offset below which messages are older than the group.
+    """
     return b"%b%b\0%b" % (prefix, source, log.encode())
 
 
@@ -154,7 +157,7 @@ def delayed_put(message: Message, log: str, offset: int) -> tuple[bytes, bytes]:
 
 
 def delayed_drop(log: str, offset: int) -> tuple[bytes, None]:
-    """Return the change that deletes a delayed retained message, after it became visible."""
+    """Return the change that deletes a delayed retained message, once it is visible or a newer one replaces it."""
     return _delayed_key(log, offset), None
 
 
@@ -183,7 +186,7 @@ def decode_delayed(key: bytes, value: bytes) -> tuple[str, int, Message]:
 
 
 def warning(lost: LostState, shown: int) -> str:
-    """Return a sentence that names up to `shown` items that may be old, or "" if nothing is lost."""
+    """Return a warning that names up to `shown` items that journal damage may have left stale; "" if there are none."""
     if lost.unknown:
         return "The journal was damaged: any session or retained message may be old"
     names = sorted({describe(key) for key in lost.keys})
@@ -193,12 +196,12 @@ def warning(lost: LostState, shown: int) -> str:
 
 
 def cautious_puts(meta: KeyValues, lost: LostState) -> Puts:
-    """Return the changes that prevent the loss of messages because of old state.
+    """Return the changes that prevent message loss when journal damage has left the stored state stale.
 
-    As a result, some messages are sent or stored again.
+    In exchange, some messages may be delivered or stored twice.
     """
     puts: Puts = [(key, None) for key in lost.keys if key.startswith(UNRELEASED)]
-    # These records rely on message copies that may be lost.
+    # Delete the records that declare gaps harmless: they rely on message copies, which the damage may have lost.
     puts += [(key, None) for key, _ in meta.items(HARMLESS_GAP)]
     clients = {key[2:-3] for key in lost.keys if key.startswith(IN_FLIGHT)}
     for key, earlier in lost.earlier.items():
@@ -207,7 +210,7 @@ def cautious_puts(meta: KeyValues, lost: LostState) -> Puts:
             continue
         is_position = key.startswith(POSITION) and (lost.unknown or key[2:].split(b"\0")[0] in clients)
         if is_position or (key.startswith(GROUP_POSITION) and (lost.unknown or clients)):
-            # Combine both positions into one from which everything is sent that either of them would send.
+            # Merge the earlier and the current position, so that every message that either would deliver is delivered.
             (first, *again), (other, *more) = decode_offsets(earlier), decode_offsets(now)
             position = min(first, other)
             returned = sorted({offset for offset in again + more if offset < position})

@@ -12,7 +12,8 @@ from .inflight import RELEASED
 from .session import Session
 from .waiting_message import WaitingMessage, describe_all, describe_unacknowledged
 
-MAX_LISTED = 100  # a stuck client beyond this limit is listed at a later disconnect, if the list has shrunk
+# Maximum number of listed stuck sessions. Further ones are listed at a later disconnect, if the list has shrunk.
+MAX_LISTED = 100
 
 
 class Diagnosis(NamedTuple):
@@ -26,7 +27,7 @@ class Diagnosis(NamedTuple):
     largest: WaitingMessage | None = None  # the largest unacknowledged message; None if that is `oldest`
 
     def remedies(self, session: Session) -> str:
-        """Return the sentences that tell an operator how to free the client."""
+        """Return advice for the operator on how to unblock the client."""
         window = "max_inflight of its listener"
         if receive_maximum := session.inflight.client_limit:
             window = f"the Receive Maximum that it sends ({receive_maximum:,})"
@@ -63,7 +64,7 @@ class StuckSessions:
         self._reading: set[Session] = set()
 
     def review(self, session: Session) -> None:
-        """List a session if it is stuck, or remove it from the list. Call it when it is loaded, or goes offline."""
+        """Add a session to the list if it is stuck, else remove it. Call when a session is loaded or goes offline."""
         if not session.inflight.stuck_id:
             self._listed.pop(session, None)
         elif session not in self._reading and (session in self._listed or len(self.current()) < MAX_LISTED):

@@ -26,7 +26,7 @@ from .stored_format import as_json, subscription_key
 # Memory of a subscription, with its stored row and its entry in the index of filters.
 _SUBSCRIPTION_BYTES = 800
 _READER_BYTES = 4000  # extra memory for a shared subscription or a replay
-_COPIES_OF_NAME = 5  # in the index, in the key of the row, and in the row
+_COPIES_OF_NAME = 5  # a subscription's name is repeated in the filter index, in its storage key, and in its stored row
 _POSITION_BYTES = 500
 
 
@@ -42,8 +42,8 @@ class Membership(SessionReader):
 
     @property
     def topic_prefix(self) -> bytes:
-        # Even a plain member keeps the `prefix` of its filter, because its permissions depend on that prefix. The
-        # prefix for delivery therefore comes from the subscription.
+        # Use the subscription's prefix, not `self.prefix`. A member with a plain replay (see `plain_replays`) keeps its
+        # filter's prefix in `self.prefix`, because its permissions depend on it.
         return self.newest.topic_prefix if self.subscriptions else self.prefix
 
     @abstractmethod
@@ -52,7 +52,7 @@ class Membership(SessionReader):
 
     @abstractmethod
     def acknowledged(self) -> None:
-        """Let the group go on, because the client has acknowledged messages."""
+        """Resume the group's deliveries, because the client has acknowledged messages."""
 
     @abstractmethod
     def suspend_puts(self) -> Puts:
@@ -84,7 +84,8 @@ class Subscriptions:
         self.groups: dict[bytes, Membership] = NO_ITEMS  # memberships, by name of the subscription
         self.snapshots: dict[bytes, RetainedSnapshot] = NO_ITEMS  # unsent retained messages, by subscription name
         self.uses_no_local = False  # whether a subscription that isn't shared has or had No Local
-        self.has_postponed = False  # whether a reader has ever postponed topics; if not, storing examines no reader
+        # Whether any reader has ever postponed topics. If not, `Session.put` needn't look for them.
+        self.has_postponed = False
         self._logs_seen = -1  # value of `Logs.begun` when cursors were last added for new logs
         self._size = 0  # estimated memory
         # Initial cursor count of each group or replay, by subscription name.
@@ -103,7 +104,7 @@ class Subscriptions:
 
     @property
     def readers(self) -> Sequence[SessionReader]:
-        """Return the readers that have positions of their own."""
+        """Return the ordinary reader and the replay readers. Group memberships are excluded."""
         return (self.ordinary, *self.replays.values()) if self.replays else (self.ordinary,)
 
     def reader_with(self, source: bytes) -> SessionReader | None:
@@ -166,7 +167,7 @@ class Subscriptions:
         return self.groups.pop(name)
 
     def cursors(self) -> Iterable[SessionCursor]:
-        """Return the positions of the session; a group has its own."""
+        """Return the cursors of the session's readers, excluding the cursors of its groups."""
         if not self.replays:
             return self.ordinary.cursors.values()
         return [cursor for reader in self.readers for cursor in reader.cursors.values()]
@@ -189,12 +190,13 @@ class Subscriptions:
 
     def _begun_for(self, reader: SessionReader) -> list[Feed] | None:
         logs = self.router.logs
-        # Looking up each filter is quicker than comparing it with the logs of thousands of other sensors.
+        # If many logs are new, return None, so that the reader looks up the logs of each of its filters. That is faster
+        # than comparing the filters with thousands of new logs of other sensors.
         is_many = logs.begun - self._logs_seen > MANY_SUBSCRIPTIONS * len(reader.subscriptions)
         return None if is_many else logs.begun_since(self._logs_seen)
 
     def send_retained(self, snapshot: RetainedSnapshot) -> None:
-        """Send the retained messages that a subscription selects, after those of earlier subscriptions."""
+        """Queue a subscription's retained messages for delivery, behind those of earlier subscriptions."""
         name = snapshot.subscription.name
         self.snapshots.pop(name, None)
         self.snapshots = self.snapshots or OrderedDict()

@@ -40,7 +40,7 @@ class WaitingMessage(NamedTuple):
 
 
 async def describe_unacknowledged(session: Session, entry: Entry) -> WaitingMessage:
-    """Return the topic, size and place of a message in flight."""
+    """Return the topic, payload size, log and offset of a message in flight."""
     cursor, where, _ = entry
     found = WaitingMessage()
     if (content := await content_of(session, entry)) is not None:

@@ -1,7 +1,7 @@
 """Let a query read the logs of a cluster from the NATS servers, with the same searches by time and topic as a chart.
 
-DuckDB asks for rows with blocking calls, and may not ask for a long time. So the connection has an event loop in another
-thread, which owns the engine.
+The NATS connection and the storage engine run on an event loop in a separate thread, because DuckDB requests rows with
+blocking calls, and may not call again for a long time.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ _WIDENING = 8  # each step of the backward search for the last n records covers 
 
 @contextmanager
 def cluster_logs(settings: Settings, data_dir: Path) -> Iterator[QueriedLogs]:
-    """Yield the logs of the cluster of a node. Raises StorageError."""
+    """Connect to the cluster that a node's `settings` name, and yield its logs. Raises StorageError."""
     opened = AsyncExitStack()
 
     async def open_logs() -> QueriedLogs:
@@ -111,8 +111,8 @@ class _ClusterLog:
         unread = range(max(offsets.start, self.extent.start), offsets.stop)
         while unread:
             batch = _wait_for(batch_at(self._log, unread.start, topics), self._loop)
-            # Report concurrent deletion only if there is a history. Otherwise, readings simply expire with their
-            # messages.
+            # If retention has deleted unread messages during the query, report it only for a log with a history.
+            # Without a history, readings are expected to expire with their messages.
             if faults is not None and self._has_history and self._log.log_start_offset > unread.start:
                 what = f"retention deleted messages from offset {unread.start} on during the query; run it again"
                 faults[self.name, unread.start] = f"log {self.name}: {what}"

@@ -120,7 +120,7 @@ def query(
             warnings = result.take_warnings()
     except table_columns.SqlError as error:
         raise CommandError(str(error), Exit.USAGE) from error
-    finally:  # explain this after an SQL error too, because a misspelt topic leads to unknown columns
+    finally:  # explain an empty selection even after an SQL error: a misspelt topic leads to unknown columns
         if topic is not None and readings.found_nothing:
             explain_empty_result(data_dir, topic, start, until)
     for line in [*warnings, *readings.warnings(), *readings.faults.values()]:

@@ -29,10 +29,13 @@ class QueriedLog(Protocol):
     wall_ms: Callable[[int], int]  # converts a commit time to wall-clock time
 
     def offset_at(self, time_ms: int) -> int:
-        """Return the offset of the first record that was stored at a Unix time or later."""
+        """Return the offset of the first record stored at or after `time_ms` (Unix milliseconds)."""
 
     def first_of_last(self, count: int, topic_filter: str | None, until: int) -> int:
-        """Return where the last `count` matching records below `until` begin. Without a filter, `until` is `end`."""
+        """Return the offset of the first of the last `count` matching records below the offset `until`.
+
+        If `topic_filter` is None, the caller must pass `self.end` as `until`.
+        """
 
     def select(self, selection: Selection, faults: Faults) -> Iterator[Columns]:
         """Yield the selected readings, a batch at a time. Record unreadable ranges in `faults`."""

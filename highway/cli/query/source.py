@@ -30,7 +30,7 @@ from highway.readings.runs import BlockPart, Run
 from highway.readings.selection import Part, Period, Selection, may_use_history, searched
 from highway.storage.gaps import join_ranges
 
-Sample: TypeAlias = Iterator[tuple[Description, Any]]  # parsed payloads
+Sample: TypeAlias = Iterator[tuple[Description, Any]]  # parsed payloads, each with the payload description of its log
 
 # Columns are discovered from this many readings at each end of the range, shared among all logs.
 _SAMPLE_READINGS = 2000
@@ -85,10 +85,10 @@ class _Log:
                 self._find_other_spans(history)
 
     def _find_other_spans(self, history: QueriedLog) -> None:
-        """Use the time ranges in the history's marks to find the offsets that have no reading in the period.
+        """Set `_other_messages` and `_other_blocks` to the offset ranges that have no reading in the period.
 
-        Every mark must be checked, because any later span may contain backfill. A span with a damaged mark isn't
-        skipped.
+        A mark in the history log records the time range of a span of messages. All marks are checked, because any later
+        span may contain backfill. A span with a damaged mark isn't skipped.
         """
         selection = Selection(MARK_TOPIC, self._wanted_blocks(self._coverage), Period(), UNDESCRIBED, history.wall_ms)
         messages, blocks = [], []
@@ -248,7 +248,7 @@ class _Log:
                 yield from ((self.description, content) for content in part.run.contents())
 
     def _last_blocks(self, offsets: range, count: int) -> Iterator[BlockPart]:
-        """Yield at most `count` blocks from near the end, the last first."""
+        """Yield at most `count` history blocks from near the end of `offsets`, newest first."""
         for factor in _LOOK_BACK:
             window = offsets[-count * factor :]
             last = deque(self._stored_blocks(window), maxlen=count)
@@ -363,9 +363,10 @@ class SelectedReadings:
             yield from parts
 
     def read_for_import(self) -> Iterator[Part | BlockPart]:
-        """Yield the selected readings of the logs that have a history, and the imported ones of any period.
+        """Yield the stored readings with which `highway import readings` compares a file.
 
-        Logs without a history are ignored: their messages expire, so a matching row must still be imported.
+        These are the published readings in the selected period, and the imported readings of any period. Logs without a
+        history are ignored: their messages expire, so a matching row must still be imported.
         """
         for log in self._logs.values():
             yield from log.read_for_import()
@@ -409,7 +410,7 @@ def is_in_history(data_dir: Path, topic_filter: str) -> bool:
 
 
 def _open_logs(data_dir: Path, names: tuple[str, ...]) -> QueriedLogs:
-    """Open the logs until the command ends. Raises CommandError unless there are logs with all these names."""
+    """Open the logs, and keep them open until the command ends. Raises CommandError if a log in `names` is missing."""
     settings = cluster_of(data_dir)
     if settings is None:
         view = view_of(data_dir, names)
