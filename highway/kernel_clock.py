@@ -38,7 +38,8 @@ class Timex(ctypes.Structure):
         ("constant", ctypes.c_long),
         ("precision", ctypes.c_long),
         ("tolerance", ctypes.c_long),
-        # The current Unix time. The fraction that follows is unused, so its unit (set by STA_NANO) doesn't matter.
+        # The current Unix time in whole seconds. Highway ignores the next C field, the fraction of a second, whose unit
+        # depends on STA_NANO.
         ("seconds", ctypes.c_long),
         ("rest", ctypes.c_char * 256),  # space for the remaining fields, large enough for every architecture
     )

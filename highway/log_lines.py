@@ -1,9 +1,9 @@
 """Write log lines to standard error, as text or as JSON.
 
-The client, address, topic and log of a line are fields and not part of its message: `logger.warning("closed: %s", why,
-extra=about(client=..., peer=...))`. So the handler recognises a message that repeats for the same client. It writes
-such a message once a minute, with a count. Clients choose their own names, so this module escapes line breaks, terminal
-sequences and changes of text direction in them, and shortens long ones. Callers don't have to do that.
+Pass the client, address, topic and log as fields, not as part of the message: `logger.warning("closed: %s", why,
+extra=about(client=..., peer=...))`. The fields let the handler recognise a message that repeats for the same client,
+and write that message only once a minute, with a count. Clients choose their own names, so this module shortens long
+names, and escapes line breaks, terminal sequences and changes of text direction. Callers don't have to do that.
 
 A thread writes the lines, because a slow disk or a pipe that isn't read must not block the event loop. Lines that can't
 be written in time are dropped, and the next line says how many.
@@ -24,7 +24,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any, TextIO
 
-# The same message about the same client is written once in this time.
+# Within this interval, repeats of the same message about the same client are only counted, not written.
 REPEAT_S = 60.0
 # Maximum distinct lines about clients per REPEAT_S, because an attacker can use any number of client ids. Above the
 # limit, lines with the same message count as repeats even if their clients differ.
@@ -84,7 +84,7 @@ def about(
     log: str | None = None,
     user: str | None = None,
 ) -> dict[str, Any]:
-    """Return the fields of a line, for `extra`. `client` is a client id, `peer` an address with port."""
+    """Return the fields of a log line, for a logger's `extra` argument. `client` is a client id, `peer` host:port."""
     if isinstance(topic, bytes):
         topic = topic.decode("utf-8", "backslashreplace")
     fields = {"client": client, "peer": peer, "topic": topic, "log": log, "user": user}
@@ -178,7 +178,7 @@ class LogHandler(logging.Handler):
     def announce(self, text: str, level: int = logging.INFO, *, plain: bool = False) -> None:
         """Write `highway: <text>`, or a JSON object in JSON format, regardless of the configured level.
 
-        `plain` lines are text in both formats, because scripts wait for them.
+        With `plain`, the line is written as text even in JSON format, because scripts wait for that text.
         """
         if self._is_json and not plain:
             values = {"name": "highway", "levelno": level, "levelname": logging.getLevelName(level), "msg": text}
@@ -232,7 +232,7 @@ class LogHandler(logging.Handler):
             self._lines.all_tasks_done.wait_for(lambda: not self._lines.unfinished_tasks, FLUSH_S)
 
     def _queue(self, line: str) -> None:
-        """Pass a line to the thread, or drop it if too many are waiting."""
+        """Queue a line for the writer thread, or drop the line if the queue is full."""
         try:
             self._lines.put_nowait(line)
         except queue.Full:
@@ -243,7 +243,7 @@ class LogHandler(logging.Handler):
             self._dropped += lines
 
     def _run(self) -> None:
-        """Write the queued lines. Runs in the thread."""
+        """Write the queued lines. This is the main loop of the writer thread."""
         while True:
             try:
                 line = self._lines.get(timeout=REPEATED_INTERVAL_S)
@@ -266,21 +266,22 @@ class LogHandler(logging.Handler):
         except OSError:  # the stream is in memory
             self._stream.write(text)
             return
-        # Don't use the stream itself: while a write is blocked, its lock would keep the process from ending.
+        # Write to the file descriptor directly. A blocked `stream.write` would hold the stream's lock, which would keep
+        # the process from exiting.
         data = text.encode("utf-8", "backslashreplace")
         while data:
             data = data[os.write(descriptor, data) :]
 
 
 def _without_values(record: logging.LogRecord) -> str:
-    """Return the message of a line with `...` for each of its values."""
+    """Return a log record's message with `...` in place of each placeholder, such as `%s`."""
     if not record.args:  # without arguments, a '%' in the message is literal
         return str(record.msg)
     return _PLACEHOLDER.sub(lambda found: "%" if found[0] == "%%" else "...", str(record.msg))
 
 
 def _shorten(record: logging.LogRecord) -> None:
-    """Shorten the values and fields of a line."""
+    """Truncate a log record's overlong message arguments and fields, in place."""
     if isinstance(record.args, tuple):
         record.args = tuple(_shortened(value, MAX_VALUE_CHARS) for value in record.args)
     if fields := _fields_of(record):

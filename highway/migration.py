@@ -1,7 +1,7 @@
 """Copy everything that a broker has stored to another storage engine, for `highway migrate`.
 
-Both engines are opened only for this, so no broker uses them meanwhile. The source isn't changed. The copy keeps all
-offsets, so the positions of sessions stay valid.
+No broker may use either engine during a migration. The source isn't changed. The copy keeps all offsets, so the read
+positions of sessions stay valid.
 
 The migration first stores a marker in the target, which identifies the source. While the marker says "incomplete", no
 broker starts on the target, and rerunning the migration resumes the copy. Finally, both engines are reopened, and the
@@ -73,7 +73,7 @@ _OF_NEW_BROKER = prefixes_with(Trait.OF_NEW_BROKER)
 
 
 class MovedLog(NamedTuple):
-    """One log in the target."""
+    """The summary of one migrated log, as read back from the target."""
 
     name: str
     messages: int
@@ -225,7 +225,7 @@ def _check_settings(source: Settings, target: Settings) -> None:
 
 
 def _check_logs(old: Engine, source: Settings, target: Settings) -> None:
-    """Raise StorageError if the source has logs that the other engine doesn't support."""
+    """Raise StorageError if the target is a cluster and the source has compacted or per-topic logs."""
     if target.storage.engine != "jetstream":
         return
     hint = "NATS servers can't store such logs; let a bridge copy their messages"
@@ -280,7 +280,7 @@ def _how_to_empty(target: Settings) -> str:
 
 
 async def _store(engine: Engine) -> None:
-    """Wait until everything is stored."""
+    """Wait until all earlier writes to the engine are durable."""
     await result_of(partial(engine.after, Durability.SAFE))
 
 
@@ -338,8 +338,8 @@ async def _copy_logs(old: Engine, new: Engine, show: Show, floors: Mapping[str, 
         for name, log in old.logs.items()
     }
     with show("copied", sum(max(0, log.high_watermark - starts[name]) for name, log in old.logs.items())) as advance:
-        # Copy the history logs last. In a running cluster, retention may delete messages during the copy, and by then
-        # the history has their readings.
+        # Copy the history logs last. In a running cluster, retention may delete messages before they are copied. A
+        # history that is copied later still contains the readings of those messages.
         for name in sorted(old.logs, key=is_history_log):
             log, copy = old.logs[name], new.logs[name]
             is_empty = not copy.log_end_offset
@@ -368,7 +368,7 @@ def _skip_to(offset: int, log: Log, copy: Log, time_ms: int) -> None:
 
 
 def _copy_leading_gaps(log: Log, copy: Log) -> None:
-    """Record in the target log `copy` which offsets before its first message were never used.
+    """Copy to the target log `copy` the gaps before its first message that don't count as lost messages.
 
     A crash or a restore can skip millions of offsets. Without this record, histories, sinks and sessions would count
     those offsets as deleted messages.

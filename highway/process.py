@@ -61,7 +61,7 @@ def share_free_memory() -> None:
 
 
 def unmap_large_blocks() -> None:
-    """Fix glibc's mmap threshold, so that freeing a large allocation returns its memory to the operating system.
+    """Pin glibc's mmap threshold, so that freeing a large allocation returns its memory to the operating system.
 
     By default, glibc raises the threshold whenever a larger block is freed. As a fleet grows, each resized hash table
     would then leave its old allocations in the heap.
@@ -102,8 +102,8 @@ def lower_thread_priority() -> None:
 def socket_address(path: Path) -> Iterator[str]:
     """Return an address of the unix socket at `path`, for use inside the `with` block.
 
-    If the path is too long for a socket address, the address refers to the directory by a file descriptor on Linux. On
-    other systems it is relative, and OSError is raised if that is too long as well.
+    If the path is too long for a socket address, the address on Linux refers to the directory through /proc/self/fd.
+    Other systems get a relative path, or OSError if the relative path is also too long.
     """
     if len(os.fsencode(path)) <= _MAX_ADDRESS_BYTES:
         yield str(path)

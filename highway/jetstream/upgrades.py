@@ -1,7 +1,7 @@
 """Compatibility with earlier releases: migrate their stored data, and keep the methods that they exported.
 
-Up to release 0.2.0, client keys were part of the shared state. The oldest node takes them over, as it does the clients
-of a dead node. The bucket `HW_clients`, which mapped clients to nodes, is deleted.
+Up to release 0.2.0, client keys were part of the shared state. The oldest node takes over those clients in the same way
+as the clients of a dead node. The bucket `HW_clients`, which mapped clients to nodes, is deleted.
 
 Release 0.1.0 kept membership and group claims in the state, under the prefix `c/`. They are now in the bucket
 `HW_owners`. That release also left failed compare-and-set updates in the stream, which must be skipped during replay.

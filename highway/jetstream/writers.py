@@ -11,7 +11,8 @@ class Writers:
 
     def __init__(self, start: int) -> None:
         self._ends = [start]
-        self._nodes = [""]  # the node that wrote each range in `_ends`; "" means unknown
+        # For each end offset in `_ends`, the node that wrote the range; "" means unknown, and "-" a gap.
+        self._nodes = [""]
 
     def add(self, start: int, end: int, writer: int) -> None:
         """Record that the node with the id `writer` stored the offsets [start, end)."""
@@ -28,7 +29,7 @@ class Writers:
             self._nodes[: _MAX_RUNS // 2 + 1] = [""]
 
     def runs(self, start: int, end: int) -> Iterator[tuple[int, int, str]]:
-        """See `storage.interface.SharedLog.writers`."""
+        """Yield (start, end, node) for each range within [start, end). See `storage.interface.SharedLog.writers`."""
         index = bisect_right(self._ends, start)
         while start < end and index < len(self._ends):
             stop = min(end, self._ends[index])

@@ -1,6 +1,6 @@
-"""A histogram that is cheap to update: its buckets are added up only when it is read.
+"""A histogram that is cheap to update, because the cumulative bucket counts are computed only when it is read.
 
-Only one thread may call `observe`. Any thread may read, and `total` may then differ from `counts` by one observation.
+Only one thread may call `observe`. Any thread may read, but may see a value in only one of `counts` and `total`.
 """
 
 from bisect import bisect_left

@@ -1,8 +1,8 @@
 """The table of all metrics: name, labels, kind, unit, and help text.
 
 `/metrics` uses this table, and a test compares docs/metrics.md with it. Names use base units, and only the names of
-counters end in `_total`. A topic is never a label, because there may be a million topics. A log is a label; the logs of
-an entry with `per_topic` are added up.
+counters end in `_total`. A topic is never a label, because there may be a million topics. Log names are used as labels,
+but the logs of a topic entry with `per_topic` are reported as one sum.
 """
 
 import re

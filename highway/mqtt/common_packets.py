@@ -4,7 +4,7 @@ A sleeping sensor connects and subscribes each time it wakes. The C module decod
 
 - CONNECT of 3.1.1 or 5.0, with a client id. All properties are integers, and the will has no properties.
 - SUBSCRIBE of at most 4 KiB, without properties and without a shared subscription.
-- In both, names and topics are printable ASCII, and a topic has at most 200 bytes.
+- In both packet types, names and topics must be printable ASCII, and a topic may have at most 200 bytes.
 
 A fast decoder returns None for any other packet, or if it needs the C module and that module is missing. The caller
 then falls back to the `decode` method of the packet's class. Only that method reports errors.

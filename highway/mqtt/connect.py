@@ -146,7 +146,8 @@ def _read_client_id(reader: FieldReader, version: int, *, clean_start: bool) -> 
     The server must accept up to 23 letters and digits ([MQTT-3.1.3-5]). Longer ids and other characters are valid too.
     """
     client_id = reader.name().decode()  # [MQTT-3.1.3-4]
-    # Before 5.0 the client isn't told the id that the server assigns, so it could never resume the session.
+    # Reject an empty id in MQTT 3.1, and in 3.1.1 for a persistent session. Before 5.0, the client isn't told the id
+    # that the server assigns, so it could never resume the session.
     if not client_id and (version == V31 or (version == V311 and not clean_start)):
         raise ProtocolError(
             "an empty client id" + ("" if version == V31 else " with clean session 0"),
@@ -180,7 +181,7 @@ def _read_will(reader: FieldReader, version: int, bits: int) -> Will:
     start, raw = reader.position, b""
     delay = read_properties(reader, version, WILL).will_delay_interval
     if version == V5:
-        # Subscribers get the properties as they are, in the same order: 5.0 [MQTT-3.1.3-10].
+        # Keep the encoded properties, because subscribers must get them in the same order: 5.0 [MQTT-3.1.3-10].
         reader.position = start
         raw = reader.raw(reader.varint())
     if delay is not None:

@@ -19,7 +19,7 @@ _FLAG_RULES = {
     PacketType.UNSUBSCRIBE: "[MQTT-3.10.1-1]",
     PacketType.DISCONNECT: "[MQTT-3.14.1-1]",
 }
-# Packets that a client must not send after CONNECT.
+# Packet types that a client must not send after CONNECT -> the id of the rule in the specification, if any.
 _REFUSED = {
     PacketType.CONNECT: "[MQTT-3.1.0-2]",
     PacketType.CONNACK: "",

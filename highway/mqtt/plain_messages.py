@@ -5,7 +5,7 @@ This is the hot path of the broker. A PUBLISH of any QoS, with or without RETAIN
 - its topic is known, because the broker has checked it
 - it has no DUP, and a remaining length of at most 16,383 bytes
 - its properties are valid and have at most 127 bytes
-- it sets no topic alias, has none of the user properties in `REQUESTS`, and no response topic that isn't ASCII
+- it defines no topic alias, has none of the user properties in `REQUESTS`, and its response topic, if any, is ASCII
 
 Nothing here raises an error. `PublishDecoder.read` decodes all other messages, and says what is wrong with them.
 """
@@ -35,7 +35,7 @@ class Rules(NamedTuple):
 
     has_properties: bool  # True for an MQTT 5 connection
     max_remaining: int  # the largest Remaining Length that the fast path accepts; at most MAX_REMAINING
-    aliases: dict[int, bytes]  # the topic names by alias
+    aliases: dict[int, bytes]  # topic alias -> topic name, for the aliases that the fast path may resolve
     requests: tuple[bytes, ...] = REQUESTS
 
 

@@ -45,7 +45,7 @@ class Kind(enum.Enum):
     TWO_BYTE = FieldReader.u16, lambda value: value.to_bytes(2, "big")
     FOUR_BYTE = FieldReader.u32, lambda value: value.to_bytes(4, "big")
     VARINT = FieldReader.varint, encode_varint
-    STRING = FieldReader.string, encode_string  # Content Type: 5.0 [MQTT-3.3.2-19]
+    STRING = FieldReader.string, encode_string  # the Content Type must be UTF-8: 5.0 [MQTT-3.3.2-19]
     TOPIC = _read_topic, encode_binary
     BINARY = FieldReader.binary, encode_binary
     PAIR = _read_pair, lambda pair: encode_string(pair[0]) + encode_string(pair[1])
@@ -247,7 +247,7 @@ def _read_identifier(reader: FieldReader, packet: int, earlier: Properties) -> P
         raise MalformedPacketError(f"unknown property 0x{number:02x}")
     name = identifier.name.lower()
     if packet not in identifier.packets:
-        # 2.2.2.2: this is a malformed packet, not a protocol error.
+        # Section 2.2.2.2 of MQTT 5 defines a misplaced property as a malformed packet, not a protocol error.
         raise MalformedPacketError(f"property {name} is not allowed in this packet")
     if identifier in earlier and not identifier.may_repeat(packet):
         raise ProtocolError(f"property {name} is given twice")

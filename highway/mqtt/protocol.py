@@ -82,7 +82,8 @@ class ServerProtocol:
         self._topic_alias_maximum = topic_alias_maximum
         self._allowed_types = allowed_types(0)
         self._session_expires_at_once = False
-        # The MQTT version that CONNECT requested, even if the rest of that packet is invalid.
+        # The MQTT version that CONNECT requested (at most 5), even if the rest of that packet is invalid. -1 until the
+        # version has been read.
         self._connect_version = -1
         self._data = b""  # received bytes; those before `_position` have been read
         self._position = 0
@@ -107,7 +108,7 @@ class ServerProtocol:
         return self._data.startswith(_PLAIN_FIRST_BYTES, self._position)
 
     def read_publishes(self, columns: PublishColumns, packet_ids: list[bytes]) -> int:
-        """Decode the next PUBLISH packets into `columns`, using the fast path `PublishDecoder.read_plain`."""
+        """Decode the next PUBLISH packets into `columns` on the fast path. Return the new position in the buffer."""
         if self.publishes is not None:
             end = self.publishes.read_plain(self._data, self._position, columns, packet_ids)
             self.undecoded_bytes -= end - self._position
@@ -117,7 +118,8 @@ class ServerProtocol:
     def read_few_publishes(self, count: int, size: int, columns: PublishColumns, packet_ids: list[bytes]) -> int:
         """Like `read_publishes`, but read at most `count` messages and about `size` bytes.
 
-        The size limit allows for the growth of messages whose topic aliases are replaced by topic names.
+        Fewer messages are read if the client has topic aliases, because replacing an alias by its topic name makes a
+        message larger.
         """
         publishes, data, start = self.publishes, self._data, self._position
         if publishes is None:
@@ -187,7 +189,7 @@ class ServerProtocol:
         self.receive_eof()
 
     def _read_event(self) -> Packet | None:
-        """Return the packet at `_position`. If it is incomplete, store its beginning and return None."""
+        """Return the packet at `_position`, or None if there is no complete packet. A partial packet is buffered."""
         data, start = self._data, self._position
         size = len(data)
         if start == size:
@@ -227,7 +229,8 @@ class ServerProtocol:
     def _read_long_length(self, data: bytes, start: int) -> tuple[int, int]:
         """Read a remaining length of any size, and return where the body of the packet at `start` begins and ends."""
         with FieldReader(data[start : start + 5], 1, 5) as reader:
-            # 3.1.1 does not require the shortest form, and some devices always write four bytes.
+            # Accept a padded length before MQTT 5. MQTT 3.1.1 doesn't require the shortest encoding, and some devices
+            # always write four bytes.
             remaining = reader.varint(allow_long=self.version != V5)
         body = start + reader.position
         return body, body + remaining
@@ -261,7 +264,7 @@ class ServerProtocol:
             and self._session_expires_at_once
             and packet.properties.session_expiry_interval
         ):
-            # 3.14.2.2.2: a session that expires with its connection can't be extended.
+            # Section 3.14.2.2.2 of MQTT 5: a session that expires with its connection can't be extended.
             raise ProtocolError("DISCONNECT sets a session expiry interval, but in CONNECT it was 0", position=0)
         return packet
 

@@ -135,7 +135,7 @@ class PublishDecoder:
         return sum(map(len, self._aliases.values()))
 
     def use_known_topics(self, known_topics: dict[bytes, Any]) -> None:
-        """Use another table of known topics, which connections may share."""
+        """Replace `known_topics`. The dict isn't copied, so several connections can share it."""
         self.known_topics = known_topics
 
     def read_single(self, data: bytes) -> tuple[Any, bytes, bytes] | None:

@@ -41,7 +41,7 @@ class Subscription:
 
 @dataclass(slots=True)
 class SubscribePacket:
-    """SUBSCRIBE. SUBACK has the reason codes in the order of `subscriptions`."""
+    """A SUBSCRIBE packet. The SUBACK in reply must list its reason codes in the order of `subscriptions`."""
 
     packet_id: int
     subscriptions: list[Subscription]
@@ -117,7 +117,7 @@ def _read_subscription(reader: FieldReader, version: int) -> Subscription:
 
 @dataclass(slots=True)
 class UnsubscribePacket:
-    """UNSUBSCRIBE. UNSUBACK has the reason codes in the order of `topic_filters`."""
+    """An UNSUBSCRIBE packet. The UNSUBACK in reply must list its reason codes in the order of `topic_filters`."""
 
     packet_id: int
     topic_filters: list[bytes]

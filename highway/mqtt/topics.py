@@ -16,8 +16,8 @@ from highway.matching import (  # re-exported as part of this module's interface
 from highway.mqtt.reason_codes import ReasonCode
 from highway.mqtt.wire import text_fault
 
-# Matching takes one step per level. Real topics have fewer than 20 levels. The limit is the same as mosquitto's, 200
-# slashes, so that every topic that works there works here.
+# The maximum number of levels in a topic, which bounds the cost of matching (one step per level). Real topics have
+# fewer than 20. Mosquitto has the same limit, 200 slashes, so no topic that it accepts is too deep for Highway.
 MAX_LEVELS = 201
 SHARE_PREFIX = b"$share/"
 MAX_TOPIC_BYTES = 65_535

@@ -67,7 +67,7 @@ class FieldReader:
     def __init__(self, data: bytes, position: int, end: int) -> None:
         """Start reading `data` at `position`.
 
-        The packet ends at `end`, which exceeds `len(data)` if it is incomplete.
+        The packet ends at `end`. If the packet is incomplete, `end` exceeds `len(data)`.
         """
         self._data = data
         self._field = self.position = position
@@ -146,7 +146,7 @@ class FieldReader:
     def name(self) -> bytes:
         """Read a topic, topic filter, client id or user name, and return its UTF-8 bytes.
 
-        Raises MalformedPacketError for control characters and non-characters, too.
+        Raises MalformedPacketError for ill-formed UTF-8, control characters and Unicode non-characters.
         """
         text = self.binary()
         if (fault := text_fault(text)) is not None:
@@ -220,5 +220,5 @@ def encode_string(text: str) -> bytes:
 
 
 def packet_bytes(packet_type: PacketType, body: bytes) -> bytes:
-    """Return a whole control packet, except for PUBLISH: first byte, remaining length and body."""
+    """Encode a control packet of any type except PUBLISH: first byte, remaining length and body."""
     return bytes((packet_type << 4 | FIXED_FLAGS.get(packet_type, 0),)) + encode_varint(len(body)) + body

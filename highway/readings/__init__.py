@@ -1,1 +1,1 @@
-"""How a payload becomes times and values, for charts, alarms, exports, queries and sinks."""
+"""Decode payloads into readings (times and values), for charts, alarms, exports, queries and sinks."""

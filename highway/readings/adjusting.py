@@ -1,4 +1,4 @@
-"""Apply `scale` and `valid` of a field. Every reader does so here, before it converts the values to their type."""
+"""Apply a field's `scale` and `valid` settings to its raw values, before the values are converted to their type."""
 
 import math
 from collections.abc import Sequence
@@ -11,7 +11,7 @@ from .values import to_number
 
 
 def adjusted(field: DescribedField | None, sent: Sequence[Any]) -> Sequence[Any]:
-    """Return the values of a field as they were sent, but with each number scaled, and None for an invalid one.
+    """Return a field's raw values with each number multiplied by `scale`, or None if it is then outside `valid`.
 
     A number in quotes counts as a number. Other values are unchanged, so that a reader can count failed conversions.
     """

@@ -22,17 +22,18 @@ from .values import EXACT_IN_FLOAT
 T = TypeVar("T")
 Steps: TypeAlias = Generator[None, None, T]  # a generator that yields where it may be paused, and returns a T
 
-# An object or list that would exceed these limits is stored whole, as JSON. This bounds the number of columns, even if
-# every payload has new keys.
+# An object or list that would exceed one of the next four limits is stored whole, as JSON. This bounds the number of
+# columns, even if every payload has new keys.
 _MAX_PARTS = 256  # the total number of keys and list indexes in one block
 _MAX_LIST_ITEMS = 64
-_MAX_KEY_CHARS = 200  # the directory repeats a key for each column below it
+_MAX_KEY_CHARS = 200  # limited because the block's column directory repeats a key for each column nested in it
 _MAX_DEPTH = 6
 _MAX_DIGITS = 9
 _SAMPLE = 15  # the number of values used to guess a column's decimal places and its typical increment
 _LEAST_STEP = 100  # smaller typical increments are treated as noise; only timestamps and counters advance steadily
 _STEP_VALUES = 512  # the number of values processed between two pauses, which takes about 0.1 ms
-_MAX_JSON_DEPTH = 100  # no reader uses a value of this depth, and a much deeper one could not be parsed again
+# The depth at which a value is cut off if it is too deeply nested to be parsed again; no reader looks that deep.
+_MAX_JSON_DEPTH = 100
 
 _to_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 
@@ -49,7 +50,7 @@ class _Part(NamedTuple):
 
 
 def encode_block(times: Sequence[int], contents: Sequence[Any], undated: Sequence[int] = ()) -> bytes:
-    """Return the result of `block_in_steps` without a pause."""
+    """Encode a block in one call, by running `block_in_steps` to its end."""
     steps = block_in_steps(times, contents, undated)
     while True:
         try:
@@ -127,7 +128,7 @@ class _Splitter:
         return columns
 
     def _take_keys(self, values: Sequence[Any]) -> Sequence[str | int]:
-        """Return the keys or list indexes by which to split the values, and deduct them from the block's allowance.
+        """Return the keys or list indexes by which to split the values, and deduct their count from `_parts_left`.
 
         The result is empty if the values must be stored whole.
         """
@@ -195,10 +196,10 @@ def _encoded(values: Sequence[Any]) -> Steps[tuple[list[Any], bytes]]:
 
 
 def _scaled(values: Sequence[float], divisor: int) -> Steps[list[int] | None]:
-    """Return the integers that, divided by `divisor`, are exactly the values; None if there are none."""
+    """Return the values times `divisor` as integers, or None if the integers wouldn't restore every value exactly."""
     integers: list[int] = []
     while len(integers) < len(values):
-        # Most divisors fail at once, so the first pass is short.
+        # Test a small sample first, because most divisors fail on the first few values.
         some = list(values[len(integers) : len(integers) + (_STEP_VALUES if integers else _SAMPLE)])
         try:
             rounded = list(map(float.__round__, map(mul, some, repeat(float(divisor)))))
@@ -238,7 +239,7 @@ def _narrowest(integers: list[int]) -> "array[int]":
 
 
 def _json_items(values: Sequence[Any], *, is_nested: bool) -> str:
-    """Return values as the items of a JSON list."""
+    """Encode values as a JSON list without its enclosing brackets."""
     try:
         text = _to_json(values)
         if is_nested:
@@ -249,7 +250,7 @@ def _json_items(values: Sequence[Any], *, is_nested: bool) -> str:
 
 
 def _cut(value: Any, depth_left: int) -> Any:
-    """Return a value with null in place of what is nested too deeply."""
+    """Return a copy of `value` in which objects and lists nested more than `depth_left` levels deep are None."""
     if not isinstance(value, dict | list):
         return value
     if not depth_left:

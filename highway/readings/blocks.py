@@ -1,7 +1,7 @@
-"""Read a block of a history log: readings of one topic, as columns, in the order of their times.
+"""Decode history blocks. A block stores readings of one topic as columns, sorted by time.
 
-`highway/storage/FORMAT.md` has the bytes, and `block_encoding` writes them. A block has the values as they were sent, so
-it doesn't depend on the `fields` of the entry.
+`highway/storage/FORMAT.md` describes the format, and the module `block_encoding` writes it. A block stores the values
+as they were sent, so it doesn't depend on the `fields` setting of the topic entry.
 """
 
 import json
@@ -30,13 +30,14 @@ MAX_READINGS = 2048
 # The encodings of a column.
 DECIMALS, JSON, BINARY = "d", "j", "b"
 TYPECODES = {1: "b", 2: "h", 4: "i", 8: "q"}  # maps an integer's width in bytes to its `array` type code
-# Stands for a payload that is neither JSON nor text. It has no value that a reader could use, so its bytes aren't kept.
+# A placeholder for a payload that is neither JSON nor text. Blocks don't store such payloads, because no reader could
+# extract a value from them.
 BINARY_CONTENT = b"\xff"
 _NO_VALUES = re.compile(rb'\[(?:(?:null|""|NaN),?)*\]')
 
 
 class UnreadableBlockError(StorageError):
-    """A block or a mark of a history log is damaged, or of a later version."""
+    """A record in a history log is damaged, or has a format that this release doesn't know."""
 
 
 class Head(NamedTuple):
@@ -57,7 +58,7 @@ def head_of(payload: bytes) -> Head:
 
 
 class Decimals(NamedTuple):
-    """Numbers as they are stored. Each integer is the one before it, plus `step`, plus its difference."""
+    """A delta-encoded column of numbers: integer[i + 1] = integer[i] + step + differences[i]."""
 
     first: int
     step: int
@@ -75,7 +76,7 @@ class Decimals(NamedTuple):
 
 class _Column(NamedTuple):
     keys: Keys
-    presence: bytes  # 1 or 0 for each reading; empty if all have a value
+    presence: bytes  # one byte per reading: 1 if it has a value in this column; empty if all readings have one
     data: bytes
     form: Sequence[Any]  # DECIMALS, JSON or BINARY, and its parameters
 
@@ -87,7 +88,7 @@ class _Column(NamedTuple):
         return Decimals(first, step, differences, 10**digits)
 
     def values(self) -> Iterable[Any]:
-        """Return the values of the readings that have one."""
+        """Return the column's values, skipping the readings that have no value in this column."""
         if self.form[0] == DECIMALS:
             return self.decimals().numbers()
         if self.form[0] == BINARY:
@@ -100,7 +101,7 @@ class _Column(NamedTuple):
         first = self.keys[0] if self.keys else None
         if isinstance(first, str) and not field.startswith(first) and not first.startswith(field):
             return False  # a fast path that rejects most columns
-        # In SenML, any item of a list may have the name that the field asks for.
+        # Compare only the keys before the first list index, because any item of a SenML list may hold the field.
         names = list(takewhile(lambda key: isinstance(key, str), self.keys))
         own = "".join(f"{name}." for name in names)
         wanted = f"{field}." if field else ""
@@ -111,7 +112,7 @@ class Block:
     """A stored block. Only the columns that are asked for are decoded."""
 
     def __init__(self, payload: bytes) -> None:
-        """Raises UnreadableBlockError."""
+        """Decompress a block and locate its columns. Raises UnreadableBlockError."""
         self.head = head_of(payload)
         try:
             self._times, *self._columns = _columns_in(decompressor().decompress(payload[HEAD.size :]), self.head)
@@ -133,18 +134,18 @@ class Block:
         return self._times.decimals()
 
     def undated_among(self, rows: slice) -> int:
-        """Return how many of some readings had no valid time in the time field."""
+        """Return how many of the readings in `rows` had no valid timestamp in their time field."""
         if self._times.presence:
             return self._times.presence[rows].count(0)
         return len(range(self.head.readings)[rows]) if self.head.undated else 0
 
     def decimals(self, path: Location) -> Decimals | None:
-        """Return a field's column if every reading has a decimal number in it. Otherwise return None: use `values`."""
+        """Return a field's column if every reading has a decimal number in it, else None (then call `values`)."""
         column = self._column_at(path)
         return column.decimals() if column and column.form[0] == DECIMALS and not column.presence else None
 
     def values(self, path: Location) -> Sequence[Any]:
-        """Return what `value_at` finds in each reading."""
+        """Return the field's value in each reading, or None where it is missing, by the rules of `value_at`."""
         column = self._column_at(path)
         if column is None:
             if isinstance(path, FirstOf):
@@ -156,8 +157,9 @@ class Block:
         return [next(present) if is_present else None for is_present in column.presence]
 
     def _column_at(self, path: Location) -> _Column | None:
-        """Return the column that has just the values of a field, if there is one."""
-        # Usually one path occurs in a block, unless a firmware update renamed the key in the middle.
+        """Return the column that holds exactly the field's values, or None if no single column does."""
+        # Of a field's alternative paths, a block usually contains only one. It can contain several if a firmware update
+        # renamed the key.
         if isinstance(path, FirstOf):
             present = [one for one in path.paths if self._columns_of([one])]
             return self._column_at(present[0]) if len(present) == 1 else None
@@ -186,9 +188,9 @@ class Block:
 
 
 def shape_of(payload: bytes, is_wanted: Callable[[int, int], bool]) -> int | None:
-    """Return a hash that two blocks share only if they have the same fields, much faster than `Block` opens one.
+    """Return a hash of a block's layout, much faster than creating a `Block`. Equal hashes mean equal fields.
 
-    Return None if the block is unreadable, or `is_wanted` rejects its first and last time.
+    Return None if the block is unreadable, or if `is_wanted(first_ms, last_ms)` is false for its time range.
     """
     shape = []
     try:
@@ -211,7 +213,7 @@ def shape_of(payload: bytes, is_wanted: Callable[[int, int], bool]) -> int | Non
 
 
 def _may_name_fields(keys: Sequence[str | int], values: bytes) -> bool:
-    """Return whether a JSON column may add fields: it has whole objects or lists, or the names in a SenML pack."""
+    """Return whether a JSON column's values may define field names, by containing objects, lists or SenML names."""
     is_name = len(keys) > 1 and isinstance(keys[-2], int) and keys[-1] in ("n", "bn")
     return is_name or b"{" in values or values.find(b"[", 1) > 0
 
@@ -241,14 +243,14 @@ def _fill(holders: list[list[Any]], keys: Keys, values: Iterable[Any]) -> None:
         place_key = key
     if isinstance(place_key, int) and keys:
         for place, value in zip(places, values, strict=False):
-            place.append(value)  # the columns of a list are in the order of its items
+            place.append(value)  # appending gives the right index, because a list's columns are stored in order
     else:
         for place, value in zip(places, values, strict=False):
             place[place_key] = value
 
 
 def _container_at(place: Any, key: str | int, inner_key: str | int) -> Any:
-    """Return the object or list at a key, which is created if it is missing."""
+    """Return the container `place[key]`. If it is missing, create a dict for a string `inner_key`, else a list."""
     if isinstance(key, str):
         found = place.get(key)
     else:

@@ -14,14 +14,15 @@ from operator import add, gt
 from .reducers import Point, Steps, finite
 from .selection import NO_END, Period
 
-# A counter that falls below this share of its value has begun again at 0. A smaller fall is a correction by the meter.
+# A drop below this fraction of the previous value counts as a counter reset to 0. A smaller drop counts as a correction
+# by the meter.
 _RESET_SHARE = 0.9
 _PACKED_PER_INTERVAL = 12  # this many readings in arrays use about 200 bytes, the unit of `Reducer.__len__`
 _WEEKS = Steps(7 * 86_400_000)
 
 
 class _CounterReadings:
-    """The readings of a counter within a range, and the nearest one on each side.
+    """A counter's readings within the queried time range, and the nearest reading before and after that range.
 
     A late reading can reveal a reset between any two others, so all readings are kept until the end, in arrays. They are
     grouped by time, because sorting all of them at once would delay MQTT clients.
@@ -56,12 +57,13 @@ class _CounterReadings:
 
 
 class Increase(_CounterReadings):
-    """The growth between two readings belongs to the step of the later one. The groups are the steps."""
+    """Computes a counter's growth per step. Growth between two readings counts in the step of the later reading."""
 
     def points(self) -> Iterator[Point]:
         """Yield the increase of each step that has readings. Raises OverflowError."""
         previous = [] if self.before is None else [self.before[0]]
-        # Sort by the newest reading: when daylight saving time changes, steps such as 7m can have starts out of order.
+        # Sort the steps by their newest reading, not by their start. When daylight saving time changes, the start times
+        # of steps such as `7m` can be out of order.
         for start_ms, counted in sorted(self._found.items(), key=lambda step: step[1].newest_ms):
             values = [*previous, *counted.values_in_order()]
             growth = _growth(values[0], values[-1], sum(_resets(values).values()))
@@ -70,7 +72,7 @@ class Increase(_CounterReadings):
 
 
 class Consumption(_CounterReadings):
-    """The growth between two readings is shared among the steps in proportion to time. Nothing is extrapolated."""
+    """Computes a counter's growth per step, by linear interpolation between readings. Nothing is extrapolated."""
 
     def __init__(self, steps: Steps, period: Period) -> None:
         super().__init__(_WEEKS)
@@ -80,16 +82,16 @@ class Consumption(_CounterReadings):
         self._oldest_ms, self._newest_ms = NO_END, period.from_ms
 
     def __len__(self) -> int:
-        """Return the memory estimate.
+        """Return the estimated memory use, in units of about 200 bytes.
 
-        It includes the result's steps, because two readings can span any number of them.
+        The estimate includes the steps that `points` will yield, because two readings can span any number of steps.
         """
         length_ms = self._steps.length_ms
         return super().__len__() + (len(self.covered) // length_ms if length_ms else 0)
 
     @property
     def covered(self) -> range:
-        """The times of the range that lie between two readings."""
+        """The part of the queried period that has readings on both sides and can be interpolated, in Unix ms."""
         return range(
             self._oldest_ms if self.before is None else self._period.from_ms,
             self._newest_ms if self.after is None else self._period.until_ms,
@@ -129,10 +131,10 @@ class _CorrectedCounter:
         self._times = array("q")
         self._values: list[float] = []
         self._corrected: list[float] = []
-        self._lost: float = 0  # The sum of the values before all resets so far.
+        self._lost: float = 0  # the sum of the counter's values just before each reset so far
 
     def at(self, time_ms: int) -> float:
-        """Return the value at a time from the first reading to the last. The times of the calls must ascend."""
+        """Return the value at `time_ms`, which must lie between the first and last reading and never decrease."""
         while not self._times or self._times[-1] < time_ms:
             self._read_run()
         times, values = self._times, self._corrected
@@ -172,7 +174,7 @@ class _Counted:
         count = len(self._values)
         try:
             self._values.extend(values)
-        # Switch from exact integers to floats at the first value that is no 64-bit integer.
+        # Switch from exact integers to floats at the first value that isn't a 64-bit integer.
         except (TypeError, OverflowError):
             self._values = array("d", [*self._values[:count], *values])
 

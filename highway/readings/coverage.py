@@ -1,7 +1,8 @@
-"""Which readings of a log to take from the blocks of its history, and which from its messages.
+"""Decide which readings of a log are read from its history blocks, and which from its messages.
 
-The rule: each reading comes from one of the two. It comes from a block, unless the log still has its whole span and the
-blocks of that span are out of date or damaged. The writer follows the same rule, and writes such spans again.
+Each reading is read from only one source. The history is written in spans, which are ranges of message offsets. A
+span's blocks are preferred, unless they are out of date or damaged and the log still has all messages of the span. The
+history writer uses the same rule to find the spans that it must write again.
 """
 
 from bisect import bisect_right
@@ -91,9 +92,9 @@ class Coverage(NamedTuple):
 def coverage_of(
     mark: Mark | None, log: Extent, history: Extent, description: Description, wall_ms: Callable[[int], int]
 ) -> Coverage:
-    """Return the coverage for the last mark of a history.
+    """Return which readings can be read from a history's blocks, given the history's last mark.
 
-    `description` is that of the entry. `wall_ms` returns the time of the wall clock for a commit time.
+    `description` is the topic entry's payload description. `wall_ms` converts a commit time to wall-clock time.
     """
     if mark is None:
         return Coverage()

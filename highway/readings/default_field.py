@@ -19,7 +19,7 @@ class DefaultField:
         self._description = description
         self._charted = charted_fields(description)
         self._described = next(iter(self._charted), None)
-        self._sent: set[str] = set()  # the first `_charted` field with a number, from each payload so far
+        self._sent: set[str] = set()  # collects each payload's first `_charted` field that has a numeric value
         self._deciding = 0
         # Each field's position in the payloads examined so far.
         self._places: defaultdict[str, list[int]] = defaultdict(list)
@@ -55,7 +55,10 @@ class DefaultField:
 
     @property
     def name(self) -> str | None:
-        """The first described number that the topic sends, else the number that usually comes first in the payloads."""
+        """The default field: the first configured field that the topic sends, else a frequent field with the best rank.
+
+        Among fields of equal rank, the one that usually comes first in the payload wins.
+        """
         if self._sent or not self._ranks:
             return next((name for name in self._charted if name in self._sent), self._described)
         most = max(len(self._places[field]) for field in self._ranks)

@@ -1,8 +1,9 @@
-"""The records that `highway import readings` adds to a history log. `highway/storage/FORMAT.md` has the bytes.
+"""The records that `highway import readings` adds to a history log. `highway/storage/FORMAT.md` has the format.
 
 An imported block has no messages from which it could be written again, so marks and `Coverage` don't apply to it. Its
-readings count from the moment it is stored, until a later replacement on its topic supersedes them. A reader therefore
-passes twice: it shows the records to `Imports.note`, and then reads `Imports.offsets`, which is empty without imports.
+readings are valid as soon as it is stored, until a later `Replacement` on its topic supersedes them. A reader therefore
+needs two passes. First it passes each record to `Imports.note`. Then it rereads the records in `Imports.offsets`, a
+range that is empty if there are no imports.
 """
 
 import struct
@@ -17,7 +18,8 @@ from .selection import NO_END, Period
 _BLOCK = b"I"
 _REPLACEMENT = b"R"
 SIGNPOST = b"S"
-# A signpost ends each append, so the topic index can tell whether a history has imports.
+# Each append of imported records ends with a signpost record on this topic, so that a lookup in the topic index shows
+# whether a history has imports.
 SIGNPOST_TOPIC = b"$log/import"
 
 FILE_ID_BYTES = 8
@@ -42,7 +44,7 @@ class Replacement(NamedTuple):
         return cls(file_id_of(payload), Period(*_PERIOD.unpack(payload[_BODY_AT:])))
 
     def spared(self, file_id: bytes, run: Run) -> list[Run]:
-        """Return the parts of an earlier imported run that still count."""
+        """Return the parts of `run`, imported earlier from `file_id`, that this replacement doesn't supersede."""
         if file_id == self.file_id:
             return []
         parts = run.within(0, self.period.from_ms), run.within(self.period.until_ms, NO_END)
@@ -50,7 +52,7 @@ class Replacement(NamedTuple):
 
 
 def imported_block(file_id: bytes, block: bytes) -> bytes:
-    """Return the payload for a block of readings from a file."""
+    """Return the payload of the history record that stores `block`, imported from the file `file_id`."""
     return _BLOCK + file_id + block
 
 
@@ -60,7 +62,7 @@ def is_import(payload: bytes) -> bool:
 
 
 def file_id_of(payload: bytes) -> bytes:
-    """Return the id of the file from which an imported block or a replacement stems."""
+    """Return the id of the source file of an imported block or a replacement."""
     return payload[1:_BODY_AT]
 
 
@@ -89,7 +91,7 @@ class Imports:
         self._period = period
         # (offset, replacement) pairs for each topic.
         self._replacements: defaultdict[bytes, list[tuple[int, Replacement]]] = defaultdict(list)
-        self.offsets = range(0)  # spans all imported blocks that overlap the period
+        self.offsets = range(0)  # the range of history offsets that contains all imported blocks within the period
 
     def note(self, offset: int, topic: bytes, payload: bytes) -> None:
         """Register a history record.

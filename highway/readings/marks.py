@@ -1,4 +1,4 @@
-"""The marks of a history log. A mark follows the blocks of each span, and the last one alone says which blocks count.
+"""Marks are the commit records of a history log. Each span ends with one, and the last says which blocks are valid.
 
 A span is a range of offsets in the message log. Its blocks become valid only when its mark is stored, so a crash in the
 middle of a span duplicates no reading. The module `coverage` derives from a mark what to read and what to write again.
@@ -28,7 +28,7 @@ def time_keys_of(description: Description) -> MarkedKeys:
 
 
 class Span(NamedTuple):
-    """Consecutive messages whose readings are in blocks. It ends where the next one starts."""
+    """Consecutive messages whose readings were copied to history blocks. A span ends where the next span starts."""
 
     start: int  # offset of its first message
     first_block: int  # offset in the history log
@@ -47,16 +47,16 @@ class Summary(NamedTuple):
 
 
 class Mark(NamedTuple):
-    """The state of a history after a span."""
+    """The commit record that follows a span's blocks in a history log. It describes the state of the whole history."""
 
-    end: int  # the messages from this offset on are in no block
+    end: int  # the offset of the first message that hasn't been copied to the history
     time_keys: MarkedKeys  # the time keys that were used to write the last span
     spans: tuple[Span, ...]  # the spans that still had messages in the log, oldest first
-    cancelled: tuple[range, ...]  # offsets of blocks that don't count
+    cancelled: tuple[range, ...]  # the history offsets of invalid blocks, which readers skip
     lost: int = 0  # the number of messages that were lost before their readings were written
     lost_ms: int = 0  # the commit time at which `lost` last grew
     offset: int = 0  # the mark's own offset in the history log; not part of its payload
-    summary: Summary | None = None  # None without blocks, and in the marks of 0.5.0
+    summary: Summary | None = None  # None if the span has no blocks, or if release 0.5.0 wrote the mark
 
     def encode(self) -> bytes:
         cancelled = [(blocks.start, blocks.stop) for blocks in self.cancelled]
@@ -83,7 +83,7 @@ class Mark(NamedTuple):
 
 
 def last_mark_in(batch: RecordBatch, offsets: range) -> Mark | None:
-    """Return the last mark that a batch of a history log has within some offsets."""
+    """Return the last mark in a history batch whose offset is in `offsets`, or None."""
     marks = batch.of_topic(MARK_TOPIC)
     for offset, payload in zip(reversed(marks.offsets), reversed(marks.payloads), strict=True):
         if offset in offsets:

@@ -1,4 +1,4 @@
-"""Pick the few payloads with rare fields from millions that have the usual ones."""
+"""Find the payloads that contain rare fields, among millions of payloads with only common fields."""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence

@@ -27,7 +27,7 @@ _CLOCK_CHANGE_MS = 7_200_000  # Daylight saving time makes a step at most this m
 
 
 class Reducer(Protocol):
-    """Makes the points of one series."""
+    """Reduces the numeric readings of one series to chart points."""
 
     def __len__(self) -> int:
         """Return the estimated memory use, in units of about 200 bytes (the size of one interval)."""
@@ -60,7 +60,8 @@ class Thinned:
     def _extremes(self, times: Sequence[int], values: Sequence[float]) -> Iterator[tuple[int, tuple[Point, Point]]]:
         """Yield the number of each interval of a run, and its lowest and highest point.
 
-        Of equal values, the first is the lowest and the last the highest, so a level line spans its interval.
+        Among equal values, the first is taken as the lowest point and the last as the highest. A constant series is
+        then drawn across the whole interval.
         """
         bits, start, count = self._bits, 0, len(times)
         if count < _FEW_READINGS * ((times[-1] >> bits) - (times[0] >> bits)):
@@ -142,7 +143,7 @@ class ThinnedChanges(Thinned):
 
 
 class Unthinned:
-    """Every point, for a download."""
+    """A reducer that keeps every point, for downloads."""
 
     def __init__(self) -> None:
         self._found: list[Point] = []
@@ -158,14 +159,14 @@ class Unthinned:
 
 
 class Steps(NamedTuple):
-    """Steps that begin at multiples of their length in a time zone. Without a length, all times are in one step."""
+    """Time buckets that start at multiples of `length_ms` in `zone`. If `length_ms` is None, there is one bucket."""
 
     length_ms: int | None
     zone: tzinfo = UTC
     calendar_unit: str | None = None  # a key of CALENDAR_STEPS_MS; the steps then follow the calendar instead
 
     def start_of(self, time_ms: int) -> int:
-        """Return when the step of a time begins. The steps must have a length."""
+        """Return the start of the step that contains `time_ms`. `length_ms` must not be None."""
         assert self.length_ms is not None
         if self.calendar_unit is not None:
             return calendar_start_ms(time_ms, self.calendar_unit, self.zone)
@@ -182,7 +183,8 @@ class Steps(NamedTuple):
             start_ms = self.start_of(times[start])
             end = bisect_left(times, start_ms + length_ms, start + 1)
             if end > start + 1 and self._is_outside(start_ms, times[end - 1]):
-                # The step is a short month, or the clocks have changed. A longer step is simply yielded in parts.
+                # The step is shorter than `length_ms` (a short month, or daylight saving time), so search for its end.
+                # A step that is longer than `length_ms` is simply yielded in parts.
                 end = bisect_left(times, True, start + 1, end, key=partial(self._is_outside, start_ms))
             yield start_ms, slice(start, end)
             start = end
@@ -196,7 +198,7 @@ class Steps(NamedTuple):
         while from_ms < until_ms:
             end_ms = next_ms = start_ms + self.length_ms
             if end_ms <= from_ms or self.start_of(end_ms) != end_ms or self._is_outside(start_ms, end_ms - 1):
-                # The step is a short month, or the clocks have changed.
+                # The step isn't `length_ms` long (a short month, or daylight saving time), so search for its end.
                 times = range(from_ms, min(until_ms, from_ms + self.length_ms + _CLOCK_CHANGE_MS))
                 end_ms = from_ms + bisect_left(times, True, key=partial(self._is_outside, start_ms))
                 next_ms = self.start_of(end_ms)

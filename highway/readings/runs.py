@@ -1,4 +1,4 @@
-"""A run: some readings of one topic in the order of their times. It comes from a block of history, or from messages."""
+"""Runs: readings of one topic, sorted by time. A run comes from a history block or from messages."""
 
 from bisect import bisect_left
 from collections import defaultdict
@@ -13,7 +13,8 @@ from .blocks import MAX_READINGS, Block, head_of
 from .decoding import Decoder, Location, parse_payloads, values_at
 from .selection import Period
 
-# With many topics, each has only a few readings in a batch. So readings are gathered, up to these limits.
+# `RunMaker` gathers readings from several batches, up to these limits. With many topics, a single batch would give each
+# topic only a very short run.
 _GATHERED_READINGS = 20_000
 _GATHERED_BYTES = 1024 * 1024  # counts raw payloads, which take about ten times as much memory once parsed
 
@@ -92,7 +93,7 @@ class Run(NamedTuple):
 
 
 class BlockPart(NamedTuple):
-    """Readings of a log that come from its history."""
+    """A run of readings from a history block, with the log and topic that it belongs to."""
 
     log: str
     description: Description
@@ -102,7 +103,7 @@ class BlockPart(NamedTuple):
 
 
 class RunMaker:
-    """Sorts the readings of some messages into runs."""
+    """Groups the readings of messages by topic, and sorts them by time into runs."""
 
     def __init__(self, description: Description, period: Period) -> None:
         self._description = description
@@ -131,7 +132,7 @@ class RunMaker:
         self._bytes += sum(map(len, readings.payloads))
 
     def take(self) -> Iterator[tuple[bytes, Run]]:
-        """Yield the runs with their topics, and forget them. Readings with the same time stay in their order."""
+        """Yield (topic, run) pairs and empty the buffer. Readings with equal times keep their order."""
         while self._by_topic:
             topic, readings = self._by_topic.popitem()
             for start in range(0, len(readings), MAX_READINGS):

@@ -1,7 +1,8 @@
 """Select messages by their topic and by the time of their reading.
 
-The index of a log has commit times. A reading can arrive any time after it was taken, so a search continues to the end of
-the log. Outside of the period, it decodes only messages that may have another time than their commit time.
+A log is indexed by commit time, but a reading can arrive any time after it was taken. A search therefore continues to
+the end of the log. A batch that was committed outside the requested period is decoded only if its readings may have
+their own timestamps.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -42,7 +43,7 @@ class Period(NamedTuple):
 
     @classmethod
     def between(cls, start: From, end: From) -> "Period":
-        """Return the period between two positions. One that isn't a time leaves its side open."""
+        """Return the period between two log positions. A position that isn't a time leaves that side unbounded."""
         return cls(
             start.value if start.kind is FromKind.TIME else 0, end.value if end.kind is FromKind.TIME else NO_END
         )
@@ -88,9 +89,9 @@ class Selection:
         description: Description,
         wall_ms: Callable[[int], int],
     ) -> None:
-        """An empty `topic_filter` selects all readings, also on topics that begin with `$`.
+        """Set up a selection. An empty `topic_filter` selects all topics except `$SYS/`, including other `$` topics.
 
-        `wall_ms` returns the time of the wall clock for a commit time.
+        `wall_ms` converts a commit time to wall-clock time.
         """
         self.offsets = offsets
         # Lets the topic index skip batches; empty selects all topics.
@@ -103,13 +104,13 @@ class Selection:
         self._wall_ms = wall_ms
 
     def pick(self, batch: RecordBatch) -> Iterator[Columns]:
-        """Yield the wanted readings of a batch, with their commit times as times of the wall clock."""
+        """Yield the selected readings of a batch, with their commit times converted to wall-clock times."""
         messages = self.on_topics(batch)
         if messages.offsets:
             yield from self.in_period(messages)
 
     def on_topics(self, batch: RecordBatch) -> Columns:
-        """Return the messages of a batch whose topics match; none if the batch has no reading of the period."""
+        """Return the batch's messages whose topics match, or none if its commit times rule out the period."""
         from_ms, until_ms = self._period
         is_outside = self._wall_ms(batch.last_ms) < from_ms or self._wall_ms(batch.base_ms) >= until_ms
         if is_outside and not self.may_be_dated(batch):
@@ -145,7 +146,7 @@ class Selection:
 
 
 def _is_reading(topic_name: bytes) -> bool:
-    """Return False for the states that bridges report about their links."""
+    """Return False for `$SYS/` topics, where bridges report their connection state instead of readings."""
     return not topic_name.startswith(b"$SYS/")
 
 

@@ -35,7 +35,8 @@ def measurements_of(pack: list[Any]) -> list[Measurement]:
         if not isinstance(record, dict):
             return []
         base |= {label: record[label] for label in _BASE_LABELS if label in record}
-        # Section 4.4: a later version, and a label that ends in "_", may change the meaning of the values.
+        # Reject a later SenML version, and labels that end in "_". Both may change the meaning of the values (RFC 8428,
+        # section 4.4).
         if (to_number(base.get("bver")) or 0) > _VERSION or any(label.endswith("_") for label in record):
             return []
         base_name, name = base.get("bn", ""), record.get("n", "")
@@ -53,7 +54,7 @@ def measurements_of(pack: list[Any]) -> list[Measurement]:
 
 
 def by_name(pack: list[Any]) -> dict[str, Measurement]:
-    """Return the measurements by name, with and without the base name. Of several with one name, the last counts."""
+    """Return the measurements, keyed by both their short and their full name. If a full name repeats, the last wins."""
     return _named(measurements_of(pack))
 
 
@@ -86,7 +87,8 @@ def readings_of(pack: list[Any], arrival_ms: int) -> list[list[dict[str, Any]]]:
     units: dict[tuple[str, str], str | None] = {}
     for one in measurements_of(pack):
         name = one.name
-        # Section 5.1.3 has a sensor with one name, whose humidity and position differ only in their units.
+        # If a name recurs with a different unit, add the unit to the name. In RFC 8428, section 5.1.3, a sensor sends
+        # its humidity and position under one name, and only the units differ.
         if units.setdefault((one.base_name, name), one.unit) != one.unit and one.unit:
             name = f"{name}_{one.unit}" if name else one.unit
         seconds = one.seconds if one.seconds >= _FIRST_ABSOLUTE_S else arrival_ms / 1000 + one.seconds

@@ -1,4 +1,4 @@
-"""The values of one field of one topic, from its runs of readings. `reducers` makes the points."""
+"""Extract the values of one field from a topic's readings. The module `reducers` turns them into chart points."""
 
 import math
 from bisect import bisect_right
@@ -47,9 +47,10 @@ class _Field:
         self.kind = "json" if self._described is None else self._described.kind
 
     def read(self, run: Run) -> tuple[Sequence[Any], Sequence[Any] | None]:
-        """Return (numbers, values), with None as the number of a non-numeric reading.
+        """Return (numbers, values), each with one item per reading.
 
-        `values` may be None if all are numeric.
+        `numbers` has None where a reading isn't numeric. `values` has the values before their conversion to numbers,
+        and may be None if all readings are numeric.
         """
         is_adjusted = self._described is not None and self._described.is_adjusted
         decimals = None if is_adjusted else run.source.decimals(self._path)
@@ -70,7 +71,7 @@ class Series:
 
     reduced: Reducer
     field: str | None
-    counts_messages: bool = False  # every message that isn't empty is a point
+    counts_messages: bool = False  # if True, each non-empty reading has the value 1, and `field` is ignored
     horizon_ms: int = END_OF_TIME_MS  # readings dated after this time never become `last`
     timeline: StateTimeline | None = None  # set if the request also asks for the states of text and boolean fields
     messages: int = 0
@@ -87,7 +88,7 @@ class Series:
 
     @property
     def has_numbers(self) -> bool:
-        """Whether the range has numbers: those of readings, or interpolated ones."""
+        """Whether the queried range has any numeric value, from a reading or from interpolation."""
         is_interpolated = isinstance(self.reduced, Consumption) and bool(self.reduced.covered)
         return is_interpolated or self.messages > self.missing + self.unconverted
 
@@ -98,7 +99,11 @@ class Series:
 
     @property
     def default_state(self) -> str | None:
-        """The text field to show by default: if the entry describes only text, or the topic has no number."""
+        """The text field to show by default, or None if there is none or a number should be charted instead.
+
+        A configured text field is chosen only if all configured fields are text. Any other field is chosen only if
+        `field` is None, which means that no number was found.
+        """
         if self.timeline is None or charted_fields(self._description):
             return None
         described = [field.name for field in self._description.fields if field.name in self.fields]
@@ -173,7 +178,7 @@ class Series:
         return next(filter(None, fields), None)
 
     def _with_first_unit(self, numbers: Sequence[Any], run: Run, reader: FieldReader) -> list[Any]:
-        """Return the numbers of SenML packs, with None for those that have another unit than the first one."""
+        """Return the numbers, with None for each one whose SenML unit differs from the first unit in this series."""
         kept = []
         for number, content in zip(numbers, run.contents(), strict=True):
             unit = None if number is None else reader.sent_unit(content)
@@ -184,7 +189,7 @@ class Series:
         return kept
 
     def _sample(self, run: Run) -> list[Any]:
-        """Return the payloads of a run in which to look for other fields."""
+        """Return a sample of the run's payloads, from which `_offer_fields` collects the topic's field names."""
         if isinstance(run.source, Block):
             # Rebuilding payloads is the slowest step, so sample only the first block of each column layout.
             shape = hash((run.source.keys, run.source.are_numbers))
@@ -216,7 +221,7 @@ class Series:
 
 
 def _numeric_keys(content: Any) -> tuple[str, ...]:
-    """Return the keys of an object that has only numbers; none for any other payload."""
+    """Return the payload's keys if it is an object whose values are all finite numbers, else an empty tuple."""
     return tuple(content) if isinstance(content, dict) and _are_finite_numbers(content.values()) else ()
 
 

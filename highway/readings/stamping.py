@@ -1,9 +1,9 @@
 """Turn stored messages into the input of `state.fold`: parsed readings in their order, each with its stamp.
 
-`alarm_time: arrival` takes effect here. Its readings get the stamps of an entry without `time_field`, and its historical
-values are left out, since nothing would tell them from live ones afterwards.
+This module implements `alarm_time: arrival`. With that setting, readings are stamped as if the topic entry had no
+`time_field`. Values flagged as historical are dropped, because without timestamps they would look like live values.
 
-Messages are decoded as columns. Any thread may do so.
+Messages are decoded as columns. Any thread may use this module.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -57,7 +57,7 @@ def _without(messages: Columns, are_unwanted: Iterable[bool]) -> Columns:
 
 
 def _at_arrival(readings: Stamped) -> Stamped:
-    """Return the readings in the same order, as if they had no timestamps."""
+    """Return the readings in the same order, with each timestamp replaced by the arrival time."""
     kept_bits = ~(DATED | FOLLOWED)
     stamps = [
         (arrival_ms, arrival_ms, commit_ms, origin & kept_bits) for _, arrival_ms, commit_ms, origin in readings.stamps
@@ -87,7 +87,7 @@ def _stamp(readings: Columns, description: Description) -> Stamped:
 def _origins(readings: Columns, dated: int) -> list[int]:
     """Return each reading's origin bits.
 
-    `dated` (DATED or 0) isn't set for Last Wills, which are composed in advance.
+    `dated` (DATED or 0) is included except for Last Wills, whose timestamps are written in advance.
     """
     origins = [dated] * len(readings.offsets)
     if any(readings.properties) or max(readings.flags) >= FLAG_WILL:
@@ -101,7 +101,8 @@ def _origins(readings: Columns, dated: int) -> list[int]:
 
 def _origin(flags: int, properties: bytes, dated: int) -> int:
     origin = WILL if is_will(flags, properties) else dated
-    # Skip the publisher prefix. A Sparkplug death has an empty one, so that it doesn't count as device activity.
+    # Skip the publisher prefix of the properties. An unpacked Sparkplug death has such a prefix, with an empty
+    # publisher, so that the death doesn't count as device activity.
     block = split_publisher(flags, properties)[1] if flags & FLAG_PUBLISHER else properties
     if unpacked_time_ms(flags, block):
         return origin | UNPACKED | (FORWARDED if IS_LATE in properties else 0)

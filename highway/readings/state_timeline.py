@@ -1,4 +1,4 @@
-"""When a text or boolean field had which value.
+"""Build the timeline of a text or boolean field, which shows the field's value over time.
 
 Each text gets a number, so that the reducers of numeric series can downsample the timeline too.
 """
@@ -14,21 +14,21 @@ MAX_STATE_CHARS = 200
 
 
 def is_state(value: Any) -> bool:
-    """Return whether the value of a field without a configured type is a boolean, or a text that is no number."""
+    """Return whether an untyped field's value belongs in a timeline: it is a boolean or a non-numeric text."""
     return isinstance(value, bool | str) and not is_missing(value) and to_number(value) is None
 
 
 class StateTimeline:
-    """The states of one field. It has none if the field turns out to be numeric, or to have too many values."""
+    """The text or boolean values of one field over time. Empty if the field is numeric or exceeds MAX_STATES."""
 
     def __init__(self, reducer: Reducer) -> None:
-        """`reducer` must select points, not compute new values."""
+        """`reducer` must only select points (no mean or sum), because the values are codes that stand for texts."""
         self.readings = 0  # the number of readings that have a state
         self._reducer: Reducer | None = reducer
         self._numbers: dict[str, int] = {}  # the number that stands for each text, counted from 0
 
     def __len__(self) -> int:
-        """Return the memory in use, as `Reducer` does."""
+        """Return the estimated memory use, in units of about 200 bytes."""
         return 0 if self._reducer is None else len(self._reducer) + len(self._numbers)
 
     def add(self, times: Sequence[int], values: Sequence[Any], kind: str) -> None:

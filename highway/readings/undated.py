@@ -10,21 +10,25 @@ from .batched_readings import split
 from .decoding import Decoder, listed_fields, location_of, parse_payloads, value_at, wills_among
 from .values import to_number
 
-# How devices report their connection: the last level of the topic, the name of a field, or its value.
+# Words that identify a connection status message: as the last topic level, or as a field's name or value.
 _STATUS_LEVELS = (b"lwt", b"online", b"availability")
 _STATUS_WORDS = ("online", "offline", "connected", "disconnected")
 _SHOWN_CHARS = 40
 
 
 class Undated(NamedTuple):
-    """A reading that is dated by its arrival."""
+    """A reading without a valid timestamp, which gets its arrival time instead."""
 
     commit_ms: int
     sent: str | None  # the time field's value, shortened for display; None if the field is missing
 
 
 def check_timestamps(messages: Columns, description: Description) -> Iterator[tuple[bytes, Undated | None]]:
-    """Yield (topic, an undated reading or None if all are dated) for each message with readings, the oldest first."""
+    """Yield (topic, result) for each message with readings, oldest first.
+
+    The result describes one of the message's readings that lacks a valid timestamp, or is None if there is no such
+    reading.
+    """
     decoder, path = Decoder(description=description), description.time_keys.path
     assert path is not None
     for part in split(messages, description):
@@ -49,7 +53,8 @@ def _is_reading(topic: bytes, content: Any, description: Description) -> bool:
     if description.fields:
         described = ((field.name, value_at(content, location_of(field.path))) for field in description.fields)
         return any(value is not None and not _is_status(name, value) for name, value in described)
-    # Without `fields`, the uptime in a birth message looks like a measurement, so any status word excludes the message.
+    # Without configured `fields`, exclude every message that contains a status word. Otherwise, a number such as the
+    # uptime in an "online" message would be mistaken for a measurement.
     found = list(listed_fields(content, description))
     has_number = any(to_number(value) is not None for _, value in found)
     return has_number and not any(_is_status(name, value) for name, value in found)

@@ -1,4 +1,4 @@
-"""Convert the values in payloads to a type. Each function returns None for a value that doesn't convert."""
+"""Convert payload values to a type. Each `to_...` function returns None for a value that doesn't convert."""
 
 import json
 import math
@@ -16,7 +16,7 @@ _SWITCHES = {"on": True, "true": True, "1": True, "off": False, "false": False, 
 
 
 def is_nan(value: Any) -> bool:
-    """Return whether a value is what printf and Arduino write for a failed measurement, also in quotes."""
+    """Return whether a value marks a failed measurement: a non-finite float, or text such as `nan`, `inf` or `ovf`."""
     if type(value) is str:
         return _NO_NUMBER.fullmatch(value) is not None
     return type(value) is float and not math.isfinite(value)
@@ -28,7 +28,7 @@ def is_missing(value: Any) -> bool:
 
 
 def to_number(value: Any) -> int | float | None:
-    """Return a finite number, also for one in quotes. An integer keeps all its digits."""
+    """Return a number or numeric string as a finite number, else None. An integer keeps all its digits."""
     if type(value) is str:
         text = value.strip()
         if len(text) > _MAX_NUMBER_CHARS or not _NUMBER.fullmatch(text):
@@ -39,7 +39,7 @@ def to_number(value: Any) -> int | float | None:
 
 
 def is_long_integer(value: Any) -> bool:
-    """Return whether a value is an integer, also in quotes, with more digits than a float keeps."""
+    """Return whether a value is an integer, or an integer string, too large for a float's exact range (2**53)."""
     number = to_number(value)
     return type(number) is int and abs(number) > EXACT_IN_FLOAT
 

@@ -2,10 +2,10 @@
 
 Each step is left out where it doesn't apply:
 
-    1. read the PROXY header, and move the slot to the address of the client
+    1. read the PROXY header, and count the connection under the client's address instead of the proxy's
     2. wait, if that address exceeds `connect_rate_per_address`
-    3. make the TLS handshake
-    4. put the layers of the connection on the socket
+    3. perform the TLS handshake
+    4. attach the TLS, WebSocket and MQTT layers to the socket
 
 Owner: the event loop.
 """
@@ -41,11 +41,11 @@ class Listener(Protocol):
     arrivals: "set[Arrival]"
 
     def new_connection(self, slot: ConnectionSlot, accepted_at: float) -> "Connection | WebSocketTransport":
-        """Return the layer that gets the bytes of a client, after TLS."""
+        """Create the object that receives the client's decrypted bytes: a `Connection`, or a WebSocket layer."""
 
 
 class Arrival:
-    """One accepted socket that has no `Connection` yet. Until then, it is the `Receiver` of the socket."""
+    """An accepted socket that is still being set up. It receives the socket's data until a `Connection` takes over."""
 
     __slots__ = ("_accepted_at", "_connections", "_handshake", "_listener", "_slot", "_socket", "_unread")
 
@@ -80,7 +80,7 @@ class Arrival:
         """Do nothing: `connection_lost` follows."""
 
     def pause_writing(self) -> None:
-        """Do nothing: a handshake writes little."""
+        """Ignore backpressure, because a TLS handshake writes only a little data."""
 
     def resume_writing(self) -> None:
         """Do nothing."""
@@ -153,7 +153,7 @@ class Arrival:
             self._continue_handshake(self._handshake, data)
 
     def _continue_handshake(self, handshake: Handshake, data: bytes) -> None:
-        self._socket.pause_reading()  # the handshake belongs to a thread until `_after_step`
+        self._socket.pause_reading()  # a worker thread uses the handshake until `_after_step`, so accept no more data
         handshake.incoming.write(data)
         self._listener.handshakes.step(handshake, self._after_step)
         self._connections.slots.set_buffered_bytes(self._slot, len(data))
@@ -162,7 +162,7 @@ class Arrival:
         handshake, socket = self._handshake, self._socket
         if handshake is None or socket.is_closing():
             return
-        socket.write(handshake.outgoing.read())  # after a failure, the alert that tells the client why
+        socket.write(handshake.outgoing.read())  # if the handshake failed, this sends the TLS alert
         socket.flush()
         socket.resume_reading()
         if handshake.failure is not None:

@@ -37,13 +37,14 @@ class Bridges:
         self._changing = asyncio.Lock()
         self._ticker: asyncio.Task[None] | None = None
         self._examinations: set[asyncio.Task[None]] = set()
-        self._examining = asyncio.Lock()  # one examination at a time: retention may affect thousands of logs at once
+        # Runs one `_examine` at a time, because retention may affect thousands of logs at once.
+        self._examining = asyncio.Lock()
         broker.dispatcher.watch_own_values(self._take_own_value)
         storage = broker.core.storage
         storage.before_retention = RetentionHooks(self._before_retention, storage.before_retention)
 
     async def configure(self, bridges: Mapping[str, BridgeSection], sinks: Mapping[str, SinkSection]) -> None:
-        """Start, change and stop bridges. Those with the same settings stay connected, and all keep their positions."""
+        """Start, restart and stop bridges and sinks. Unchanged ones stay connected, and read positions are kept."""
         sections: dict[str, BridgeSection | SinkSection] = {**bridges, **sinks}
         self._broker.core.devices.relay_filters = {
             self.client_id_of(name): sink.unpack.topic_filters for name, sink in sinks.items() if sink.unpack
@@ -133,7 +134,7 @@ class Bridges:
                     await bridge.tick()
 
     async def close(self) -> None:
-        """Disconnect all bridges."""
+        """Stop all bridges and sinks, and cancel their background tasks."""
         if self._ticker is not None:
             self._ticker.cancel()
         await self.configure({}, {})

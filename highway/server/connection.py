@@ -35,12 +35,13 @@ logger = logging.getLogger("highway.server")
 # logs. The limit is low because a PINGRESP queues behind all written data, and a client disconnects if it is late.
 # Bytes in transit don't count, so a fast link stays saturated.
 MAX_WAITING_BYTES = 16 * 1024
-# Answers can't wait in a log. If a client doesn't read them, and its write buffer grows to this many times
-# `limits.write_buffer`, the broker stops reading from it. Blocking clients that send for a while before they read stay
-# far below that. A large message doesn't count: see `Link.unsent_bytes`.
+# The broker stops reading from a client whose write buffer exceeds this multiple of `limits.write_buffer`. Unlike
+# messages, replies such as PUBACK can't wait in a log, so they pile up if the client doesn't read them. Blocking
+# clients that send for a while before they read stay far below the limit. One large message isn't counted: see
+# `Link.unsent_bytes`.
 UNREAD_FACTOR = 4
-# After the process was suspended (by a debugger, or in a paused virtual machine), timers are due while received bytes
-# are still unread. The keep alive waits this long for them.
+# An expired keep alive is checked again after this delay, before the client is disconnected. If the process was
+# suspended (by a debugger, or in a paused virtual machine), timers fire while the client's packets are still unread.
 KEEP_ALIVE_GRACE_S = 0.1
 # Once more than this many bytes were received in one turn, they are handled immediately. That is already an efficient
 # batch, and queueing the reads of all clients could exhaust memory.
@@ -56,7 +57,7 @@ _BY_BROKER, _UNREAD, _BUSY, _THROTTLED = 1, 2, 4, 8
 
 
 class Connections:
-    """What all connections of the process share, and the data that they received in this turn of the `Poller`.
+    """The state that all connections share, including the data received in the current turn of the `Poller`.
 
     A turn first reads from every client that has sent something. All of that data is handled together at its end. So a
     thousand devices that send one message each cause one append to the log and not a thousand.
@@ -89,7 +90,7 @@ class Connections:
             connection.abort()
 
     def excuse_waiting_clients(self) -> None:
-        """While the storage blocks, restart the keep alive of the clients that wait for it. Call this once a second.
+        """Restart the keep-alive period of clients that are waiting for blocked storage. Call this once a second.
 
         Such a client then has nearly its whole keep alive left when it gets its answer.
         """
@@ -100,7 +101,7 @@ class Connections:
                     connection.last_received_at = now
 
     def _handle_more(self, client: Client) -> bool:
-        """Handle the next packets of a client. Its connection schedules the rest."""
+        """Handle a busy client's next packets. Return False, because `Connection.handle` reschedules the client."""
         connection = cast("Connection", client.link)
         if not connection.is_closing:
             self.reads.append((connection, b""))
@@ -169,12 +170,12 @@ class Connection:
     )
 
     def __init__(self, shared: Connections, slot: ConnectionSlot, accepted_at: float, listener: str) -> None:
-        """`accepted_at` is a time of the event loop."""
+        """`accepted_at` is when the socket was accepted, as given by `loop.time()`."""
         self._shared = shared
         self._slot = slot
-        self._is_half_open = True  # until the client has logged in
-        self._login_bytes = 0  # received before the login
-        self._throttle_timer: asyncio.TimerHandle | None = None  # ends _THROTTLED
+        self._is_half_open = True  # True until the client has logged in
+        self._login_bytes = 0  # the number of bytes received before the login completed
+        self._throttle_timer: asyncio.TimerHandle | None = None  # resumes reading after a `_THROTTLED` pause
         self._core = shared.core
         self._counters = shared.core.counters
         self._deadlines = shared.deadlines  # holds the login timeout, and later the next keep-alive check
@@ -225,7 +226,8 @@ class Connection:
                 shared.handle_reads()
             return
         self._counters.bytes_received += len(data)
-        # If this client takes over a session, handle what the old connection has already sent first.
+        # Handle the queued data of other connections first, because this client may take over the session of one of
+        # them.
         self._shared.handle_reads()
         if self._open_transport is not None:  # `handle_reads` closes all connections if a cluster node has stalled
             self.handle(data)
@@ -239,7 +241,8 @@ class Connection:
             return
         client = self.client
         inbox, protocol = client.inbox, client.inbox.protocol
-        if data or protocol.undecoded_bytes or inbox.has_more:  # after most waits, nothing is left
+        # Skip the call if there is nothing to handle, as is usual when `go_on` resumes a client.
+        if data or protocol.undecoded_bytes or inbox.has_more:
             inbox.receive(data)
         self.can_take_plain = client.recipient is not None and not (
             self.congested or inbox.is_waiting or protocol.undecoded_bytes
@@ -265,7 +268,8 @@ class Connection:
 
     def _count_unfinished(self) -> None:
         inbox = self.client.inbox
-        # Don't count the bytes while the broker itself delays their handling. They are bounded by the size of one read.
+        # Count no bytes against the client while the broker itself delays its packets. Those bytes are bounded by the
+        # size of one read.
         size = 0 if inbox.is_waiting or inbox.has_more else inbox.protocol.undecoded_bytes
         self._shared.slots.set_unfinished_bytes(self._slot, size)
 
@@ -307,7 +311,7 @@ class Connection:
         self._finish()
 
     def _finish(self) -> None:
-        """Handle the packets that arrived before the connection was lost, then tell the client that it is lost."""
+        """Handle the packets that arrived before the connection was lost, then report the loss to the `Client`."""
         client, inbox = self.client, self.client.inbox
         if not inbox.is_waiting and (inbox.has_more or inbox.protocol.undecoded_bytes):
             inbox.receive(b"")
@@ -323,7 +327,7 @@ class Connection:
             del self.client
 
     def go_on(self) -> None:
-        """Handle what was received while the client waited."""
+        """Resume handling the client's buffered packets, after its inbox has finished waiting."""
         if self._transport is None:
             self._finish()
         else:
@@ -354,7 +358,7 @@ class Connection:
         return "max_connect_packet" if is_connect_lower and not self.connect_received else "max_packet"
 
     def move_to(self, address: tuple[str, int]) -> bool:
-        """Use the address of the client instead of that of its proxy. Return False if a limit refuses it."""
+        """Replace the proxy's address with the client's real address. Return False if a limit refuses that address."""
         shared = self._shared
         if not shared.slots.move(self._slot, address):
             return False
@@ -423,7 +427,7 @@ class Connection:
         self._counters.bytes_sent += size
         if size > TLS_GROUP_BYTES and self.ssl_object is not None:
             for group in group_packets(data, TLS_GROUP_BYTES):
-                transport.write(group)  # each write begins a record
+                transport.write(group)  # each write starts a new TLS record
         else:
             transport.write(data)
         if self.congested:
@@ -506,7 +510,8 @@ class Connection:
         self.client.connection_lost()
 
     def _check_keep_alive(self) -> None:
-        # The deadline is set anew only when it is reached, so that it costs nothing per packet.
+        # Received packets only update `last_received_at`. The deadline is moved here, once it has expired, which avoids
+        # a timer update for each packet.
         self._shared.handle_reads()  # data of this client may be queued
         if self.is_closing or not self._keep_alive_s:
             return

@@ -37,10 +37,11 @@ from .systemd import SystemdNotifier
 logger = logging.getLogger("highway.server")
 
 EXIT_DISK_FAILED = 74  # EX_IOERR: a sync failed, so the page cache may hold data that never reaches the disk
-_JOIN_AGAIN = -1  # instead of an exit code: the node starts again in the same process
+_JOIN_AGAIN = -1  # a pseudo exit code: restart the broker in this process, to rejoin the cluster
 
-# How long a thread may wait for the interpreter. The journal thread needs it briefly after each system call of a
-# commit. With the default of 5 ms, publishers would wait several times that long for their acknowledgements.
+# How long a thread waits for the GIL before it forces a switch. The journal thread needs the GIL briefly after each
+# system call of a commit. With the default of 5 ms, publishers would wait several times that long for their
+# acknowledgements.
 SWITCH_INTERVAL_S = 0.0001
 # How often free memory is returned to the system. Rebuilding the tables of a large fleet leaves megabytes unused.
 RELEASE_INTERVAL_S = 15.0
@@ -66,7 +67,9 @@ def run(settings: Settings, source: Source) -> int:
     while True:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)  # ignore SIGHUP until the reload handler is installed
         wait_for_addresses(settings, SystemdNotifier(os.environ))
-        gc.disable()  # until the broker is ready: loading many sessions makes many objects, and hardly any garbage
+        # Keep the collector off until the broker is ready, because loading sessions creates many objects and hardly any
+        # garbage.
+        gc.disable()
         try:
             with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
                 code, settings = runner.run(_serve(settings, source, log_handler, health_problems))
@@ -74,7 +77,8 @@ def run(settings: Settings, source: Source) -> int:
             gc.enable()
         if code != _JOIN_AGAIN:
             return code
-        source = replace(source, allows_trim=False)  # the cluster's topic entries may have changed meanwhile
+        # Apply `--allow-trim` only to the first start, because the cluster's topic entries may have changed since then.
+        source = replace(source, allows_trim=False)
         # Until the new broker handles them, these signals end the process, as at the first start.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -103,7 +107,7 @@ def _announce_ready(commands: Iterable[str], log_handler: LogHandler) -> None:
 
 
 def _count_clients(broker: Broker) -> int:
-    """Return the number of sessions plus that of connections."""
+    """Return the number of sessions plus the number of open connections."""
     counters = broker.core.counters
     return counters.clients_connected + counters.clients_disconnected + counters.connections_open
 
@@ -134,7 +138,7 @@ class _Stop:
 async def _serve(
     settings: Settings, source: Source, log_handler: LogHandler, health_problems: HealthProblems
 ) -> tuple[int, Settings]:
-    """Run one broker; return the exit code, and the settings with which it joins its cluster again."""
+    """Run a broker until it stops. Return (exit code or `_JOIN_AGAIN`, settings for rejoining the cluster)."""
     loop = asyncio.get_running_loop()
     stop = _Stop()
 

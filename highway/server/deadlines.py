@@ -1,7 +1,7 @@
 """The timeouts of all connections, which share the timers of the event loop.
 
-Almost every timeout is cancelled before it ends, and none has to be exact. So all that end within one tick share a timer,
-and setting or cancelling one changes only two dicts.
+Almost every timeout is cancelled before it expires, and none has to be exact. All timeouts that expire within the same
+tick (TICK_S) therefore share one timer. Setting or cancelling a timeout usually changes only two dicts.
 
 Owner: the event loop.
 """
@@ -17,7 +17,7 @@ TICK_S = 0.05
 
 
 class Deadlines:
-    """At most one deadline for each owner."""
+    """Schedules timeout callbacks. Each owner, such as a connection, has at most one deadline at a time."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -58,7 +58,8 @@ class Deadlines:
             self._timers.pop(tick).cancel()
 
     def _expire(self, tick: int) -> None:
-        # The timer of this tick is used up, so a deadline that a callback added to it would never be reached.
+        # Make new deadlines use a later tick. This tick's timer has fired, so a deadline added to it would never
+        # expire.
         self._next_tick = tick + 1
         for owner in list(self._callbacks[tick]):
             if self._ticks.get(owner) != tick:

@@ -35,8 +35,8 @@ async def open_engine(
 ) -> tuple[Engine, str, str]:
     """Open the storage engine for a broker. Raises StorageError if that fails.
 
-    Returns the engine, a short name for the stored data, and the name of its first generation, which identifies it
-    to other brokers.
+    Return (engine, short name of the stored data, name that identifies this broker to other brokers). The latter name
+    is that of the data's first generation: see `Generations`.
     """
     if settings.storage.engine == "jetstream":
         settings.data_dir.mkdir(parents=True, exist_ok=True)  # the admin socket is created there
@@ -49,7 +49,8 @@ async def open_engine(
         await close_storage(storage)
         raise
     if storage.meta.get(MIGRATION) is not None:
-        storage.put([(MIGRATION, None)])  # the data now diverges from the migration's source
+        # Remove the migration marker, because the data will now diverge from the migration's source.
+        storage.put([(MIGRATION, None)])
     logger.info("data in %s", location_of(settings))
     name = name_of(settings, storage)
     if storage.cluster is None:
@@ -59,7 +60,8 @@ async def open_engine(
 
 
 def _warn_of_large_packets(packet_bytes: int, append_bytes: int) -> None:
-    # A retained message is stored twice in one append, and other messages of the same moment may come with it.
+    # An append must have space for several packets. A retained message is stored twice in one append, and other
+    # messages may be batched with it.
     needed = 4 * packet_bytes
     if append_bytes < 3 * packet_bytes:
         logger.warning(
@@ -131,7 +133,7 @@ def check_migration(storage: Engine) -> None:
 
 
 def jetstream_engine() -> type[JetStream]:
-    """Import the engine, because nats-py is an extra. Raises StorageError if it is missing."""
+    """Import and return the JetStream engine class. Raises StorageError if the optional package nats-py is missing."""
     try:
         from highway.jetstream import JetStream  # noqa: PLC0415
     except ModuleNotFoundError as error:
@@ -141,7 +143,7 @@ def jetstream_engine() -> type[JetStream]:
 
 
 def _first_generation(storage: Engine, data_dir: Path) -> str:
-    """Return the name of the first generation."""
+    """Return the name of the data's first generation: the stored name if there is one, else a random name."""
     first_name = earlier_generation(data_dir)
     if first_name is None:
         first_name = secrets.token_hex(6)

@@ -1,10 +1,11 @@
-"""Runs Python's garbage collector so that it doesn't pause a large fleet, and memory stays bounded all the same.
+"""Schedule Python's garbage collector to avoid long pauses with a large fleet, while keeping memory bounded.
 
-A full collection looks at every object. With 100,000 sessions it takes a second and finds nothing, because Highway
-breaks its reference cycles itself: `tests/server/test_cycles.py` holds that. Libraries and plugins may leave some. So:
+A full collection examines every object. With 100,000 sessions it takes a second and finds nothing, because Highway
+breaks its own reference cycles, as `tests/server/test_cycles.py` verifies. Libraries and plugins may still leave
+cycles, so the schedule is:
 
     young objects   are collected often, and each is looked at only once or twice
-    old objects     are collected only when they or their memory exceed what the fleet explains, and have doubled
+    old objects     are collected if object count or memory exceeds its allowance, and has doubled since the last time
 
 Only `highway serve` does this. A program with `highway.Broker` keeps its own settings.
 
@@ -24,11 +25,12 @@ from highway.tasks import Regular, Tasks
 
 logger = logging.getLogger("highway.server")
 
-# New objects that start a young collection. The default of 700 would start one for every few messages, over lists and
-# tuples without cycles. With 10,000, the first messages of a fleet would cause pauses of up to 7 ms.
+# The number of new objects that triggers a young collection. The default of 700 would trigger one every few messages,
+# only to scan lists and tuples without cycles. With 10,000, the first messages of a fleet would cause pauses of up to 7
+# ms.
 YOUNG_OBJECTS = 2000
-# Python subtracts freed objects from the new ones. While clients replace old objects by new ones, the count stays low
-# and the young generation grows to the size of the fleet. So young collections also run at this interval.
+# Young collections also run at this interval, because Python's trigger counts allocations minus deallocations. While
+# new objects replace old ones, that count stays low, and the young generation would grow to the size of the fleet.
 YOUNG_INTERVAL_S = 0.1
 # The interval of young collections while the broker uses less than _QUIET_SHARE of a core. Such a broker creates no
 # more objects in this interval than a busy broker does in YOUNG_INTERVAL_S, and frequent wake-ups would be a large part
@@ -57,7 +59,7 @@ class Collector:
     _young: Regular  # set by `start`
 
     def __init__(self, loop: asyncio.AbstractEventLoop, tasks: Tasks, count_clients: Callable[[], int]) -> None:
-        """`count_clients` returns the number of sessions plus that of connections."""
+        """`count_clients` returns the number of sessions plus the number of open connections."""
         self._every = partial(tasks.every, loop, "garbage collection", is_aligned=True)
         self._count_clients = count_clients
         # The peak client count sets the allowance, because Python keeps the memory after a fleet has shrunk.

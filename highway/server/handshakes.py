@@ -1,8 +1,8 @@
 """Computes TLS handshakes in a few threads, so that a fleet that connects doesn't delay the clients that are connected.
 
-A handshake takes more time than all the rest of a short connection, and OpenSSL releases the interpreter meanwhile. The
-threads never touch a socket. The event loop passes the bytes that have arrived, and a thread computes the answer in
-memory: that is one step. So a slow or silent client occupies no thread, and the event loop can close its socket at any
+A handshake takes more time than all the rest of a short connection, and OpenSSL releases the GIL while it computes. The
+threads never touch a socket. In each *step*, the event loop passes in the received bytes, and a thread computes the
+reply in memory. A slow or silent client therefore occupies no thread, and the event loop can close its socket at any
 time.
 
 Owner: the event loop. A `Handshake` belongs to a thread from `HandshakeThreads.step` until its callback.
@@ -37,7 +37,7 @@ class Handshake:
         self.is_abandoned = False  # the event loop may set this at any time
 
     def advance(self) -> None:
-        """Use the bytes in `incoming`, and leave the answer in `outgoing`."""
+        """Continue the handshake with the bytes in `incoming`, and write the reply to `outgoing`."""
         if self.is_abandoned:
             return
         try:
@@ -51,7 +51,7 @@ class Handshake:
 
 
 class HandshakeThreads:
-    """The threads of one broker, and the steps that wait for them. The threads start with the first step."""
+    """A thread pool that runs queued TLS handshake steps. The threads start when the first step is queued."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -70,7 +70,7 @@ class HandshakeThreads:
         self._jobs.put(partial(self._advance, handshake, done))
 
     def after_waiting_steps(self, callback: Callable[[], None]) -> None:
-        """Call `callback` in the event loop when the steps that wait now have begun. Later steps can't delay it."""
+        """Call `callback` in the event loop once all steps queued so far have started. Later steps can't delay it."""
         self._jobs.put(partial(self._loop.call_soon_threadsafe, callback))
 
     def close(self) -> None:
@@ -109,7 +109,7 @@ _REASONS = {
 
 
 def explain_failure(error: Exception | None) -> str:
-    """Return why a handshake has failed, for the log. None stands for the end of the connection."""
+    """Return why a handshake has failed, for the log. `error` is None if the client closed the connection."""
     if error is None or isinstance(error, ssl.SSLZeroReturnError):
         return "the client closed the connection"
     if isinstance(error, ssl.SSLCertVerificationError):

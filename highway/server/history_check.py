@@ -34,7 +34,7 @@ async def stored_histories(
     *,
     new_max_bytes: int | None,
 ) -> StoredHistories:
-    """Return the stored facts about histories. `descriptions` are those that the logs last ran with.
+    """Collect what `history_warnings` needs from storage. `descriptions` are those that the logs last ran with.
 
     `deletions` is what the new topic entries delete immediately. Pass `new_max_bytes` only if `storage.max_bytes`
     changes, because planning its deletions reads every index.
@@ -72,7 +72,7 @@ async def check_histories(
 ) -> HistoryHolds:
     """At startup, warn about the settings' effects on histories, and apply their limits or put them on hold.
 
-    Call it before the broker is created, which replaces the stored routes and descriptions.
+    Call this before creating the broker, because that overwrites the stored routes and descriptions.
     """
     last = read_last_run(settings.data_dir) or LastRun({})
     allows_trim = source.allows_trim

@@ -1,15 +1,17 @@
-"""The limits that apply to each history: those of its entry, unless they are on hold.
+"""Decide which retention limits apply to each history: the configured limits, unless they are on hold.
 
-A history is the only copy of its readings, and the broker can't ask for consent at startup. So a lower limit that would
-delete readings within seven days is put on hold: the accepted limit applies for seven more days, and a finding says so.
+A history is the only copy of its readings, and the broker can't ask for consent at startup. A lower limit that would
+delete readings within seven days is therefore put on hold. The previous limit, called the *accepted* limit, applies for
+seven more days, and the broker reports a health problem meanwhile.
 
-The invariant: a history log never has a lower limit than the accepted one. An engine is opened `without_history_limits`,
-and only `HistoryHolds.change_logs` sets them. The accepted limits are in the stored state, so that backups, migrations and
-all nodes have them. In a cluster, the node that changes the entries decides, and the others follow the state.
+The invariant: a history log never has a lower limit than the accepted one. An engine is opened with the settings from
+`without_history_limits`, and only `HistoryHolds.change_logs` sets the limits. The accepted limits are in the stored
+state, so that backups, migrations and all nodes have them. In a cluster, the node that changes the topic entries
+decides on holds, and the other nodes read its decisions from the state.
 
-    key: HISTORY_LIMITS, the log of messages      value: [[ms, bytes], null or the hold: [[ms, bytes], percent, since]]
+    key: HISTORY_LIMITS + message log name      value: [[ms, bytes], null or the hold: [[ms, bytes], percent, since]]
 
-A history without a key has accepted no limit, like one whose entry has no `history`.
+If a history has no key, its accepted limits are unlimited, as they are if its topic entry has no `history`.
 
 Owner: the event loop.
 """
@@ -41,7 +43,7 @@ _INTERVAL_S = 1.0
 
 
 class Hold(NamedTuple):
-    """Configured limits that don't apply yet."""
+    """Lowered history limits that are configured, but postponed because they would delete readings."""
 
     limits: HistoryLimits
     percent: int  # the share of the history that these limits delete, as estimated when the hold began
@@ -50,7 +52,7 @@ class Hold(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """Which limits apply to one history."""
+    """The retention limits in force for one history (`accepted`), and any lower limits that are on hold."""
 
     accepted: HistoryLimits = HistoryLimits()
     hold: Hold | None = None
@@ -77,7 +79,7 @@ def last_decisions(state: KeyValues, last_run: Mapping[str, HistoryLimits]) -> d
 
 
 def decision_put(log: str, decision: Decision) -> tuple[bytes, bytes]:
-    """Return the key and the value of a decision."""
+    """Return the (key, value) pair that stores the decision for the message log `log`."""
     return HISTORY_LIMITS + log.encode(), json.dumps(decision).encode()
 
 
@@ -104,7 +106,7 @@ def has_records(log: Log) -> bool:
 
 
 async def measured_bytes(log: Log) -> int:
-    """Return the size of a log. At a start, `Log.stored_bytes` lacks the segments that nothing has read yet."""
+    """Measure a log's size. `Log.stored_bytes` won't do at startup, because it omits segments not yet read."""
     totals = await asyncio.to_thread(log.totals)
     return totals.stored_bytes + log.journal_bytes
 
@@ -131,7 +133,7 @@ class HistoryHolds:
         self._has_changed = asyncio.Event()
 
     def resume(self, last_run: Mapping[str, HistoryLimits], *, is_restored: bool) -> dict[str, HistoryLimits]:
-        """Prepare the state at a start, and return the limits that were last configured.
+        """Restore the last run's decisions at startup, and return the limits that were last configured, by log.
 
         After a restore, each hold starts again, because the operator may have restored the data to recover readings
         that an expired hold deleted.
@@ -146,7 +148,7 @@ class HistoryHolds:
     # Deciding.
 
     async def decide(self, logs: Sequence[LogSettings], *, allows_trim: bool) -> dict[str, Decision]:
-        """Return the decisions for all histories of new settings. This changes nothing."""
+        """Decide for each history in `logs` whether its limits apply now or go on hold. Nothing is stored yet."""
         last = read_decisions(self._storage.meta)
         return {
             log: Decision(limits) if allows_trim else await self._decide(log, limits, last.get(log, Decision()))
@@ -166,7 +168,7 @@ class HistoryHolds:
         return Decision(accepted, Hold(limits, percent, last.hold.since_ms))
 
     async def _deleted_percent(self, log: str, limits: HistoryLimits) -> int:
-        """Return how much of a history some limits would have deleted by the end of a hold, rounded up."""
+        """Return the percentage of a history, rounded up, that `limits` would delete within the hold period."""
         history = self._storage.logs.get(history_log_of(log))
         if history is None or not (has_records(history) or has_records(self._storage.logs[log])):
             return 0
@@ -176,7 +178,7 @@ class HistoryHolds:
         try:
             deletions: dict[str, Deletion] = await result_of(preview)
         except StorageError:
-            return 100  # in doubt, keep the readings
+            return 100  # assume the worst, so that the limits go on hold and the readings are kept
         return await percent_of(history, deletions[history.name]) if deletions else 0
 
     def needing_consent(self, logs: Iterable[LogSettings]) -> list[LogSettings]:
@@ -195,7 +197,10 @@ class HistoryHolds:
     # Applying.
 
     def store(self, decisions: Mapping[str, Decision]) -> None:
-        """Replace all stored decisions. A history that is missing from `decisions` ends at its log's current end."""
+        """Replace all stored decisions.
+
+        If a history is no longer in `decisions`, store its message log's current end offset as the end of that history.
+        """
         last = read_decisions(self._storage.meta)
         puts: list[tuple[bytes, bytes | None]] = [
             decision_put(log, decisions[log]) if log in decisions else (HISTORY_LIMITS + log.encode(), None)
@@ -222,7 +227,7 @@ class HistoryHolds:
         return HistoryLimits.of(log).at_least(accepted).applied_to(log)
 
     async def watch(self) -> None:
-        """Call `advance` while there is a hold, or another node may begin one. Run it once the broker serves."""
+        """Call `advance` each second while a hold exists or another node may add one. Run this only after startup."""
         while True:
             self.advance()
             self._has_changed.clear()

@@ -81,7 +81,7 @@ class ConfiguredAuthenticator:
         return replace(self, stored_users=stored_users)
 
     def close(self) -> None:
-        """End the threads. Blocks for up to four seconds while plugins shut down. Logins in progress fail."""
+        """Stop the worker threads. Blocks for up to four seconds while plugins shut down. Logins in progress fail."""
         if self.passwords is not None:
             self.passwords.close()
         if self.plugins is not None:

@@ -127,8 +127,8 @@ class ClientCertificates:
     def _doubt(self, trust: Trust, ssl_object: Any, valid_at: float | None) -> Doubt | None:
         """Return the client's chain if it must be verified again, or None if the client would certainly pass.
 
-        The chain is known to have passed with the same CA and CRL files at Unix time `valid_at` or later. `valid_at` is
-        None if no such check is known.
+        `valid_at` is a Unix time at or after which the chain passed verification with the same CA and CRL files. It is
+        None if no such verification is known.
         """
         own = ssl_object.getpeercert()
         if not own:

@@ -47,7 +47,7 @@ from highway.tasks import Tasks
 
 
 class _NoBroker:
-    """Replaces amqtt's broker in the plugin context. Any use of it raises an error that says so."""
+    """A stand-in for amqtt's broker object in the plugin context. Accessing an attribute raises RuntimeError."""
 
     def __getattr__(self, name: str) -> NoReturn:
         raise RuntimeError(f"the plugin uses {name} of amqtt's broker, which Highway doesn't have")
@@ -120,7 +120,7 @@ _ACTIONS: dict[Permission, tuple[tuple[Action, ...], tuple[Action, ...]]] = {
 
 
 class PluginClient:
-    """One client with its amqtt session. It is the broker's `ClientObserver` and `TopicAuthoriser` for this client."""
+    """Represents one client to the plugins, as an amqtt session. Implements `ClientObserver` and `TopicAuthoriser`."""
 
     __slots__ = ("_host", "session")
 

@@ -4,9 +4,10 @@ A reload on any node changes the entries for all nodes. The entries in a startin
 running nodes have the same entries in their files. They must also reduce neither retention nor durability, unless the
 operator passes `--allow-trim`.
 
-Entries that the cluster has used before may come from an outdated file. If any running node disagrees, they are ignored
-instead of staying pending. Lower history limits count as reduced retention only in such a file. Otherwise,
-`history_holds.py` protects the history, as on a single broker.
+If a starting node's file has entries that the cluster has used before, the file is assumed to be outdated. If any
+running node has different entries, the outdated entries are ignored instead of staying pending. Lower history limits
+count as reduced retention only in an outdated file. In other files, `history_holds.py` protects the history, as on a
+single broker.
 """
 
 import json
@@ -77,7 +78,7 @@ def _has_built_in_day(stored: ConfigFile, own: Settings) -> bool:
     """Return whether the log `other` uses the built-in retention, which preserves commands for sleeping sensors.
 
     The stored entries have all defaults filled in, so they don't show whether the operator set the retention. If this
-    node's own file has the same limits, that file decides.
+    node's own file has the same retention limits for that log, the answer is taken from that file.
     """
     limits = [(topic.log, topic.retention, topic.retention_bytes) for topic in stored.topics]
     for log in own.logs:
@@ -140,7 +141,10 @@ class SharedTopics:
         return self._in_force == self._file_entries
 
     def choose_logs(self, stored: bytes | None, is_alone: bool) -> tuple[Sequence[LogSettings], bytes]:  # noqa: FBT001
-        """Return the logs to open, and the entries to store."""
+        """Return (settings of the logs to open, encoded topic entries for the cluster to store).
+
+        The engine calls this at startup, with the topic entries that are `stored` in the cluster, if any.
+        """
         self._stored, self._in_force = stored, b""
         self.is_first_start = stored is None
         # Let a lone node with `--allow-trim` replace the stored entries. Otherwise, entries that are unreadable, or

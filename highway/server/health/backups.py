@@ -1,4 +1,4 @@
-"""Warnings about the backup timer of the installed broker: it makes no backups, or they may fill the disk."""
+"""Warn if the systemd backup timer has stopped making backups, or if its backups may be filling the disk."""
 
 import os
 from contextlib import suppress
@@ -9,7 +9,7 @@ from highway.installed import BACKUP_TIMER, LAST_BACKUP, enabled_since, installe
 from highway.log_lines import printable
 
 _DAY_S = 86_400
-_OVERDUE_DAYS = 2  # one night may fail, for example because the machine was off
+_OVERDUE_DAYS = 2  # tolerates one missed nightly backup, for example because the machine was off
 
 
 def overdue_backup(settings: Settings, now_s: float) -> str:

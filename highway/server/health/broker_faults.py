@@ -11,9 +11,11 @@ from highway.log_lines import printable
 from .finding import MAX_NAMED, Finding
 from .kinds import Kind
 
-_READ_ERROR_MS = 60_000  # readers retry every second, so without an error for a minute the disk works again
+# How long a read error is reported; readers retry every second, so a minute without errors means that the disk works
+# again.
+_READ_ERROR_MS = 60_000
 _MAX_ERROR_CHARS = 200  # a failed task's error is truncated to this length; the log has the full text
-# The only gap reason that means data loss. Other gaps come from retention, or are offsets that a crash or restore
+# The only gap reason that is reported as damage. Other gaps come from deletions, or are offsets that a crash or restore
 # skipped.
 _LOST = "corruption"
 
@@ -25,7 +27,8 @@ def findings(core: Core) -> Iterator[Finding]:
     yield from _tasks(core)
     cluster = core.storage.cluster
     for text in core.storage.warnings:
-        if cluster is None or text not in cluster.silent_servers().values():  # `redundancy` reports those
+        # `redundancy.py` reports unresponsive NATS servers.
+        if cluster is None or text not in cluster.silent_servers().values():
             yield Finding(Kind.STORAGE_SETTINGS, text)
     if doubt := core.time.doubt:
         yield Finding(Kind.DOUBTED_CLOCK, f"The clock is doubted: {doubt}")
@@ -74,6 +77,6 @@ def _tasks(core: Core) -> Iterator[Finding]:
             f"{task} has failed{times}: {error}",
             subject=task,
             when_ms=failure.since_ms,
-            # The text of an unexpected error may quote a secret, and a notification leaves the machine.
+            # Leave the error text out of notifications, because it may quote a secret and they leave the machine.
             text_to_tell=f"{task} has failed with an internal error ({failure.error_type}); see: highway status",
         )

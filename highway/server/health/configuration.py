@@ -18,7 +18,8 @@ def findings(reloader: Reloader) -> Iterator[Finding]:
     if reloader.shared_topics is not None and (text := reloader.shared_topics.warning):
         yield Finding(Kind.OTHER_TOPICS, as_sentence(text))
     for log, text in reloader.holds.warnings().items():
-        subject = f"{log} ({reloader.holds.held_edit(log)})"  # so that a second edit is notified too
+        # With the edit in the subject, a second edit is notified as a new problem.
+        subject = f"{log} ({reloader.holds.held_edit(log)})"
         yield Finding(Kind.HISTORY_ON_HOLD, as_sentence(text), subject, log=log)
     if text := reloader.hidden_users.warning():
         yield Finding(Kind.HIDDEN_USERS, as_sentence(text))

@@ -17,12 +17,12 @@ from .kinds import Kind
 
 WARNING_DAYS = 3.0
 _MEASUREMENTS = 360  # the trend covers one hour, at one measurement every 10 s
-_MIN_TREND_S = 60.0  # a shorter time can't predict days
+_MIN_TREND_S = 60.0  # the shortest period of measurements from which a growth rate is computed
 _DAY_S = 86_400.0
 
 
 class Disk:
-    """The last measurements. A thread takes them, and the event loop reads them."""
+    """Recent measurements of free space and log sizes. A worker thread takes them, and the event loop reads them."""
 
     def __init__(self, core: Core) -> None:
         self.free_bytes = 0
@@ -79,7 +79,7 @@ class Disk:
 
 
 def _time_left(days: float) -> str:
-    """Return a time in the largest unit of which it has at least two."""
+    """Format a duration in days from two days up, in hours from two hours up, and otherwise in minutes."""
     if days >= 2:
         return f"{days:.1f} days"
     minutes = round(days * _DAY_S) // 60

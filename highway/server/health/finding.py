@@ -1,4 +1,4 @@
-"""One health problem, and the helpers that word it."""
+"""`Finding`, the description of one health problem, and helpers to format its text."""
 
 from typing import Any, NamedTuple
 
@@ -11,11 +11,12 @@ _MAX_NAME_CHARS = 60
 
 
 class Finding(NamedTuple):
-    """One thing that is wrong now."""
+    """A health problem that a check has just found."""
 
     kind: Kind
     text: str
-    subject: str = ""  # what has the problem, as the all-clear names it; it stays the same while the text changes
+    # What is affected, such as a log name; it appears in the all-clear, and stays the same while `text` changes.
+    subject: str = ""
     log: str | None = None
     when_ms: int | None = None  # Unix time
     text_to_tell: str = ""  # replaces `text` in notifications, if set
@@ -29,7 +30,7 @@ class Finding(NamedTuple):
         return self.kind.row.all_clear.format(self.subject)
 
     def as_json(self) -> dict[str, Any]:
-        """Return it as an item of `attention` in the API."""
+        """Return the finding as an item of the API's `attention` list."""
         row = self.kind.row
         members = {"level": row.level, "kind": row.word, "text": self.text, "log": self.log, "when_ms": self.when_ms}
         return {name: value for name, value in members.items() if value is not None}

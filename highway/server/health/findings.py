@@ -23,7 +23,7 @@ _MEASURING = "measure the disk"
 
 
 class Health:
-    """The health of one broker. Computing the list writes nothing."""
+    """Runs the health checks of one broker, and collects their findings. Listing the findings stores nothing."""
 
     def __init__(self, reloader: Reloader, monitor: Monitor) -> None:
         self.monitor = monitor
@@ -41,7 +41,8 @@ class Health:
             Kind.STUCK_CLIENT: lambda: subscribers.stuck(self._broker),
             Kind.SUBSCRIBER_BEHIND: self.backlogs.findings,
             Kind.OPEN_ALARM: lambda: sensors.open_alarms(monitor),
-            # The urgent kind comes first, because a sink gets only the first finding about a gateway that concerns it.
+            # The urgent kind comes first, because a sink is notified of only the first matching finding for each
+            # gateway.
             Kind.GATEWAY_ABSENT_URGENT: lambda: sensors.absent_gateways(monitor, Kind.GATEWAY_ABSENT_URGENT),
             Kind.GATEWAY_ABSENT: lambda: sensors.absent_gateways(monitor, Kind.GATEWAY_ABSENT),
             Kind.UNCHECKED: self._unchecked,
@@ -74,7 +75,11 @@ class Health:
         self._broker.core.tasks.watch(_MEASURING, loop.run_in_executor(None, self.disk.measure, feeds))
 
     def findings(self, readers: list[dict[str, Any]] | None = None) -> list[Finding]:
-        """Return all that is wrong now, errors first. `readers` saves a pass over the sessions: see `Backlogs`."""
+        """Return all current findings, errors first.
+
+        If the caller already has the result of `administration.positions`, passing it as `readers` saves a scan of the
+        sessions.
+        """
         scans = self._scans | {Kind.SUBSCRIBER_BEHIND: lambda: self.backlogs.findings(readers)}
         found = chain(self._quick_findings(), *(scan() for scan in scans.values()))
         return sorted(found, key=lambda finding: finding.kind.row.level != "error")
@@ -85,7 +90,7 @@ class Health:
         return [finding for finding in chain(self._quick_findings(), *scans) if finding.kind.is_notified]
 
     def as_json(self, readers: list[dict[str, Any]] | None = None) -> list[dict[str, Any]]:
-        """Return the list as `attention` of the API."""
+        """Return all current findings in the format of the API's `attention` list."""
         return [finding.as_json() for finding in self.findings(readers)]
 
     def _unchecked(self) -> Iterator[Finding]:
@@ -93,7 +98,7 @@ class Health:
         yield from self._hidden_rules.findings()
 
     def _quick_findings(self) -> Iterator[Finding]:
-        """Yield the findings of the sources that are cheap enough for every few seconds, even in a large fleet."""
+        """Yield the findings of the checks that are cheap enough to run every few seconds, even in a large fleet."""
         reloader = self._reloader
         yield from broker_faults.findings(self._broker.core)
         yield from configuration.findings(reloader)

@@ -11,7 +11,8 @@ from highway.sinks.sink import Sink
 from .finding import Finding, as_sentence
 from .kinds import Kind
 
-MIN_REJECTED = 5  # messages in a row; one stray message on a quiet sink means nothing
+# A sink must reject this many messages in a row, so that one stray message isn't reported as a failing sink.
+MIN_REJECTED = 5
 REJECTED_FOR_MS = 600_000  # the rejections must span this long, so that one burst of stray messages isn't reported
 _DAY_MS = 86_400_000
 
@@ -73,7 +74,7 @@ def _rejects_all(broker: Broker, sink: Sink) -> bool:
 
 
 def _lack_of_values(broker: Broker, sink: Sink) -> Iterator[Finding]:
-    """Yield a finding if a sink gets only messages without any of its columns, as after a typing error."""
+    """Yield a finding if a sink's recent messages have no value for any column, as after a typo in `columns`."""
     messages, first_ms, last_ms, has_written = sink.valueless
     if messages < MIN_REJECTED or broker.core.time.age_ms(last_ms) >= _DAY_MS:
         return
@@ -93,5 +94,6 @@ def _are_foreign(forwarder: Forwarder) -> bool:
     if not (isinstance(forwarder, Sink) and forwarder.positions.expects_foreign):
         return False
     if forwarder.refusal():
-        return False  # such as at `max_topics`, where the site's own sensors await a retry
+        # The sink refuses messages, as at `max_topics`, so some dead letters may be from the site's own sensors.
+        return False
     return forwarder.rejections.has_written or forwarder.rejections.messages < MIN_REJECTED

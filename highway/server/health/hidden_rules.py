@@ -1,7 +1,9 @@
 """Find sensors whose alarm rule is shadowed by a topic entry in an earlier configuration file.
 
-`east/#` in east.yaml comes before `+/plant/cold/+` in freezers.yaml, and the first match applies. Many such filters
-overlap only in theory, so the check waits for a topic that has published. Owner: the event loop.
+For example, `east/#` in east.yaml comes before `+/plant/cold/+` in freezers.yaml, and only the first matching entry
+applies. Many such filters overlap only in theory, so the check reports only topics that have received a message.
+
+Owner: the event loop.
 """
 
 from collections.abc import Iterator, Sequence
@@ -31,7 +33,7 @@ class _Entry(NamedTuple):
         return printable(f"'{self.topic_filter.decode()}' ({self.mark})")
 
     def may_hide(self, later: "_Entry") -> bool:
-        """Return whether this entry may take topics from an overlapping one by accident."""
+        """Return whether this entry may accidentally shadow the alarm rules of the overlapping entry `later`."""
         if self.number >= later.number or self.has_rules or self.mark.file == later.mark.file:
             return False
         return intersection(self.topic_filter, later.topic_filter) not in (self.topic_filter, later.topic_filter)
@@ -76,10 +78,11 @@ class HiddenRules:
         self._has_overlaps = any(one.may_hide(entry) for entry in ruled for one in entries.match(entry.topic_filter))
 
     def _find_pair(self, topic_name: bytes) -> Sequence[_Entry]:
-        """Return the entry that takes a topic and the entry whose rules it hides, or nothing."""
+        """Return (the entry that applies to a topic, the later entry whose alarm rules it shadows), or ()."""
         matching = sorted(self._entries.match(topic_name))
         index = next((index for index, entry in enumerate(matching) if entry.has_rules), 0)
-        # Any of the earlier entries may be a deliberate exception to the rules.
+        # Report the topic only if every earlier match looks accidental. Otherwise, the operator may have exempted the
+        # topic from the alarm rules on purpose.
         if index and not is_alarm(topic_name) and all(one.may_hide(matching[index]) for one in matching[:index]):
             return matching[0], matching[index]
         return ()

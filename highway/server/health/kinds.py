@@ -10,12 +10,13 @@ Level = Literal["error", "warning"]
 
 NEVER = None
 AT_ONCE = 0.0
-FAILED_FOR_S = 180.0  # so that a restart of the other side of a bridge, a sink or a URL causes no notification
+FAILED_FOR_S = 180.0  # long enough that restarting the remote end of a bridge, sink or URL causes no notification
 OUTAGE_FOR_S = 30.0  # the NATS servers need several seconds to choose a new leader
 NODE_GONE_FOR_S = 15.0  # counted from the other nodes' takeover; systemd restarts a crashed node sooner
 FORECAST_FOR_S = 7200.0  # longer than the one-hour disk trend, so that a single burst causes no notification
 
-# Findings with the same all-clear are one problem: an outage may end in a fault, and a failing bridge may stop.
+# All-clear texts. Findings with the same text count as one problem, so a problem can change its kind: an outage may
+# turn into a storage fault, and a failing bridge may stop.
 _ACCEPTS = "The broker accepts messages again"
 _RENEWED = "{} is renewed, or no longer in use"
 _NODE_IS_SETTLED = "The node on {} is back, replaced or no longer expected"
@@ -25,20 +26,20 @@ _HOLDS_UP_NONE = "Gateway {} no longer holds up an alarm"
 
 @dataclass(eq=False)
 class Row:
-    """The properties of one kind."""
+    """The severity and notification settings of one kind of health problem."""
 
-    word: str  # `kind` in the API, where related kinds share a word
+    word: str  # the value of `kind` in the API; related kinds share a value
     level: Level
-    notify_after_s: float | None  # how long the problem must last before people are notified
+    notify_after_s: float | None  # how long the problem must last before people are notified; None means never
     all_clear: str = ""  # the text sent when the problem is over; the finding's subject replaces the braces
     is_urgent: bool = False
-    # A site-wide problem is notified only once, across restarts and nodes. Its kind's name is stored, so don't rename
-    # it.
+    # True for a site-wide problem, which is notified only once across restarts and nodes. The name of such a `Kind`
+    # member is stored, so don't rename the member.
     is_of_site: bool = False
 
 
 class Kind(Enum):
-    """The table of kinds. README.md says how to add one."""
+    """The kinds of health problem. README.md explains how to add a kind."""
 
     # The broker and its data.
     READ_ONLY = Row("read-only", "error", AT_ONCE, _ACCEPTS, is_urgent=True)
@@ -90,7 +91,7 @@ class Kind(Enum):
     STUCK_CLIENT = Row("stuck", "warning", NEVER)
     SUBSCRIBER_BEHIND = Row("behind", "warning", NEVER)
 
-    # Sensors. Their alarms are messages, which the sinks send themselves.
+    # Sensors. Open alarms and silent topics need no health alert, because the sinks already send the alarm messages.
     OPEN_ALARM = Row("alarm", "warning", NEVER)
     SILENT_TOPIC = Row("silent", "warning", NEVER)
     GATEWAY_ABSENT = Row("bridge", "warning", AT_ONCE, _HOLDS_UP_NONE)

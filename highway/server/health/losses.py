@@ -12,7 +12,7 @@ from .kinds import Kind
 
 
 def findings(core: Core) -> Iterator[Finding]:
-    """Yield one finding for each part that has lost data. Its time is that of the last loss."""
+    """Yield one finding for each component that has recently lost data, with the time of its latest loss."""
     for loss in recent_losses(core):
         yield _finding_of(loss)._replace(when_ms=core.time.wall_ms(loss.last_ms))
 

@@ -1,8 +1,8 @@
 """Decide when people are notified of a health problem, reminded of it, and given the all-clear.
 
-A problem of the broker is kept in memory only, because the disk or the cluster may be the problem. For the same reason,
-each node notifies its own, whichever node runs the sink. A problem of the site, such as lost data, is notified once: by
-the node that is in charge, which stores each delivery.
+A problem of one broker is tracked only in memory, because the disk or the cluster may be what has failed. For the same
+reason, each node sends the alerts for its own problems, even if another node runs the sink. A site-wide problem, such
+as lost data, is reported by only one node, the leader, which stores a record of each delivered alert.
 
 An alert is delayed only by its kind's `notify_after_s`. The all-clear is delayed longer each time the problem returns,
 so a flapping problem causes few notifications, and is never left reported as over.
@@ -27,7 +27,7 @@ MIN_REMIND_S = 86_400.0  # minimum reminder interval for problems that aren't ur
 
 
 class Listener(Protocol):
-    """The URLs of one sink."""
+    """A recipient of health alerts: the notification URLs of one sink."""
 
     name: str
     remind_ms: int | None
@@ -42,15 +42,15 @@ Listeners: TypeAlias = Mapping[Hashable, Listener]
 
 @dataclass(eq=False)
 class HealthProblem:
-    """The findings about one problem, from the first until the all-clear. Times are monotonic."""
+    """The state of one health problem, from its first finding until its all-clear. Times are monotonic seconds."""
 
     finding: Finding  # the most recent finding about this problem
     began_at: float
     gone_at: float | None = None  # when a check first found the problem gone
-    # When each listener was last notified, by key, level and urgency. So a problem that gets worse is reported again, such
-    # as a certificate once it expires.
+    # (listener key, level, is urgent) -> time of the last notification. Level and urgency are part of the key so that a
+    # problem is reported again if it gets worse, such as a certificate once it expires.
     told: dict[tuple[Hashable, str, bool], float] = field(default_factory=dict)
-    # The time of each sink's last delivered alert; site-wide problems only.
+    # Sink name -> when its last delivered alert was queued. Used only for site-wide problems.
     delivered: dict[str, float] = field(default_factory=dict)
 
 
@@ -59,19 +59,19 @@ class HealthProblems:
 
     def __init__(self) -> None:
         self._open: dict[str, HealthProblem] = {}  # keyed by the all-clear text
-        self._ended: dict[str, tuple[float, int]] = {}  # by all-clear: when it was last sent, and how often
+        self._ended: dict[str, tuple[float, int]] = {}  # all-clear text -> (when it was last sent, times sent)
         self._store: Callable[[HealthProblem], None] | None = (
             None  # set only while this node reports site-wide problems
         )
 
     def take_charge(self, stored: Iterable[HealthProblem], store: Callable[[HealthProblem], None]) -> None:
-        """Notify the site's problems from now on, and continue those that an earlier run or another node has stored."""
+        """Make this node report the site-wide problems, including those `stored` by an earlier run or another node."""
         self.give_up_charge()
         self._open |= {problem.finding.all_clear: problem for problem in stored}
         self._store = store
 
     def give_up_charge(self) -> None:
-        """Leave the site's problems to another node. Their start is still tracked, in case that node dies."""
+        """Stop reporting site-wide problems. Keep tracking their start times, in case this node takes over again."""
         self._store = None
         for problem in self._open.values():
             if problem.finding.kind.row.is_of_site:
@@ -79,7 +79,10 @@ class HealthProblems:
                 problem.delivered.clear()
 
     def update(self, found: Iterable[Finding], listeners: Listeners, now: float, sender: str) -> None:
-        """Send what is due. A listener with a new key also learns of the broker's problems that are already open."""
+        """Send the alerts, reminders and all-clears that are due, given the current findings `found`.
+
+        A listener with a new key is also alerted to this broker's problems that are already open.
+        """
         current: dict[str, list[Finding]] = {}
         for finding in found:
             current.setdefault(finding.all_clear, []).append(finding)
@@ -122,7 +125,11 @@ class HealthProblems:
             listener.tell(f"{sender}: {text}", urgent=row.is_urgent, on_sent=on_sent)
 
     def _note_delivery(self, problem: HealthProblem, sink: str, told_at: float) -> None:
-        """Record a site-wide alert once it is delivered, not when queued: the same outage often delays the alert too."""
+        """Store that a sink has delivered the alert for a site-wide problem.
+
+        Storing that when the alert is queued would be too early, because the reported outage often delays the alert
+        too.
+        """
         is_open = self._open.get(problem.finding.all_clear) is problem
         if is_open and problem.finding.kind.row.is_of_site and self._store is not None:
             problem.delivered[sink] = told_at

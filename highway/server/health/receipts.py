@@ -1,6 +1,6 @@
-"""Store which sinks have delivered the notification of a site's problem, so that no restart or other node repeats it.
+"""Store which sinks have delivered a site-wide health alert, so that a restart or another node doesn't repeat it.
 
-    O/ NUL <name of the kind> NUL <subject>      JSON: the problem's start, and by sink the last delivery; commit times
+    O/ NUL <name of the kind> NUL <subject>      JSON: [problem's start, {sink: its last alert}], as commit times
 
 Owner: the event loop.
 """

@@ -17,7 +17,7 @@ from .kinds import Kind
 
 
 def open_alarms(monitor: Monitor) -> Iterator[Finding]:
-    """Yield the first few open alarms, and their total."""
+    """Yield findings for the first few open alarms, and for their total if there are more."""
     yield from _alarms_on_values(monitor.values)
     yield from _alarms_of_gateways(monitor.board.gateways)
 

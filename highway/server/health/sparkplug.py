@@ -14,7 +14,7 @@ from .kinds import Kind
 
 
 def needed_rebirths(reloader: Reloader) -> Iterator[Finding]:
-    """Yield the sinks of this node that have missed the birth of a connected edge node."""
+    """Yield a finding for each sink on this node that has missed the birth message of a connected edge node."""
     for sink in _sinks(reloader.bridges):
         if nodes := nodes_needing_rebirth(reloader.broker.core.storage.meta, sink.name):
             text = (

@@ -19,7 +19,8 @@ from .kinds import Kind
 WINDOW_FULL_S = 60.0  # a client that acknowledges nothing for this long is stuck, not slow
 FAR_BEHIND = 10_000  # messages
 _SAMPLES = 6  # the logs' end offsets are kept for one minute, at one sample every 10 s
-_MAX_POSITIONS = 40  # more positions are examined than reported, because the largest lags may be replays
+# How many read positions to examine; more than are reported, because the largest lags may belong to replays.
+_MAX_POSITIONS = 40
 
 
 def missed(broker: Broker) -> Iterator[Finding]:
@@ -36,7 +37,7 @@ def missed(broker: Broker) -> Iterator[Finding]:
 
 
 def stuck(broker: Broker) -> Iterator[Finding]:
-    """Yield the clients that don't get through their messages."""
+    """Yield findings for clients that keep disconnecting without acknowledging, or have stopped acknowledging."""
     yield from _failing_at_each_connection(broker)
     yield from _acknowledging_nothing(broker)
 
@@ -56,7 +57,7 @@ def _failing_at_each_connection(broker: Broker) -> Iterator[Finding]:
 
 
 def _acknowledging_nothing(broker: Broker) -> Iterator[Finding]:
-    """Yield the clients whose window has been full for a minute."""
+    """Yield findings for clients whose window of unacknowledged messages has been full for over a minute."""
     limit = broker.core.storage.time.now_ms() - WINDOW_FULL_S * 1000
     client_ids = [
         client_id
@@ -71,10 +72,11 @@ def _acknowledging_nothing(broker: Broker) -> Iterator[Finding]:
 
 
 class Backlogs:
-    """Finds the subscribers that are far behind, and haven't read the messages of a minute ago.
+    """Finds subscribers that are at least FAR_BEHIND messages and about a minute behind.
 
-    After a restart, the broker knows only how far a log has grown, and not how much of that is for a subscriber. So a
-    large lag first starts a pass over the log, which counts for all its subscribers.
+    After a restart, a lag is only an estimate: the broker knows how far a log has grown, but not how many of those
+    messages match a subscriber. A large estimate therefore starts a scan of the log, which counts the lags of all its
+    subscribers. Only counted lags are reported.
     """
 
     def __init__(self, broker: Broker) -> None:
@@ -83,14 +85,14 @@ class Backlogs:
         self._counting: dict[str, asyncio.Event] = {}  # by log; the event is set when its lags have been counted
 
     def sample(self) -> None:
-        """Note where the logs end. Call it every ten seconds."""
+        """Record the current end offset of each log. Call this every ten seconds."""
         feeds = self._broker.logs.feeds
         self._ends.append({name: feed.visible_end for name, feed in feeds.items()})
 
     async def count(self, max_wait_s: float) -> None:
-        """Wait up to `max_wait_s` for the large lags to be counted.
+        """Start counting the large lags that are only estimates, and wait up to `max_wait_s` for the result.
 
-        After that, counting continues in the background.
+        After the timeout, counting continues in the background.
         """
         self._far_behind(None)
         with suppress(TimeoutError):
@@ -99,7 +101,7 @@ class Backlogs:
                     await ended.wait()
 
     def findings(self, readers: list[dict[str, Any]] | None = None) -> Iterator[Finding]:
-        """`readers` is the result of `administration.positions`, if the caller has it already."""
+        """Yield findings for lagging subscribers. `readers` is an optional result of `administration.positions`."""
         positions = self._far_behind(readers)
         for position in positions[:MAX_NAMED]:
             away = ", and not connected" if position["state"] == "OFFLINE" else ""

@@ -1,7 +1,7 @@
 """Find the topics whose newest reading has no valid timestamp, although their entry has a `time_field`.
 
-Publishers don't wait for this: a task reads the end of each log that has grown. It stores nothing, so each node of a
-cluster looks for itself. Owner: the event loop.
+The check doesn't run on the publishing path. A background task reads the end of each log that has grown. The results
+aren't stored, so each node of a cluster runs its own check. Owner: the event loop.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ _MAX_BYTES = 1024 * 1024  # payload bytes read per log and check
 _MAX_TOPICS = 1000  # undated topics remembered per log
 _LOOK_S_PER_LOG = 0.001  # added to the interval, because a `per_topic` entry may have thousands of logs
 _TASK = "check the timestamps"
-_REST_FACTOR = 100  # so that decoding takes at most 1% of a core
+_REST_FACTOR = 100  # the check sleeps this many times its CPU time, so it uses at most 1% of a core
 
 
 @dataclass(slots=True)
@@ -54,7 +54,7 @@ class _Checked:
 
 
 class Timestamps:
-    """The undated readings of one broker."""
+    """Periodically samples the newest messages of the logs, and reports readings without a valid timestamp."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
@@ -89,7 +89,7 @@ class Timestamps:
                     await self._check(feed, self._logs[feed])
 
     def _with_time_field(self) -> Iterator[tuple[Feed, _Checked]]:
-        """Yield the logs to check. After an edit of its entry, the end of a log is read again."""
+        """Yield each log that has a time field, with its progress. A changed description resets the progress."""
         time_fields = self._core.settings.time_fields
         for name, feed in self._broker.logs.feeds.items() if time_fields else ():
             if entry_of(name) not in time_fields:

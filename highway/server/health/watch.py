@@ -1,4 +1,4 @@
-"""Pass a broker's findings to `HealthProblems`, with the sinks that notify of alarms. Owner: the event loop."""
+"""Run the health checks, and send health alerts through the sinks that deliver alarms. Owner: the event loop."""
 
 import asyncio
 import socket
@@ -55,7 +55,8 @@ class HealthWatch:
 
     def _look(self) -> None:
         reloader = self._reloader
-        # After a reload that has changed a sink, it may have other recipients. So its settings are part of its key.
+        # Include a sink's settings in its key, so that a changed sink counts as a new listener. A reload may have given
+        # the sink different recipients.
         listeners: dict[Hashable, Listener] = {
             (name, repr(urls.section)): urls for name, urls in reloader.bridges.urls.items() if urls.notifies_of_alarms
         }
@@ -66,7 +67,8 @@ class HealthWatch:
 
     def _follow_leader(self) -> None:
         cluster = self._core.storage.cluster
-        # Without its lease, a node is cut off, and another one may lead by now.
+        # Also require the lease. A node without it is cut off from the cluster, and another node may be the leader by
+        # now.
         is_in_charge = cluster is None or (cluster.leads and cluster.has_lease)
         if is_in_charge == self._is_in_charge:
             return

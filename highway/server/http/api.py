@@ -34,7 +34,7 @@ _OUTAGE_POLL_S = 0.2  # the storage has no callback for the start of an outage
 
 
 def topic_filter_in(request: web.Request, default: str = "") -> bytes:
-    """Return the parameter `topic`. Raises MqttError unless it is a topic filter, and Problem if it is ambiguous."""
+    """Return the query parameter `topic`. Raises MqttError for an invalid filter, and Problem for an ambiguous `+`."""
     text = request.query.get("topic", default)
     # In a query string, + stands for a space, but a user who types it as a whole topic level means the wildcard.
     # Programs that encode a space as + usually encode the slashes too, so they aren't affected.
@@ -56,7 +56,7 @@ def log_filter_in(request: web.Request) -> bytes:
 
 @dataclass(eq=False)
 class Api:
-    """The first argument of all functions that `openapi.operation` decorates."""
+    """The shared context of the HTTP handlers. Each `openapi.operation` handler gets it as its first argument."""
 
     broker: Broker
     reloader: Reloader

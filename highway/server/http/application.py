@@ -1,7 +1,7 @@
 """The web application of one broker: all paths of the HTTP server.
 
-The number of connections over TCP is limited, which leaves file descriptors for MQTT clients and logs. When the limit
-is reached, the oldest connection without a valid token is closed, or else the oldest of all.
+The number of TCP connections is limited, which leaves file descriptors for MQTT clients and logs. At the limit, the
+server closes the oldest connection that hasn't made an authorised request, or else the oldest of all.
 
 Owner: the event loop.
 """
@@ -48,7 +48,7 @@ DASHBOARD = Path(__file__).parents[1] / "dashboard"
 
 
 class Application(web.AppRunner):
-    """Answers the requests of all connections."""
+    """The aiohttp application, with its routes and middleware, that serves both the unix socket and TCP."""
 
     def __init__(self, reloader: Reloader, sampler: Sampler, token: str | None = None) -> None:
         """Create the application; a `token` replaces the configured ones. Await `setup` before the first request."""
@@ -75,7 +75,7 @@ class Application(web.AppRunner):
         return self.new_protocol()
 
     def close_tcp_connections(self) -> None:
-        """Close all connections over TCP, so that no stream that began with an old token goes on."""
+        """Close all TCP connections, which ends any event streams that were authorised with an old token."""
         for connection in self._tcp_connections():
             connection.force_close()
 

@@ -1,8 +1,11 @@
 """Decides which HTTP requests are allowed.
 
-On the unix socket every request is allowed, because only the broker's user can open it. Over TCP with a token, the
-request must have the token. Over TCP without a token, the listener is on the loopback interface: foreign web pages
-are refused, and so are most changes if MQTT clients have logins or rules. The read-only token allows only GET and HEAD.
+On the unix socket, every request is allowed, because only the broker's user can open the socket. Over TCP, a request
+must present the token if one is configured, except for `/` and `_OPEN_PATHS`. The read-only token allows only GET and
+HEAD.
+
+If no token is configured, the TCP listener is on the loopback interface. Requests from other sites' web pages are then
+refused. Most changes are refused too, if MQTT clients are subject to logins or access rules.
 """
 
 import asyncio
@@ -42,7 +45,8 @@ _CHANGES_WITHOUT_TOKEN = (
     "/api/v1/bridges/{bridge}/pause",
     "/api/v1/bridges/{bridge}/resume",
 )
-# Routes whose handlers refuse all requests over TCP. Their error must not advise configuring a token.
+# Routes whose handlers refuse all requests over TCP. `_refuse_changes` lets these through to their handlers, because
+# its advice to configure a token wouldn't help.
 _SOCKET_ONLY = (
     "/api/v1/config/plan",
     "/api/v1/imports",
@@ -119,9 +123,9 @@ def _refuse_changes(request: web.Request) -> None:
 
 
 def _refuse_foreign_pages(request: web.Request) -> None:
-    """Refuse requests of other sites' pages in a browser on this machine, which can reach the loopback interface.
+    """Refuse requests that another site's web page sends to the loopback interface, through a local browser.
 
-    Such a page has a host name that resolves to 127.0.0.1, or it sends its own site as `Origin`.
+    Such a request has a foreign `Host` name that resolves to 127.0.0.1 (DNS rebinding), or a foreign `Origin`.
     """
     try:
         host = urlsplit(f"//{request.host}").hostname or ""

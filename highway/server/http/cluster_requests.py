@@ -1,6 +1,6 @@
 """Answer requests about sessions, devices, bridges and sinks for all nodes of a cluster.
 
-A node authorises such a request, and then forwards it. Each other node answers through its own unix socket.
+The receiving node authorises a request, and forwards it. Each other node passes the request to its own unix socket.
 """
 
 import heapq
@@ -31,7 +31,7 @@ _ANSWER_S = 10.0
 
 
 def forward(cluster: Cluster) -> Middleware:
-    """Return the middleware that joins the lists of all nodes, and asks the others for what this node doesn't have."""
+    """Return the middleware that merges the lists of all nodes, and forwards a request that gets a 404 on this node."""
 
     @web.middleware
     async def forwarded(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -60,9 +60,11 @@ def forward(cluster: Cluster) -> Middleware:
 async def _forget_everywhere(cluster: Cluster, request: web.Request, handler: Handler) -> web.StreamResponse:
     """Run `DELETE /api/v1/devices` on every node.
 
-    A refusal is known only to the node that refused the client, and only the node in charge of alarms can clear them.
+    Every node is needed: a refusal is known only to the node that refused the client, and only the node in charge of
+    alarms can clear a device's alarms.
     """
-    # Topics and refusals are counted separately, because different nodes may be the ones that still have them.
+    # Send the `topic` and `client` parameters as separate requests. Each count is the maximum over all nodes, and the
+    # topics and the refusal may be on different nodes.
     queries = [{key: request.query[key]} for key in ("topic", "client") if key in request.query]
     deleted = 0
     for part in [request.clone(rel_url=request.rel_url.with_query(query)) for query in queries] or [request]:
@@ -87,7 +89,7 @@ def _joined(request: web.Request, lists: list[Any]) -> web.Response:
 
 
 async def answer_node(socket_path: Path, method: str, path: str) -> dict[str, Any]:
-    """Return the answer to the request of another node. Raises HighwayError."""
+    """Run another node's request against this node's unix socket, and return the response. Raises HighwayError."""
     if not _OF_ONE_NODE.match(path) and (method, path.partition("?")[0]) != _FORGET:
         raise HighwayError(f"{path} is not served to other nodes")
     url = URL(f"http://localhost{path}", encoded=True)

@@ -90,7 +90,7 @@ async def trim(api: Api, request: web.Request) -> web.Response:
 
 
 def _log_named(api: Api, name: str) -> Log:
-    """Return a log of messages or of a history. Raises Problem if there is none."""
+    """Return the message log or history log called `name`. Raises Problem if there is none."""
     return api.broker.core.storage.logs.get(name) or api.feed(name).log
 
 

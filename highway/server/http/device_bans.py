@@ -1,4 +1,4 @@
-"""Choose the ban that stops a device in the list of devices."""
+"""Choose the ban that the device list offers for blocking a device."""
 
 from ipaddress import ip_address
 
@@ -16,7 +16,8 @@ def ban_for(user: str | None, client_id: str, peer: str | None) -> models.BanSub
     if user:
         return {"kind": "user", "name": user}
     host = (peer or "").rpartition(":")[0]
-    # A client that was refused before it had named its id is listed by its address.
+    # Skip ids that the broker assigned. Also skip an id that is just the address, which is how a client is listed if it
+    # was refused before sending its id.
     if client_id and client_id != host and not client_id.startswith(ASSIGNED_PREFIX):
         return {"kind": "client", "name": client_id}
     try:

@@ -1,4 +1,4 @@
-"""What a node of a cluster tells the others about its clients, for their lists of devices."""
+"""Answer other cluster nodes' queries about this node's clients. Those nodes use the answers in the device list."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -20,20 +20,20 @@ async def refusals(broker: Broker, _: None) -> dict[str, Refusal]:
 
 
 async def publishers(broker: Broker, topics: list[str]) -> dict[str, tuple[str, str | None]]:
-    """Return the client and the user that last published here, for those of the topics that have one."""
+    """Return topic -> (client id, user) of its last publisher on this node. Topics without one are omitted."""
     devices = {topic: broker.core.devices.topics.get(topic.encode()) for topic in topics}
     return {topic: (device.client_id, device.user) for topic, device in devices.items() if device and device.client_id}
 
 
 async def active_times(broker: Broker, client_ids: list[str]) -> dict[str, int]:
-    """Return the time of the last connect or disconnect, for those of the clients that have a session here."""
+    """Return client id -> time of its last connect or disconnect, for the clients with a session on this node."""
     wall_ms = broker.core.storage.time.wall_ms
     sessions = {client_id: broker.sessions.get(client_id) for client_id in client_ids}
     return {client_id: wall_ms(session.since_ms) for client_id, session in sessions.items() if session is not None}
 
 
 async def summaries(broker: Broker, client_ids: list[str]) -> dict[str, dict[str, Any]]:
-    """Return the state of those of the clients that have a session here."""
+    """Return client id -> session summary, for the clients with a session on this node."""
     found = {}
     await lags_of(
         broker, [broker.sessions[one] for one in client_ids if one in broker.sessions], max_wait_s=_LAGS_WAIT_S

@@ -27,19 +27,19 @@ STATES = ("silent", "alarm", "overdue", "refused", "ok")
 _SILENT, _ALARM, _OVERDUE, _REFUSED, _OK = range(len(STATES))
 MAX_ROWS = 5000
 _STEP_TOPICS = 500
-# An older refusal is still shown, but no longer gives the state `refused` to a client that has been active since.
+# A refusal older than this is still shown, but no longer marks a client as `refused` if it has been active since.
 _RECENT_REFUSAL_MS = 3_600_000
 
 
 class _Rows(NamedTuple):
-    """The rows of one state, in the order in which the broker got to know them."""
+    """The rows of the device list that have the same state: topics, and ids of clients without a topic."""
 
     topics: list[bytes]
     clients: list[str]
 
 
 class _Clients(NamedTuple):
-    """The clients of the rows of one page."""
+    """Client details for the rows on one page of the device list."""
 
     ids: dict[bytes | str, str]  # client id by row name (a topic or a client id); "" if unknown
     elsewhere: dict[str, dict[str, Any]]  # the summaries of sessions at other nodes
@@ -74,7 +74,7 @@ def _is_current(refusal: Refusal, active_ms: int, now_ms: int) -> bool:
 
 
 def _text_of(client_id: str, refusal: Refusal | None) -> str:
-    """Return the text to search in.
+    """Return a client's searchable text, casefolded.
 
     It includes the last refusal, because many devices have a random client id, and are known by their user name or
     address.
@@ -94,7 +94,7 @@ async def _last_refusals(api: Api) -> dict[str, Refusal]:
 
 
 async def _find_topics(api: Api, search: str, refusals: dict[str, Refusal], alarms: RowAlarms) -> list[_Rows]:
-    """Return the topics of each state whose name, client id or last refusal contains a text."""
+    """Return the topics whose name, client id or last refusal contains `search`, grouped in the order of STATES."""
     watch = api.monitor.devices
     rules, now_ms = watch.rules(), api.broker.core.clock.now_ms()
     found = [_Rows([], []) for _ in STATES]

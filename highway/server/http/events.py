@@ -6,7 +6,7 @@
     event: records   with `?log=`: new records of that log, at most MAX_RECORDS in each interval
     event: skipped   with `?log=`: how many records of the interval are left out because there were too many
 
-The records are read from the log four times a second, so they cost nothing when messages are delivered.
+New records are polled from the log four times a second, so a stream adds no work to the delivery of messages.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ MAX_RECORDS = 100  # per interval; 400 a second are more than a person can read
 # Newest records to read per interval. A filter that matches few records must not make the broker read all of them.
 MAX_SCANNED = 2000
 MAX_BYTES = 1 << 18  # payload bytes per interval
-_KEEP_ALIVE_INTERVALS = 20  # This is 5 s. The dashboard gives up on a stream that is silent for 15 s.
+_KEEP_ALIVE_INTERVALS = 20  # 20 intervals are 5 s; the dashboard gives up on a stream that is silent for 15 s
 # Without the second header, nginx holds events back until they fill its buffer.
 _HEADERS = {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
 

@@ -52,10 +52,11 @@ from .steps import STEP_FORMS, TIME_ZONE, steps_in
 MAX_POINTS = 10_000  # per series, in a query without a step
 MAX_SERIES = 10_000
 MAX_INTERVALS = 250_000  # total for all series of a query; an interval takes about 200 bytes
-MAX_TOPIC_BYTES = 32 * 1024 * 1024  # each point of an answer may repeat its topic
+# Limits the total size of the topic and field names in a response, where each point may repeat them.
+MAX_TOPIC_BYTES = 32 * 1024 * 1024
 MAX_QUERY_S = 60.0
 _LOOK_BACK_MS = 86_400_000  # how far before the range to search for a counter's previous reading
-_CONSUMPTION_LOOK_BACK = "100d"  # This reaches the next reading of a meter that is read once a quarter.
+_CONSUMPTION_LOOK_BACK = "100d"  # long enough to reach the adjacent reading of a meter that is read once a quarter
 _ENCODED_POINTS = 250  # points to encode in one turn of the event loop
 _ASK_FOR_LESS = "use a longer step, fewer points, a shorter range or a narrower filter; or `highway query`"
 _ASK_FOR_FEWER_READINGS = "use a shorter range or a narrower filter; or `highway query`"
@@ -171,7 +172,7 @@ class _Query:
         if self._aggregate in (INCREASE, CONSUMPTION) and start.kind is FromKind.TIME:
             start = From(FromKind.TIME, max(0, start.value - margin_ms))
         if self._aggregate == CONSUMPTION and end.kind is FromKind.TIME:
-            # A reading that is dated in the future counts only if the range reaches it.
+            # Don't let the margin extend into the future. Future-dated readings count only if `until` includes them.
             last_ms = max(end.value, min(end.value + margin_ms, self._horizon_ms))
             end = From(FromKind.TIME, last_ms + 1)
         return start, end
@@ -232,7 +233,7 @@ class _Query:
         self._check_limits(topic, found, found.size - before)
 
     def _check_limits(self, topic: bytes, found: Series, added: int) -> None:
-        """Count the intervals by which a series has grown. Raises Problem."""
+        """Add a series' growth, `added` intervals, to the query's totals. Raises Problem if a limit is exceeded."""
         self._intervals += added
         if self._aggregate == INCREASE and self._intervals > MAX_INTERVALS:
             raise Problem(422, "too much", f"there are too many readings for `increase`; {_ASK_FOR_FEWER_READINGS}")
@@ -307,7 +308,7 @@ async def _encoded_points(topic: bytes, found: Series, members: dict[str, Any], 
 
 
 def _how_to_draw(api: Api, topic: bytes, field: str | None) -> dict[str, Any]:
-    """Return what the present entry of a topic says about the chart of a field."""
+    """Return a field's chart settings from the current topic entry: `only_changes`, and the alarm thresholds."""
     place = api.broker.logs.find(topic)
     log = None if place is None else entry_of(place.log.name if isinstance(place, Feed) else place.name)
     entry = next((entry for entry in api.reloader.settings.file.topics if entry.log == log), None)
