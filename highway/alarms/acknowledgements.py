@@ -2,8 +2,8 @@
 
     Q/ NUL <topic> NUL <state> NUL <field>    JSON: `since_ms` and `serial` of the alarm, and when it was acknowledged
 
-The value names one alarm. So the next alarm of the same field isn't acknowledged, although nothing deletes the key when
-an alarm ends. Such keys are deleted with the next acknowledgement.
+The key is not deleted when its alarm clears, but with the next acknowledgement. A leftover key doesn't acknowledge the
+next alarm of the same field, because that alarm has another `since_ms` or `serial`.
 
 Owner: the event loop.
 """

@@ -1,4 +1,4 @@
-"""One form for all alarms: on values and of silence, of this broker and of its gateways. Any thread may use it."""
+"""The common representation of value alarms and silence alarms, local or from gateways. Any thread may use it."""
 
 import json
 import re
@@ -12,12 +12,13 @@ from highway.mqtt.topics import matches
 
 from .kinds import CLEARED, KINDS, MISSING, OK, UNWATCHED, Kind, condition_of, kind_of
 
-# Below the prefix of a gateway, any client may have published anything. Real alarms stay far below these limits.
+# Size limits for parsing, because any client may have published on a gateway's alarm topics. Real alarms are far
+# smaller.
 _MAX_TOPIC_BYTES = 1024
 _MAX_PAYLOAD_BYTES = 64 * 1024
 _MAX_TEXT_CHARS = 256
 _STATE = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,63}")
-_TIMES_MS = range(-62_000_000_000_000, 253_000_000_000_000)  # the years that `datetime` has
+_TIMES_MS = range(-62_000_000_000_000, 253_000_000_000_000)  # roughly the range that `datetime` can represent
 
 Subject: TypeAlias = tuple[bytes, str]  # the topic of an alarm's messages, and its field
 
@@ -27,14 +28,14 @@ class Alarm(NamedTuple):
 
     topic_name: bytes  # the alarm message's topic, such as site7/$highway/alarms/cold/box
     field: str  # "" for silence
-    state: str  # a kind, or one of `CLEARED`
+    state: str  # the kind of alarm, such as `above`, or one of `CLEARED`
     time_ms: int
     since_ms: int  # when the condition started; for silence, the time of the sensor's last message
     value: Any = None
     limit: Any = None
     unit: str | None = None
     urgent: bool = False
-    serial: int = 0  # tells alarms apart that have the same `since_ms`; it is in no message
+    serial: int = 0  # distinguishes alarms with the same `since_ms`; not part of the message payload
     last_ms: int | None = None  # the time of the sensor's last message
     silent_after_ms: int | None = None  # the `silent_after` setting of the sensor's topic entry
     stale: bool = False  # the message repeats an open alarm with the value that has fired it, not the current one
@@ -90,7 +91,7 @@ class Latest(NamedTuple):
         return cls(*(alarm and Alarm.from_stored(alarm) for alarm in members))
 
     def then(self, later: "Latest") -> "Latest":
-        """Return the state after some more messages."""
+        """Return the state that results from applying the messages of `later` to this state."""
         return Latest(later.main or self.main, later.missing)
 
     @property
@@ -104,7 +105,7 @@ def sensor_of(topic_name: bytes) -> bytes:
 
 
 def selects(topic_filter: bytes, sensor: bytes) -> bool:
-    """Return whether an operator's filter means a sensor. Here, `#` also stands for the topics that begin with `$`."""
+    """Return whether an operator's filter matches a sensor. Unlike in MQTT, `#` also matches `$` topics."""
     return topic_filter == b"#" or matches(topic_filter, sensor)
 
 
@@ -161,7 +162,8 @@ def _alarm_of(topic_name: bytes, members: dict[str, Any]) -> Alarm | None:
         state,
         time_ms,
         since_ms,
-        # A newer kind may have a range as its threshold, which its `ok` then repeats.
+        # A gateway with a newer release may send a list or object, such as a range as the threshold, both in an alarm
+        # of an unknown kind and in the `ok` that clears it. Accept the message without that member.
         value=None if _is_compound(value) else _short(value),
         limit=None if _is_compound(limit) else _short(limit),
         unit=_short(unit),
@@ -173,7 +175,10 @@ def _alarm_of(topic_name: bytes, members: dict[str, Any]) -> Alarm | None:
 
 
 def _is_possible(state: str, field: str) -> bool:
-    """Return whether a field, or a whole topic, can have a state. Raises TypeError if the state is no text."""
+    """Return whether `state` is valid for `field`, which is "" for a whole topic.
+
+    Raises TypeError if `state` is not a string.
+    """
     if state == OK:
         return True
     if state == UNWATCHED:

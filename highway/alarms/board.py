@@ -33,7 +33,7 @@ class Board:
         self._of_silence = SilenceAlarms(broker.core, broker.dispatcher)
 
     async def open(self, topic_filter: bytes = b"#") -> AsyncGenerator[Alarm, None]:
-        """Yield the open alarms of some sensors, a few in each turn of the event loop."""
+        """Yield the open alarms of the matching sensors, a few in each turn of the event loop."""
         sensors = self.own_sensors() if has_wildcard(topic_filter) else [topic_filter]
         async for sensor in in_steps(sensors):
             if selects(topic_filter, sensor):
@@ -58,7 +58,10 @@ class Board:
             yield silence._replace(urgent=is_urgent)
 
     async def acknowledge(self, topic_filter: bytes, field: str | None = None) -> int:
-        """Acknowledge the open alarms of some sensors, or of one field; return their number. Raises StorageError."""
+        """Acknowledge the open alarms of the matching sensors, only those on `field` if it is given.
+
+        Returns the number of these alarms. Raises StorageError.
+        """
 
         def is_meant(alarm: Alarm) -> bool:
             return field in (None, alarm.field) and selects(topic_filter, alarm.sensor)

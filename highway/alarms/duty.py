@@ -10,7 +10,7 @@ from highway.broker.core import Core
 
 T = TypeVar("T")
 
-_TASK = "=alarms"  # no bridge or sink can have this name
+_TASK = "=alarms"  # the name of the cluster claim; no bridge or sink can have this name
 STEP_ALARMS = 200  # alarms handled per turn of the event loop, at about 20 us each
 
 

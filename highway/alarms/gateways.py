@@ -2,7 +2,7 @@
 
 One node reads those messages and stores the resulting state, so an alarm stays open after its message is deleted.
 
-    W/f NUL <topic filter>         where alarms arrive; without such a key, no log is read
+    W/f NUL <topic filter>         a filter that matches gateway alarms; without such a key, no log is read
     W/o NUL <topic> NUL <field>    JSON: the `Order` of the last message, and the subject's `Latest`
     W/e NUL <topic> NUL <field>    the same once nothing is open, so that a late message opens nothing
     W/p NUL <log>                  JSON: the number of topic filters, and the offset up to which they were read
@@ -40,7 +40,7 @@ logger = logging.getLogger("highway.server")
 _FILTERS, _OPEN, _ENDED, _POSITIONS = (GATEWAY_ALARMS + kind + b"\0" for kind in (b"f", b"o", b"e", b"p"))
 FOLLOW_S = 1.0
 _CATCH_UP_S = 2.0  # the longest wait in `catch_up`
-MAX_FILTERS = 64  # all prefixes with the same number of levels share one
+MAX_FILTERS = 64  # gateway prefixes with the same number of levels normally share one filter
 MAX_SUBJECTS = MAX_TOPICS
 # Without new alarms, the read position is stored only after this many offsets. A restart rereads the rest.
 _UNSTORED_OFFSETS = 100_000
@@ -78,7 +78,7 @@ def _filter_for(topic_name: bytes) -> bytes:
 
 
 class GatewayAlarms:
-    """The alarms that one broker gets from others."""
+    """Tracks the alarms that this broker receives from its gateways."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
@@ -95,7 +95,7 @@ class GatewayAlarms:
     # Access to the stored state, which works on any node.
 
     async def open(self, topic_filter: bytes) -> AsyncIterator[Alarm]:
-        """Yield the open alarms of some sensors, a few in each turn of the event loop."""
+        """Yield the open alarms of the matching sensors, a few in each turn of the event loop."""
         async for _, known in self._open_subjects(topic_filter):
             for alarm in known.latest.open:
                 if not self._is_refuted(alarm):
@@ -104,7 +104,8 @@ class GatewayAlarms:
     def _is_refuted(self, alarm: Alarm) -> bool:
         """Return whether a gateway's silence alarm is contradicted by recent messages from the sensor.
 
-        Some replaced gateways can't clear that alarm, such as those of 0.5.0. It counts again if the messages stop.
+        After a gateway was replaced, the new one may never clear the alarm, for example if it runs 0.5.0. The alarm
+        stays stored, and is listed again if the sensor's messages stop.
         """
         device = self._core.devices.topics.get(alarm.sensor) if alarm.state == SILENT else None
         if device is None or device.last_ms <= alarm.time_ms:
@@ -152,7 +153,10 @@ class GatewayAlarms:
         return [(kept + name, to_json(known if known.latest.open else (known.order, ()))), (dropped + name, None)]
 
     async def forget(self, topic_filter: bytes) -> int:
-        """Clear the matching alarms without waiting for their gateway; return their number. Raises StorageError."""
+        """Clear the matching alarms without waiting for their gateway.
+
+        Returns the number of (topic, field) pairs that were cleared. Raises StorageError.
+        """
         count = 0
         async for subject, known in self._open_subjects(topic_filter):
             self._core.storage.put(self._puts(subject, _Known(known.order, Latest())))
@@ -162,7 +166,10 @@ class GatewayAlarms:
     # The topic filters under which gateway alarms arrive.
 
     def expect(self, topic: bytes) -> None:
-        """Follow the alarms below the prefix of a topic name or filter, if it has one."""
+        """Start following a gateway's alarms, if `topic` is an alarm topic name or filter with a gateway prefix.
+
+        Does nothing once there are `MAX_FILTERS` filters.
+        """
         if not is_alarm(topic) or topic.startswith(ALARMS):
             return
         topic_filter = _filter_for(topic)

@@ -25,8 +25,8 @@ class Kind(NamedTuple):
     Both sentences may use {sensor}, {field}, {value}, {limit}, {time} and {since}. Values and limits include the unit.
     """
 
-    label: str  # follows a number in a headline: "3 above a limit"
-    condition: str  # follows the field in lists and on pages; it may use {limit}
+    label: str  # shown after a count in a headline: "3 above a limit"
+    condition: str  # shown after the field name in lists and on pages; may contain {limit}
     sentence: str  # the notification text when the alarm fires
     reminder: str  # the text while the alarm stays open; {value} is the value that fired it, maybe days ago
     has_field: bool = True  # False if the alarm is about the whole topic
@@ -61,7 +61,7 @@ KINDS = {
     ),
 }
 
-# For the kinds that only a newer gateway knows.
+# Generic wording for unknown kinds of alarms, which a gateway with a newer release may send.
 _UNKNOWN_ON_FIELD = Kind(
     label="of another kind",
     condition="{state} {limit}",

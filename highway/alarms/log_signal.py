@@ -11,7 +11,7 @@ from highway.broker.logs.feed import Feed
 def waking(broker: Broker, feeds: Collection[Feed], wake: Callable[[], None]) -> Iterator[None]:
     """Within the block, call `wake` when one of the logs has new messages, or the set of all logs changes.
 
-    Each call costs the publishers time, so leave the block after the first one.
+    Each call of `wake` slows down publishing, so leave the block after the first call.
     """
     broker.logs.watchers.add(wake)
     for feed in feeds:

@@ -47,9 +47,10 @@ def message_of(core: Core, record: Record) -> AlarmMessage | None:
 async def alarm_records(
     log: Log, offsets: range, topic_filters: frozenset[bytes], is_wanted: Callable[[bytes], bool]
 ) -> AsyncGenerator[list[Record], None]:
-    """Yield the records on wanted topics of alarms, a few in each turn of the event loop. Raises StorageError.
+    """Yield the records on the alarm topics that `is_wanted` accepts, a few in each turn of the event loop.
 
-    The index of the log skips the batches without `topic_filters`, and most others aren't decoded.
+    The log's index is used to skip batches that don't match `topic_filters`. The records of a batch are decoded only if
+    it has a wanted topic. Raises StorageError.
     """
     async with aclosing(scan(log, offsets, topic_filters)) as batches:
         async for batch, unread in batches:

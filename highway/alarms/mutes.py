@@ -2,7 +2,8 @@
 
     M/ NUL <topic filter>    JSON: when the mute began, and when it ends
 
-A mute that has ended stays stored, so that each sink still sends the open alarms if it wasn't running at that time.
+An expired mute stays stored. A sink that wasn't running when the mute expired can then still report the open alarms
+that the mute suppressed.
 
 Owner: the event loop.
 """
@@ -20,7 +21,7 @@ from highway.stored_keys import MUTE
 
 MAX_MUTES = 1000
 MAX_MUTE_MS = 366 * 86_400_000
-_ENDED_KEPT_MS = 30 * 86_400_000  # as long as the log of the alarms keeps its messages
+_ENDED_KEPT_MS = 30 * 86_400_000  # how long an expired mute is kept; equal to the retention of the alarm log
 
 
 class Mute(NamedTuple):
@@ -52,7 +53,7 @@ class Mutes:
     def __init__(self, core: Core) -> None:
         self._clock = core.clock
         self._state = UrgentState(core.storage, MUTE + b"\0")
-        self.watchers: set[Callable[[], None]] = set()  # each is called after a change, at any node
+        self.watchers: set[Callable[[], None]] = set()  # called when this node or another node changes a mute
         core.peers.follow(MUTE, lambda _: self._announce())
 
     def _announce(self) -> None:
@@ -60,7 +61,7 @@ class Mutes:
             watcher()
 
     def all(self) -> list[Mute]:
-        """Return the mutes, also those that have ended."""
+        """Return all stored mutes, including the expired ones."""
         stored = ((name, self._state.get(name)) for name in self._state.names())
         return [Mute(name.encode(), *from_json(times)) for name, times in stored if times is not None]
 

@@ -3,8 +3,8 @@
     CONNECT   alarms: site7/        a user property for each prefix below which the bridge forwards alarms
     PUBLISH   on OPEN_ALARMS_TOPIC  QoS 0; a JSON list of `Listed`. Any number of these, and then an empty list
 
-Other brokers and earlier releases ignore the property, and send no list. The list has no values, and only the topics
-on which the client may publish. `bridge.open_alarms` is the other end.
+Other brokers and earlier releases ignore the property, and send no list. The list contains no sensor values, and only
+alarms on topics that the client may publish to. The gateway's side is in `bridge.open_alarms`.
 
 Owner: the event loop.
 """
@@ -71,7 +71,7 @@ class OpenLists:
         await asyncio.gather(*self._sending, return_exceptions=True)
 
     async def _answer(self, recipient: Recipient, roots: Sequence[bytes]) -> None:
-        """`roots` are the beginnings of the alarms' topics, such as `site7/$highway/alarms/`."""
+        """Send a gateway its open alarms below `roots`, which are topic prefixes such as `site7/$highway/alarms/`."""
         for root in roots:
             # The number of followed prefixes is limited, so only a client that could send alarms there may add one.
             if await _may_publish(recipient, root + b"sensor"):

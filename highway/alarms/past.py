@@ -66,7 +66,7 @@ async def past_alarms(
 
 
 def _filters_for(topic_filter: bytes, gateway_filters: frozenset[bytes]) -> frozenset[bytes]:
-    """Return filters for the topics that have the alarms of some sensors."""
+    """Return filters that cover the local and gateway alarm topics of the sensors that match `topic_filter`."""
     own = ALARMS + topic_filter
     if has_wildcard(topic_filter) or not gateway_filters:
         return gateway_filters | {own}
@@ -78,7 +78,10 @@ def _filters_for(topic_filter: bytes, gateway_filters: frozenset[bytes]) -> froz
 async def _read_back(
     broker: Broker, feed: Feed, topic_filters: frozenset[bytes], question: Question, most: int
 ) -> tuple[list[AlarmMessage], bool]:
-    """Return up to `most` of the last messages of a log, and whether no earlier ones matter."""
+    """Read a log backwards for up to `most` alarm messages.
+
+    Returns the messages, and False if reading stopped early because of `most` or `question.limit`.
+    """
 
     def is_wanted(topic_name: bytes) -> bool:
         return selects(question.topic_filter, sensor_of(topic_name))
@@ -105,7 +108,7 @@ async def _read_back(
 
 
 async def _pair(messages: Sequence[AlarmMessage], question: Question) -> _Pairs:
-    """Find the end of each alarm."""
+    """Pair each message that fired an alarm with the message that cleared or replaced that alarm."""
     states: dict[Subject, Latest] = {}
     past: list[PastAlarm] = []
     lacks_beginnings = False

@@ -40,7 +40,7 @@ class Bookmarks:
         self._visit = ""
 
     def _store(self) -> None:
-        # After a crash, an older state only makes the other broker repeat messages, which aren't stored again.
+        # No sync is needed. If a crash loses this write, the other broker resends messages, which are deduplicated.
         self._core.store([(self._key, json.dumps(asdict(self._stored)).encode())], Durability.FAST)
 
     def of(self, broker: str) -> dict[str, str]:

@@ -139,7 +139,7 @@ class Bridge(Forwarder):
         return self._retained.is_on_its_way(own)
 
     def take_own_value(self, message: Message) -> None:
-        """Forward a new value of the broker itself, if a rule matches its topic."""
+        """Forward a message that this broker generated itself, if an outbound rule matches its topic."""
         if self.sends(message.topic_name):
             self._own_values.add(message, is_connected=self.state == "connected")
 
@@ -257,7 +257,7 @@ class Bridge(Forwarder):
         """Return whether the bridge needs a persistent session: for subscriptions, or to detect lost remote data."""
         if self.section.clean_session:
             return False
-        # A Highway that has lost its data is recognised by its new name, so it needs no session for that.
+        # With a remote Highway, data loss is detected without a session, because that broker then has a new name.
         is_highway = bool(self.positions.memory.peers.get(self.address))
         return bool(self._subscriptions.wanted) or (self.section.retain == "keep" and not is_highway)
 
@@ -288,7 +288,7 @@ class Bridge(Forwarder):
         return packet
 
     async def _begin(self, connection: Connection, peer: Peer, inbound: Inbound | None = None) -> None:
-        """Subscribe on a new connection, and prepare the positions."""
+        """Set up a new connection: subscribe, prepare what to send, and publish the connected state."""
         positions = self.positions
         self._subscriptions.begin(connection, peer, inbound, is_known=self.address in positions.memory.peers)
         self._check_ages(peer)
@@ -395,7 +395,7 @@ class Bridge(Forwarder):
     # Failures.
 
     def _judge(self, error: ConnectionFailedError, peer: Peer, outbound: Outbound) -> None:
-        """Analyse a failed connection for a duplicate client id, throttling or a refused message. Raises StoppedError."""
+        """Check a failed connection for a duplicate client id, throttling or a refused message. Raises StoppedError."""
         if error.reason_code == ReasonCode.SESSION_TAKEN_OVER and not self._handshake.explains_takeover():
             self._takeovers += 1
         if error.by_peer:
@@ -406,8 +406,8 @@ class Bridge(Forwarder):
             raise StoppedError(outbound.stopped)
         if outbound.has_refusals:
             self._is_reachable = True
-            # Some brokers disconnect after each refusal. Postponing the retries leaves the next connection to the other
-            # topics.
+            # Postpone the retries of refused topics, so that the next connection can send the other topics first. Some
+            # brokers disconnect after each refusal.
             for track in self.positions.tracks:
                 track.retry.postpone_probes()
 
@@ -420,9 +420,9 @@ class Bridge(Forwarder):
     def _publish_state(self, connection: Connection, peer: Peer, payload: bytes, inflight: int = 0) -> None:
         """Publish the connection state (1 or 0) on the brokers that `notifications` selects, bypassing the backlog."""
         if self.section.notifications == "both":
-            # Some brokers queue only QoS 1 for offline subscribers, who would then get the will (0) but never the 1.
-            # QoS 1 needs two free slots of the Receive Maximum, because the first forwarded message may be sent before
-            # this PUBACK arrives: 5.0 [MQTT-3.3.4-7].
+            # With `local_state_topic`, prefer QoS 1. Some brokers don't queue QoS 0 for offline subscribers, who would
+            # then get the will ("0") but never the "1". QoS 1 needs two free slots of the Receive Maximum, because the
+            # first forwarded message may be sent before this PUBACK arrives: 5.0 [MQTT-3.3.4-7].
             has_capacity = inflight + 1 < peer.receive_maximum
             qos = int(has_capacity and peer.max_qos > 0 and self.section.local_state_topic is not None)
             name, retain = self._remote_state_topic, peer.has_retain

@@ -231,7 +231,7 @@ async def _open(
     if context is not None:
         try:
             async with asyncio.timeout(timeout_s):
-                # The event loop has a limit of its own, which must not come first.
+                # Make the event loop's own handshake timeout longer, so that `timeout_s` expires first.
                 await writer.start_tls(context, server_hostname=host, ssl_handshake_timeout=2 * timeout_s)
         except BaseException as error:
             writer.transport.abort()
@@ -246,7 +246,7 @@ async def connect(
 ) -> tuple[Connection, ConnackPacket]:
     """Connect to `address` (HOST:PORT) and log in. TCP, TLS and the login may each take `timeout_s`.
 
-    Raises ConnectionFailedError, or CertificateError for bad files.
+    Raises ConnectionFailedError, or CertificateError if a certificate or key file can't be used.
     """
     timeout_s = timeout_s or section.connect_timeout / 1000
     try:

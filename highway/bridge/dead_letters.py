@@ -1,8 +1,9 @@
-"""The messages of the other broker that this one has refused. They are kept for `highway bridge retry`.
+"""Incoming dead letters: remote messages that this broker refused, kept for `highway bridge retry`.
 
-The bridge keeps copies, because only another Highway could send a message again, and only until its retention.
+The bridge stores a copy of each message. It can't rely on fetching the message again: only another Highway could resend
+it, and only until retention deletes it.
 
-    C/<bridge> NUL <number u64>     commit time u64, age in ms u64, RETAIN u8, the lengths u32 of the next four; then topic
+    C/<bridge> NUL <number u64>     commit time u64, age in ms u64, RETAIN u8, the lengths u32 of the next four; topic
                                     on the other broker, properties, identity, reason, payload
 
 Owner: the event loop.
@@ -92,7 +93,10 @@ class DeadLetters:
         return len(self._keys)
 
     def add(self, command: Command, reason: str) -> None:
-        """Keep and count a message. The caller must wait for a sync before it acknowledges the message."""
+        """Store a refused message as a dead letter, or count it as lost if it is too large.
+
+        The caller must wait for a sync before it acknowledges the message.
+        """
         if command.identity in self._keys:
             return  # the other broker has resent a message that is already a dead letter
         if command.identity in _NO_IDENTITIES:
@@ -143,7 +147,7 @@ class DeadLetters:
             del self._keys[name]
 
     def shown(self) -> Iterator[dict[str, Any]]:
-        """Yield the messages for the HTTP API, the oldest first."""
+        """Yield each dead letter's topic, size and reason for the HTTP API, oldest first."""
         for command, _, reason in map(self._load, self._keys):
             yield {"topic": command.remote_name.decode(), "bytes": len(command.payload), "reason": reason}
 

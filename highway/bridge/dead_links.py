@@ -1,7 +1,8 @@
-"""Tell a slow link from a dead one: a connection is given up only if an answer is due and no bytes move.
+"""Distinguish a slow link from a dead one, and abort the connection if a response is overdue.
 
-An answer may wait behind bytes in either direction: behind the message that it answers, or behind a large command. Bytes
-in the buffers of a proxy or a modem move unseen. So each time-out also doubles the limit for the next connection.
+A response isn't overdue while data ahead of it is still being transferred, such as the outgoing message itself or a
+large incoming message. The bridge can't see progress inside the buffers of a proxy or a modem, so each timeout also
+doubles the time limit for the next connection.
 
 Owner: the event loop.
 """
@@ -11,7 +12,7 @@ from dataclasses import dataclass
 from .connection import Connection
 from .outbound import Flight, Outbound
 
-# An acknowledgement counts as lost after this many answered pings, which are one time limit apart. The first PINGRESP
+# An acknowledgement counts as lost after this many answered pings, sent `Watchdog.limit_s` apart. The first PINGRESP
 # proves that the message has arrived, and the second that the other broker has had time to acknowledge it.
 PROBES = 2
 
@@ -32,7 +33,7 @@ class Watchdog:
 
     def __init__(self, timeout_s: float) -> None:
         self.limit_s = timeout_s
-        self.overdue: Flight | None = None  # the limit stays raised until this message is done
+        self.overdue: Flight | None = None  # the PUBLISH that timed out; `limit_s` stays raised until it is done
         self._timeout_s = self._least_s = timeout_s
         self._began_at = self._received_at = 0.0
         self._delivered = self._received = 0
@@ -87,7 +88,7 @@ class Watchdog:
     def _is_lost(self, wait: _Wait, connection: Connection, now: float) -> bool:
         """Return whether an acknowledgement is lost.
 
-        While other data arrives, ping to test whether it is only delayed.
+        While other data still arrives, this sends pings to test whether the acknowledgement is only delayed.
         """
         if self._is_silent(wait, now):
             return True

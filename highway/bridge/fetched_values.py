@@ -3,8 +3,8 @@
 The local retained message is not enough to decide that: it may have expired, a client may have replaced or deleted it,
 and `retain: drop` keeps none. `value_records` covers these cases.
 
-With MQTT 3.1.1, a broker that refuses the bridge bit clears the RETAIN flag of new messages. With such a broker, every
-message counts as a value if its topic has had a retained message.
+With MQTT 3.1.1, a broker that refuses the bridge bit clears the RETAIN flag of new messages. Any message from such a
+broker is therefore treated as a possible new retained value if its topic has had a retained message.
 """
 
 from collections import OrderedDict
@@ -59,7 +59,10 @@ class FetchedValues:
         self._records.put(command.topic_name, value, command.properties, expires_here=expires_here)
 
     def _fingerprint(self, payload: bytes, *, has_flag: bool = True) -> bytes:
-        """Return a value's fingerprint. It depends on `retain`, so a change to `keep` stores the value again."""
+        """Return a payload's fingerprint, which also says whether this broker retains the value.
+
+        After the `retain` setting changes to `keep`, an unchanged value therefore counts as new, and is stored again.
+        """
         return fingerprint(payload, is_retained=self._keeps_retain and has_flag)
 
     def has_just_arrived(self, topic_name: bytes, payload: bytes) -> bool:
@@ -67,10 +70,14 @@ class FetchedValues:
         return self._recent.get(topic_name) == self._fingerprint(payload)
 
     def is_republished(self, topic_name: bytes, payload: bytes, properties: bytes) -> bool:
-        """Return whether a copy repeats a topic's last value, but its Message Expiry Interval proves it a new message."""
+        """Return whether a retained message from a SUBSCRIBE was published again with an unchanged payload.
+
+        This is detected from its Message Expiry Interval.
+        """
         if topic_name in self._recent or self._records.get(topic_name) != self._fingerprint(payload):
             return False
-        # The interval doesn't decrease while the copy waits on a slow link, which it may have done since the connect.
+        # Allow for a transit time as long as this connection's age. The expiry interval doesn't decrease while the
+        # message waits on a slow link.
         return self._records.is_newer(topic_name, properties, max_transit_ms=self._core.time.age_ms(self._connected_ms))
 
     def is_last(self, topic_name: bytes, payload: bytes) -> bool:

@@ -51,7 +51,7 @@ class Peer:
     has_wildcards: bool = True
     time_ms: int = 0  # the Unix time of another Highway; 0 if it reported none
     clock_ms: int | None = None  # the clock that a Highway's message ages refer to; None if the broker reports no ages
-    # Without the bridge bit, a broker clears the RETAIN flag of live messages: 3.1.1 [MQTT-3.3.1-9].
+    # True for MQTT 3.1.1 without the bridge bit: the broker then clears RETAIN on live messages, 3.1.1 [MQTT-3.3.1-9].
     clears_retain_flag: bool = False
 
     @property
@@ -149,9 +149,8 @@ class Handshake:
                     raise
                 connection, _ = await self._log_in(address, plain)
                 if not packet.is_bridge and not error.reason_code:
-                    # This may be a Highway behind a bad link, and a Highway can't deduplicate a plain client's
-                    # messages.
-                    # The address isn't added to `_plain`, so the next connection tries the bridge's CONNECT again.
+                    # Don't add the address to `_plain`, so that the next connection tries the bridge's CONNECT again.
+                    # This may be a Highway behind a bad link, which can't deduplicate a plain client's messages.
                     return connection, peer
             else:
                 # Only the first answer tells whether the session was lost.
@@ -166,7 +165,10 @@ class Handshake:
         return connection, peer
 
     def explains_takeover(self) -> bool:
-        """Return whether the late CONNECT of a timed-out attempt may have caused a takeover. Each attempt counts once."""
+        """Return whether the late CONNECT of a timed-out attempt may have caused a session takeover.
+
+        Each True result uses up one timed-out attempt.
+        """
         was_abandoned = self._abandoned > 0
         self._abandoned -= was_abandoned
         return was_abandoned
@@ -190,6 +192,6 @@ class Handshake:
                 else:
                     raise
             else:
-                # TLS takes up to two round trips.
+                # Allow three round trips for each step of the next attempt, because TLS takes up to two.
                 self.timeout_s = max(self._section.connect_timeout / 1000, 3 * connection.round_trip_s)
                 return connection, _peer_of(packet, connack)

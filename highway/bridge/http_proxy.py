@@ -58,7 +58,7 @@ async def _expect_success(reader: asyncio.StreamReader) -> None:
         refusal = f"refused with HTTP {status} {responses.get(status, '')}".rstrip()
         raise ConnectionError(f"{refusal}; {_ADVICE[status]}" if status in _ADVICE else refusal)
     if rest:
-        # A broker never speaks first. If these bytes stayed in the stream, they would pass for data that TLS has verified.
+        # Reject these bytes: a broker never sends first, and they must not be mistaken for data that TLS has verified.
         raise ConnectionError("unexpected data follows the response; check that the address is an MQTT broker's")
 
 

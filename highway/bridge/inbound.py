@@ -1,8 +1,9 @@
 """Publish messages of the other broker here, and acknowledge them once they are synced.
 
-The other broker resends what was not acknowledged. Another Highway also sends the origin of each message, see
-`highway.broker.extensions.bridge_properties`. Within a generation, the sequences of a topic never repeat, so each message is stored
-once. A message that this broker refuses is acknowledged when its copy in `dead_letters` is synced.
+The other broker resends what was not acknowledged. Another Highway also sends each message's origin, which includes a
+generation and a sequence number; see `highway.broker.extensions.bridge_properties`. That pair is unique within a topic,
+so a resent message isn't stored twice. A message that this broker refuses is acknowledged once its copy in
+`dead_letters` is synced.
 
 Owner: the event loop.
 """
@@ -51,7 +52,7 @@ from .value_records import SLOWEST_CLOCK, ValueRecords
 
 logger = logging.getLogger("highway.bridge")
 
-MAX_GENERATION_CHARS = 32  # so that the producer id is valid, whatever the other broker sends
+MAX_GENERATION_CHARS = 32  # a remote generation name is truncated to this length, to keep the producer id valid
 
 
 def _digest(name: bytes) -> str:
@@ -75,7 +76,7 @@ class Age(NamedTuple):
 
 
 def split_qos(packet: PublishPacket, peer: Peer) -> int:
-    """Return the QoS with which a message was published, if known, and remove the user property that carries the QoS."""
+    """Return the QoS with which a message was published, if known, and remove the user property that carries it."""
     if not peer.has_version_3 or HAS_QOS_0 not in packet.properties:
         return packet.qos
     properties = publish_properties(packet.properties)
@@ -91,7 +92,10 @@ def split_qos(packet: PublishPacket, peer: Peer) -> int:
 
 
 def split_origin(packet: PublishPacket, peer: Peer) -> tuple[bytes, Origin | None, Age | None]:
-    """Return the properties of a message without what another Highway has appended, and its origin and age if known."""
+    """Split off the user properties that another Highway appended to a message.
+
+    Returns the remaining properties, the origin and the age. The last two are None if unknown.
+    """
     if not peer.highway or (packet.topic_name.startswith(b"$") and not peer.is_current):
         return packet.properties, None, None
     properties = publish_properties(packet.properties)
@@ -149,7 +153,7 @@ class Inbound:
         """`is_sent_out` tells whether a bridge of this broker sends a topic to another broker.
 
         `is_overtaken` tells whether the retained message of a topic here is about to replace that of the other broker.
-        `is_known` tells whether a payload is the last retained value that has crossed on a topic that goes both ways.
+        `is_known` tells whether a payload is the last retained value exchanged on a topic that is bridged both ways.
         """
         self.stopped: str | None = None  # why the bridge must stop, because of `on_refused: stop`
         self.client = LocalClient(broker, name, connection)
@@ -270,7 +274,10 @@ class Inbound:
         return self._values.is_last(topic_name, payload)
 
     def _count_if_foreign(self, topic_name: bytes) -> None:
-        """Count a message that matches no filter. It was queued for a removed filter, or for the original of a clone."""
+        """Count an incoming message as skipped if it matches no inbound filter.
+
+        It was queued for a filter that has since been removed, or for another gateway with the same client id.
+        """
         if topic_name.startswith(b"$gap/") or any(matches(rule.topic_filter, topic_name) for rule in self._rules):
             return
         self._counters.skipped += 1
@@ -280,12 +287,12 @@ class Inbound:
             logger.warning(what, extra=about(topic=topic_name))
 
     def _extend(self, trail: Trail, origin: Origin | None, remote_name: bytes, topic_name: bytes) -> Trail | None:
-        """Add this bridge to a message's hop count. Return None if the message has already crossed `max_hops` bridges."""
+        """Add this bridge to a message's hop count. Return None if it has already crossed `max_hops` bridges."""
         if origin is not None and origin.has_copied_trail:
             trail = NO_TRAIL
         max_hops = max(self._section.max_hops, trail.max_hops)
-        # A client of a third-party broker may have copied the hop count into a new message, which that broker can't
-        # detect. If this broker never sends the topic, the message can't be its own that returns in a loop.
+        # Ignore the hop limit if a third-party broker delivers a topic that this broker never sends. The message can't
+        # be looping through this broker, and a remote client may have copied the hop count into a new message.
         may_be_new = trail.is_reversed and not self._remote.highway and not self._is_sent_out(topic_name)
         if trail.hops >= max_hops and not may_be_new:
             if not self._counters.looped:
@@ -305,7 +312,7 @@ class Inbound:
         return 0
 
     def _identify(self, packet: PublishPacket, topic_name: bytes, origin: Origin | None) -> bytes | None:
-        """Return the properties by which this broker deduplicates a message; None if the message is a known duplicate."""
+        """Return the properties by which this broker deduplicates a message; None for a known duplicate."""
         if origin is not None:
             if was_stored_before_upgrade(
                 self._broker,
@@ -316,10 +323,10 @@ class Inbound:
                 sequence=origin.sequence,
             ):
                 return None
-            # Another bridge may store the same message under another name.
+            # Include the local topic name, because another bridge may store the same message under a different name.
             topic = _digest(packet.topic_name + b"\0" + topic_name)
             return identity(f"{origin.generation[:MAX_GENERATION_CHARS]}/{topic}", origin.sequence)
-        # In these cases, even a new message may lack an origin.
+        # Don't deduplicate: from an older or third-party broker, or on a `$` topic, new messages may lack an origin.
         if not self._remote.is_current or packet.topic_name.startswith(b"$"):
             return b""
         if packet.retain and self._is_needless_copy(topic_name, packet.payload):
@@ -329,8 +336,8 @@ class Inbound:
     def _is_needless_copy(self, topic_name: bytes, payload: bytes) -> bool:
         """Return whether a retained message that a SUBSCRIBE has returned is out of date, or has just arrived.
 
-        After a lost SUBACK, the session delivers the same message too. The broker's own check misses that duplicate
-        until the first message is visible to subscribers.
+        After a lost SUBACK, a message can arrive twice: from the remote session's queue, and as a retained message.
+        This broker's own deduplication misses the second one until the first is visible to subscribers.
         """
         if payload and self._is_known(topic_name, payload):
             return True  # the other broker has changed nothing, so a different value here is the newer one

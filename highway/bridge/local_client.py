@@ -44,7 +44,7 @@ class Command(NamedTuple):
 
 
 class Source(Protocol):
-    """Where the messages come from."""
+    """The connection to the other broker, which `LocalClient` can pause, resume and abort."""
 
     def pause_reading(self) -> None: ...
 
@@ -90,7 +90,7 @@ class LocalClient:
             raise ProtocolError(f"the topic name exceeds limits.{exceeded}")
         check_stored_properties(properties)
         if (entry := self._broker.logs.expiring_entry(topic_name)) is not None:
-            # The time at the other broker counts. With 0 seconds left, the message is stored, but never delivered.
+            # Deduct the message's age from `expires_after`. With 0 seconds left, it is stored but never delivered.
             left_s = max(0, entry.expires_after_s - command.age_ms // 1000)
             properties = limit_expiry(FLAG_RETAIN * command.retain, properties, payload, left_s)
         # Raises ProtocolError if the properties are too long to store with the client id.
@@ -124,7 +124,7 @@ class LocalClient:
                 self._unanswered.popleft()(reason_code)
 
     def end(self) -> None:
-        """End the connection to this broker. No more answers come."""
+        """End the connection to this broker. Pending `answered` callbacks are dropped without being called."""
         self._unanswered.clear()
         if self.is_open:
             self.is_open = False

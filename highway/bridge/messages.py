@@ -1,4 +1,7 @@
-"""Turn stored messages into packets for the other broker. `highway.broker.extensions.bridge_properties` describes what is added."""
+"""Encode stored messages as packets for the other broker.
+
+`highway.broker.extensions.bridge_properties` describes the properties that are added.
+"""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
@@ -36,16 +39,17 @@ from highway.storage import FLAG_RETAIN, Record
 from .handshake import Peer
 
 MAX_ROUTES = 65_536  # size of the cache that maps topics to routes
-# The most that the header and an identity (user properties or a stamp) add to a message's topic, properties and payload.
+# The most bytes that the header and an identity (user properties or a stamp) add to topic, properties and payload.
 _MAX_ADDED_BYTES = MAX_PRODUCER_BYTES + 100
 
 
 class Producer(NamedTuple):
-    """The producer id of some messages, "" for none. The sequence of each is its offset minus `base`."""
+    """The producer id under which messages are sent; "" for none. A message's sequence is its offset minus `base`."""
 
     name: str = ""
     base: int = 0
-    is_exact: bool = True  # another Highway remembers exactly which of this producer's sequences it has stored
+    # False for the producer ids of bridge protocol version 1, whose sequences another Highway may have forgotten.
+    is_exact: bool = True
 
 
 class Identities:
@@ -87,7 +91,7 @@ class Identities:
 
 
 class Route:
-    """How to forward the messages of one topic: the rule, None if there is none, and the new name."""
+    """How to forward one topic: its rule (None if no rule matches), its QoS, and its name on the other broker."""
 
     def __init__(self, rule: TopicRule | None, local_name: bytes, max_qos: int) -> None:
         self.rule = rule
@@ -190,8 +194,8 @@ class Encoder:
             elif self._peer.is_current and producer.name:
                 properties += identity(producer.name, offset - producer.base)
             elif self._peer.highway and producer.name not in ("", RESTORING):
-                # Version 1 of the bridge protocol reads the first producer and sequence, so these must precede the
-                # publisher's.
+                # Put the bridge's producer id and sequence before any that the publisher set, because version 1 of the
+                # bridge protocol reads the first ones.
                 properties = identity(producer.name, offset - producer.base) + properties
             middle += property_block(properties)
         size = len(route.field) + len(middle) + len(payload)

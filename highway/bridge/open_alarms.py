@@ -1,12 +1,13 @@
-"""Make the centre's open alarms equal those of this gateway, which differ after a replacement or a restore.
+"""Synchronise the centre's open alarms with this gateway's. They can differ after a replacement or a restore.
 
 At each connect, the centre lists what it has open (`alarms.open_lists`). For each topic and field that differs, the
 bridge sends ordinary alarm messages, so the centre's sinks and subscribers follow:
 
     open here                  the alarm again
-    open only at the centre    `ok`, once this gateway has heard the sensor since, and a field has a normal value
+    open only at the centre    `ok`, once the sensor has sent newer data, with a normal value if the alarm is on a field
 
-A sensor that isn't heard keeps its alarm. It may still be dead, or belong to another gateway with the same prefix.
+The alarm of a sensor that sends nothing to this gateway stays open at the centre. The sensor may still be dead, or
+belong to another gateway with the same prefix.
 A topic and field with a newer message in the log needs no correction, because the bridge forwards that message.
 
 Owner: the event loop.
@@ -119,7 +120,10 @@ class AlarmComparison:
         return subjects
 
     def _corrections(self, subject: Subject) -> list[Alarm]:
-        """Return the messages that the centre needs now. A subject on which both sides agree is settled."""
+        """Return the alarm messages that correct the centre's state of one topic and field.
+
+        If both brokers already agree, the subject is removed from `_unsettled`.
+        """
         remote = self._unsettled.get(subject)
         if remote is None:
             return []
@@ -130,24 +134,28 @@ class AlarmComparison:
             del self._unsettled[subject]
             return []
         if own:
-            return sorted(own, key=lambda alarm: alarm.state == MISSING)  # any later message would clear `missing`
+            # Send `missing` last, because any later message about the field would clear it.
+            return sorted(own, key=lambda alarm: alarm.state == MISSING)
 
         device = self._broker.core.devices.topics.get(sensor)
         # A sensor whose messages this bridge has fetched from the centre is not this gateway's.
         if device is None or device.client_id.startswith(client_prefix(self._name)):
             return []
         all_clear = self._monitor.all_clear(device, field, after_ms=remote[0].origin_ms)
-        # An all-clear must reach the sinks that have got the alarm.
+        # Copy the urgency from the centre's alarm, so that the all-clear reaches the same sinks.
         return [] if all_clear is None else [all_clear._replace(urgent=any(one.urgent for one in remote))]
 
     def _correct(self, subject: Subject) -> None:
-        """Decide and queue a subject's corrections in one turn of the event loop, so that later alarms have later times."""
+        """Compute and queue the corrections for one topic and field.
+
+        Both happen in one turn of the event loop, so that a correction can't be dated after a newer alarm.
+        """
         for alarm in self._corrections(subject):
             self._send(Message(alarm.topic_name, encode_alarm(alarm), 1, False, b""))
             self._unsettled.pop(subject, None)
 
     async def _drop_forwarded(self) -> None:
-        """Stop comparing the subjects that have a newer alarm message, which the bridge forwards. Raises StorageError."""
+        """Stop comparing the subjects with a newer alarm message, which the bridge forwards. Raises StorageError."""
         core = self._broker.core
         await result_of(partial(core.storage.after, Durability.SAFE))  # alarms can be read only after their sync
         topic_filters = frozenset([_ALL_ALARMS])
@@ -161,6 +169,7 @@ class AlarmComparison:
             self._starts[feed] = offsets.stop
 
     def _note_message(self, subject: Subject, stored_ms: int) -> None:
-        # A restored gateway may forward old messages again, which the centre ignores.
+        # Only a message newer than the centre's state makes a correction unnecessary. The centre ignores older ones,
+        # which a restored gateway may forward again.
         if all(listed.origin_ms < stored_ms for listed in self._unsettled.get(subject, ())):
             self._unsettled.pop(subject, None)

@@ -1,4 +1,4 @@
-"""Send the messages of a topic in order, even if the topic has moved to another log. See `moved_topics` for subscribers.
+"""Send the messages of a topic in order, even if it has moved to another log. See `moved_topics` for subscribers.
 
 A message must follow its topic's older messages in a former log. While the bridge makes progress in the former log, the
 reader of the new log stops before the message. If the former log is delayed or unreadable, or the other broker refuses
@@ -88,14 +88,14 @@ class Order:
         return chosen
 
     def _is_unfinished(self, former: FormerLog, reader: Reader) -> bool:
-        """Return whether a former log has messages on any topic that are not done."""
+        """Return whether a former log has unsent, unacknowledged or refused messages, on any topic."""
         track = self._positions.logs.get(former.feed)
         if track is None:
             return False
         return _has_waiting(track, former.end) or bool(_unsent(track, former.end, is_live=_is_live(reader)))
 
     def _may_have(self, former: FormerLog, topic_name: bytes, reader: Reader) -> bool:
-        """Return whether a former log may have messages on a topic that are not done."""
+        """Return whether a former log may have unsent, unacknowledged or refused messages on this topic."""
         track = self._positions.logs[former.feed]
         if track.refusals.blocked.get(topic_name, NO_END) < former.end or _is_retrying(track, former.end):
             return True
@@ -114,7 +114,7 @@ def _is_live(reader: Reader) -> bool:
 
 
 def _unsent(track: SourceTrack, end: int, *, is_live: bool) -> list[RangeReader]:
-    """Return the ranges with unsent messages below `end`. A live reader ignores the backlog that `live_first` defers."""
+    """Return the ranges with unsent messages below `end`. A live reader ignores the `live_first` backlog."""
     ranges = track.ranges[-1:] if is_live else track.ranges
     return [reader for reader in ranges if track.source.count(reader.position, min(end, reader.end))]
 

@@ -3,8 +3,8 @@
 The log is the queue: nothing is copied, and a new connection continues at the stored positions. Messages of one log are
 sent in order, up to `max_inflight` of all logs at a time. `send_rate` allows fewer after a failure.
 
-Another Highway gets small messages in bundles, see `highway.broker.extensions.bundle`. That takes a fraction of the
-bytes and of the time.
+Small messages are sent to another Highway in bundles, which take far less bandwidth and time. See
+`highway.broker.extensions.bundle`.
 
 Owner: the event loop.
 """
@@ -40,7 +40,7 @@ from .send_rate import Pace
 MAX_BUNDLED_BYTES = 8 * 1024  # larger messages are sent alone
 MAX_UNBUNDLED = 16  # a larger batch is always bundled, which saves CPU time on the other broker
 CHUNK_RECORDS = 512  # records to encode in one step, which takes about a millisecond
-# A bundle waits for this many free slots; waiting for a full chunk could leave a quarter of the window unused.
+# A bundle waits for up to this many free slots; waiting for a full chunk could leave a quarter of the window unused.
 MIN_CAPACITY = CHUNK_RECORDS // 2
 CHUNK_BYTES = MAX_BUNDLE_BYTES - MAX_BUNDLED_BYTES
 MAX_PACKET_ID = 60_000
@@ -130,7 +130,10 @@ class Outbound:
         return asyncio.get_running_loop().time()
 
     def _capacity(self) -> int:
-        """Return how many messages may be sent now. A bundle waits until it can be large, because small ones are slow."""
+        """Return how many messages may be sent now.
+
+        With bundles, return 0 until enough of the window is free for a large bundle, because small ones are slow.
+        """
         window = min(self._opening, self._pace.window.size)
         capacity = window - self._on_their_way
         if self._awaits_all or capacity < (min(MIN_CAPACITY, window // 4 + 1) if self._has_bundles else 1):
@@ -184,7 +187,7 @@ class Outbound:
                 timer.cancel()
 
     def _ping(self) -> None:
-        """Test the link. If the ping is answered, the other broker has discarded the unacknowledged messages."""
+        """Ping to test the link. `slow_down` uses the result to tell discarded messages from a dead link."""
         connection = self._connection
         self._probe = self.progress_at, connection.answered_pings + connection.unanswered_pings + 1
         connection.ping()
@@ -228,7 +231,8 @@ class Outbound:
         route_of = self._encoder.route
         head_of = cache(self._encoder.head)  # most messages share their flags, commit time and properties
         has_bundles = self._has_bundles and isinstance(reader.track.source, LogSource)
-        # A bundle's PUBACK can't say which sequences the other broker has forgotten, so send singly where that matters.
+        # Don't bundle if the other broker may lack a message whose sequence it has forgotten. A bundle's PUBACK can't
+        # identify such messages.
         most_bundled = MAX_BUNDLED_BYTES if has_bundles and not self._may_be_skipped(producer) else -1
         packets: list[bytes] = []
         bundled: list[Outgoing] = []
@@ -327,7 +331,7 @@ class Outbound:
         return packet
 
     def _shortest(self, reader: Reader, messages: Sequence[Outgoing], producer: Producer) -> list[bytes]:
-        """Return a bundle of messages; or a PUBLISH for each, if these take fewer bytes because they have stamps."""
+        """Encode messages as one bundle. A few messages are encoded singly, with stamps, if that is smaller."""
         packet_id = self._free_id()
         packet = self._encoder.bundle(messages, producer, packet_id)
         if (
@@ -401,7 +405,7 @@ class Outbound:
             self._pace.throttled(self._now())
         elif has_timed_out:
             window = min(self._pace.window.size, self._max_inflight)
-            # Halving a mostly unused window's few messages would shrink the window too far.
+            # Shrink from at least half the window, so that a timeout with few messages in flight doesn't collapse it.
             self._pace.window.shrink(max(self._on_their_way, window // 2))
 
     def _accept(self, packet_id: int) -> None:
@@ -415,7 +419,10 @@ class Outbound:
                 self._values.accepted(route.local_name, flight.reader.track, offset)
 
     def refuse_packet(self, packet_id: int, failure: Failure, reason: str, sequences: str | None = None) -> None:
-        """Handle the refusal of all messages of a packet, or of some `sequences` of a bundle, separated by commas."""
+        """Handle the refusal of a packet.
+
+        For a bundle, `sequences` may list the refused sequences, separated by commas. The rest count as accepted.
+        """
         reader, offsets, routes, producer, _ = self.inflight[packet_id]
         named = set((sequences or "").split(","))
         refused = {offset for offset in offsets if str(offset - producer.base) in named} or set(offsets)

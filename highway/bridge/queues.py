@@ -26,9 +26,9 @@ TURN_MESSAGES = 200  # retained messages to examine in one turn of the event loo
 
 
 class OwnValues:
-    """The retained values that the broker publishes itself, such as `$SYS` statistics. No log has them.
+    """Queues the messages that the broker generates without a log, such as `$SYS` values and alarm corrections.
 
-    Without a connection, only the newest value of each topic waits. Nothing is stored.
+    While the bridge is disconnected, only the newest message of each topic is kept. The queue is only in memory.
     """
 
     def __init__(self, broker: Broker, rules: list[TopicRule], positions: Positions) -> None:
@@ -40,7 +40,7 @@ class OwnValues:
         retained = broker.core.retained
         names = retained.find(sparkplug_births.PREFIX + b"#")
         self._missed = {name: retained[name] for name in names if rule_for(rules, name) is not None}
-        # Extends MAX_QUEUED, which a large plant's certificates alone may exceed.
+        # This number is added to MAX_QUEUED, because a large plant's birth certificates alone may exceed that limit.
         self._certificates = len(self._missed)
 
     def add(self, message: Message, *, is_connected: bool) -> None:
@@ -58,7 +58,7 @@ class OwnValues:
         self._missed.clear()
 
     def trim(self) -> None:
-        """Remove the values that are done."""
+        """Remove the queued values that no longer need to be sent or retried."""
         for offset in done_offsets(self.source, self._track):
             del self.source.records[offset]
 
@@ -116,7 +116,7 @@ class RetainedQueue:
                 self._positions.owe_retained()  # a value in the backlog is skipped if it is older than its filter
 
     async def make_up(self, address: str) -> None:
-        """Queue what the connected broker lacks, when the backlog is sent. Call it about once a second."""
+        """Once the backlog is sent, queue the retained values that the other broker lacks. Call about once a second."""
         positions = self._positions
         if address != self._address or self._queued_debts == positions.debts:
             return
@@ -177,7 +177,7 @@ class RetainedQueue:
         return [name for rule in self._rules for name in retained.find(rule.topic_filter)]
 
     def trim(self) -> None:
-        """Remove the messages that are done."""
+        """Remove the queued messages that no longer need to be sent or retried."""
         for offset in done_offsets(self._source, self._track):
             topic_name = self._source.records.pop(offset)[TOPIC]
             if self._offsets.get(topic_name) == offset:

@@ -1,8 +1,8 @@
 """Record which retained values a bridge has delivered to each remote broker. Owner: the event loop.
 
-    R/<bridge>                              the bridge keeps these records; earlier releases had none
-    R/<bridge> NUL <address> NUL <topic>    what that broker has got last: a digest of its name for the topic and of the
-                                            payload, and `e` if the value expires; or `?` for any value
+    R/<bridge>                              marks that the bridge keeps these records; earlier releases had none
+    R/<bridge> NUL <address> NUL <topic>    the last value delivered: a digest of the remote topic name and the
+                                            payload, plus `e` if the value expires; or `?` if the value is unknown
 
 The records are stored together with the positions, so the two agree even after a crash or a restore.
 """
@@ -40,7 +40,10 @@ class _Sent(NamedTuple):
 
 
 class RemoteValues:
-    """The last retained value that a bridge has delivered on each topic. All methods are about the broker at `address`."""
+    """The last retained value that a bridge has delivered on each topic, for each remote broker.
+
+    Lookups and updates apply to the broker chosen with `select`.
+    """
 
     def __init__(
         self, positions: Positions, name: str, rules: Sequence[TopicRule], incoming: ValueRecords | None = None
@@ -105,18 +108,19 @@ class RemoteValues:
         self.on_their_way[topic_name] = _Sent(track, offset, payload, head)
 
     def accepted(self, topic_name: bytes, track: SourceTrack, offset: int) -> None:
-        """Record that the other broker has taken a message, which may have had RETAIN."""
+        """Handle an acknowledged message: if it is the topic's newest retained value, record that as delivered."""
         sent = self.on_their_way.get(topic_name)
         if sent is not None and (sent.track, sent.offset) == (track, offset):
             del self.on_their_way[topic_name]
             _, _, payload, head = sent
             self.note(topic_name, payload, expires=expires(head.properties))
-            # When the bridge deletes an expired value, a copy of that value may be in transit, and must be recognised.
+            # Leave the incoming record alone for a deletion from the retained queue, such as that of an expired value.
+            # The other broker may be sending that value back right now, and the record is needed to recognise it.
             if self._incoming is not None and (payload or track.source.name != RESTORING):
                 self._incoming.note_delivered(topic_name, payload, head.properties, expires_here=head.expires_here)
 
     def note(self, topic_name: bytes, payload: bytes, *, expires: bool = False) -> None:
-        """Record a value that needn't be sent to the other broker again. An empty payload removes the topic's record."""
+        """Record a value that needn't be sent to the other broker again. An empty payload removes the record."""
         self._set(topic_name, self._digest(topic_name, payload) + _EXPIRES * expires if payload else None)
 
     def _sweep(self) -> None:
@@ -126,7 +130,7 @@ class RemoteValues:
         self._sweep_at = max(MIN_SWEEP, 2 * len(self._records[self.address]))
 
     def store(self) -> None:
-        """Store the changed records. `Positions` calls this first, so that no stored position is ahead of the records."""
+        """Store the changed records. `Positions` calls this first, so no stored position is ahead of the records."""
         if len(self._records[self.address]) > self._sweep_at:
             self._sweep()
         storage = self._core.storage

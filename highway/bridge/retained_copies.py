@@ -19,8 +19,8 @@ from highway.mqtt.topics import matches
 
 from .connection import Connection
 
-# mosquitto's default window. A broker with a larger window and a backlog usually has more than this many messages
-# unacknowledged.
+# With this many unacknowledged messages, the other broker is assumed to have a backlog. It is mosquitto's default
+# window, and a broker with a larger window and a backlog usually exceeds it.
 FEW_MESSAGES = 20
 # On a busy link, the queue counts as empty after this many consecutive round trips with a partly unused window.
 OPEN_WINDOW_ROUNDS = 10
@@ -28,7 +28,7 @@ MAX_ROUNDS = 1000
 
 
 class Patience(NamedTuple):
-    """How sure the bridge wants to be that a queue is empty."""
+    """How long to keep pinging before the other broker's queue counts as empty."""
 
     # The pause between pings, needed because a broker may answer a ping while it reads messages from disk.
     pause_s: float
@@ -81,11 +81,11 @@ class RemoteQueue:
         self._acknowledged += 1
 
     def when_empty(self, patience: Patience, then: Callable[[bool], None]) -> None:
-        """Call `then` with True once the queue is empty, or with False after MAX_ROUNDS; never if the connection ends."""
+        """Call `then` with True once the queue is empty, or False after MAX_ROUNDS; never if the connection ends."""
         self._ping(_Wait(then, patience, self.received))
 
     def close(self) -> None:
-        """End all waits, and let go of the owner: a reference cycle would keep the connection in memory."""
+        """Stop pinging. Dropping the callback also breaks a reference cycle that would keep the connection alive."""
         self._when_acknowledged = None
 
     def _ping(self, wait: _Wait) -> None:
@@ -157,7 +157,8 @@ class RetainedCopies:
         for topic_filter, arrived in self._expected:
             if packet.topic_name not in arrived and matches(topic_filter, packet.topic_name):
                 arrived.add(packet.topic_name)
-                # A broker without the session may have lost its retained messages too. Then this is a new reading.
+                # Extend the wait for copies only if the session survived. A broker that lost the session may have lost
+                # its retained messages too, and then this message is a new reading.
                 if self._has_session:
                     self._queue.note_copy()
                 return True

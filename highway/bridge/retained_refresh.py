@@ -1,7 +1,8 @@
 """Synchronise the retained values with another Highway after a gap in that broker's logs.
 
-The gap may have had a new value, or a deletion. So the bridge subscribes to the retained messages again, and this broker
-ignores those that it has. When a bookmark shows that all were sent, the bridge deletes the values that haven't come.
+The missing messages may have changed or deleted a retained value. So the bridge subscribes again to get all retained
+messages, and ignores the values that it already has. Once a bookmark shows that all were sent, the bridge deletes the
+previously fetched values that didn't arrive again.
 
     U/<bridge>      JSON: the filters whose values may be out of date
 
@@ -32,7 +33,7 @@ class RetainedRefresh:
         self._rules = [rule for rule in section.rules() if rule.inbound and section.retain == "keep"]
         self._filters = {rule.topic_filter.decode() for rule in self._rules}
         self.outdated = self._filters.intersection(json.loads(core.storage.meta.get(self._key) or b"[]"))
-        self.round: set[str] = set()  # the filters whose values were asked for
+        self.round: set[str] = set()  # the filters that the current refresh covers
         self._unfinished: set[str] = set()  # the filters in `round` whose values may still be in transit
         self._received: set[bytes] = set()  # the local names of the retained topics received in this round
 
@@ -41,13 +42,13 @@ class RetainedRefresh:
         self._core.store([(self._key, value)], Durability.FAST)
 
     def note_gap(self) -> None:
-        """Note that messages of any filter may be missing."""
+        """Mark the retained values of all filters as outdated, and cancel any refresh in progress."""
         self.outdated = set(self._filters)
         self.begin_round(())
         self._store()
 
     def begin_round(self, topic_filters: Iterable[str]) -> None:
-        """Start a refresh of some filters' retained messages. An empty `topic_filters` only ends the current refresh."""
+        """Start refreshing these filters' retained messages. An empty `topic_filters` only ends the current refresh."""
         self.round = set(topic_filters)
         self._unfinished = set(self.round)
         self._received = set()
@@ -58,7 +59,10 @@ class RetainedRefresh:
             self._received.add(rule.rename(packet.topic_name))
 
     def all_were_sent(self, topic_filter: str, inbound: Inbound) -> None:
-        """Note that no retained message of a filter is on its way. After the last filter, publish the deletions."""
+        """Record that all retained messages of a filter have arrived.
+
+        After the last filter of the refresh, delete the fetched values that the other broker no longer retains.
+        """
         if topic_filter not in self._unfinished:
             return
         self._unfinished.remove(topic_filter)

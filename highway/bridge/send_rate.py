@@ -1,8 +1,9 @@
-"""How fast a bridge sends, as it learns from its failed connections. Owner: the event loop.
+"""Adapt a bridge's send rate after timeouts and throttling. Owner: the event loop.
 
-Some brokers take only so many messages in a second, and discard further ones without an answer, or disconnect. The
-bridge then sends in rounds: fewer messages than that broker has taken, and the next ones after a second, when all are
-answered. So if a round is too large, only its last messages are missing, and the order holds.
+Some brokers limit the messages per second, and either discard the excess without a response or disconnect. The bridge
+then sends in rounds, starting with fewer messages per round than that broker accepted. The next round starts once a
+second has passed and all messages are acknowledged. If a round is too large, only its last messages are discarded, so
+the order is preserved.
 """
 
 import math
@@ -22,7 +23,7 @@ class Pace:
     def __init__(self, max_inflight: int, timeout_s: float) -> None:
         self.window = Window(max_inflight)
         self._timeout_s = timeout_s
-        # (time, message count) of the acknowledgements within one round of the latest.
+        # (time, message count) of the recent acknowledgements, going back at most `ROUND_S` from the latest.
         self._answers: deque[tuple[float, int]] = deque()
         self._ceiling = 0  # messages in a round at which the other broker has throttled; 0 if there is no limit
         self._throttled_at = 0.0
@@ -60,7 +61,8 @@ class Pace:
         """Lower the rate. Hitting the limit can cost a timeout, so each repetition doubles the time to ramp back up."""
         taken = sum(count for _, count in self._answers)
         self._answers.clear()
-        self._ceiling = max(1, taken, self._ceiling // 8)  # a round may fail early for another reason
+        # Lower the ceiling to no less than an eighth, because the round may have failed early for another reason.
+        self._ceiling = max(1, taken, self._ceiling // 8)
         self._throttled_at, self._left = now, 0
         self.round_ends_at = now + ROUND_S  # the other broker needs a pause
         self._caution_s = min(2 * max(self._caution_s, self._timeout_s), MAX_CAUTION * self._timeout_s)

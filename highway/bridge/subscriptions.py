@@ -1,7 +1,7 @@
 """Maintain a bridge's subscriptions on the other broker. A refused subscription is retried, and blocks nothing else.
 
-A filter that the configuration doesn't have any more ends only when the wanted ones that overlap it have taken over, so
-that their common topics lose nothing.
+A filter that was removed from the configuration stays subscribed until the configured filters that overlap it have
+taken over. Topics that match both therefore lose no messages.
 
 Owner: the event loop.
 """
@@ -47,7 +47,7 @@ MAX_REMEMBERED_GAPS = 100
 # An idle bridge renews one filter's bookmark at this interval. Resuming at an old bookmark takes a longer search, and
 # overstates `lost`.
 IDLE_RENEWAL_S = 3600.0
-# Bookmarks are renewed right after commands arrive. After a burst of this many renewals, the bridge renews only once
+# Bookmarks are renewed right after messages arrive. After a burst of this many renewals, the bridge renews only once
 # per `keepalive`, which saves bandwidth.
 QUICK_RENEWALS = 10
 _ALWAYS, _IF_NEW = 0, 1  # Retain Handling
@@ -86,7 +86,7 @@ class Subscriptions:
         self._peer = Peer()
         self._obsolete: set[str] = set()  # subscribed filters that are no longer configured
         self._fetching: set[str] = set()  # filters whose SUBACK will be followed by retained messages
-        self._moved: set[str] = set()  # filters whose bookmark is missing, or behind their messages
+        self._moved: set[str] = set()  # filters whose bookmark is missing, or older than their last message
         self._received_at = self._renewed_at = 0.0
         self._renewals = self._new_renewals()
         self._has_counted_loss = False
@@ -96,7 +96,7 @@ class Subscriptions:
         return TokenBucket(Rate(1, max(1, int(interval_s))), time.monotonic(), QUICK_RENEWALS)
 
     def begin(self, connection: Connection, peer: Peer, inbound: Inbound | None, *, is_known: bool) -> None:
-        """Subscribe on a new connection. `is_known` tells whether the bridge has been connected to this address before."""
+        """Subscribe on a new connection. `is_known` tells whether the bridge has connected to this address before."""
         self._peer, self._unanswered, self._moved = peer, {}, set()
         self._fetching = set()
         self._received_at = self._renewed_at = time.monotonic()
@@ -137,7 +137,10 @@ class Subscriptions:
             subscribe()
 
     def _has_fetched(self, topic_filter: str) -> bool:
-        """Return whether a filter's retained messages were fetched: ever, or with `resubscribe` on this connection."""
+        """Return whether a filter's retained messages were already fetched.
+
+        With `resubscribe`, only a fetch on the current connection counts.
+        """
         # An existing session proves nothing, because a replacement gateway may inherit its predecessor's session.
         fetched = self._confirmed if self._section.resubscribe else self._positions.memory.subscriptions
         return topic_filter in fetched
@@ -197,7 +200,7 @@ class Subscriptions:
             logger.warning(what, first, last, log, reason)
 
     def _count_new(self, notice: bytes, first: int, last: int) -> int:
-        """Return how many offsets of a gap no earlier notice has had. Each filter may report its own part."""
+        """Return how many offsets of a gap weren't counted yet. Notices for different filters may overlap."""
         count, start = 0, first
         for name, begin, end in sorted(self._gaps):
             if name == notice and begin <= last and end >= start:
@@ -206,7 +209,7 @@ class Subscriptions:
         return count + max(0, last + 1 - start)
 
     def tick(self, connection: Connection) -> None:
-        """Ask for refused subscriptions and new bookmarks, and end obsolete subscriptions, when that is due."""
+        """Retry refused subscriptions, refresh retained values, renew bookmarks and drop obsolete filters, if due."""
         if not self.refused:
             self._retries.reset()
         elif not self._unanswered and self._retries.is_due():
@@ -232,7 +235,7 @@ class Subscriptions:
             self._subscribe(connection, topic_filter, wants_retained=True)
 
     def _renew_bookmarks(self, connection: Connection) -> None:
-        """Subscribe again, which changes nothing but the bookmark."""
+        """Request new bookmarks where they are due, by repeating the SUBSCRIBE. The subscriptions don't change."""
         now = time.monotonic()
         if now - self._renewed_at > IDLE_RENEWAL_S:
             self._moved.add(next(self._in_turn))
@@ -253,14 +256,14 @@ class Subscriptions:
             connection.write(packet.encode(connection.version))
 
     def _has_taken_over(self, connection: Connection, topic_filter: str) -> bool:
-        """Return whether a wanted filter gets all its messages without the obsolete ones."""
+        """Return whether a configured filter no longer depends on the obsolete filters that overlap it."""
         if topic_filter not in self._confirmed:
             return False
         if self._peer.has_bookmarks:
             return topic_filter in self._own_bookmarks()
-        # An earlier Highway drops a filter's queued messages at the UNSUBSCRIBE, so wait until no message has come for
-        # `ack_timeout`. Silence could be a large message in transit, so a later packet must confirm the pause.
-        # Third-party brokers keep the session's queue.
+        # An older Highway drops a filter's queued messages at the UNSUBSCRIBE, so wait until no message has come for
+        # `ack_timeout`. Measure up to the last complete packet, because silence since then could be a large message in
+        # transit. Third-party brokers keep the session's queue, and need no wait.
         return not self._peer.highway or connection.packet_at - self._received_at > self._section.ack_timeout / 1000
 
     def _subscribe(self, connection: Connection, topic_filter: str, *, wants_retained: bool = False) -> None:
@@ -273,14 +276,15 @@ class Subscriptions:
         handling = _IF_NEW if self._has_fetched(topic_filter) and not wants_retained else _ALWAYS
         qos = self.wanted[topic_filter]
         if peer.has_version_3 and not self._section.clean_session:
-            qos = 1  # a command that isn't acknowledged could be lost on the link
+            qos = 1  # even if the rule says QoS 0, because such a message could be lost on the link
         subscription = Subscription(name, qos)
         if connection.version == V5:
             subscription = Subscription(name, qos, no_local=True, retain_as_published=True, retain_handling=handling)
         packet = SubscribePacket(self._ask(topic_filter), [subscription], self._properties_for(topic_filter))
         if peer.has_bookmarks and len(packet.encode(V5)) > peer.max_packet_bytes:
             packet = SubscribePacket(packet.packet_id, [subscription], Properties())
-            # The real bookmark doesn't fit; the other broker reports the empty one as refused if it needed a bookmark.
+            # The bookmark exceeds the packet limit, so send an empty one. If the other broker needed the bookmark, its
+            # SUBACK then reports it as refused.
             packet.properties.add_user_property(BOOKMARK, "")
         connection.write(packet.encode(connection.version))
 

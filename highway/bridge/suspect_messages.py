@@ -1,12 +1,13 @@
 """Find out whether the other broker closes the connection because of one message, or the link is bad.
 
-Before MQTT 5, closing is the only way to refuse a message. The oldest unacknowledged message is then a suspect. On the
-next connections, it is sent first and alone, after the other broker has answered a ping. If that broker gives a reason,
-this is proof enough.
+Before MQTT 5, a broker can refuse a message only by disconnecting. After a disconnect, the oldest unacknowledged
+message is therefore suspect. On the next connections, it is sent first and alone, after the other broker has answered a
+ping. If that broker then disconnects with a reason code for a refused message, the message counts as refused.
 
-Without a reason, a link that breaks after some bytes or seconds looks the same. So every second connection first
-carries pings with twice the size of the message. The message counts as refused only if all of these pings are answered,
-and the message never is. The connections without pings let it pass a link that can carry it, but not much more.
+Without a reason code, a refusal looks the same as a link that breaks after some bytes or seconds. So every second
+connection first sends pings that total twice the message's size, up to `MAX_PING_BYTES`. The message counts as refused
+only if all of these pings are answered, and the message never is. The other connections skip this load test, so that
+the message can still cross a link that carries little more than its size.
 """
 
 import time
@@ -27,7 +28,7 @@ class RefusalDetector:
     """Watches the suspect message of one bridge over several connections."""
 
     def __init__(self, prompt_s: float) -> None:
-        """A disconnect counts as a refusal only within `prompt_s` of a message's arrival. Later ones may be overload."""
+        """A disconnect is a refusal only within `prompt_s` of a message's arrival. Later ones may be overload."""
         self._prompt_s = prompt_s
         self._suspect: Flight | None = None
         self._strikes = 0

@@ -1,4 +1,4 @@
-"""Find the retained values and deletions whose own messages a bridge has yet to send. Owner: the event loop."""
+"""Find the retained values and deletions that a bridge has yet to send from a log. Owner: the event loop."""
 
 import asyncio
 import math
@@ -66,7 +66,10 @@ async def _is_in_backlog(track: SourceTrack, message: Message) -> bool:
 
 
 async def _search(track: SourceTrack, wanted: dict[bytes, Message]) -> dict[Message, int]:
-    """Return the offsets of those values that are the last unsent message with RETAIN of their topic."""
+    """Search a log's unsent messages for the `wanted` retained values, and return the offsets of those found.
+
+    A match is discarded if the search finds a later unsent message with RETAIN on the same topic.
+    """
     until_ms = max(one.stored_ms + MAX_APPEND_MS if one.payload else math.inf for one in wanted.values())
     found: dict[Message, int] = {}
     async for records in _unsent_batches(track):

@@ -32,7 +32,7 @@ def decode_queued(value: bytes) -> tuple[int, int, bytes, bytes, bytes]:
 class LeftOver:
     """The messages on `$` topics that release 0.2.0 has stored for one bridge. They are sent before those of the logs.
 
-    They can't be moved to a log, because subscribers and other bridges have had them.
+    They can't be moved to a log, because subscribers and other bridges would then receive them a second time.
 
     D/<bridge> NUL <number u64>     flags u8, commit time u64, topic length u16, properties length u32, topic,
                                     properties, payload
@@ -48,7 +48,7 @@ class LeftOver:
             self._keys.append(key)
 
     def trim(self) -> None:
-        """Delete the messages that are done."""
+        """Delete the messages that no longer need to be sent or retried."""
         done = done_offsets(self.source, self._track)
         for offset in done:
             del self.source.records[offset]
@@ -104,7 +104,7 @@ def was_stored_before_upgrade(
     earlier = NO_REQUESTS._replace(producer=f"{remote_name}/{digest}")
     is_stored = broker.dispatcher.producers.stored(feed.log.name, earlier).has(sequence)
     if is_stored is None:
-        # The sequence is too old to be remembered. A generation's messages arrive in order, so one of the first
-        # generation was stored.
+        # The sequence is older than the deduplication window. Messages of one generation arrive in order, so the
+        # message was already stored if it belongs to the first generation.
         return generation == remote_name
     return is_stored

@@ -1,6 +1,6 @@
 """Store which retained value last crossed a bridge on each incoming topic. Owner: the event loop.
 
-    v/<bridge> NUL <local topic>    a digest of the payload, and `r` if the value was retained here. If the value expires on
+    v/<bridge> NUL <local topic>    a digest of the payload, and `r` if it was retained here. If the value expires on
                                     either broker, a `Lifetime` follows: commit time u64, interval u32
 
 A record outlasts the local retained message, because the other broker may keep a value that has expired here.
@@ -20,8 +20,8 @@ from highway.stored_keys import BRIDGE_FETCHED_VALUE
 DIGEST_BYTES = 8
 MAX_EXPIRING = 100_000  # limits the records of expiring values, because each command may have a topic of its own
 MIN_SWEEP = 1000  # obsolete records are deleted only if there are more records of expiring values than this
-SWEEP_DELAY_MS = 60_000  # a copy may still be in transit after the value has expired on the other broker
-ROUNDING_MS = 2000  # both intervals of a comparison were rounded to whole seconds
+SWEEP_DELAY_MS = 60_000  # keep a record this long after its value expires, as the value may still be in transit
+ROUNDING_MS = 2000  # tolerance for comparing two expiry intervals, each rounded to whole seconds
 # Two clocks may drift apart by 200 ppm. Elapsed times are multiplied by this factor, so that no age is overestimated.
 SLOWEST_CLOCK = 0.9998
 
@@ -91,9 +91,10 @@ class ValueRecords:
             self.forget(topic_name)  # a value that doesn't expire is recognised by the local retained message
 
     def is_newer(self, topic_name: bytes, properties: bytes, *, max_transit_ms: int) -> bool:
-        """Return whether the Message Expiry Interval of a copy proves that it was published after the recorded value.
+        """Return whether a retained message's expiry interval proves that it was published after the recorded value.
 
-        For example, a value arrived 40 s ago with 60 s left. A copy with 20 s left is that value; one with 50 s is newer.
+        For example, the recorded value arrived 40 s ago with 60 s left. A message with 20 s left is that same value,
+        and one with 50 s left is newer.
         """
         lifetime, interval_s = self._lifetimes.get(topic_name), self._interval_s(properties)
         if lifetime is None or _UNKNOWN in (lifetime.interval_s, interval_s):

@@ -1,7 +1,8 @@
 """The order of arrival: one number for each message, by which a reader merges the messages of several logs.
 
-It is the commit time, followed by a counter. The counter isn't stored. So messages from disk have only their time, and
-those of one millisecond in different logs may come in any order.
+The number has the commit time in its high bits, and a counter in its low bits. The counter isn't stored, so messages
+that are read from disk are ordered only by time. If such messages are in different logs and have the same millisecond,
+they may be delivered in any order.
 """
 
 from collections.abc import Callable

@@ -1,8 +1,9 @@
 """Keep the commands of sleeping sensors when a flood of other messages pushes them out of their log.
 
-Size limits only protect the disk, and the operator didn't choose the built-in retention of the log `other`. Before
-either deletes messages, the broker therefore copies the unsent and unacknowledged QoS 1 and 2 messages to the stored
-state (`logs.message_copies`). A configured retention time, or a trim, deletes the copies too.
+Before a size limit or the built-in retention of the log `other` deletes messages, the broker copies the unsent and
+unacknowledged QoS 1 and 2 messages to the stored state (`logs.message_copies`). The operator didn't ask for these
+messages to expire: size limits only protect the disk, and the built-in retention is a default. A configured retention
+time, or a trim, deletes the copies too.
 
 Each reader's limits count from its own position, so a reader that never returns doesn't use up the allowance of others.
 When the total limit is reached, the copies with the highest cost are evicted. `_Allowance` implements the readers'
@@ -60,9 +61,10 @@ class _Claim(NamedTuple):
 
 
 class _Allowance:
-    """Enforces the limits on one filter's copies, in offset order. Each counts for the nearest reader before it.
+    """Enforces the per-reader limits on one filter's message copies, which must be passed in offset order.
 
-    A copy that is within the bounds of any reader is within those of the nearest one. Its cost is bytes times waiting time:
+    Each copy is charged to the reader whose position is closest before it. That suffices, because a reader further back
+    would reach its limits sooner. A copy's eviction cost is bytes times waiting time:
 
         bytes           of that reader's copies, up to this one
         waiting time    since the reader was last connected, or since the first of these messages, whichever is earlier
@@ -133,7 +135,7 @@ class _Waiting(NamedTuple):
 
 @dataclass(slots=True)
 class NeededCopies:
-    """What sessions need of the copies of one log."""
+    """Which of one log's message copies the sessions still need."""
 
     costs: dict[int, int] = field(default_factory=dict)  # offset -> eviction cost, for each copy that a reader needs
     in_flight: set[int] = field(default_factory=set)
@@ -185,14 +187,14 @@ class AwaitedMessages:
         proceed()
 
     def _keeps_awaited(self, feed: Feed, reason: str) -> bool:
-        """Return whether to copy undelivered messages before a deletion: only for size limits and built-in retention."""
+        """Return whether to copy undelivered messages before deletion: only for size limits and built-in retention."""
         return reason == SIZE or (reason == AGE and self._has_built_in_retention(feed))
 
     def _has_built_in_retention(self, feed: Feed) -> bool:
         return any(entry.retention_is_built_in and entry.log == feed.log.name for entry in self._core.settings.entries)
 
     async def _in_turn(self, task: Callable[[], Awaitable[None]]) -> None:
-        """Run one task after the other, so that none deletes a copy that another is about to rely on."""
+        """Run `task` after all earlier tasks, so that no task deletes a copy that another is about to rely on."""
         look_up = partial(self._core.lookups.run, self, task, is_wanted=lambda: not self._is_closed)
         error: Exception | None = await answer_to(look_up)
         if error is not None:  # retention must go on, and the sessions are told what they have missed
@@ -259,7 +261,7 @@ class AwaitedMessages:
         return min(end, backlog.start) if start < backlog.start else 0
 
     def _unsent(self, subscribers: Subscribers, feed: Feed, end: int) -> dict[int, Record | None]:
-        """Return the messages below `end` that the backlog of a filter has for its readers."""
+        """Return the messages below `end` in a filter's backlog that its QoS 1 and 2 subscribers haven't been sent."""
         filters, log = self._router.filters, feed.log
         backlog = filters.backlogs.find(subscribers.topic_filter, feed) if subscribers.topic_filter in filters else None
         if backlog is None or not backlog.entries:
@@ -371,7 +373,7 @@ class AwaitedMessages:
         return self._copies.size < MAX_KEPT_BYTES
 
     def _delete(self, feed: Feed, offsets: list[int], is_awaited: Callable[[bytes, int], bool]) -> None:
-        """Delete copies, and store the loss for the filters whose readers still wait for one."""
+        """Delete message copies. Record a loss for each filter for which `is_awaited(filter, offset)` is true."""
         copies = self._copies.in_log(feed)
         ends = {
             name: offset + 1
@@ -406,7 +408,7 @@ class AwaitedMessages:
         self._delete(feed, gone, lambda name, at: at in needs.in_flight or needs.lowest.get(name, NO_LIMIT) <= at)
 
     async def _needs(self, feed: Feed) -> NeededCopies | None:
-        """Return what the sessions need of the copies of a log; None if that isn't known now."""
+        """Return which of a log's message copies the sessions still need. In a cluster, None means unknown."""
         kept, now_ms, needs = self._copies, self._core.time.now_ms(), NeededCopies()
 
         def claim(offsets: list[int], allowance: _Allowance) -> None:

@@ -137,8 +137,8 @@ class Broker:
     def reconfigure(self, settings: BrokerSettings) -> None:
         """Apply new settings without disconnecting clients that are still allowed.
 
-        The logs of its entries must be open. Most limits are read from the settings when they are used, so they apply
-        at once or to the next connection. A changed delay applies only to new logs.
+        The logs of the new topic entries must already be open. Most limits are read from the settings when they are
+        used, so they apply at once or to the next connection. A changed `delay` applies only to new logs.
         """
         before = self.core.settings
         self.core.use_settings(settings)

@@ -1,7 +1,7 @@
 """One memory limit for all per-client and per-group topic caches, such as permissions and delivery options.
 
-Clients choose the names, and a fleet has as many caches as devices. When they are too large together, the largest ones
-are emptied. So a device that uses each topic once doesn't slow down the others.
+The limit is shared because clients choose the topic names, and a fleet has one cache per device. When the total is too
+large, the largest caches are emptied. So a device that uses each topic only once doesn't slow down the others.
 
 Owner: the event loop.
 """

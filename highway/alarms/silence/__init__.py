@@ -1,1 +1,1 @@
-"""Alarms for topics that have gone silent, and the list of devices that they rest on."""
+"""Alarms for topics that have gone silent, and the device list from which silence is detected."""

@@ -1,12 +1,13 @@
 """The file DEVICES in the data directory, with which the list of devices survives a restart.
 
-It has JSON Lines. The first line says which messages it covers: those below `ends`, except for the ranges in `unread`.
+The format is JSON Lines. The first line says which log offsets the list reflects: those below `ends`, except for the
+ranges in `unread`.
 
     {"format": 1, "ends": {"plant": 81233}, "unread": {"plant": [[0, 500]]}}
     {"topics": [["plant/press", 1790000000000, "client id", [60000, 60010]], ...], "users": {"plant/press": "name"}}
     {"refusals": [["client id", 1790000000000, "reason", "address"], ...]}
 
-A damaged file is ignored, and the topics are searched in the logs. The functions that take a path block.
+A damaged file is ignored, and the list is rebuilt from the logs. Functions with a path argument do blocking I/O.
 """
 
 import json
@@ -63,13 +64,13 @@ def _lines(stored: StoredDevices) -> Iterator[bytes]:
 
 
 def head_line(stored: StoredDevices) -> bytes:
-    """Return the line that says which messages a list covers."""
+    """Return the file's first line, which says which log offsets the device list reflects."""
     unread = {log: [[part.start, part.stop] for part in parts] for log, parts in stored.unread.items()}
     return json.dumps({"format": _FORMAT, "ends": stored.ends, "unread": unread}).encode()
 
 
 def topics_line(topics: Sequence[Device]) -> bytes:
-    """Return the line for some topics."""
+    """Encode devices as one `topics` line of the file."""
     devices = {device.topic_name.decode(): device for device in topics}
     rows = [(name, device.last_ms, device.client_id, device.samples_ms) for name, device in devices.items()]
     users = {name: device.user for name, device in devices.items() if device.user}
@@ -77,7 +78,7 @@ def topics_line(topics: Sequence[Device]) -> bytes:
 
 
 def read_devices(path: Path) -> StoredDevices:
-    """Return the content of the file; nothing if it is missing or damaged."""
+    """Return the content of the file; an empty `StoredDevices` if it is missing, unreadable or damaged."""
     try:
         with path.open("rb") as file:
             return decode_lines(file)

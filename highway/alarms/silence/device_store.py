@@ -4,9 +4,10 @@ In the state, a list is a series of parts, each one compressed line of that file
 
     key: DEVICE_LIST "p" NUL <name of the list> NUL <number of the part>
 
-A part never changes, and lists can be merged in any order. So the nodes need no lock: a node stores its whole list under
-a new name, and then deletes the parts that it had merged. If two nodes do that at once, both lists stay until the next
-time. The part that says which messages a list covers is stored last, so an interrupted list claims nothing.
+The nodes need no lock, because they never modify a part and lists can be merged in any order. A node stores its whole
+list under a new name, and then deletes the parts that it had merged. If two nodes do that at once, both lists stay
+until a later write. The part with the covered log offsets is stored last, so a partly written list never causes
+messages to be skipped.
 
 A single broker finds such parts after a migration, or in the backup of a cluster, and moves them to its file.
 
@@ -66,9 +67,9 @@ def _parts_of(stored: StoredDevices, name: str) -> dict[bytes, bytes]:
 
 
 def _has_own_list(data_dir: Path, storage: Engine) -> bool:
-    """Return whether the DEVICES file is current.
+    """Return whether the DEVICES file exists and is not superseded by the cluster's shared state.
 
-    On a cluster node it dates from 0.5.0 or earlier, and is imported once.
+    A cluster node imports the file once. Only releases up to 0.5.0 wrote it in a cluster.
     """
     devices, refusals = data_dir / DEVICES, data_dir / REFUSALS
     if not devices.exists():
@@ -79,7 +80,7 @@ def _has_own_list(data_dir: Path, storage: Engine) -> bool:
 
 
 def file_as_state(data_dir: Path, storage: Engine, name: str) -> dict[bytes, bytes]:
-    """Return the list in a broker's file as keys of the state, for a copy of that state. It blocks."""
+    """Convert the DEVICES file to state keys and values, to be added to a copy of the state. Does blocking I/O."""
     return _parts_of(read_devices(data_dir / DEVICES), name) if _has_own_list(data_dir, storage) else {}
 
 
@@ -105,14 +106,17 @@ class DeviceStore:
         return self._data_dir() / (REFUSALS if self._storage.is_shared else DEVICES)
 
     async def read_file(self) -> StoredDevices:
-        """Return what this broker's own file has."""
+        """Read the local file: DEVICES on a single broker, REFUSALS on a cluster node."""
         if self._storage.is_shared and _has_own_list(self._data_dir(), self._storage):
             with suppress(StorageError):  # the next start tries again
                 await self._share_earlier_file()
         return await asyncio.to_thread(read_devices, self._path)
 
     async def _share_earlier_file(self) -> None:
-        """Copy DEVICES to the state. The file stays, because it may be that of the broker from before a migration."""
+        """Copy the DEVICES file to the shared state.
+
+        The file is kept, because it may belong to the single broker from which this cluster was migrated.
+        """
         stored = await asyncio.to_thread(read_devices, self._data_dir() / DEVICES)
         await self._put_list(stored)
         await result_of(partial(self._storage.after, SAFE))
@@ -130,7 +134,10 @@ class DeviceStore:
             self._merged.add(key)
 
     async def write(self, stored: StoredDevices) -> bool:
-        """Store a list that has all merged parts; return whether that worked. No part may be merged meanwhile."""
+        """Store the device list, and delete the parts that were merged into it; return whether that succeeded.
+
+        The caller must not merge further parts until this returns.
+        """
         storage = self._storage
         written: set[bytes] = set()
         try:

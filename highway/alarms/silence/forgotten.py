@@ -1,7 +1,7 @@
 """The topic filters that an operator has removed from the list of devices.
 
-The logs and the lists of other nodes still have these topics. So each filter stays in the stored state, and only a later
-message brings a topic back.
+The logs and the lists of other nodes still have these topics. So each filter stays in the stored state, and only a
+later message brings a topic back.
 
     key: DEVICE_LIST "f" NUL <topic filter>      value: the time of the removal, in Unix milliseconds, as digits
 
@@ -25,7 +25,7 @@ class Forgotten:
         self.refresh()
 
     def add(self, topic_filter: bytes) -> None:
-        """Store that the messages up to now on these topics don't count."""
+        """Forget the matching topics until they get a new message."""
         now_ms = self._core.clock.now_ms()
         self._times_ms.set(topic_filter, now_ms)
         self._core.store([(_PREFIX + topic_filter, b"%d" % now_ms)])

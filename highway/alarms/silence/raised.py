@@ -1,4 +1,4 @@
-"""Alarms: a stored message on `$highway/alarms/<topic>` when a sensor goes silent, returns, or is no longer watched.
+"""Publish a message on `$highway/alarms/<topic>` when a sensor goes silent, returns, or is no longer watched.
 
 A sensor whose last alarm said `silent` has the key `A/ NUL <topic>`, with the fields of `_RAISED`. The key changes
 atomically with the message, so each change is sent once, whatever crashes. In a cluster, only one node may send.
@@ -26,8 +26,8 @@ def silence_alarm(
     sensor: bytes, state: str, time_ms: int, last_ms: int, limit_ms: int, *, urgent: bool = False
 ) -> Alarm:
     """Return an alarm about the silence of a sensor whose `silent_after` is `limit_ms`."""
-    # Raising `silent_after` clears an alarm, and the next alarm may have the same `last_ms`. The serial tells them
-    # apart.
+    # The limit serves as the serial. Increasing `silent_after` can clear an alarm, and the next alarm may then have the
+    # same `last_ms`, so only the limit distinguishes the two.
     return Alarm(
         ALARMS + sensor,
         "",
@@ -61,7 +61,7 @@ class SilenceAlarms:
         return self._meta.get(_PREFIX + sensor) is not None
 
     def change_of(self, device: Device, limit_ms: int, now_ms: int, silent_before_ms: int) -> Alarm | None:
-        """Return the alarm that is due for a sensor with the `silent_after` of `limit_ms`, if there is one."""
+        """Return the silence alarm or all-clear that is due for a sensor, if any. `limit_ms` is its `silent_after`."""
         last_ms, stored = device.last_ms, self._meta.get(_PREFIX + device.topic_name)
         if stored is None:
             is_silent = last_ms < silent_before_ms
@@ -93,7 +93,7 @@ class SilenceAlarms:
         return None if alarm is None else alarm._replace(state=UNWATCHED, time_ms=now_ms)
 
     def send(self, alarms: Iterable[Alarm]) -> None:
-        """Store the alarms of different sensors. Raises StorageError; those left out stay due."""
+        """Publish alarms, at most one per sensor. Raises StorageError; alarms that weren't stored remain due."""
         try:
             for alarm in alarms:
                 raised = _RAISED.pack(alarm.since_ms, alarm.silent_after_ms, alarm.time_ms)

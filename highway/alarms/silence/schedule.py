@@ -31,7 +31,7 @@ class Due(NamedTuple):
     """The topics that seem to need an alarm."""
 
     names: list[bytes]
-    silent_since_ms: dict[str, int]  # by the log of their entry: the oldest last message of those that went silent
+    silent_since_ms: dict[str, int]  # by log, the oldest last-message time among the topics that just went silent
 
 
 class _Silent(NamedTuple):
@@ -42,7 +42,7 @@ class _Silent(NamedTuple):
 
 
 class _Deadlines:
-    """At most one Unix time for each topic, rounded down to a slot."""
+    """The deadline of each topic, as a Unix time rounded down to a slot of `_SLOT_MS`."""
 
     def __init__(self) -> None:
         self._slot_of: dict[bytes, dict[bytes, None]] = {}
@@ -67,7 +67,7 @@ class _Deadlines:
             del slot[name]
 
     def take_due(self, now_ms: int) -> list[bytes]:
-        """Return the topics of the slots that have begun. The caller must discard each."""
+        """Return the topics whose deadline has been reached. The caller must call `discard` for each."""
         names: list[bytes] = []
         while self._starts_ms and self._starts_ms[0] <= now_ms:
             names += self._slots.pop(heappop(self._starts_ms))
@@ -78,7 +78,7 @@ class Schedule:
     """Tracks which watched topics are silent, and when each of the others could become silent."""
 
     def __init__(self, core: Core, sender: AlarmSender) -> None:
-        self.counts: Counter[str] = Counter()  # the number of silent topics, by the log of their entry
+        self.counts: Counter[str] = Counter()  # the number of silent topics, by the log of their topic entry
         self._clock = core.clock
         self._devices = core.devices
         self._sender = sender
@@ -92,7 +92,7 @@ class Schedule:
         sender.alarms.follow_other_nodes(lambda name: self._add([name]))
 
     def named(self, count: int) -> list[tuple[bytes, int]]:
-        """Return some silent topics, each with the time of its last message."""
+        """Return up to `count` silent topics, each with the time of its last message."""
         return [(name, silent.last_ms) for name, silent in islice(self._silent.items(), count)]
 
     @property

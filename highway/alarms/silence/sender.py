@@ -33,7 +33,7 @@ class Evaluation:
         return self._alarms.change_of(device, limit_ms, self.now_ms, self._silent_before_ms(limit_ms, self._noted_ms))
 
     def deadline_ms(self, device: Device, limit_ms: int) -> int:
-        """Return a time before which a sensor without an alarm can't get one."""
+        """Return when to evaluate a sensor again. It has no silence alarm, and none can fire before that time."""
         # After the clock was set back, the next message has an earlier time than the last one.
         overdue_ms = min(device.last_ms, self.now_ms) + limit_ms
         if overdue_ms >= self.now_ms:
@@ -55,11 +55,14 @@ class AlarmSender:
         self.listening = Uptime(broker.core)
 
     def evaluation(self, now_ms: int) -> Evaluation:
-        """Return the evaluation of sensors by their messages up to `now_ms`."""
+        """Return an `Evaluation` that checks sensors for silence as of `now_ms`."""
         return Evaluation(self.alarms, self.listening, now_ms, round(self._core.devices.resolution_s * 1000))
 
     async def send(self, names: Sequence[bytes], change_of: Callable[[bytes], Alarm | None]) -> None:
-        """Send the alarms of some topics. Each is decided in the turn in which it is stored."""
+        """Publish the alarm that `change_of` returns for each topic, if any.
+
+        Each alarm is computed and stored in the same turn of the event loop, so no message can arrive in between.
+        """
         for start in range(0, len(names), STEP_ALARMS):
             await asyncio.sleep(0)
             if changes := list(filter(None, map(change_of, names[start : start + STEP_ALARMS]))):

@@ -1,8 +1,9 @@
 """The alarm check's position in each log, and the checkpoints that store it with the sensors' state.
 
-    V/p NUL    JSON: by log, the offset below which all messages are checked, and all that they changed is stored
+    V/p NUL    JSON: by log, the offset below which all messages are evaluated and their effects are stored
 
-A checkpoint is rare, because reading a message again does no harm. The check goes on while one is stored.
+Checkpoints can be infrequent, because rereading a message after a crash does no harm. Evaluation continues while a
+checkpoint is being stored.
 
 Owner: the event loop, at the node that checks.
 """
@@ -28,7 +29,7 @@ _STORE_RECORDS, _STORE_RECORDS_PER_TOPIC = 100_000, 10
 
 
 class _Checkpoint(NamedTuple):
-    """Positions, and the topics that must be stored before them."""
+    """A checkpoint in progress: the topics that remain to be stored, and the log positions to store after them."""
 
     topic_names: list[bytes]
     positions: bytes
@@ -44,11 +45,11 @@ class Checkpoints:
         self._steps = steps
         self._sync_ms = sync_ms
         self.positions: dict[str, int] = json.loads(core.storage.meta.get(_POSITIONS) or b"{}")  # by log
-        self.checked_ms: dict[str, int] = {}  # by log: the commit time of the message before the position
+        self.checked_ms: dict[str, int] = {}  # by log: the commit time of the last evaluated message
         self._unstored_records = 0
         self._stored_at = core.clock.monotonic()
         self._unfinished: _Checkpoint | None = None
-        # By log: how far the check may have come before a crash, or at another node.
+        # By log, the offset up to which messages may already have been evaluated, before a crash or by another node.
         is_exact = core.storage.report.clean or core.storage.report.new
         self._earlier_ends = {} if is_exact else {name: log.high_watermark for name, log in core.storage.logs.items()}
 
@@ -70,7 +71,7 @@ class Checkpoints:
         self._unstored_records += len(records) + lost
 
     def due_in_s(self) -> float | None:
-        """Return how long `store_some` can wait; None if nothing has changed."""
+        """Return the seconds until `store_some` is due; None if no message was processed since the last checkpoint."""
         topics = len(self._sensors.unstored)
         has_many = self._unstored_records >= _STORE_RECORDS + topics * _STORE_RECORDS_PER_TOPIC
         if self._unfinished is not None or has_many:
@@ -102,7 +103,7 @@ class Checkpoints:
         return _Checkpoint(list(self._sensors.unstored), json.dumps(self.positions).encode())
 
     async def store_in_steps(self) -> AsyncIterator[None]:
-        """Store all that has changed up to now. Wherever this yields, the check may go on."""
+        """Store a complete checkpoint, yielding after each step so that the caller can evaluate new messages."""
         checkpoint = self._unfinished = self._begin()
         while self._unfinished is checkpoint:
             await self.store_some()

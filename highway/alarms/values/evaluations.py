@@ -48,7 +48,7 @@ class Evaluations:
     """Looks up evaluations from any node, asking the evaluating node if necessary."""
 
     def __init__(self, core: Core, places: Places, sensors: Callable[[], Sensors | None]) -> None:
-        """`sensors` returns None unless this node checks."""
+        """`sensors` returns None unless this node is the one that evaluates alarms."""
         self._cluster = core.storage.cluster
         self._places = places
         self._sensors = sensors
@@ -65,7 +65,7 @@ class Evaluations:
         return {topic.encode(): _from_lists(*found) for answer in answers for topic, found in answer.items()}
 
     def all_clear(self, device: Device, field: str, after_ms: int) -> Alarm | None:
-        """Return an `ok` message if a field has no rule, or has had a normal value since `after_ms`; else None."""
+        """Return an `ok` message if a field has no rule, or its value is normal and arrived after `after_ms`."""
         alarm = Alarm(ALARMS + device.topic_name, field, OK, device.last_ms, device.last_ms)
         entry = self._places.entry_of(device.topic_name)
         if entry is None or field not in entry.rules:
@@ -110,7 +110,7 @@ def _pending(track: Track, rule: Rule) -> list[PendingAlarm]:
     timers = {}
     if threshold.target in rule.limits and threshold.timer is not None and threshold.rule_id == rule.id:
         timers[threshold.target] = threshold.timer
-    # A sensor may omit a field in most readings, so only a bad value is worth showing.
+    # Show `missing` as pending only if the field has no good value. Some sensors omit a field in most readings.
     if track.missing.timer is not None and not track.missing.is_firing and track.value is None:
         timers[MISSING] = track.missing.timer
     if not timers:

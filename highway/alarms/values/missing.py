@@ -12,16 +12,19 @@ EXPECTED_STREAK = 3  # after this many consecutive good values, the field is exp
 
 @dataclass(slots=True)
 class MissingAlarm:
-    """Whether one field is stale. It is stored with its fields in this order."""
+    """The state of one field's `missing` alarm. Stored as a list, so don't reorder the attributes."""
 
     is_firing: bool = False
-    streak: int = 0  # consecutive readings with a good value, capped at EXPECTED_STREAK
+    streak: int = 0  # counts consecutive good values; stays at EXPECTED_STREAK once it gets there
     good_ms: int | None = None  # the time of the last good value, plus the broker's outages since
     counted_ms: int = 0  # the time of the last reading that the timer has counted
     timer: Timer | None = None  # runs while readings arrive without a good value
 
     def note_good(self, moment_ms: int, *, is_newest: bool) -> None:
-        """Note a good value. Unless it `is_newest` of its topic, it may be older than the readings that omit the field."""
+        """Record a good value, and cancel the timer unless the value is backfill from before the timer started.
+
+        `is_newest` says that the value is from the topic's newest reading.
+        """
         if is_newest and self.streak < EXPECTED_STREAK:
             self.streak += 1
         if is_newest or self.timer is None or moment_ms >= self.timer.first_ms:
@@ -51,7 +54,8 @@ class MissingAlarm:
         """Return from when the field is stale, given the first reading without a good value."""
         if rule.only_changes or self.good_ms is None:
             return first_ms
-        # The silence of the whole topic has its own alarm, and the first message after it often has no values yet.
+        # If the whole topic was silent, count from the first message after the silence. Silence has its own alarm, and
+        # that first message often has no values yet.
         was_silent = rule.silent_after_ms is not None and first_ms - self.good_ms >= rule.silent_after_ms
         return first_ms if was_silent else min(first_ms, self.good_ms)
 

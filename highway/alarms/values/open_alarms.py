@@ -1,7 +1,7 @@
 """The open value alarms, which every cluster node knows.
 
     V/o NUL <topic> NUL <field>    JSON: the fields of `OpenAlarm`, in their order
-    V/o NUL <topic> NUL <field> NUL missing    the same; a field may be missing while its value is wrong
+    V/o NUL <topic> NUL <field> NUL missing    the same for `missing`, which can be open alongside a threshold alarm
 
 Owner: the event loop.
 """
@@ -62,7 +62,7 @@ class OpenAlarms(Mapping[bytes, tuple[OpenAlarm, ...]]):
         return len(self._by_topic)
 
     def refresh(self, key: bytes) -> None:
-        """Read a stored key that may have changed."""
+        """Update the open alarms and their counts from a stored key that may have changed."""
         topic_name = key.split(b"\0")[1]
         alarms = {open_key(topic_name, one.field, one.state): one for one in self._by_topic.get(topic_name, ())}
         if (ended := alarms.pop(key, None)) is not None:

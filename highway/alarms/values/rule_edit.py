@@ -1,7 +1,7 @@
 """Apply edited rules without waiting for each sensor's next reading, once all earlier messages are evaluated.
 
 1. Clear the alarms that have lost their rule, and let edited rules evaluate the held samples that the sensors have.
-2. Search the logs for the held samples that they lack. Only known topics count, so a forgotten one stays forgotten.
+2. Search the logs for held samples that the sensors lack. Only known topics are searched, so forgotten ones stay out.
 3. Store the sensors, and delete the earlier epochs. A crash before that repeats the edit, which does no harm.
 
 With many topics this takes a while. So the edit goes in short steps, between which the check reads new messages.
@@ -49,7 +49,7 @@ class RuleEdit:
         watch: DeviceWatch | None,
     ) -> None:
         self.epochs = epochs
-        self.fault = ""  # why the edit waits
+        self.fault = ""  # the read error that is delaying the edit, if any
         self.with_values: set[tuple[str, Rule]] = set()  # the rules that have found a good value, with their logs
         self._broker = broker
         self._core = broker.core
@@ -66,7 +66,7 @@ class RuleEdit:
         self._work = self._run()
 
     def _is_new(self, log: str, rule: Rule) -> bool:
-        """Return whether an earlier epoch has lacked a rule, and so may have passed over a held sample."""
+        """Return whether an earlier epoch had no equivalent rule, and so may have skipped a sample that it needs."""
         by_arrival = self.epochs[-1].entries[log].description.by_arrival
         for epoch in self.epochs[:-1]:
             old = epoch.entries[log].rules.get(rule.field.name) if log in epoch.entries else None
@@ -79,7 +79,7 @@ class RuleEdit:
     async def advance(self, *, is_behind: bool) -> bool:
         """Work for a short time; return whether the earlier epochs can be deleted. Raises StorageError.
 
-        While the check `is_behind`, new readings come first, and the edit takes a single step.
+        `is_behind` means that new readings are waiting. They have priority, so the edit then takes only one step.
         """
         if self._core.clock.monotonic() < self._retry_at:
             return False
@@ -144,7 +144,8 @@ class RuleEdit:
             return None
         feeds = self._broker.logs.holding([topic_name])
         may_have_moved = feeds != {place.feed}
-        # After several edits in a row, a topic may have been in a log without rules, and still have its earlier samples.
+        # After several edits in a row, a topic may have moved to a log without rules and back. Its samples may then be
+        # outdated, so search for all its fields.
         may_have_returned = may_have_moved and len(self.epochs) > 2
         fields = tuple(
             rule.field
@@ -156,7 +157,7 @@ class RuleEdit:
         if not fields:
             return None
         description = place.entry.description._replace(fields=fields)
-        # Otherwise only wills are held, and histories don't mark wills.
+        # Search history logs only with `only_changes`. Without it, only wills are held, and histories don't mark wills.
         histories = self._with_history if description.only_changes else ()
         parts = parts_of(self._broker.logs, topic_name, histories)
         search = HeldSearch(LastValues(description, END_OF_TIME_MS), parts)

@@ -30,7 +30,7 @@ class Transition(NamedTuple):
 
 @dataclass(slots=True)
 class ThresholdAlarm:
-    """The alarm on the thresholds of one field. It is stored with its fields in this order."""
+    """The state of one field's threshold alarm. Stored as a list, so don't reorder the attributes."""
 
     state: str = OK
     rule_id: int = 0  # the rule that evaluated the last good value; 0 if there was none
@@ -58,7 +58,8 @@ class ThresholdAlarm:
         if target == self.state:
             self.target = self.timer = None
         else:
-            # A value that jumps across both thresholds, such as to an error code, is out of range all the time.
+            # Keep the timer if the value jumps from one violation to another, such as from too high to a negative error
+            # code: the value was never in range.
             is_same_run = (self.target == OK) == (target == OK)
             self.timer = continued(self.timer if is_same_run else None, moment_ms)
             self.target = target

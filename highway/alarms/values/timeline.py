@@ -1,8 +1,9 @@
 """How much time passes for the timers of one field, whatever the clock of its device does.
 
-Timers run in *moments*. Moments follow the device's timestamps while these advance, so a backlog gives the alarms that
-live readings would have given. Across a will, an undated reading, a stopped clock, a reset or a step of years, they
-follow the arrivals. Only differences between moments have a meaning.
+Timers use their own time scale, whose values are called *moments*. Moments follow the device's timestamps while these
+advance, so a backlog fires the same alarms as live readings would. Moments follow the arrival times instead for a will,
+for a reading without a timestamp, and when the device's clock stops, resets or jumps by years. Only differences between
+moments have a meaning.
 """
 
 from dataclasses import dataclass
@@ -12,7 +13,7 @@ from highway.readings.state import DATED, FOLLOWED, TICK_MS, UNSET_CLOCK_MS, Sam
 
 
 class Timer(NamedTuple):
-    """A run of readings that leads to a change. It is stored with its members in this order."""
+    """Measures how long an alarm condition has lasted. Stored as a list, so don't reorder the fields."""
 
     first_ms: int  # the moment of its first reading
     start_ms: int  # the moment from which it counts; each outage postpones it
@@ -27,7 +28,7 @@ def continued(timer: Timer | None, moment_ms: int) -> Timer:
 
 
 def postponed(timer: Timer | None, outage_ms: int) -> Timer | None:
-    """Return a timer that doesn't count an outage."""
+    """Return the timer with its start moved later by `outage_ms`, so that the outage doesn't count."""
     return None if timer is None else timer._replace(start_ms=timer.start_ms + outage_ms)
 
 
@@ -64,10 +65,11 @@ class Timeline:
         return moment_ms
 
     def pass_other_field(self, stamp: Stamp) -> int:
-        """Return the moment of a reading that says nothing about a held field.
+        """Return the moment of a reading that omits this field while the field's sample is held.
 
-        Another clock may have dated it, so its timestamp never makes time pass faster than the arrivals do. But it may show
-        that a backlog has only come so far, and that the field's next change is still on its way.
+        The arrival time is the upper bound, because the reading's timestamp may come from a different clock. An
+        advancing timestamp is used if it gives an earlier moment: the reading may be part of a backlog that still
+        contains the field's next change.
         """
         time_ms, arrival_ms, _, origin = stamp
         by_arrival_ms = arrival_ms + self.from_arrival_ms

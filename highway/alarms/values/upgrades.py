@@ -31,7 +31,7 @@ class _OldTrack(NamedTuple):
 
 
 class _OldClock(NamedTuple):
-    """The first members of a topic's clock in 0.5.0. All but the last two are about its newest reading."""
+    """The leading members of a topic's clock, as 0.5.0 stored it. The first five describe the newest reading."""
 
     moment_ms: int
     time_ms: int
@@ -43,7 +43,7 @@ class _OldClock(NamedTuple):
 
 
 def sensor_of_0_4(mark: int, rows: dict[str, list[Any]]) -> Sensor:
-    """Return a sensor of 0.4.0, whose timers ran in the times of the readings."""
+    """Convert a sensor that 0.4.0 stored. That release measured timers directly in reading timestamps."""
     tracks = {name: _OldTrack(*row[:_TRACK_MEMBERS_OF_0_4]) for name, row in rows.items()}
     last_ms = max((track.timestamp_ms for track in tracks.values()), default=0)
     clock = _OldClock(last_ms, last_ms, last_ms, origin=0, is_at_arrival=False, timestamp_ms=last_ms, skew_ms=0)

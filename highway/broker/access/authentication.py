@@ -78,14 +78,15 @@ class ClientObserver(Protocol):
 class Identity:
     """The identity of a client: `user` is the name for access rules, `owner` the name that its sessions belong to.
 
-    They differ if nothing in the configuration checks user names. Access rules may then use the name that a client sends,
-    but its sessions belong to no user (None), like those of all anonymous clients.
+    They differ if nothing in the configuration checks user names. Access rules may then use the name that a client
+    sends, but its sessions belong to no user (None), like those of all anonymous clients.
     """
 
     user: str | None = None
     owner: str | None = None
     observer: ClientObserver | None = field(default=None, compare=False)
-    # Logged in by password; valid while the user is in the password file or is stored.
+    # True if the client logged in by password. That login stays valid while the user is in the password file or among
+    # the stored users.
     by_password: bool = field(default=False, compare=False)
     is_internal: bool = False  # a client inside this process, such as a bridge, which has all permissions
     listener: str = field(default="", compare=False)  # the listener's name; "" if it is not known

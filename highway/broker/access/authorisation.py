@@ -7,10 +7,11 @@
 
 The first matching rule for a permission decides. If no rule matches, access is denied. Without any rules, everything is
 allowed, and a check costs one attribute look-up. With rules, each decision is computed once and cached by topic, in
-`Permissions` and in the delivery options of subscribers. So the cost of a message does not depend on the number of rules.
+`Permissions` and in the delivery options of subscribers. So the cost of a message does not depend on the number of
+rules.
 
-Replays and fetches reach new messages too. So a rule that denies `subscribe` also overrides later rules that allow
-`replay` or `fetch`; see `RuleSet.deciding`.
+Replays and fetches can read new messages too. So a rule that denies `subscribe` normally also overrides later rules
+that allow `replay` or `fetch`. `RuleSet.deciding` describes the exception.
 
 A rule allows or denies a topic filter only if it covers all topics that match the filter. A rule that denies only some
 of these topics does not affect the subscription. It applies to the messages, which are checked again before they are
@@ -49,7 +50,8 @@ _FIXED_START = re.compile(rb"[^+#%]*")
 _FITS_ANY_LEVEL = re.compile(rb"[^$+#/\0][^+#/\0]*")
 _NOT_IN_LEVELS = re.compile(rb"[+#/\0]")
 
-# Topics of the broker's own messages and of requests to it. No client can publish on them, whatever its permissions.
+# Topics for the broker's own messages and for requests to it. Except for `BRIDGE_STATES`, no client can publish on
+# them, whatever its permissions.
 RESERVED = (
     b"$SYS/",
     b"$CONTROL/",
@@ -194,7 +196,7 @@ class OwnRule(NamedTuple):
 
 
 class RuleIndex:
-    """A list of rules by user and client id, so that a login doesn't read the rules of a whole fleet."""
+    """Indexes the access rules by user and client id, so that a login needn't scan the rules of a whole fleet."""
 
     def __init__(self, rules: Iterable[AclRule], *, grants_wide: bool = False) -> None:
         self._rules = list(rules)
@@ -316,7 +318,7 @@ class RuleIndex:
 def _applies(rule: AclRule, user: str | None, listener: str) -> bool:
     """Return whether a rule's conditions on anonymity and listener fit a client. The caller has matched the names.
 
-    If the listener is not known, the rules of single listeners apply only if they deny access.
+    If the listener is unknown (""), a rule that names a listener applies only if it denies access.
     """
     if rule.anonymous not in (None, user is None):
         return False
@@ -376,7 +378,7 @@ class Permissions:
     ) -> None:
         """Create the permissions of a client from its rules and names. If `rules` is None, the rules allow everything.
 
-        With `grants_wide`, the rules allow to subscribe to every filter, and decide only about its messages.
+        With `grants_wide`, the rules accept a subscription to any filter, and are checked only for each message.
         """
         self._grants_wide = grants_wide
         self._rules = rules
@@ -521,10 +523,10 @@ def deciding_rule(
 
 
 def _fill_in(rule: AclRule, names: Names) -> list[bytes]:
-    """Return the filters that a rule stands for with these names: usually one.
+    """Replace `%c` and `%u` in a rule's filter, and return the resulting filters, usually one.
 
-    If a name can't be a level, a rule that allows access has none. A rule that denies it applies to all names, and to
-    the topics that contain this name as several levels.
+    If the client id or user name isn't a valid topic level, an allow rule gives no filter. A deny rule gives a filter
+    with `+` at that level, plus one with the name inserted literally, unless the name would add a `#` level.
     """
     written = split_levels(rule.topic_filter)
     filled, for_all = list(written), list(written)
@@ -568,7 +570,7 @@ def is_brokers_own(topic_name: bytes) -> bool:
 
 
 def is_reserved(topic: bytes) -> bool:
-    """Return whether a topic name, or some topic of a filter, is one of the broker's own that no log stores."""
+    """Return whether a topic name or filter starts with a `RESERVED` prefix, and isn't within `BRIDGE_STATES`."""
     return topic.startswith(RESERVED) and not matches(BRIDGE_STATES, topic)
 
 

@@ -41,7 +41,7 @@ class Bans:
 
     def __init__(self, storage: Engine) -> None:
         self._state = UrgentState(storage, BAN)
-        # (IP version, prefix length) of banned networks. A login needs one look-up for each, however many bans there are.
+        # (IP version, prefix length) of banned networks. A login needs one look-up per pair, not one per ban.
         self._prefixes: set[tuple[int, int]] = set()
         self._has_had_any = False
         for key, _ in storage.meta.items(BAN):

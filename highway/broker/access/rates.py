@@ -1,8 +1,8 @@
 """Enforce the per-client rate limits `publish_rate`, `publish_bytes` and `new_topics`.
 
-A packet waits until the rates allow it, so that no message is dropped. It is counted when it is handled, with the size
-that it expands to, and may leave a debt. The token buckets belong to a `rate_key`, so that a client can't
-escape its limits by reconnecting.
+A packet waits until the rates allow it, so that no message is dropped. It is charged when it is handled, at its
+expanded size, which may make a token bucket negative. The buckets belong to a `rate_key` rather than a connection, so
+that a client can't escape its limits by reconnecting.
 
 Owner: the event loop.
 """
@@ -61,7 +61,7 @@ class ClientRates:
         return self._topics.take(key, self._core.settings.new_topics, count, self._core.clock.monotonic()) > 0
 
     def delay(self, key: str, *, is_message: bool) -> tuple[float, str]:
-        """Return (seconds until the next check, name of the exceeded limit), or (0.0, "") if the client may continue."""
+        """Return (seconds until the next check, name of the exceeded limit), or (0.0, "") if none is exceeded."""
         settings, now = self._core.settings, self._core.clock.monotonic()
         needs = (
             ("publish_rate", self._messages, settings.publish_rate, int(is_message)),

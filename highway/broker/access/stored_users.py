@@ -6,8 +6,8 @@
 A rotation adds a secret. An older secret becomes invalid when a newer one is used, or at its deadline. So a device that
 has slept through several rotations can log in with whichever secret has reached it.
 
-Only operators write Y/, and only logins give y/ a value. In a cluster, the last write of a key wins: with one key, a
-login at one node could undo a removal or a rotation at another.
+Only operators write Y/, and only logins give y/ a value. The keys are separate because the last write of a key wins in
+a cluster. With a single key, a login at one node could undo a removal or a rotation at another node.
 
 A secret is random and too long to guess, so its hash needs no salt and no rounds.
 """

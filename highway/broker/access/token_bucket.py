@@ -83,7 +83,7 @@ class TokenBuckets:
         return -left * seconds / burst if left < 0 else 0.0
 
     def left(self, name: str, rate: Rate | None, now: float) -> float:
-        """Return the amount that is left in the bucket of a name; negative if it is in debt, infinite without a rate."""
+        """Return the amount left in a name's bucket; negative if it is in debt, infinite without a rate."""
         if rate is None:
             return math.inf
         burst, seconds = rate

@@ -1,6 +1,7 @@
 """Stored state whose changes take effect at once, even while the disk is full.
 
-Storage applies a change only when it has space, and the client to lock out may have filled the disk.
+The storage engine applies a change only when it has free space. A ban can't wait for that, because the client to be
+banned may be the one that filled the disk.
 """
 
 from collections.abc import Mapping

@@ -233,7 +233,7 @@ class ClusterPeers(Peers):
             self._send_clients_away("the process was paused")
 
     def _send_clients_away(self, why: str) -> None:
-        """Close all connections. A will is published only if its client doesn't reconnect within `limits.will_grace`."""
+        """Close all connections. A will is published unless its client reconnects within `limits.will_grace`."""
         logger.warning("%s: closing all connections, so that clients use other nodes", why)
         for client in self._clients.values():
             client.leave_will()

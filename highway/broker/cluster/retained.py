@@ -24,7 +24,7 @@ _SETTLE_S = 1.0  # interval for storing retained messages whose delay has passed
 
 
 class SharedRetained(Retained):
-    """One node's view of the retained messages. The caller must pass each change that the engine reports to `follow`."""
+    """One node's view of the retained messages. Call `follow` with each change that the engine reports."""
 
     def __init__(self, core: Core, feeds: Mapping[str, Feed]) -> None:
         assert core.storage.cluster is not None

@@ -1,15 +1,15 @@
 """Decide which clients may connect and stay: by their logins, by bans and rates, and by the owners of client ids.
 
-If a client id has a session already, its owner decides:
+If a client id already has a session, the outcome depends on who owns that session:
 
-    the session is that of        the client is                                  then
-    a user                        the same user                                  it continues the session
-    anyone else                   a user whose listener makes its name its id    the session gives way
-    a banned or removed user      any other client                               the session gives way
-    an anonymous client           anonymous, with at least its permissions       it continues the session
-    an anonymous client           a user, and no listener accepts anonymous      it continues the session
+    session owner                 connecting client                              outcome
+    a user                        the same user                                  the session continues
+    anyone else                   a user with `use_username_as_clientid`         the session is replaced
+    a banned or removed user      any other client                               the session is replaced
+    an anonymous client           anonymous, with at least the same permissions  the session continues
+    an anonymous client           a user, and no listener accepts anonymous      the session continues
 
-A session that gives way ends before the client gets a new one. Every other client is refused, even though this tells it
+A replaced session ends before the client gets a new one. Every other client is refused, even though the refusal reveals
 that the id is in use.
 
 A connection never takes a client id from a connection that was opened later, because the device has probably abandoned
@@ -47,7 +47,7 @@ _OVERTAKEN = "a connection that was opened later has this client id"
 
 
 class Claim(NamedTuple):
-    """A client that asks for a client id. The nodes of a cluster send it to each other as JSON."""
+    """A connecting client's request for a client id. Cluster nodes send it to each other as JSON."""
 
     client_id: str
     user: str | None  # `user`, `owner` and `listener` are copied from `Identity`

@@ -47,7 +47,7 @@ class Sessions(dict[str, Session]):
         self.wills = wills
         self.idle = IdleSessions(self.values())
         self.stuck = StuckSessions()
-        # What happened to sessions that have ended, by client id. The client's next session continues it.
+        # The event history of ended sessions, by client id. The client's next session continues that history.
         self.histories: TopicCache[Events] = TopicCache(MAX_HISTORIES)
         self._is_closed = False
         for session in self.values():
@@ -85,7 +85,7 @@ class Sessions(dict[str, Session]):
         return session, False, puts
 
     def suspend_or_end(self, session: Session) -> None:
-        """Keep a session whose connection has ended if it is persistent. 3.1.1 [MQTT-3.1.2-4], 5.0 [MQTT-3.1.2-23]"""
+        """After a disconnect, keep a persistent session and end any other. 3.1.1 [MQTT-3.1.2-4], 5.0 [MQTT-3.1.2-23]"""
         if session.persistent:
             self.idle.add(session)
             if session.inflight.failed_connections:
@@ -161,7 +161,7 @@ class Sessions(dict[str, Session]):
             self._core.store(self.end_session(session, "it had expired"))
 
     def close(self) -> None:
-        """Store the positions of the groups, and keep the wills for the next start. All clients are disconnected."""
+        """Store the groups' positions, and keep the wills for the next start. Disconnect all clients first."""
         self._is_closed = True
         self._core.store([put for group in self.groups.values() for put in group.checkpoint()])
         self.wills.close()
@@ -179,7 +179,7 @@ class IdleSessions:
 
     def __init__(self, sessions: Iterable[Session]) -> None:
         self._sessions = sessions  # a live view of all sessions
-        self._by_owner: dict[str | None, Mapping[Session, None]] = {}  # the one that is offline longest comes first
+        self._by_owner: dict[str | None, Mapping[Session, None]] = {}  # each user's sessions, longest offline first
         self._above_limit: set[str | None] = set()
         self._limit: int | None = None  # the limit for which the index was built; None until the broker is full
 
