@@ -106,7 +106,7 @@ class Admission:
             core.counters.limited["reconnect_rate"] += 1
         return wait_s
 
-    def rights_for(self, client: Client) -> Permissions | None:
+    def permissions_for(self, client: Client) -> Permissions | None:
         """Return the permissions of a client, or None if it may do everything."""
         permissions = self._core.settings.rights_for(client.identity, client.client_id)
         if permissions is not None:
@@ -211,7 +211,7 @@ class Admission:
     def _refresh_permissions_of(self, client: Client) -> None:
         if client.recipient is None or client.publisher is None:
             return
-        change_permissions(client.recipient, self.rights_for(client))
+        change_permissions(client.recipient, self.permissions_for(client))
         # A reload may have renamed the listener.
         client.recipient.session.note_listener(client.identity.listener)
         self._wills.note_listener(client.client_id, client.identity)

@@ -183,12 +183,12 @@ class ConnectHandler:
             await self._take_from_peers(client)  # the session may have moved to another node during the wait
 
         # If a plugin has to decide about the will, all checks are repeated: sessions and rules may have changed meanwhile.
-        settings, permissions = core.settings, admission.rights_for(client)
+        settings, permissions = core.settings, admission.permissions_for(client)
         while True:
             admission.check_bans(client)
             why_it_gives_way = self._check_owner(client)
             if settings is not core.settings:
-                settings, permissions = core.settings, admission.rights_for(client)
+                settings, permissions = core.settings, admission.permissions_for(client)
             try:
                 will = packet.will and self._allowed_will(client, packet.will, permissions)
             except Undecided as undecided:

@@ -115,7 +115,7 @@ def _clients_of(rule: AclRule) -> _Clients:
 def _share_clients(one: AclRule, other: AclRule) -> bool:
     share_users = _includes(one.user, other.user) or _includes(other.user, one.user)
     pairs = zip(_clients_of(one)[1:], _clients_of(other)[1:], strict=True)
-    return share_users and all(left is None or permission is None or left == permission for left, permission in pairs)
+    return share_users and all(left is None or right is None or left == right for left, right in pairs)
 
 
 def _includes(wide: User, narrow: User) -> bool:
