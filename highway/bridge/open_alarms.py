@@ -169,7 +169,7 @@ class AlarmComparison:
             self._starts[feed] = offsets.stop
 
     def _note_message(self, subject: Subject, stored_ms: int) -> None:
-        # Only a message newer than the centre's state makes a correction unnecessary. The centre ignores older ones,
-        # which a restored gateway may forward again.
+        # The bridge forwards this alarm message. If it is newer than the central broker's open alarms for the subject,
+        # it updates them, so no correction is needed. That broker ignores older messages, as resent after a restore.
         if all(listed.origin_ms < stored_ms for listed in self._unsettled.get(subject, ())):
             self._unsettled.pop(subject, None)

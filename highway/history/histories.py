@@ -77,7 +77,8 @@ class Histories:
                 )
                 self._tasks[name] = self._core.tasks.keep(_TASK, partial(self._run, history))
             self._by_log[name].writer.look()
-            # After an edit of the timestamp settings, the writer must copy older messages again.
+            # `look` may have moved the writer back, such as after an edit of the timestamp settings. Make retention
+            # keep the messages that the writer must copy again.
             self._hold(self._by_log[name])
         self.wake()
 

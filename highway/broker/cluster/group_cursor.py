@@ -273,7 +273,7 @@ class SharedCursor(GroupCursor):
             self.feed.wake_on_advance(self)  # a self-delivering node must check each new batch for its own messages
 
     def _writes(self) -> bool:
-        """Return whether this node should be self-delivering.
+        """Return whether this node should self-deliver: deliver the messages published here without claiming them.
 
         Self-delivery requires all nodes to know where each message was published. A node knows the origin only of
         messages stored since the node started. A log with a `delay` may deliver older messages, and therefore never

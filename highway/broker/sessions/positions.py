@@ -287,7 +287,7 @@ class TopicOffsets:
 NO_OFFSETS = TopicOffsets()  # shared by the readers whose topics all continue at their cursors; nothing may be added
 
 
-# Subscriptions begin and end.
+# Beginning and ending subscriptions.
 
 
 def begin(reader: SessionReader, subscription: Subscription, starts: Mapping[Feed, int]) -> list[bytes]:

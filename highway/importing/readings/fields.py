@@ -60,7 +60,7 @@ def _names_of(keys: tuple[str, ...], description: Description) -> frozenset[str]
 
 
 def described_name(key: str, description: Description) -> str | None:
-    """Return the name of the entry's field that reads a payload key, if there is one."""
+    """Return the name of the first field in `description` whose paths include the payload key `key`, or None."""
     return next((field.name for field in description.fields if key in field.paths), None)
 
 

@@ -217,7 +217,7 @@ class CommitTime(Calendar):
     # The clock of another broker.
 
     def _was_heard(self, shift: int) -> bool:
-        """Return whether the time last reported by another broker agrees with a clock that has this shift."""
+        """Return whether another broker's last reported time agrees with a clock `shift` ms ahead of commit time."""
         return self._heard_shift is not None and _agree(self._heard_shift, shift)
 
     def original_ms(self, commit_ms: int) -> int:
