@@ -1,8 +1,12 @@
 """The history of a topic entry in a cluster."""
 
+import asyncio
 import random
 import re
 
+from highway.clock import SystemClock
+from highway.jetstream import JetStream
+from highway.jetstream.stream import EntryStream
 from highway.storage import LogSettings
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.commands import highway
@@ -46,6 +50,29 @@ def test_one_node_writes_the_history_another_one_goes_on_and_a_migration_keeps_i
     with single:
         assert ask(single, "status")["history"][0]["lost"] == 0
     assert stored_contents(single.data, "plant") == (list(range(8296)), list(range(8296, 8300)))
+
+
+def test_a_backup_has_the_readings_that_move_to_the_history_while_it_begins(new_node, server, monkeypatch):
+    one = new_node(topics=[ENTRY]).start()
+    publish_all(one.port, "plant/1", [b"1", b"2"], window=1)
+    refresh = EntryStream.refresh
+
+    async def trim_first(stream):
+        if stream.stream == "log-plant":
+            assert one.run("retention", "trim", "plant", "--before", "1", "--apply").code == 0
+        await refresh(stream)
+
+    async def read():
+        engine = await JetStream.open_unused([server.url], SystemClock(), may_run=True)
+        await engine.abort()
+        return engine.logs
+
+    monkeypatch.setattr(EntryStream, "refresh", trim_first)
+    during = asyncio.run(read())
+    monkeypatch.setattr(EntryStream, "refresh", refresh)
+    after = asyncio.run(read())
+    assert during["plant"].log_start_offset == 1
+    assert during["_history-plant"].high_watermark == after["_history-plant"].high_watermark
 
 
 def chart(node):
