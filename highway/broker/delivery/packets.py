@@ -15,6 +15,7 @@ from highway.storage import FLAG_QOS_MASK, FLAG_RETAIN
 
 # The fixed header, the length of the topic name, the packet id and the length of the properties.
 _MAX_OVERHEAD_BYTES = 5 + 2 + 2 + 4
+_MIN_OVERHEAD_BYTES = 4  # the shortest fixed header, and the length of the topic name
 _MIXED = -1  # the value of `Packets._qos` if the packets differ in QoS
 
 
@@ -52,9 +53,12 @@ class Packets:
 
     @property
     def typical_bytes(self) -> int:
-        """Estimate the size of a packet, from the mean payload and the first packet's topic name and properties."""
+        """Estimate the size of a packet, from the mean payload and the first packet's topic name and properties.
+
+        The estimate errs on the low side. A high one would fill a byte budget in many ever smaller steps.
+        """
         _, topic_names, blocks, payloads = self._columns
-        header_bytes = _MAX_OVERHEAD_BYTES + len(topic_names[0]) + (len(blocks[0]) if blocks else 0)
+        header_bytes = _MIN_OVERHEAD_BYTES + len(topic_names[0]) + (len(blocks[0]) if blocks else 0)
         return header_bytes + self.payload_bytes // len(payloads)
 
     @property
