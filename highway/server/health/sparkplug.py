@@ -1,16 +1,20 @@
 """Findings about the edge nodes and devices that a Sparkplug sink unpacks."""
 
 from collections.abc import Collection, Iterator
+from typing import TYPE_CHECKING, cast
 
+from highway.config.sinks import SinkSection
 from highway.config.unpack import TIME_FIELD
 from highway.descriptions import entry_of
 from highway.server.bridges import Bridges
 from highway.server.reloader import Reloader
 from highway.sinks.unpack.births import nodes_needing_rebirth
-from highway.sinks.unpack.sink import UnpackSink
 
 from .finding import Finding, short_name
 from .kinds import Kind
+
+if TYPE_CHECKING:  # a broker without an `unpack` sink saves the memory of these modules
+    from highway.sinks.unpack.sink import UnpackSink
 
 
 def needed_rebirths(reloader: Reloader) -> Iterator[Finding]:
@@ -51,8 +55,12 @@ def stopped_clocks(reloader: Reloader) -> Iterator[Finding]:
             yield Finding(Kind.STOPPED_CLOCK, text)
 
 
-def _sinks(bridges: Bridges) -> list[UnpackSink]:
-    return [forwarder for forwarder in bridges.by_name.values() if isinstance(forwarder, UnpackSink)]
+def _sinks(bridges: Bridges) -> list["UnpackSink"]:
+    return [
+        cast("UnpackSink", forwarder)
+        for forwarder in bridges.by_name.values()
+        if isinstance(forwarder.section, SinkSection) and forwarder.section.unpack is not None
+    ]
 
 
 def _first_of(names: Collection[str]) -> str:
