@@ -53,7 +53,7 @@ class Application(web.AppRunner):
     def __init__(self, reloader: Reloader, sampler: Sampler, token: str | None = None) -> None:
         """Create the application; a `token` replaces the configured ones. Await `setup` before the first request."""
         tokens = (lambda: reloader.settings.http_tokens) if token is None else token
-        middlewares = [answer_problems, authorise(tokens, lambda: reloader.settings), compress_answers]
+        middlewares = [answer_problems, compress_answers, authorise(tokens, lambda: reloader.settings)]
         app = web.Application(middlewares=middlewares)
         app.on_response_prepare.extend([_add_headers, name_ignored_parameters])
         app.add_routes([web.get("/", _dashboard), web.static("/dashboard", DASHBOARD)])
