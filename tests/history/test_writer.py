@@ -237,7 +237,7 @@ async def test_retention_waits_for_the_writer_again_when_a_long_fault_of_the_sto
 async def test_retention_waits_for_the_writer_throughout_an_outage_of_the_servers(site):
     publish(site, 5)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(site.storage, "outage", "the servers store nothing")
+        patch.setattr(type(site.storage), "outage", "the servers store nothing")
         patch.setattr(Writer, "follow", AsyncMock(side_effect=StorageError("no connection")))
         for _ in range(3):
             await site.look()
