@@ -1,9 +1,9 @@
-"""Store the offset at which a history ends after its topic entry, or the entry's `history` key, was removed.
+"""Store the offset at which a history ends. Removing a topic entry, or its `history` key, ends that entry's history.
 
 The history writer still copies the messages below that offset, even after a restart. The offset is stored in the same
 write that deletes the history's limits (`server/history_holds.py`). It is deleted when `history` is configured again.
 
-    key: HISTORY_END, the log of messages      value: the first offset that gets no history, as a decimal number
+    key: HISTORY_END + the message log's name      value: the first offset that gets no history, as a decimal number
 """
 
 from highway.storage import KeyValues

@@ -115,7 +115,7 @@ class Recipient(Consumer):
         permissions: Permissions | None,
         bridge: BridgeKind,
     ) -> None:
-        """Apply the options of a CONNECT, and pause until its CONNACK.
+        """Apply the options of a CONNECT. Delivery to the client stays paused until the CONNACK is written.
 
         `end` closes the connection with a reason code.
         """

@@ -24,7 +24,7 @@ from highway.storage import LogTotals
 from .api import Api
 from .openapi import PLAIN_TEXT, operation
 
-# These limits never refuse anything, so the metric `limited_total` has no series for them.
+# Nothing increments `counters.limited` for these limits, so the metric `limited_total` has no series for them.
 _UNCOUNTED = {
     "max_keep_alive",
     "max_read_delay",

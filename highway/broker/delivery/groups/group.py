@@ -95,7 +95,7 @@ class Member(Membership):
         self._use_newest()
 
     def remove(self, name: bytes) -> None:
-        """Remove a subscription; the last one ends the membership."""
+        """Remove a subscription. If none is left, the caller must end the membership with `Group.remove_member`."""
         self.session.subscriptions.count_removed(name)
         self.subscriptions = without(self.subscriptions, name)
         if self.subscriptions:
