@@ -465,7 +465,7 @@ def authoriser(harness: BrokerHarness, monkeypatch: pytest.MonkeyPatch) -> Topic
     found = TopicAuthoriser()
     monkeypatch.setattr(
         type(harness.broker.admission),
-        "rights_for",
+        "permissions_for",
         lambda _, client: Permissions(None, found) if client.client_id == "s" else None,
     )
     return found

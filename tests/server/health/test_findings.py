@@ -129,7 +129,7 @@ def test_a_bridge_far_behind_is_reported(
     harness: BrokerHarness, seconds: float, expected: list[tuple[str, str]]
 ) -> None:
     lag = {"lag_records": 1200, "lag_seconds": seconds, "max_lag_s": 60.0}
-    bridge = SimpleNamespace(kind="bridge", name="up", state="connecting", error="", **lag)
+    bridge = SimpleNamespace(kind="bridge", name="up", section=None, state="connecting", error="", **lag)
     bridge.dead_letter_count, bridge.title, bridge.is_failing = 0, "bridge up", False
     assert kinds(harness.broker, server(up=bridge)) == expected
     bridge.dead_letter_count = 3
