@@ -78,7 +78,7 @@ class _Timer:
 
 
 class StorageHarness:
-    """See the description of the module."""
+    """See the description of the module. Keep a reference while the storage is open: garbage collection unlocks it."""
 
     def __init__(self, filesystem=None, settings=SMALL, clock=None, directory=DIRECTORY):
         self.filesystem = filesystem or SimulatedFileSystem(ROOT)

@@ -108,7 +108,8 @@ def test_a_failed_sync_of_a_step_stops_the_log_and_loses_nothing():
 
 
 def test_a_backup_and_a_restore_are_written_in_steps():
-    filesystem = with_large_segment().filesystem
+    harness = with_large_segment()
+    filesystem = harness.filesystem
     for copy, source, target in (create_backup, DIRECTORY, BACKUP), (restore_backup, BACKUP, ROOT / "restored"):
         filesystem.operations.clear()
         copy(source, target, filesystem=filesystem)
@@ -183,7 +184,8 @@ def test_a_backup_ends_even_if_each_sync_takes_as_long_as_two_checkpoints(kind, 
 
 @pytest.mark.parametrize("kind", ["", "fuse"])
 def test_a_backup_is_durable_before_its_manifest_is_written(kind):
-    filesystem = with_many_logs(10, kind).filesystem
+    harness = with_many_logs(10, kind)
+    filesystem = harness.filesystem
     descriptors = filesystem.open_descriptors()
     cuts = []
     filesystem.on_operation = lambda each: MANIFEST in each.path.name and cuts.append(filesystem.crash(Crash.NOTHING))
@@ -195,7 +197,8 @@ def test_a_backup_is_durable_before_its_manifest_is_written(kind):
 
 
 def test_a_backup_opens_the_descriptor_for_syncfs_before_its_first_write():
-    filesystem = with_many_logs(2).filesystem
+    harness = with_many_logs(2)
+    filesystem = harness.filesystem
     open_at_writes, synced = [], []
     filesystem.on_operation = lambda each: each.kind == "pwrite" and open_at_writes.append(set(filesystem._open))
     filesystem.syncfs = synced.append
@@ -205,7 +208,8 @@ def test_a_backup_opens_the_descriptor_for_syncfs_before_its_first_write():
 
 @pytest.mark.parametrize(("kind", "sync"), [("", "syncfs"), ("fuse", "fsync")])
 def test_a_backup_fails_if_a_sync_fails(kind, sync):
-    filesystem = with_many_logs(10, kind).filesystem
+    harness = with_many_logs(10, kind)
+    filesystem = harness.filesystem
     filesystem.fail(1, Failure.EIO, kinds={sync})
     with pytest.raises(StorageError, match="Input/output error"):
         create_backup(DIRECTORY, BACKUP, filesystem=filesystem)

@@ -117,7 +117,8 @@ def test_a_damaged_format_file_keeps_its_uuid() -> None:
 
 @pytest.mark.parametrize("name", ["lost+found", ".snapshots", ".zfs", "aquota.user", ".fseventsd"])
 def test_a_new_disk_takes_a_backup_and_a_restore(name: str) -> None:
-    filesystem = with_a_message().filesystem
+    running = with_a_message()
+    filesystem = running.filesystem
     backup, restored = ROOT / "backup", ROOT / "restored"
     for disk in (backup, restored):
         filesystem.mkdir(disk)
@@ -133,7 +134,8 @@ def test_a_new_disk_takes_a_backup_and_a_restore(name: str) -> None:
 
 
 def test_a_restore_refuses_the_emptied_directory_of_a_running_broker() -> None:
-    filesystem = with_a_message().filesystem
+    running = with_a_message()
+    filesystem = running.filesystem
     create_backup(DIRECTORY, ROOT / "backup", filesystem=filesystem)
     filesystem.mkdir(ROOT / "emptied")
     filesystem.lock_directory(ROOT / "emptied")
