@@ -71,6 +71,20 @@ def test_a_session_that_is_moved_back_still_gets_its_kept_commands(harness, star
     assert b"".join(wake(harness)[0]) == expected
 
 
+@pytest.mark.parametrize("step_s", [-5 * HOUR_S, 5 * HOUR_S])
+def test_a_move_to_a_time_uses_the_corrected_dates_of_kept_commands(harness, step_s):
+    sleep(harness)
+    command(harness, b"1")
+    wait(harness, HOUR_S)
+    command(harness, b"2")
+    flood(harness)
+    harness.clock.step(step_s)
+    command(harness, b"3")
+    administration.reset_session(harness.broker, "door", "30m", lambda _: None)
+    harness.settle()
+    assert wake(harness)[0] == [b"2", b"3"]
+
+
 def test_a_command_is_kept_although_its_backlog_has_no_capacity_for_it(harness, monkeypatch):
     monkeypatch.setattr(backlog, "MAX_RECORD_BYTES", 0)
     sleep(harness)

@@ -16,7 +16,6 @@ from highway.broker.extensions.replay_requests import From, FromKind, parse_from
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Feed, messages_between
 from highway.broker.logs.harmless_gaps import own_exception
-from highway.broker.logs.message_copies import MessageCopies
 from highway.broker.logs.next_messages import has_lost_nothing
 from highway.broker.logs.replay_start import find_starts
 from highway.broker.logs.subscription import Subscription
@@ -308,7 +307,7 @@ def reset_session(
             raise HighwayError(f"the session of client {client_id!r} has ended in the meantime")
         for feed, offset in starts.items():
             if feed in reader.cursors:  # a subscription may have ended in the meantime
-                kept = _first_kept(broker.router.copies, feed, filters, start)
+                kept = _first_kept(broker, feed, filters, start)
                 starts[feed] = max(offset, feed.log.log_start_offset) if kept is None else kept
                 reader.place(feed, starts[feed])
                 # No copies were kept for the rewound range, so this session must be notified of gaps there.
@@ -327,17 +326,18 @@ def reset_session(
     broker.core.lookups.run("operator", move, done)
 
 
-def _first_kept(kept: MessageCopies, feed: Feed, topic_filters: Iterable[bytes], start: From) -> int | None:
+def _first_kept(broker: Broker, feed: Feed, topic_filters: Iterable[bytes], start: From) -> int | None:
     """Return the first offset from `start` on that exists only as a copy, or None.
 
     A start of the form `-n` (the last n messages) never includes copies.
     """
+    kept = broker.router.copies
     for offset in kept.offsets(feed, topic_filters):
-        commit_ms = kept.in_log(feed)[offset].commit_ms
+        wall_ms = broker.core.storage.time.wall_ms(kept.in_log(feed)[offset].commit_ms)
         is_included = (
             start.kind is FromKind.EARLIEST
             or (start.kind is FromKind.OFFSET and offset >= start.value)
-            or (start.kind is FromKind.TIME and commit_ms >= start.value)
+            or (start.kind is FromKind.TIME and wall_ms >= start.value)
         )
         if is_included and offset < feed.log.log_start_offset:
             return offset
