@@ -89,10 +89,7 @@ def check_history(document: Document, path: KeyPath, entry: TopicSection, defaul
         if entry.history_bytes is not None:
             document.warn((*path, "history_bytes"), "has no effect without `history`")
         return
-    per_topic, cleanup, retention_ms = (
-        getattr(entry if key in entry.model_fields_set else defaults, key)
-        for key in ("per_topic", "cleanup", "retention")
-    )
+    per_topic, cleanup, retention_ms = (entry.effective(key, defaults) for key in ("per_topic", "cleanup", "retention"))
     if entry.history < (retention_ms or LONGEST_HISTORY_MS):
         document.warn((*path, "history"), _shorter_than_retention(entry.history, retention_ms))
     if per_topic:

@@ -510,6 +510,10 @@ class TopicSection(DescriptionKeys, LogKeys):
     """Detects offline sensors: an alarm is published on `$highway/alarms/TOPIC` if a topic receives no message for this
     long."""
 
+    def effective(self, key: str, defaults: LogKeys) -> Any:
+        """Return the value of `key` if this entry sets it, and otherwise its value in `defaults`."""
+        return getattr(self if key in self.model_fields_set else defaults, key)
+
 
 class StorageSection(Section):
     """Where messages are stored."""

@@ -112,7 +112,7 @@ def load_document(source: Source) -> tuple[Settings, Document]:
     auth = read_access(document, model.auth)
     check_bridges(document, model.bridges)
     entries = [
-        Entry(entry.topic, entry.description(), not (entry.per_topic or model.defaults.per_topic))
+        Entry(entry.topic, entry.description(), not entry.effective("per_topic", model.defaults))
         for entry in model.topics
     ]
     model = model.model_copy(update={"sinks": with_described_columns(document, model.sinks, entries)})
@@ -391,7 +391,7 @@ def _address(text: str, mark: Mark) -> Node:
 
 
 def _check_expiry(document: Document, path: KeyPath, entry: TopicSection, defaults: LogKeys) -> None:
-    delay_ms = (entry if "delay" in entry.model_fields_set else defaults).delay
+    delay_ms = entry.effective("delay", defaults)
     if entry.expires_after is not None and entry.expires_after // 1000 <= delay_ms // 1000:
         text = f"must be longer than the delay ({format_duration(delay_ms)}), or every message expires before it is due"
         document.add((*path, "expires_after"), text)

@@ -103,13 +103,11 @@ def _problem_of_logs(topic_filter: str, model: ConfigFile) -> str:
     for topic_names in _sample_nodes(topic_filter, model.topics):
         numbers = {_entry_number(topic_name, model.topics) for topic_name in topic_names}
         for entry in (model.topics[number] for number in numbers if number is not None):
-            keys = entry if "cleanup" in entry.model_fields_set else model.defaults
-            is_per_topic = entry.per_topic if "per_topic" in entry.model_fields_set else model.defaults.per_topic
             if len(numbers) > 1:
                 return f"{needed}, but the topic entry {entry.topic} takes only some: let it end in `#` after the group"
-            if is_per_topic:
+            if entry.effective("per_topic", model.defaults):
                 return f"{needed}: write `per_topic: false` in the topic entry {entry.topic}"
-            if keys.cleanup == "compact":
+            if entry.effective("cleanup", model.defaults) == "compact":
                 return f"{needed}: write `cleanup: delete` in the topic entry {entry.topic}"
     return ""
 

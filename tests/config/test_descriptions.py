@@ -92,3 +92,10 @@ def test_a_sink_takes_columns_and_types_from_the_entries_of_its_topics(load):
         sink("topics: ['#']")
     with pytest.raises(ConfigError, match="other no type"):
         sink("topics: [air/+], columns: {other: {}}")
+
+
+def test_an_entry_that_overrides_per_topic_leaves_no_topics_to_the_columns_of_a_later_entry(load):
+    entries = EVERY_KEY.replace("log: air", "log: air\n    per_topic: false")
+    sink = "sinks: {up: {parquet: {directory: files}, topics: [air/+]}}"
+    columns = load(f"{entries}defaults: {{per_topic: true}}\n{sink}").file.sinks["up"].columns
+    assert {name: column.type for name, column in columns.items()} == {"temp": "float", "mode": "text"}
