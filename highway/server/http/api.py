@@ -62,7 +62,7 @@ class Api:
     reloader: Reloader
     sampler: Sampler
     monitor: Monitor
-    tree: Any = None  # the log reader of `tree.py`, once the topic tree has been requested
+    tree: Any = None  # the log reader of `tree.py`, while it runs
     queries: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_QUERIES))
     users_lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # see `user_changes.py`
 

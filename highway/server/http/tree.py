@@ -239,8 +239,9 @@ async def tree(api: Api, request: web.Request) -> web.Response:
 
 async def _running(api: Api) -> _Reader:
     reader: _Reader | None = api.tree
-    if reader is None or reader.task.done():
+    if reader is None:
         reader = api.tree = _Reader(api.broker)
+        reader.task.add_done_callback(lambda _: setattr(api, "tree", None))  # frees the table
     reader.requested_at = api.broker.core.clock.monotonic()
     with suppress(TimeoutError):
         await asyncio.wait_for(reader.has_begun.wait(), FIRST_ANSWER_S)

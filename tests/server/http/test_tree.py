@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import random
+import weakref
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
 import pytest
 
+import highway
 from highway.server.http import tree
 from highway.server.http.tree import TopicTable
 from tests.harness.broker_process import BrokerProcess, wait_until
@@ -119,3 +121,20 @@ def test_the_tree_has_old_and_new_messages_of_all_logs(tmp_path: Path) -> None:
         first = tree(search="speed", limit=20)
         rest = tree(search="speed", limit=20, page=first["next"])
         assert [len(first["rows"]), len(rest["rows"]), rest["next"]] == [20, 10, None]
+
+
+def test_the_table_is_freed_after_the_last_request_and_built_again_for_the_next(monkeypatch):
+    tables = []
+
+    def new_table(*arguments):
+        table = TopicTable(*arguments)
+        tables.append(weakref.ref(table))
+        return table
+
+    monkeypatch.setattr(tree, "TopicTable", new_table)
+    monkeypatch.setattr(tree, "KEEP_S", 0.4)
+    with highway.Broker() as broker:
+        publish_all(broker.port, "lamp", [b"on"])
+        for _ in range(2):
+            wait_until(lambda: request(broker.data_dir / "admin.sock", "/api/v1/tree").json()["topics"], what="a topic")
+            wait_until(lambda: tables[-1]() is None, what="the table to be freed")
