@@ -502,12 +502,14 @@ def test_messages_that_return_to_a_group_after_a_crash_hide_no_others(tmp_path: 
 def test_a_returned_message_above_the_stored_position_hides_no_others(tmp_path):
     """Version 0.1.0 stored the lowest unacknowledged offset, also if later ones were stored as in flight."""
     harness = BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),))
-    leaving, _ = member(harness, "leaves", clean=False), member(harness, "stays", clean=False)
+    member(harness, "leaves", clean=False)
+    member(harness, "stays", clean=False)
     publish(harness, 0, 20)
-    leaving.drop()
     harness.advance(3.0)
+    in_flight = harness.broker.sessions["leaves"].inflight.puts()
+    assert in_flight
     ((key, _),) = harness.storage.meta.items(b"g/")
-    harness.broker.core.store([(key, encode_offsets(0))], Durability.SAFE)
+    harness.broker.core.store([*in_flight, (key, encode_offsets(0))], Durability.SAFE)
     harness.settle()
     harness.kill()
     assert take(member(harness, "leaves")) == [*range(20)]
