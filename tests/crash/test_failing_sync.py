@@ -102,7 +102,7 @@ def failed_logs(calls: list[str]) -> set[str]:
 
 
 def pubacks_after_failure(calls: list[str]) -> int:
-    """Return how many PUBACKs the broker wrote after a sync of the journal failed.
+    """Return how many PUBACKs the broker wrote after a sync of the journal failed, without a sync of their own.
 
     The journal thread is the one whose syncs come right before PUBACKs. A failed sync of another thread may end the
     broker too, but PUBACKs for messages that are already synced may follow it.
@@ -118,13 +118,22 @@ def pubacks_after_failure(calls: list[str]) -> int:
         return 0
     journal = max(set(syncing), key=syncing.count)
     failed = [place for place, call in enumerate(calls) if "(INJECTED)" in call and call.split()[0] == journal]
-    return sum(1 for call in calls[failed[0] :] if PUBACK_WRITTEN.search(call)) if failed else 0
+    if not failed:
+        return 0
+    # Timers and subscribers also cause syncs. Such a sync can fail before the PUBACK for the previous one is written.
+    owed = 0
+    for call in calls[: failed[0]]:
+        if PUBACK_WRITTEN.search(call):
+            owed = 0
+        elif "fdatasync" in call and call.split()[0] == journal and call.endswith("= 0"):
+            owed = 1
+    return max(0, sum(1 for call in calls[failed[0] :] if PUBACK_WRITTEN.search(call)) - owed)
 
 
 def test_nothing_is_acknowledged_after_a_failed_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The n-th sync of the journal fails, for n = 1 to 5.
 
-    The publisher waits for each PUBACK, so none for an earlier sync can follow the failed one.
+    The publisher waits for each PUBACK, so each PUBACK needs a successful sync since the previous PUBACK.
     """
     with contextlib.closing(FailingSyncCampaign(tmp_path, storage=ONLY_THE_JOURNAL_SYNCS)) as campaign:
         monkeypatch.setattr("tests.crash.campaign.MIXES", [("safe",)])
