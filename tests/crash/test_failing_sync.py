@@ -102,7 +102,7 @@ def failed_logs(calls: list[str]) -> set[str]:
 
 
 def pubacks_after_failure(calls: list[str]) -> int:
-    """Return how many PUBACKs the broker wrote after a sync of the journal failed, without a sync of their own.
+    """Count the PUBACKs after a failed journal sync, except one that an earlier, successful sync may have covered.
 
     The journal thread is the one whose syncs come right before PUBACKs. A failed sync of another thread may end the
     broker too, but PUBACKs for messages that are already synced may follow it.
