@@ -12,8 +12,8 @@ import random
 import ssl
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
 
 from nats.aio.client import Client
@@ -38,8 +38,27 @@ _logger = logging.getLogger(__name__)
 logging.getLogger("asyncio").addFilter(lambda record: "returning true from eof_received()" not in str(record.msg))
 
 
+@contextmanager
+def _cancellable() -> Iterator[None]:
+    """Raise CancelledError if the task was cancelled during the block. Use this around every call into nats-py.
+
+    nats-py loses some cancellations. It catches them while it flushes, and it uses `asyncio.wait_for`, which on Python
+    3.11 ignores a cancellation that arrives together with the result. The task would keep running, and block shutdown.
+    """
+    task = asyncio.current_task()
+    assert task is not None
+    before = task.cancelling()
+    try:
+        yield
+    except Exception:
+        if task.cancelling() <= before:
+            raise
+    if task.cancelling() > before:
+        raise asyncio.CancelledError
+
+
 class _Client(Client):
-    """The nats-py client, with Highway's TLS defaults and two private methods overridden."""
+    """The nats-py client, with Highway's TLS defaults and three private methods overridden."""
 
     @property
     def ssl_context(self) -> ssl.SSLContext:
@@ -62,6 +81,11 @@ class _Client(Client):
         lines = (line.partition(":") for line in raw.decode(errors="replace").split("\r\n"))
         return {name: value.strip() for name, colon, value in lines if colon}
 
+    async def _flush_pending(self, force_flush: bool = False) -> None:  # noqa: FBT001, FBT002  as in nats-py
+        """Let a timeout interrupt the wait for a full send buffer, instead of continuing without a time limit."""
+        with _cancellable():
+            await super()._flush_pending(force_flush)
+
     async def _close(self, status: int, do_cbs: bool = True) -> None:  # noqa: FBT001, FBT002  as in nats-py
         """Drop unsent requests before closing, because writing them to a broken socket would abort the cleanup."""
         self._pending, self._pending_data_size = [], 0
@@ -75,7 +99,7 @@ async def _log_error(error: Exception) -> None:
 
 
 async def _close(client: Client) -> None:
-    with suppress(NatsError, OSError, RuntimeError):  # uvloop raises RuntimeError for a closed socket
+    with _cancellable(), suppress(NatsError, OSError, RuntimeError):  # uvloop raises RuntimeError for a closed socket
         async with asyncio.timeout(_PING_S):
             await client.close()
 
@@ -131,7 +155,8 @@ class Connection:
             ended.set()
 
         try:
-            await self._shake_hands(client, address, closed)
+            with _cancellable():
+                await self._shake_hands(client, address, closed)
         except BaseException:
             await _close(client)
             raise
@@ -276,7 +301,8 @@ class Connection:
             async with asyncio.timeout(seconds) as deadline:
                 self._deadlines.add(deadline)
                 try:
-                    yield self._client
+                    with _cancellable():
+                        yield self._client
                 finally:
                     self._deadlines.remove(deadline)
         except NoRespondersError as error:
@@ -291,7 +317,7 @@ class Connection:
             await client.subscribe(subject, cb=take)
 
     async def close(self) -> None:
-        while self._keeper is not None and not self._keeper.done():  # nats-py swallows some cancellations
+        if self._keeper is not None:
             self._keeper.cancel()
-            await asyncio.wait([self._keeper], timeout=_RETRY_S)
+            await asyncio.wait([self._keeper])
         await _close(self._client)
