@@ -15,7 +15,7 @@ Owner: the event loop.
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Iterable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import NamedTuple
 
 from pydantic_core import from_json, to_json
@@ -196,8 +196,7 @@ class GatewayAlarms:
             return True
         has_followed = self._has_followed
         self._wake.set()
-        with suppress(TimeoutError):
-            await asyncio.wait_for(has_followed.wait(), _CATCH_UP_S)
+        await sleep_until(has_followed, at_most_s=_CATCH_UP_S)
         if self._subjects is None and self.topic_filters != before:
             await asyncio.sleep(FOLLOW_S)  # give the node in charge time to read with the new filters
         return has_followed.is_set()

@@ -176,7 +176,8 @@ class PostgresqlTarget:
         try:
             # A graceful close cancels a timed-out statement, which would otherwise keep running during the retry.
             with suppress(TargetError, RefusedError), _translated():
-                await asyncio.wait_for(connection.close(), CLOSE_TIMEOUT_S)
+                async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                    await connection.close()
         finally:
             connection.terminate()
 

@@ -61,7 +61,8 @@ class Evaluations:
         answers: list[dict[str, Any]] = [await self._answer(topics)]
         if self._cluster is not None and self._sensors() is None and any(map(self._places.of, topic_names)):
             with suppress(StorageError, TimeoutError):
-                answers = await asyncio.wait_for(self._cluster.ask_each(_QUESTION, topics), _ANSWER_S)
+                async with asyncio.timeout(_ANSWER_S):
+                    answers = await self._cluster.ask_each(_QUESTION, topics)
         return {topic.encode(): _from_lists(*found) for answer in answers for topic, found in answer.items()}
 
     def all_clear(self, device: Device, field: str, after_ms: int) -> Alarm | None:

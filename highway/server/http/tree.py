@@ -244,7 +244,8 @@ async def _running(api: Api) -> _Reader:
         reader.task.add_done_callback(lambda _: setattr(api, "tree", None))  # frees the table
     reader.requested_at = api.broker.core.clock.monotonic()
     with suppress(TimeoutError):
-        await asyncio.wait_for(reader.has_begun.wait(), FIRST_ANSWER_S)
+        async with asyncio.timeout(FIRST_ANSWER_S):
+            await reader.has_begun.wait()
     return reader
 
 
