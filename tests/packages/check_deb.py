@@ -24,8 +24,8 @@ pytestmark = pytest.mark.timeout(3600)  # the first test waits for debootstrap a
 INSTALL = "install /srv/highway.deb"
 UPGRADE = "install /srv/next.deb"
 CONFIGURATION = "/etc/highway/highway.yaml"
-LAST_RELEASE = "0.7.0"
-LAST_RELEASE_COMMIT = "937f2dd5"
+LAST_RELEASE = "0.8.0"
+LAST_RELEASE_COMMIT = "a40a137d"
 
 # The next release has another default configuration, as real ones have.
 BUILD_NEXT = """

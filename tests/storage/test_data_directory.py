@@ -20,7 +20,17 @@ from highway.storage.disk.layout import DATA_FORMAT
 from tests.storage.harness import DIRECTORY, ROOT, StorageHarness
 
 # The format that each release writes, and the highest that it opens.
-FORMAT_OF_RELEASE = {"0.1.0": 2, "0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6, "0.7.0": 7, "0.8.0": 8}
+FORMAT_OF_RELEASE = {
+    "0.1.0": 2,
+    "0.2.0": 2,
+    "0.3.0": 3,
+    "0.4.0": 4,
+    "0.5.0": 5,
+    "0.6.0": 6,
+    "0.7.0": 7,
+    "0.8.0": 8,
+    "0.9.0": 8,
+}
 
 
 def on_disk(directory: Path) -> StorageHarness:
