@@ -16,7 +16,7 @@ from typing import Any, cast
 from highway.broker import Broker
 from highway.broker.access.authentication import anonymous_at
 from highway.broker.connections.client import Client
-from highway.broker.sessions.link import UNLIMITED_CREDIT, PacedSender
+from highway.broker.sessions.link import UNLIMITED_CREDIT, PacedSender, initial_credit
 from highway.broker.turns import Deliveries
 from highway.errors import MqttError
 from highway.log_lines import about
@@ -40,6 +40,7 @@ MAX_WAITING_BYTES = 16 * 1024
 # clients that send for a while before they read stay far below the limit. One large message isn't counted: see
 # `Link.unsent_bytes`.
 UNREAD_FACTOR = 4
+KEEP_ALIVE_FACTOR = 1.5  # MQTT lets a client stay silent for this multiple of its keep alive
 # An expired keep alive is checked again after this delay, before the client is disconnected. If the process was
 # suspended (by a debugger, or in a paused virtual machine), timers fire while the client's packets are still unread.
 KEEP_ALIVE_GRACE_S = 0.1
@@ -412,7 +413,7 @@ class Connection:
         self._is_half_open = False
         self.last_received_at = self._shared.loop.time()  # the keep alive doesn't count the time of the login
         self._shared.slots.logged_in(self._slot)
-        self._keep_alive_s = keep_alive_s * 1.5
+        self._keep_alive_s = keep_alive_s * KEEP_ALIVE_FACTOR
         # For a long keep alive, the pending login deadline serves as the first check. That saves setting a deadline,
         # and most sensors disconnect before then.
         is_short = 0 < self._keep_alive_s * 1000 < self._core.settings.connect_timeout_ms
@@ -446,7 +447,8 @@ class Connection:
             progress = read_progress()
             if progress is None or progress.round_trip_s < LOCAL_ROUND_TRIP_S:
                 return UNLIMITED_CREDIT
-            self._pacer = Pacer(read_progress, self._deadlines, self._shared.loop.time)
+            first_window = initial_credit(self._keep_alive_s / KEEP_ALIVE_FACTOR)
+            self._pacer = Pacer(read_progress, first_window, self._deadlines, self._shared.loop.time)
         return self._pacer.request_credit(sender)
 
     def close(self, last: bytes = b"") -> None:

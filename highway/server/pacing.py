@@ -2,7 +2,7 @@
 
 A PINGRESP or PUBACK arrives after everything that was written before it, whether those bytes wait in the broker, in the
 kernel or in a modem. So the bytes that TCP has not acknowledged are limited to a window: what the link carries in one
-round trip plus `AHEAD_S`. While the link isn't full, that window grows at least as fast as TCP's congestion window.
+round trip plus `AHEAD_S`, but at least in `MIN_WINDOW_S`. While the link isn't full, that window grows.
 
 MQTT acknowledgements are unsuitable for pacing, because QoS 0 has none, and clients send them in batches. Small socket
 buffers are unsuitable too, because they slow down fast links.
@@ -12,7 +12,7 @@ Owner: the event loop.
 
 from collections.abc import Callable
 
-from highway.broker.sessions.link import INITIAL_CREDIT_BYTES, PacedSender
+from highway.broker.sessions.link import PacedSender
 
 from .deadlines import Deadlines
 from .tcp_progress import TcpProgress
@@ -20,9 +20,11 @@ from .tcp_progress import TcpProgress
 # A link with a shorter round trip counts as a local network. Pacing would only cost CPU time there.
 LOCAL_ROUND_TRIP_S = 0.02
 AHEAD_S = 1.0
-# At the start of a backlog, the window uses `_STARTING_AHEAD_S` instead of `AHEAD_S`. This phase lasts while each rate
-# sample exceeds the previous one by the factor `_STARTING_GROWTH`.
-_STARTING_GROWTH, _STARTING_AHEAD_S = 1.2, 2.0
+# An upload that fills a modem's queue delays ACKs by seconds. If they take longer than the window covers, the window and
+# the measured rate shrink each other. The current round trip is no remedy, because the backlog itself lengthens it.
+MIN_WINDOW_S = 4.0
+# At the start of a backlog, rate samples aren't averaged. This phase lasts while each exceeds the last by this factor.
+_STARTING_GROWTH = 1.2
 # Added to every window, so that it exceeds two segments. A receiver delays its ACK for a single segment.
 MIN_WINDOW_BYTES = 4 * 1024
 # A large window is granted in parts, so that unused credit can't flood a link that has become slow.
@@ -45,9 +47,19 @@ _IDLE_S = 5.0
 class LinkWindow:
     """The measured rate of a link during one backlog, and the window that follows from it. Times are monotonic."""
 
-    __slots__ = ("_empty_at", "_is_starting", "_rate", "_round_trip_s", "_sample_start", "updated_at", "wait_s")
+    __slots__ = (
+        "_empty_at",
+        "_first_window",
+        "_is_starting",
+        "_rate",
+        "_round_trip_s",
+        "_sample_start",
+        "updated_at",
+        "wait_s",
+    )
 
-    def __init__(self, progress: TcpProgress, now: float) -> None:
+    def __init__(self, progress: TcpProgress, first_window: int, now: float) -> None:
+        self._first_window = first_window  # in bytes; it applies until the rate is known
         self.updated_at = now
         self._is_starting = True  # the rate is still rising, as in TCP's slow start
         self.wait_s = 0.0  # how long after `updated_at` the next call of `grant` is due
@@ -63,10 +75,9 @@ class LinkWindow:
         # backlog it would include the queueing delay that the backlog itself causes.
         self._round_trip_s = min(self._round_trip_s, round_trip_s)
         rate, is_complete = self._measure_rate(acknowledged, now)
-        ahead_s = _STARTING_AHEAD_S if self._is_starting else AHEAD_S
-        window = MIN_WINDOW_BYTES + int(rate * (self._round_trip_s + ahead_s))
+        window = MIN_WINDOW_BYTES + int(rate * max(MIN_WINDOW_S, self._round_trip_s + AHEAD_S))
         if self._is_starting and not rate:
-            window = INITIAL_CREDIT_BYTES
+            window = self._first_window
         free_bytes = window - outstanding - unwritten_bytes
 
         if not outstanding:
@@ -101,13 +112,18 @@ class LinkWindow:
 class Pacer:
     """Grants credit to one connection. No event reports a TCP acknowledgement, so it polls while the window is full."""
 
-    __slots__ = ("_deadlines", "_monotonic", "_read_progress", "_window")
+    __slots__ = ("_deadlines", "_first_window", "_monotonic", "_read_progress", "_window")
 
     def __init__(
-        self, read_progress: Callable[[], TcpProgress | None], deadlines: Deadlines, monotonic: Callable[[], float]
+        self,
+        read_progress: Callable[[], TcpProgress | None],
+        first_window: int,
+        deadlines: Deadlines,
+        monotonic: Callable[[], float],
     ) -> None:
         """`read_progress` returns None once the connection is closed."""
         self._read_progress = read_progress
+        self._first_window = first_window
         self._deadlines = deadlines
         self._monotonic = monotonic
         self._window: LinkWindow | None = None
@@ -120,7 +136,7 @@ class Pacer:
             if progress is None:
                 return 0
             if window is None or now - window.updated_at > _IDLE_S:
-                window = self._window = LinkWindow(progress, now)
+                window = self._window = LinkWindow(progress, self._first_window, now)
             if credit := window.grant(progress, sender.unwritten_bytes, now):
                 self._deadlines.cancel(self)
                 return credit

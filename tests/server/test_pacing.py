@@ -35,6 +35,10 @@ class Sensor:
         self.connection.data_received(first_packets)
         harness.settle()
 
+    def delay_acks(self, seconds):
+        """Let other traffic lengthen the round trip. The kernel still reports the minimum."""
+        self.in_transit.extendleft([b""] * round(seconds / STEP_S))
+
     def write(self, data):
         self.queue += data
 
@@ -70,10 +74,10 @@ class Sensor:
                 self.before_puback = len(self.numbers)
 
 
-def with_backlog(tmp_path, kind, count, qos=0):
+def with_backlog(tmp_path, kind, count, qos=0, keep_alive=0):
     """Return a broker with a backlog of messages of about 130 bytes, and the packets that ask for it."""
     harness = BrokerHarness(tmp_path, max_inflight=10_000)
-    connect = packets.connect("sensor", clean=kind in ("replay", "retained"), keep_alive=0)
+    connect = packets.connect("sensor", clean=kind in ("replay", "retained"), keep_alive=keep_alive)
     subscribe = packets.subscribe(1, ("$replay/earliest/" * (kind == "replay") + "commands/#", qos))
     earlier = harness.unsettled(connect + subscribe)
     harness.settle()
@@ -95,8 +99,8 @@ KINDS = [(kind, qos) for kind in ("missed", "replay", "retained") for qos in (0,
 @pytest.mark.parametrize(("kind", "qos"), KINDS)
 def test_a_backlog_fills_a_slow_link_but_not_its_queue(tmp_path, kind, qos):
     sensor = Sensor(*with_backlog(tmp_path, kind, 1200, qos))
-    assert sensor.run(7) < (8.5 if kind in ("missed", "resent") else 2.6)
-    assert sensor.run(10) < 2.6
+    assert sensor.run(7) < 8.5  # the first 64 KiB
+    assert sensor.run(10) < 4.6
     assert sensor.acknowledged > 0.9 * 17 * sensor.rate
     sensor.run(10)
     assert (sorted(sensor.numbers) if kind == "retained" else sensor.numbers) == list(range(1200))
@@ -109,12 +113,27 @@ def test_the_first_64_kib_precede_the_puback_of_a_returning_sensor(tmp_path):
     assert sensor.before_puback == pytest.approx(64 * 1024 / len(packets.publish(TOPIC, PAYLOAD % 0)), abs=2)
 
 
+@pytest.mark.parametrize("kind", ["missed", "replay", "retained"])
+@pytest.mark.parametrize(("keep_alive", "size"), [(0, 65_536), (26, 65_536), (15, 37_500), (1, 14_336)])
+def test_the_first_part_of_a_backlog_is_written_at_once(tmp_path, kind, keep_alive, size):
+    sensor = Sensor(*with_backlog(tmp_path, kind, 600, keep_alive=keep_alive))
+    assert 0 <= len(sensor.queue) - (65_536 if kind == "missed" else size) < 1000
+
+
+@pytest.mark.parametrize("delay_s", [1, 2])
+def test_acks_that_wait_behind_an_upload_do_not_starve_a_fast_link(tmp_path, delay_s):
+    sensor = Sensor(*with_backlog(tmp_path, "replay", 6000), rate=10**6, round_trip_s=0.05)
+    sensor.delay_acks(delay_s)
+    sensor.run(6 * (delay_s + 0.05))  # TCP's slow start needs six round trips for these 780 kB
+    assert len(sensor.numbers) == 6000
+
+
 def test_the_window_follows_a_link_that_slows_down_stops_and_recovers(tmp_path):
     sensor = Sensor(*with_backlog(tmp_path, "replay", 6000), rate=16_000)
     sensor.run(10)
     sensor.rate = 4000
     sensor.run(12)
-    assert sensor.run(10) < 3
+    assert sensor.run(10) < 5.5
     sensor.rate = 1
     sensor.run(20)
     sensor.rate = 16_000
@@ -131,11 +150,11 @@ def test_a_fast_distant_link_gets_data_as_quickly_as_tcp_could_send_it(tmp_path)
 
 
 def test_the_large_ack_after_a_lost_packet_is_not_taken_for_a_fast_link():
-    window = LinkWindow(TcpProgress(0, 65_000, 2), 0)
+    window = LinkWindow(TcpProgress(0, 65_000, 2), 14_336, 0)
     for second in range(1, 28):
         acknowledged = 2400 * min(second, 11)
         assert not window.grant(TcpProgress(acknowledged, 65_000 - acknowledged, 2), 0, second)
-    assert 7000 < window.grant(TcpProgress(65_000, 0, 2), 0, 28) < 12_000
+    assert 12_000 < window.grant(TcpProgress(65_000, 0, 2), 0, 28) < 15_000
 
 
 def test_a_local_network_is_asked_once_and_not_paced(tmp_path):

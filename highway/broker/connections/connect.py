@@ -304,7 +304,7 @@ class ConnectHandler:
 
         session.logged_in(client.identity)
         expiry_s = session.set_expiry(packet.session_expiry_interval, core.settings.session_expiry_ms)
-        recipient = Recipient(session, client.link, client.end, packet, permissions, bridge)
+        recipient = Recipient(session, client.link, client.end, packet, permissions, bridge, self._keep_alive_s(packet))
         publisher = Publisher(client, recipient, packet, core, self._router, self._dispatcher, self._admission.rates)
         client.accept(recipient, publisher, has_will=has_will)
         attach(recipient, core.time.now_ms())

@@ -8,10 +8,23 @@ from highway.broker.topic_tables import MAX_NAME_BYTES
 
 # Maximum number of topic aliases that the broker sets on one connection. Each keeps a topic name in memory.
 MAX_TOPIC_ALIASES = 256
-# Bytes of a backlog that are sent before the link's speed is known: about TCP's initial window (RFC 6928).
-INITIAL_CREDIT_BYTES = 14 * 1024
+# Bytes of a backlog that are sent before the link's speed is known, because some sensors sleep after their first PUBACK.
+INITIAL_CREDIT_BYTES = 64 * 1024
+_MIN_CREDIT_BYTES = 14 * 1024  # about TCP's initial window (RFC 6928)
+_SLOWEST_BYTES_PER_S = 2500  # 20 kbit/s, the slowest link that pacing is designed for
+_SHORT_KEEP_ALIVE_S = INITIAL_CREDIT_BYTES // _SLOWEST_BYTES_PER_S
 # The credit of a link that isn't paced.
 UNLIMITED_CREDIT = 1 << 59
+
+
+def initial_credit(keep_alive_s: float) -> int:
+    """Return how many bytes of a backlog may be sent before the link's speed is known.
+
+    A short keep alive lowers the credit, because a client disconnects if its PINGRESP waits too long behind those bytes.
+    """
+    if keep_alive_s >= _SHORT_KEEP_ALIVE_S or not keep_alive_s:
+        return INITIAL_CREDIT_BYTES
+    return max(_MIN_CREDIT_BYTES, int(keep_alive_s * _SLOWEST_BYTES_PER_S))
 
 
 class PacedSender(Protocol):

@@ -37,7 +37,7 @@ from highway.mqtt import MAX_PACKET_BYTES, V5, ConnectPacket, ReasonCode
 
 from .history import SKIPPED_BECAUSE
 from .inflight import MAX_PACKET_ID
-from .link import INITIAL_CREDIT_BYTES, UNLIMITED_CREDIT, Link, TopicAliases
+from .link import INITIAL_CREDIT_BYTES, UNLIMITED_CREDIT, Link, TopicAliases, initial_credit
 from .notices import NOTICE_TOPICS
 from .outbox import Outbox, QueuedPackets
 from .session import Session
@@ -50,8 +50,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger("highway.broker")
 
 MAX_HOLD_S = 0.5  # longest delay of a reply behind missed messages; some firmware gives up after one second
-# Bytes that a reconnecting client gets before pacing starts, because some sensors sleep after their first PUBACK.
-RETURN_CREDIT_BYTES = 64 * 1024
 
 _NONE: frozenset = frozenset()  # type: ignore[type-arg]  # of any kind
 
@@ -114,6 +112,7 @@ class Recipient(Consumer):
         packet: ConnectPacket,
         permissions: Permissions | None,
         bridge: BridgeKind,
+        keep_alive_s: int = 0,
     ) -> None:
         """Apply the options of a CONNECT. Delivery to the client stays paused until the CONNACK is written.
 
@@ -139,7 +138,7 @@ class Recipient(Consumer):
         self.has_receive_maximum = False  # whether the CONNECT had a Receive Maximum below 65,535
         self._full_windows = 0  # see `_share_window`
         self.paused = [ANSWER]
-        self.credit = INITIAL_CREDIT_BYTES  # bytes that may be sent before `has_credit` asks the link again
+        self.credit = initial_credit(keep_alive_s)  # bytes that may be sent before `has_credit` asks the link again
         self._outbox: Outbox | None = None  # None while it would be empty
         self.held_answers: list[bytes] | None = None  # None while answers are written at once
         self._hold_timer: TimerHandle | None = None
@@ -324,7 +323,7 @@ class Recipient(Consumer):
         The client's packets are still handled. The delay ends without any action by the client.
         """
         self.held_answers = []
-        self.credit = RETURN_CREDIT_BYTES
+        self.credit = INITIAL_CREDIT_BYTES  # missed messages get the full credit even with a short keep alive
 
     def write_answer(self, data: bytes, *, may_wait: bool = True) -> None:
         """Write a reply, or delay it (see `hold_answers`).

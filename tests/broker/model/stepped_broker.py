@@ -90,8 +90,8 @@ class SteppedBroker(BrokerHarness):
             if value is not None:
                 self._patches.setattr(f"{BOUNDS[name][0]}.{name}", value)
         self.slow_link_bytes = slow_link_bytes
-        for name in ("INITIAL_CREDIT_BYTES", "RETURN_CREDIT_BYTES") if slow_link_bytes else ():
-            self._patches.setattr(f"highway.broker.sessions.recipient.{name}", slow_link_bytes)
+        for module in ("link", "recipient") if slow_link_bytes else ():
+            self._patches.setattr(f"highway.broker.sessions.{module}.INITIAL_CREDIT_BYTES", slow_link_bytes)
         # Operators see only the last gaps, and moves and crashes make more of them between two looks of the ledger.
         self._patches.setattr("highway.broker.sessions.history.MAX_MISSED", 1000)
         for name in ("fsync", "fdatasync"):  # they take a quarter of the time, and the files outlast each crash anyway
