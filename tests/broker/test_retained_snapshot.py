@@ -192,3 +192,30 @@ def test_retained_messages_stored_without_a_publisher_can_be_read(harness: Broke
     peer.subscribe(("old", 1))
     message = peer.message()
     assert (message.payload, message.qos, message.properties) == (b"payload", 1, (("payload_format_indicator", 1),))
+
+
+@pytest.mark.parametrize("live_count", [1, 200])  # many messages are read as whole batches, which have no arrival order
+def test_retained_messages_precede_live_ones_of_the_same_millisecond(harness, live_count):
+    retain(harness, 5)
+    peer = subscribed(harness, 1, receive_maximum=1)
+    harness.connect("plant").send(packets.publish("t/live", b"1") * live_count)
+    assert [message.retain for message in peer.drain()] == [True] * 5 + [False] * live_count
+
+
+@pytest.mark.parametrize("live_count", [1, 200])
+def test_retained_messages_precede_live_ones_that_arrive_before_the_suback(harness, live_count):
+    retain(harness, 5)
+    plant, peer = harness.connect("plant"), harness.connect5("s", **EXPIRY)
+    peer.feed(packets5.subscribe(1, ("t/#", 0)))
+    plant.send(packets.publish("t/live", b"1") * live_count)
+    assert [message.retain for message in peer.drain()] == [True] * 5 + [False] * live_count
+
+
+def test_live_messages_continue_when_the_subscription_with_retained_messages_ends(harness):
+    retain(harness, 5)
+    peer = subscribed(harness, 1, receive_maximum=1)
+    peer.subscribe(("live", 0))
+    harness.connect("plant").send(packets.publish("live", b"1"))
+    assert [message.topic for message in peer.messages()] == ["t/0"]
+    peer.unsubscribe("t/#")
+    assert [message.topic for message in peer.messages()] == ["live"]

@@ -167,7 +167,9 @@ def _load_subscription(
     _load_options(reader, row)
     if row["retained_owed"]:
         feeds = groups.router.logs.holding([subscription.topic_filter])
-        session.subscriptions.send_retained(RetainedSnapshot(subscription, feeds, *groups.core.order.take(1)))
+        all_feeds = groups.router.logs.feeds.values()  # the session's cursors aren't loaded yet
+        (order,) = groups.core.order.take(1)
+        session.subscriptions.send_retained(RetainedSnapshot(subscription, feeds, all_feeds, order))
 
 
 def _load_options(reader: SessionReader, row: dict[str, Any]) -> None:

@@ -279,7 +279,7 @@ class SubscribeOperation:
             if owed:
                 known = owed.known
             (order,) = self._core.order.take(1)
-            subscriptions.send_retained(RetainedSnapshot(subscription, feeds, order, known))
+            subscriptions.send_retained(RetainedSnapshot(subscription, feeds, reader.cursors, order, known))
 
     def _note_changed(self, names: list[bytes]) -> None:
         self._changed.update(dict.fromkeys(names))

@@ -4,7 +4,7 @@
     2. resend      after the CONNACK, the messages that were in flight come again: see `redelivery.py`
     3. missed      the readers take turns, and get the messages after their cursors: see `logs/next_messages.py`
     4. live        a cursor at the end of its log is LIVE, and `live_messages.py` delivers its new messages
-    5. retained    the retained messages for a SUBSCRIBE follow the messages that were missed before that SUBSCRIBE
+    5. retained    the retained messages for a SUBSCRIBE follow the messages from before it, and precede later ones
     6. detach      the positions and the messages in flight are stored. Groups take back their QoS 1 messages
 
 `deliver_pending` runs steps 2 to 5, including for a client that stayed online but fell behind. Step 5 may come in the
@@ -159,11 +159,11 @@ def _send_missed(recipient: Recipient, snapshot: RetainedSnapshot | None) -> boo
         # The ordinary reader stops at the arrival order of the SUBSCRIBE whose retained messages are waiting. If the
         # reader has reached that point and the snapshot still isn't due, the reader continues: in a cluster, older
         # messages can have later commit times, because other nodes' clocks may be ahead.
-        stop_order = NO_BOUND
+        stop_order, stop_at = NO_BOUND, None
         if snapshot is not None and not online.reader.source and online.behind.first_order() < snapshot.order:
-            stop_order = snapshot.order
+            stop_order, stop_at = snapshot.order, snapshot
         recipient.begin_turn(online)
-        has_more = Turn(online).run(stop_order)
+        has_more = Turn(online, stop_at).run(stop_order)
 
         if not online.behind:
             online.end_turns()
@@ -192,10 +192,12 @@ class Turn:
     a quiet log.
     """
 
-    __slots__ = ("_budget", "_core", "_online", "_outlet", "_reader", "_recipient")
+    __slots__ = ("_budget", "_core", "_online", "_outlet", "_reader", "_recipient", "_snapshot")
 
-    def __init__(self, online: OnlineReader) -> None:
+    def __init__(self, online: OnlineReader, snapshot: RetainedSnapshot | None) -> None:
+        """With a `snapshot`, the turn sends no message that must follow its retained messages."""
         self._online = online
+        self._snapshot = snapshot
         self._reader = online.reader
         self._recipient = recipient = online.recipient
         self._core = recipient.core
@@ -257,10 +259,18 @@ class Turn:
             self._at_end(cursor)
             return _OTHER_LOG
 
+        stop = end
+        if self._snapshot is not None:
+            # The arrival order isn't enough here: for messages that are read from a log, it has only the millisecond.
+            stop = min(end, self._snapshot.start_in(feed))
+            if start >= stop:
+                self._online.behind.queue(cursor, self._snapshot.order)
+                return _OTHER_LOG
+
         sent = self._outlet.count
-        found = find_next(cursor, end, reader.router, logs=len(self._online.behind))
+        found = find_next(cursor, stop, reader.router, logs=len(self._online.behind))
         if found is not None:
-            step = self._send(cursor, found, end, max_order)
+            step = self._send(cursor, found, stop, max_order)
             if step is not _SAME_LOG and isinstance(found, RecordBatch):
                 keep_next(cursor, found)
         elif cursor.next_offset > start:

@@ -95,11 +95,12 @@ class _Delivery:
         if cursor is None:
             return False  # a replay that has ended in this log
         # Two kinds of reader get no live delivery: a group, which must choose a member for each message, and a reader
-        # that is behind in another log, which must get its older messages first.
+        # that must first get older messages, from another log or retained ones.
         online = reader.online
         if (
             isinstance(online, OnlineReader)
             and not (online.behind or online.recipient.paused)
+            and not (online.reader.session.subscriptions.snapshots and online.awaits_retained())
             and cursor.takes_live(reached)
         ):
             try:

@@ -131,6 +131,11 @@ class OnlineReader:
             subject = about(client=self.recipient.name, log=cursor.feed.log.name)
             logger.debug("caught up, live from offset %d", cursor.next_offset, extra=subject)
 
+    def awaits_retained(self) -> bool:
+        """Return whether the retained messages for a SUBSCRIBE must be sent before this reader's new messages."""
+        subscriptions = self.reader.session.subscriptions
+        return self.reader is subscriptions.ordinary and subscriptions.next_snapshot() is not None
+
     def count_fallback(self) -> None:
         self.recipient.counters.catchup_fallbacks += 1
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Collection, Container, Iterable, Sequence
 
 from highway.broker.logs.feed import NO_LIMIT, Feed, FormerLog
 from highway.broker.logs.subscription import Subscription
@@ -12,34 +12,64 @@ from highway.mqtt.topics import matches
 
 from .reader import SessionReader
 
+# A snapshot notes where the reader's other logs end only if there are this few, because each filter has its own snapshot.
+_MAX_OTHER_LOGS = 32
+
 
 class RetainedSnapshot:
     """The retained messages that a new subscription gets, read one at a time with their current values.
 
-    They are sent with RETAIN 1, after the backlog that the reader had when the SUBSCRIBE arrived. Retained messages
-    that arrived later are left out, because the subscription gets them from the log. Otherwise a client could get an
-    older value after a newer one. For the same reason, if a topic has moved out of a delayed log, its retained message
-    waits for the older messages in that log. Other topics don't wait.
+    They are sent with RETAIN 1, after the reader's messages from before the SUBSCRIBE, and before its later messages.
+    Retained messages that arrived later are left out, because the subscription gets them from the log. Otherwise a client
+    could get an older value after a newer one. For the same reason, if a topic has moved out of a delayed log, its
+    retained message waits for the older messages in that log. Other topics don't wait.
 
     A snapshot outlives the connection. When the session resumes, it continues at its position; after a restart of the
     broker it starts again.
     """
 
-    __slots__ = ("_postponed", "_starts", "_topic_names", "_unread", "known", "options", "order", "subscription")
+    __slots__ = (
+        "_has_all_starts",
+        "_postponed",
+        "_starts",
+        "_topic_names",
+        "_unread",
+        "known",
+        "options",
+        "order",
+        "subscription",
+    )
 
     def __init__(
-        self, subscription: Subscription, feeds: Iterable[Feed], order: int, known: Sequence[bytes] = ()
+        self,
+        subscription: Subscription,
+        feeds: Iterable[Feed],
+        all_feeds: Collection[Feed],
+        order: int,
+        known: Sequence[bytes] = (),
     ) -> None:
-        """`order` is the arrival order of the SUBSCRIBE. Topics that match a filter in `known` are left out."""
+        """`order` is the arrival order of the SUBSCRIBE. Topics that match a filter in `known` are left out.
+
+        `feeds` are the logs of the subscription. `all_feeds` must include the logs of the session's other subscriptions.
+        """
         self.known = known
         self.subscription = subscription
         self.order = order
         self._unread = list(feeds)  # logs of the subscription that may still have older messages for it
-        self._starts = {feed.log.name: feed.subscription_start for feed in self._unread}
+        self._has_all_starts = len(all_feeds) <= _MAX_OTHER_LOGS
+        noted = {*self._unread, *all_feeds} if self._has_all_starts else self._unread
+        self._starts = {feed.log.name: feed.subscription_start for feed in noted}
         # A message sent for the subscription itself keeps RETAIN: 3.1.1 [MQTT-3.3.1-8].
         self.options = subscription.options._replace(retain_as_published=True)
         self._topic_names: list[bytes] | None = None  # unsent topics, in reverse order; None before the first message
         self._postponed: dict[bytes, FormerLog] = {}  # topics that wait for older messages in a former log
+
+    def start_in(self, feed: Feed) -> int:
+        """Return the offset of a log's first message after the SUBSCRIBE, or NO_LIMIT if that is unknown.
+
+        The result is 0 for a log that the reader has entered only after the SUBSCRIBE.
+        """
+        return self._starts.get(feed.log.name, 0 if self._has_all_starts else NO_LIMIT)
 
     def is_due(self, reader: SessionReader, stopped_logs: Container[Feed]) -> bool:
         """Return whether the reader has delivered all messages older than the SUBSCRIBE.

@@ -220,6 +220,7 @@ class Ledger:
     def change_permissions(self, access):
         self.accesses = [access]
         for subscriber in self.online():
+            subscriber.expect_retained()
             for request in subscriber.requests.values():
                 request.refusals.add(subscriber.is_denied(request.subscription.permission, request.topic_filter))
         for subscriber in self.subscribers.values():

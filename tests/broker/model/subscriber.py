@@ -72,6 +72,12 @@ class Subscriber:
         self.connect, self.window, self.max_alias = connect, window, max_alias
         self.unread, self.requests, self.unanswered = deque(), {}, 1
         self.aliases, self.in_window = {}, set()
+        self.expect_retained()
+
+    def expect_retained(self):
+        """Let retained messages follow all that was published so far, as after a SUBSCRIBE or a new permission."""
+        self.live_from = len(self.ledger.published)
+        self.got_live = None  # a message from that number on
 
     def detach(self):
         """Lose what was not read. The broker has done its duty for QoS 0 messages."""
@@ -131,6 +137,7 @@ class Subscriber:
 
     def _answered(self, first, body):
         self.unanswered -= 1
+        self.expect_retained()
         if first == CONNACK:
             assert body[1] == 0, f"refused: {self.name}"
             assert body[0] == self.has_session, f"wrong Session Present: {self.name} got {body[0]}"
@@ -160,7 +167,7 @@ class Subscriber:
             is_completed = packet.qos == 2 and packet.dup  # [MQTT-4.3.3-7]
             assert not message.has_expired or is_completed, f"late: {self.name} got {message} after it had expired"
             if exchange is None:
-                claim = self._written_retained(message) if packet.retain else self._written_new(message, packet)
+                claim = (self._written_retained if packet.retain else self._written_new)(message, packet)
             permissions = claim.permissions if claim else ["subscribe"]
             assert not all(self.is_denied(permission, topic) for permission in permissions), (
                 f"denied: {self.name} got {message}"
@@ -213,6 +220,8 @@ class Subscriber:
         if claims is not self.claims and (claim.sent_with is not None or claim.begun_for - {self.name}):
             claim.keeps_topic_order = False  # another member had it, and this one may have got later ones: MQTT 4.8.2
         claim.sent(claims.name, packet.qos)
+        if claims is self.claims and message.number >= self.live_from and claim.permissions == {"subscribe"}:
+            self.got_live = message
         if claims is self.claims and not claim.is_received and not claim.was_paused:
             limits = self.overtaken.values() if self._keeps_order(claim) else [self.overtaken.get(message.topic, 0)]
             assert message.number >= max(limits, default=0), (
@@ -235,11 +244,13 @@ class Subscriber:
             resent[0].permissions |= claim.permissions
         return next(iter(resent), None)
 
-    def _written_retained(self, message):
+    def _written_retained(self, message, packet):
         names = [name for name, subscription in self.ever_subscribed if subscription.permission == "subscribe"]
         is_wanted = any(fleet.matches(name, message.topic) for name in names if name != fleet.SHARE)
         assert message.retain, f"not retained: {self.name} got {message} with RETAIN"
         assert is_wanted, f"unexpected: {self.name} got the retained {message}"
+        may_be_postponed = packet.dup or message.may_wait
+        assert may_be_postponed or not self.got_live, f"retained late: {self.name} got {message} after {self.got_live}"
         if self.name != fleet.VIEWER:
             self.overtaken[message.topic] = self.missed_below or 0
 
