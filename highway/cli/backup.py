@@ -41,8 +41,9 @@ from highway.cli.terminal import say
 from highway.config.last_run import copy_last_run, write_if_changed
 from highway.installed import LAST_BACKUP, installed_broker, installed_with
 from highway.storage import DISK
-from highway.storage.backup.backup import Backup, check_target, create_backup
-from highway.storage.backup.manifest import Manifest
+from highway.storage.backup.backup import Backup, check_target, create_backup, measure_backup
+from highway.storage.backup.earlier_copies import EarlierCopies, find_earlier_copies
+from highway.storage.backup.manifest import MANIFEST, Manifest
 from highway.storage.backup.restore import restore_backup, verify_backup
 from highway.storage.backup.series import Series, is_dated
 from highway.storage.backup.space import BackupSpace
@@ -100,10 +101,12 @@ def create(destination: Path, data_dir: Path, *, copy_all: bool) -> int:
 def rotate(folder: Path, data_dir: Path, keep: int, *, copy_all: bool) -> int:
     """Create a timestamped backup in FOLDER, and delete the oldest backups there.
 
-    Each backup is created as by `highway backup create`. If disk space is short, older backups are deleted first,
-    provided that deleting them frees enough space. Regardless of --keep, the command never deletes the newest finished
-    backup, or the newest backup that passes verification. Anything else in FOLDER, including other brokers' backups, is
-    left alone. The systemd timer runs this command.
+    Each backup is created as by `highway backup create`. Without --copy, unchanged segment files are hard links to the
+    previous backup's copies. Each backup stays complete when the others are deleted.
+
+    If disk space is short, older backups are deleted first, provided that deleting them frees enough space. Regardless
+    of --keep, the command never deletes the newest finished backup, or the newest backup that passes verification.
+    Anything else in FOLDER, including other brokers' backups, is left alone. The systemd timer runs this command.
 
     Exit code 1 when the backup doesn't fit, 5 when the data directory is damaged (the rest is still copied).
     """
@@ -130,21 +133,41 @@ def _make_backup(data_dir: Path, destination: Path, *, link: bool, series: Serie
     space = BackupSpace(data_dir, destination)
     show = partial(_progress_within, space)
     with _interrupted_by_sigterm(), readable_directory(data_dir, destination.absolute().parent, show=show) as directory:
-        needed = space.needed_for(directory, link=link)
+        earlier = _earlier_copies(directory, series, space) if series and link else EarlierCopies()
+        needed = space.needed_for(directory, earlier, link=link)
         if lacking := space.lacks(needed):
             hint = "free some space, or choose another disk"
             if series is None:
                 raise space.refusal(needed, hint)
-            if not series.reclaim_space(lacking):
+            if not series.reclaim_space(lacking, spared=earlier.backups):
                 raise space.refusal(needed, f"{hint}; {_what_stays(series)}")
         with show("backed up", directory_bytes(directory)) as advance:
+            advance(earlier.identical_bytes)
             add_files = partial(_add_files, data_dir, directory)
-            made = create_backup(directory, destination, link=link, on_bytes=advance, add_files=add_files)
+            made = create_backup(
+                directory, destination, link=link, earlier=earlier, on_bytes=advance, add_files=add_files
+            )
     # Recognise a scheduled backup by its dated name, because earlier releases' systemd units call `create`, not
     # `rotate`.
     if is_dated(destination) and os.path.realpath(data_dir) == os.path.realpath(installed_broker().data_dir):
         write_if_changed(data_dir / LAST_BACKUP, os.fsencode(destination.absolute()) + b"\n")
     return made
+
+
+def _earlier_copies(directory: Path, series: Series, space: BackupSpace) -> EarlierCopies:
+    """Find the files that a new backup can share with the backups of `series`, and warn of damaged ones."""
+    backups = series.link_sources()
+    if not any(space.can_link(backup / MANIFEST) for backup in backups):
+        return EarlierCopies()  # this is the first backup, or the file system has no hard links, as with FAT
+    size = measure_backup(directory)
+    with progress("compared", size.sealed_bytes) as advance:
+        earlier = find_earlier_copies(directory, size.sealed, backups, advance)
+    for path in earlier.damaged:
+        remark(
+            f"warning: {path} is damaged or missing, and older backups may share that file. "
+            "The new backup doesn't use it. Check the backups' disk, and run `highway backup verify` on the others."
+        )
+    return earlier
 
 
 def _add_files(data_dir: Path, directory: Path, target: Path) -> None:
@@ -196,6 +219,7 @@ def _interrupted_by_sigterm() -> Iterator[None]:
 def _report(made: Backup, data_dir: Path, destination: Path) -> int:
     """Print the result of a backup, and return the exit code."""
     fields = {**_manifest_fields(made.manifest), "linked": made.linked, "seconds": round(made.seconds, 3)}
+    fields["damaged_copies"] = [str(path) for path in made.damaged_copies]
     lines = [
         *_log_lines(made.manifest),
         f"{destination}: {_size(made.manifest)}, {made.linked:,} of them hard-linked",

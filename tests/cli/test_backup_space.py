@@ -8,15 +8,18 @@ import os
 import random
 import shutil
 import signal
+from functools import partial
 
 import pytest
 
+from highway.cli import backup as backup_command
 from highway.cli.exits import Exit
 from highway.storage.backup import backup as backup_module
 from highway.storage.backup.backup import measure_backup
 from highway.storage.checking import verification
 from highway.storage.disk.filesystem import DISK, FileSystem
 from tests.cli.data_directory import append, flip, killed, open_storage, stopped
+from tests.harness.commands import highway as highway_process
 from tests.harness.depth import seeds
 
 TOTAL = 8_000_000
@@ -67,6 +70,20 @@ def rotate(highway, tmp_path):
         return ran.code, tmp_path / json.loads(ran.out)["backup"] if ran.out else None
 
     return run
+
+
+@pytest.fixture
+def mounts(data, monkeypatch):
+    """The folders whose files can't be linked into a backup. Under systemd, the data directory is such a folder."""
+    folders, real_link = [data], FileSystem.link
+
+    def link(filesystem, source, target):
+        if any(map(source.absolute().is_relative_to, folders)):
+            raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+        real_link(filesystem, source, target)
+
+    monkeypatch.setattr(FileSystem, "link", link)
+    return folders
 
 
 def copied_bytes(data):
@@ -235,7 +252,8 @@ def test_two_rotations_exclude_each_other(rotate, tmp_path):
 
 
 @pytest.mark.parametrize("seed", seeds(1))
-def test_random_nights_keep_the_margin_and_the_two_protected_backups(seed, rotate, data, disk, tmp_path):
+@pytest.mark.parametrize("flags", [["--copy"], []])
+def test_random_nights_keep_the_margin_and_the_two_protected_backups(seed, flags, rotate, data, disk, mounts, tmp_path):
     choose = random.Random(seed)
     is_intact = {}
     for day in range(10):
@@ -247,7 +265,7 @@ def test_random_nights_keep_the_margin_and_the_two_protected_backups(seed, rotat
         disk.leave(MARGIN + choose.randrange(-copied_bytes(data) // 2, 2 * copied_bytes(data)))
         before = list(is_intact)
         protected = {*before[-1:], *[one for one in before if is_intact[one]][-1:]}
-        code, new = rotate("--copy", "--keep", 4)
+        code, new = rotate(*flags, "--keep", 4)
         if new is None:
             assert (code, content(tmp_path)) == (Exit.FAILURE, before)
             continue
@@ -256,3 +274,105 @@ def test_random_nights_keep_the_margin_and_the_two_protected_backups(seed, rotat
         assert protected <= set(is_intact)
         assert len(is_intact) <= (4 if code == 0 else 5)
         assert disk.free >= MARGIN
+
+
+# Files that backups share.
+
+
+def sealed(data):
+    return {path.relative_to(data) for path in measure_backup(data).sealed}
+
+
+def shared(one, other):
+    names = (path.relative_to(one) for path in one.rglob("*"))
+    return {name for name in names if (other / name).exists() and (one / name).samefile(other / name)}
+
+
+def test_a_backup_shares_the_sealed_files_and_is_complete_without_the_others(rotate, highway, data, mounts):
+    first, old_files = rotate()[1], sealed(data)
+    storage = open_storage(data)
+    for _ in range(20):
+        append(storage.logs["telemetry"])
+        storage.settle()
+    storage.close()
+    second = rotate()[1]
+    assert set() < old_files <= shared(first, second) < sealed(data)
+    assert not shared(second, rotate("--copy")[1])
+    last = rotate("--keep", 1)[1]
+    restored = highway("backup", "restore", last, "restored")
+    assert (restored.code, "log telemetry: offsets 0..199" in restored.out) == (0, True)
+
+
+@pytest.mark.parametrize("harm", [partial(flip, position=200), partial(os.truncate, length=200), os.unlink])
+def test_a_damaged_copy_is_reported_once_and_not_inherited(harm, rotate, highway, data, mounts, tmp_path):
+    first = rotate()[1]
+    name = min(sealed(data)).with_suffix(".log")
+    harm(first / name)
+    ran = highway("backup", "rotate", "all")
+    assert (ran.code, f"warning: all/{first.name}/{name} is damaged" in ran.err) == (0, True)
+    second = content(tmp_path)[-1]
+    assert shared(second, first) == sealed(data) - {name}
+    assert highway("backup", "verify", second).code == 0
+    assert highway("backup", "rotate", "all").err == ""
+
+
+@pytest.mark.parametrize("is_in_source", [True, False])
+def test_damage_is_attributed_to_the_right_side(is_in_source, rotate, highway, data, mounts):
+    first = rotate()[1]
+    damage(data if is_in_source else first)
+    result = json.loads(highway("backup", "rotate", "all", "--json").out)
+    assert (bool(result["damaged"]), bool(result["damaged_copies"])) == (is_in_source, not is_in_source)
+
+
+def after_comparison(monkeypatch, event):
+    find = backup_command.find_earlier_copies
+    monkeypatch.setattr(backup_command, "find_earlier_copies", lambda *arguments: (find(*arguments), event())[0])
+
+
+@pytest.mark.parametrize("is_during_backup", [False, True])
+def test_a_rewritten_segment_is_copied_without_a_warning(
+    is_during_backup, rotate, highway, data, mounts, tmp_path, monkeypatch
+):
+    def has_topic(backup):
+        return any(b"highway/A1/" in path.read_bytes() for path in backup.glob("logs/*/*.log"))
+
+    def erase():
+        assert highway_process("log", "erase", "highway/A1/#", "--apply", "--data-dir", data).code == 0
+
+    rotate()
+    after_comparison(monkeypatch, erase) if is_during_backup else erase()
+    ran = highway("backup", "rotate", "all")
+    assert (ran.code, ran.err) == (0, "")
+    assert list(map(has_topic, content(tmp_path))) == [True, False]
+
+
+def test_a_backup_that_is_deleted_after_the_comparison_is_not_needed(rotate, highway, mounts, monkeypatch):
+    first = rotate()[1]
+    after_comparison(monkeypatch, lambda: shutil.rmtree(first))
+    assert highway("backup", "verify", rotate()[1]).code == 0
+
+
+def test_links_to_the_files_of_the_broker_are_not_inherited(rotate, highway, data, disk, mounts, tmp_path):
+    oldest, nightly = (dated(rotate()[1], day) for day in range(2))
+    mounts.clear()
+    highway("backup", "create", "all/manual")
+    manual = dated(tmp_path / "all/manual", 2)
+    assert shared(manual, data) == sealed(data)
+    mounts.append(data)
+    disk.leave(MARGIN + measure_backup(data).other_bytes - bytes_in(oldest))
+    assert rotate() == (Exit.FAILURE, None)  # deleting `nightly` too would free the files that the new backup needs
+    assert content(tmp_path) == [oldest, nightly, manual]
+    disk.leave(MARGIN + measure_backup(data).other_bytes - 1)
+    new = rotate()[1]
+    assert content(tmp_path) == [nightly, manual, new]
+    assert (shared(new, nightly), shared(new, data)) == (sealed(data), set())
+
+
+def test_a_file_system_without_hard_links_gets_full_copies(rotate, highway, data, disk, mounts, tmp_path):
+    mounts.append(tmp_path / "all")
+    first = rotate()[1]
+    disk.leave(MARGIN + copied_bytes(data) - 1)
+    assert rotate() == (Exit.FAILURE, None)
+    disk.leave(MARGIN + copied_bytes(data))
+    second = rotate()[1]
+    assert (highway("backup", "verify", second).code, shared(first, second)) == (0, set())

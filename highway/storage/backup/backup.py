@@ -58,12 +58,12 @@ from highway.storage.journal.sync_mark import read_sync_mark
 from highway.storage.segment.segment import INDEX_SUFFIX, SEGMENT_SUFFIX, segment_path
 
 from .deferred_syncs import DeferredSyncs
+from .earlier_copies import HEAD_BYTES, EarlierCopies
 from .manifest import MANIFEST, BackupFile, BackupLog, Manifest, write_manifest
 
 _PASSES = 100
 # Errors that mean a hard link is impossible here, so the file is copied. On macOS, ENOTSUP differs from EOPNOTSUPP.
 _NO_LINKS = frozenset({errno.EXDEV, errno.EPERM, errno.EMLINK, errno.ENOTSUP})
-_HEAD_BYTES = 128  # the first bytes of a segment, an index or a journal file, which include its salt
 _BLOCK_BYTES = 4096  # a file or a folder takes whole blocks of the disk
 _ENTRY_BYTES = 512  # overhead per file or hard link, for its directory entry and manifest entry
 
@@ -76,14 +76,18 @@ class Backup:
     linked: int  # number of files that are hard links; the others were copied
     seconds: float
     damaged: list[str]  # damage of the source, which the backup has too
+    damaged_copies: list[Path]  # damaged files of earlier backups, which this backup doesn't share
 
 
 class BackupSize(NamedTuple):
     """The disk space that a backup would take now."""
 
-    sealed_bytes: int  # the size of sealed segments and their indexes, which can be hard-linked
+    sealed: dict[Path, int]  # the bytes of each sealed segment and index; only these files can be hard-linked
     other_bytes: int
-    sealed_file: Path | None  # any sealed segment, for testing whether hard links work
+
+    @property
+    def sealed_bytes(self) -> int:
+        return sum(self.sealed.values())
 
 
 class _Copy(NamedTuple):
@@ -139,8 +143,8 @@ def measure_backup(directory: Path, filesystem: FileSystem = DISK) -> BackupSize
     with suppress(FileNotFoundError):
         lengths += _journal_ends(_scan_journal(filesystem, source, checkpoint)).values()
     entry_bytes = (len(lengths) + len(sealed)) * _ENTRY_BYTES
-    sealed_bytes = sum(_in_blocks(_size_of(filesystem, path)) for path in sealed)
-    return BackupSize(sealed_bytes, sum(map(_in_blocks, lengths)) + entry_bytes, next(iter(sealed), None))
+    sealed_sizes = {path: _in_blocks(_size_of(filesystem, path)) for path in sealed}
+    return BackupSize(sealed_sizes, sum(map(_in_blocks, lengths)) + entry_bytes)
 
 
 def _size_of(filesystem: FileSystem, path: Path) -> int:
@@ -159,19 +163,22 @@ def create_backup(
     backup: Path,
     *,
     link: bool = True,
+    earlier: EarlierCopies | None = None,
     filesystem: FileSystem = DISK,
     on_bytes: Callable[[int], None] = lambda _: None,
     add_files: Callable[[Path], None] = lambda _: None,
 ) -> Backup:
     """Make a backup in an empty directory.
 
-    With `link`, sealed segments become hard links if the file system allows it; other files are copied. `add_files` is
-    called with the backup's path before the manifest is written. Raises TargetNotEmptyError, and DataDirectoryError if
-    there is no readable checkpoint. Any error, including one from `on_bytes`, deletes the partial backup.
+    With `link`, sealed segments become hard links if the file system allows it: to their `earlier` copies, or else to
+    the broker's files. Other files are copied. `add_files` is called with the backup's path before the manifest is
+    written. Raises TargetNotEmptyError, and DataDirectoryError if there is no readable checkpoint. Any error, including
+    one from `on_bytes`, deletes the partial backup.
     """
+    earlier = earlier or EarlierCopies()
     started = time.monotonic()
     with _all_or_nothing(filesystem, backup, directory), closing(DeferredSyncs(filesystem, backup)) as syncs:
-        copier = _Copier(filesystem, Layout(directory), Layout(backup), syncs, on_bytes, link=link)
+        copier = _Copier(filesystem, Layout(directory), Layout(backup), syncs, on_bytes, link=link, earlier=earlier)
         manifest = copier.run()
         view = look_at(backup, filesystem)
         checked = Verification()
@@ -184,7 +191,7 @@ def create_backup(
         manifest.logs = [BackupLog(name, log.state.log_start, log.end) for name, log in sorted(view.logs.items())]
         add_files(backup)
         write_manifest(filesystem, backup, manifest)
-    return Backup(manifest, copier.linked, time.monotonic() - started, damaged)
+    return Backup(manifest, copier.linked, time.monotonic() - started, damaged, earlier.damaged)
 
 
 @contextmanager
@@ -264,6 +271,7 @@ class _Copier:
     syncs: DeferredSyncs
     on_bytes: Callable[[int], None]
     link: bool
+    earlier: EarlierCopies
     _copies: dict[Path, _Copy] = field(default_factory=dict)  # by path of the copy
     _used: set[Path] = field(default_factory=set)  # copies that the checkpoint of this pass needs
     _missing: bool = False  # whether a file that this checkpoint names is missing
@@ -364,16 +372,14 @@ class _Copier:
             self._missing = self._missing or not optional
             return False
         try:
-            head = filesystem.pread(fd, _HEAD_BYTES, 0)
+            head = filesystem.pread(fd, HEAD_BYTES, 0)
             copy = self._copies.get(target)
             is_new = copy is None or copy.head != head
             if copy is None or is_new:
                 if filesystem.exists(target):
                     filesystem.unlink(target)
-                linked = link and self._link(path, target)
-                # Read the link, because another file may have replaced `path` before it was linked.
-                copied = checksum_of(filesystem, target, self.on_bytes) if linked else Copied()
-                copy = _Copy(head, copied, linked)
+                content = self._link(path, target, head) if link else None
+                copy = _Copy(head, content or Copied(), linked=content is not None)
             end = filesystem.size(fd) if length is None else length
             if not copy.linked and (is_new or end > copy.copied.bytes):
                 with opened(filesystem, target, write=True, create=is_new) as out:
@@ -386,15 +392,22 @@ class _Copier:
         self._used.add(target)
         return is_new
 
-    def _link(self, path: Path, target: Path) -> bool:
-        """Create a hard link; return False if the file system doesn't allow it."""
+    def _link(self, path: Path, target: Path, head: bytes) -> Copied | None:
+        """Hard-link a sealed file, and return its size and checksum; None if the file system allows no link."""
+        earlier = self.earlier.identical.get(path)
+        # The first bytes differ if the broker has rewritten the file since the comparison.
+        if earlier is not None and earlier.head == head:
+            with suppress(OSError):  # for example, the operator has moved the earlier backup
+                self.filesystem.link(earlier.path, target)
+                return earlier.content
         try:
             self.filesystem.link(path, target)
         except OSError as error:
             if error.errno in _NO_LINKS:
-                return False
+                return None
             raise
-        return True
+        # Read the link, because another file may have replaced `path` before it was linked.
+        return checksum_of(self.filesystem, target, self.on_bytes)
 
     def _place(self, path: Path) -> Path:
         return self.target.directory / path.relative_to(self.source.directory)

@@ -15,6 +15,7 @@ from pathlib import Path
 from crc32c import crc32c
 
 from highway.errors import CorruptionError, DataDirectoryError
+from highway.storage.disk.file_copies import Copied
 from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.small_files import read_file, replace_file
 
@@ -30,6 +31,10 @@ class BackupFile:
     path: str
     bytes: int
     crc32c: str
+
+    def describes(self, content: Copied) -> bool:
+        """Return whether `content` has the listed size and checksum."""
+        return (content.bytes, f"{content.crc:08x}") == (self.bytes, self.crc32c)
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,7 +82,7 @@ def _compare(backup: Path, files: Iterable[BackupFile], read: Callable[[Path], C
         except FileNotFoundError:
             findings.append(Finding("backup", path, 0, None, "the file is missing"))
             continue
-        if (found.bytes, f"{found.crc:08x}") != (file.bytes, file.crc32c):
+        if not file.describes(found):
             wanted = f"the manifest has {file.bytes} B with {file.crc32c}"
             reason = f"{found.bytes} B with checksum {found.crc:08x}; {wanted}"
             findings.append(Finding("backup", path, 0, None, reason))

@@ -12,7 +12,7 @@ import os
 import re
 import shutil
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from itertools import count
@@ -76,13 +76,21 @@ class Series:
             if self._is_unfinished(backup):
                 self._delete(backup)
 
-    def reclaim_space(self, size: int) -> bool:
-        """Delete the oldest backups to free `size` bytes. If that can't be done, delete none, and return False."""
+    def link_sources(self) -> list[Path]:
+        """Return the backups that may have files in common with the next one, newest first."""
+        # The segments of a cluster's backup are generated afresh each time.
+        return [] if self._is_of_cluster else self._complete()[::-1]
+
+    def reclaim_space(self, size: int, spared: Container[Path]) -> bool:
+        """Delete the oldest backups, except `spared` ones, to free `size` bytes.
+
+        If that can't be done, delete none, and return False.
+        """
         complete = self._complete()
         if len(complete) < 2:
             return False
         newest_intact = _newest_intact(complete)
-        candidates = [backup for backup in complete[:-1] if backup != newest_intact]
+        candidates = [backup for backup in complete[:-1] if backup != newest_intact and backup not in spared]
         for number, freed in enumerate(_freed_bytes(candidates), 1):
             if freed >= size:
                 for backup in candidates[:number]:

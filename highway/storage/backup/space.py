@@ -15,6 +15,7 @@ from highway.storage.disk.filesystem import DISK
 from highway.storage.settings import MIB
 
 from .backup import measure_backup
+from .earlier_copies import EarlierCopies
 
 # The margin is at most an eighth of the disk. That fits a journal file and a checkpoint, which each take up to a
 # sixteenth of a small disk: see `fit_to_machine`.
@@ -35,11 +36,13 @@ class BackupSpace:
             growth = max(directory_bytes(data_dir), _LEAST_GROWTH_BYTES)
             self._margin = min(growth, DISK.total_bytes(self._folder) // _MARGIN_SHARE)
 
-    def needed_for(self, directory: Path, *, link: bool) -> int:
+    def needed_for(self, directory: Path, earlier: EarlierCopies, *, link: bool) -> int:
         """Return the bytes that a backup of `directory` has to write. Hard links take none."""
         size = measure_backup(directory)
-        is_linked = link and size.sealed_file is not None and self._can_link(size.sealed_file)
-        return size.other_bytes if is_linked else size.other_bytes + size.sealed_bytes
+        if link and size.sealed and self.can_link(next(iter(size.sealed))):
+            return size.other_bytes
+        new_bytes = sum(length for path, length in size.sealed.items() if path not in earlier.identical)
+        return size.other_bytes + new_bytes
 
     def lacks(self, needed: int) -> int:
         """Return how many bytes must be freed before `needed` bytes fit; 0 if they fit now."""
@@ -63,7 +66,7 @@ class BackupSpace:
                 "free some space, or choose another disk",
             )
 
-    def _can_link(self, file: Path) -> bool:
+    def can_link(self, file: Path) -> bool:
         """Test with a real hard link, because links also fail between mounts of one disk, and on some file systems."""
         trial = self._folder / f".highway-link-{uuid.uuid4().hex}"
         try:
