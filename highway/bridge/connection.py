@@ -45,6 +45,10 @@ class NoAnswerError(ConnectionFailedError):
     """A step of connecting has taken too long."""
 
 
+class InvalidAnswerError(ConnectionFailedError):
+    """The other broker has sent a packet that MQTT doesn't allow, such as a CONNACK with an undefined code."""
+
+
 def _new_websocket(address: str) -> "WebSocket":
     from .websocket import WebSocket  # noqa: PLC0415
 
@@ -98,7 +102,7 @@ class Connection:
                 if websocket is not None and websocket.is_closed:  # the other broker may keep the TCP connection open
                     break
         except MqttError as error:
-            raise ConnectionFailedError(f"the other broker sent an invalid packet: {error}") from error
+            raise InvalidAnswerError(f"the other broker sent an invalid packet: {error}") from error
         except ssl.SSLError as error:  # in TLS 1.3, a broker refuses a certificate only after the handshake
             raise ConnectionFailedError(_tls_failure(error), by_peer=True) from error
         except OSError as error:

@@ -9,7 +9,7 @@ from highway.broker.extensions.bridge_properties import VERSION, has_version_3, 
 from highway.config.bridges import BridgeSection
 from highway.mqtt import MAX_PACKET_BYTES, V5, ConnackPacket, ConnectPacket, Properties, PropertyId, ReasonCode
 
-from .connection import Connection, ConnectionFailedError, NoAnswerError, connect
+from .connection import Connection, ConnectionFailedError, InvalidAnswerError, NoAnswerError, connect
 
 logger = logging.getLogger("highway.bridge")
 
@@ -87,15 +87,21 @@ def _plain(packet: ConnectPacket) -> ConnectPacket:
 
 
 def _is_unexplained(error: ConnectionFailedError, *, was_highway: bool) -> bool:
-    """Return whether the bridge bit or user properties may have caused a failure. Some brokers just disconnect."""
-    return error.reason_code in _UNEXPLAINED or (error.by_peer and not error.reason_code and not was_highway)
+    """Return whether the bridge bit or user properties may have caused a failure."""
+    is_vague = error.reason_code in _UNEXPLAINED or isinstance(error, InvalidAnswerError)
+    return is_vague or _may_be_silent_refusal(error, was_highway=was_highway)
+
+
+def _may_be_silent_refusal(error: ConnectionFailedError, *, was_highway: bool) -> bool:
+    """Return whether the other broker may have refused a CONNECT by disconnecting. A Highway always gives a reason."""
+    return error.by_peer and not error.reason_code and not was_highway
 
 
 def _may_concern_will(error: ConnectionFailedError, *, was_highway: bool) -> bool:
     """Return whether a CONNECT may have failed because of its will."""
     if error.reason_code:
         return error.reason_code not in _UNRELATED_TO_WILL
-    return _is_unexplained(error, was_highway=was_highway)
+    return _may_be_silent_refusal(error, was_highway=was_highway)
 
 
 class Handshake:
