@@ -21,7 +21,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any, TextIO
 
 # Within this interval, repeats of the same message about the same client are only counted, not written.
@@ -50,6 +50,7 @@ _CREDENTIALS = (
     re.compile(r"((?:^|['\"])[\w.-]{1,200}:)(?!//)\S{1,2000}(?=@)"),  # a password in an address without a scheme
     re.compile(r"([?&](?:p|\w{0,20}(?:password|token|secret|api_?key))=)[^\s&']+"),
 )
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def hide_credentials(text: str) -> str:
@@ -69,11 +70,14 @@ def counted(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
+def moment_at(milliseconds: int, zone: tzinfo = UTC) -> datetime:
+    """Return a Unix time as a date in `zone`. Unlike `fromtimestamp`, this works after 2038 on 32-bit systems."""
+    return (_EPOCH + timedelta(milliseconds=milliseconds)).astimezone(zone)
+
+
 def rfc3339(milliseconds: int) -> str:
     """Return a Unix time as text in UTC, such as 2026-01-31T12:00:00.000Z."""
-    # Avoid `fromtimestamp`, which fails for dates after January 2038 on 32-bit systems.
-    moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=milliseconds)
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return moment_at(milliseconds).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def about(

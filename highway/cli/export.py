@@ -249,8 +249,9 @@ def export_records(
     )
     records: Iterator[Record] = islice(map(without_publisher, stored), limit)
     prints_records = target is None and sys.stdout.isatty()
+    total = max(0, offsets.stop - offsets.start)  # on a 32-bit system, `len` fails from 2^31 offsets on
     try:
-        with progress(f"exporting {log}", len(offsets), hidden=prints_records) as advance:
+        with progress(f"exporting {log}", total, hidden=prints_records) as advance:
             running.run(records, state, on_progress=advance)
     except BrokenPipeError:  # the reader, such as `head`, has ended
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

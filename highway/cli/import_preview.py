@@ -2,7 +2,7 @@
 
 import shlex
 from collections.abc import Iterator
-from datetime import UTC, datetime, tzinfo
+from datetime import UTC, tzinfo
 from itertools import chain
 from typing import Any
 
@@ -16,7 +16,7 @@ from highway.importing.readings.plan import Plan
 from highway.importing.readings.removal import Removal
 from highway.importing.readings.spool import Spool
 from highway.importing.readings.table import quoted
-from highway.log_lines import counted, rfc3339
+from highway.log_lines import counted, moment_at, rfc3339
 from highway.readings.decoding import WHOLE, FieldReader, listed_fields
 from highway.readings.selection import NO_END
 from highway.readings.values import to_text
@@ -151,7 +151,7 @@ def _as_charted(topic: str, description: Description, zone: tzinfo, time_ms: int
     names = [*(field.name for field in description.fields), *dict(listed_fields(content, description))]
     readers = {"value" if name == WHOLE else name: FieldReader(name, description) for name in names}
     return {
-        "time": datetime.fromtimestamp(time_ms / 1000, zone).isoformat(),
+        "time": moment_at(time_ms, zone).isoformat(),
         "topic": topic,
         "values": {name: reader.convert(reader.find(content)) for name, reader in readers.items()},
     }

@@ -8,10 +8,11 @@ with dots have their own rule; see `_orders_with_dots`.
 import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from datetime import UTC, date, datetime, timedelta
+from datetime import date, datetime, timedelta
 from functools import lru_cache
 from itertools import pairwise
 
+from highway.log_lines import moment_at
 from highway.readings.times import ISO_8601, UNITS_PER_S, to_time_ms
 
 from .clocks import CLOCK, Timestamp, read_clock, read_iso, read_with_pattern
@@ -188,7 +189,7 @@ def _unix_time(text: str, unit: str | None) -> Timestamp:
     time_ms = to_time_ms(text, unit)
     if time_ms is None:
         raise ValueError(text)
-    return datetime.fromtimestamp(time_ms / 1000, UTC), None
+    return moment_at(time_ms), None
 
 
 def _certain_day(text: str) -> date | None:

@@ -2,11 +2,11 @@
 
 import json
 from collections.abc import Sequence
-from datetime import UTC, datetime
+from contextlib import suppress
 
 from highway.alarms.alarm import Alarm
 from highway.alarms.kinds import OK
-from highway.log_lines import printable
+from highway.log_lines import moment_at, printable
 
 MAX_PAYLOAD_CHARS = 1000
 _MAX_NAME_CHARS = 200  # longer topics, field names and values are truncated
@@ -58,7 +58,10 @@ def _sentence(alarm: Alarm, form: str) -> str:
 
 def _time(milliseconds: int) -> str:
     """Format Unix milliseconds in this machine's time zone."""
-    return datetime.fromtimestamp(milliseconds / 1000, UTC).astimezone().strftime("%Y-%m-%d %H:%M:%S %Z")
+    moment = moment_at(milliseconds)
+    with suppress(OverflowError):  # a 32-bit system knows no local time after 2038, so the time stays in UTC
+        moment = moment.astimezone()
+    return moment.strftime("%Y-%m-%d %H:%M:%S %Z")
 
 
 def _quantity(value: object, unit: str) -> str:
