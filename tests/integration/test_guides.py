@@ -197,10 +197,10 @@ def back_up_restore_and_reboot(guide, gateway):
     store("in the backup")
     guide.run("backup create")
     store("after the backup")
-    guide.run("/mnt/trial")
+    guide.run("/srv/trial")
     with machine.running(guide.take("--isolated")[0]):
         assert "greenhouse" in guide.run("highway log")
-    assert stored("--data-dir /mnt/trial") == ["in the backup"]
+    assert stored("--data-dir /srv/trial") == ["in the backup"]
     guide.run_until("systemctl start")
     store("after the restore")
     assert stored() == ["in the backup", "after the restore"]

@@ -10,6 +10,7 @@ Owner: the event loop.
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import socket
 import sys
@@ -21,11 +22,11 @@ from typing import TYPE_CHECKING, Any
 
 from highway.config.schema import HttpSection
 from highway.config.units import format_address
-from highway.errors import ReadOnlyError
-from highway.process import socket_address
+from highway.errors import DataDirectoryError, ReadOnlyError
 from highway.server.health.findings import Health
 from highway.server.listeners import listen_error
 from highway.server.reloader import Reloader
+from highway.server.unix_sockets import SOCKET_MODES, listen_unix
 
 from .sampler import Sampler
 
@@ -36,6 +37,8 @@ logger = logging.getLogger("highway.server")
 
 ADMIN_SOCKET = "admin.sock"
 _BACKLOG = 128
+# How file systems refuse a socket: FAT and exFAT with EPERM in the kernel, and with the others through FUSE or a network.
+_NO_SOCKETS = (errno.EPERM, errno.EIO, errno.ENOSYS, errno.EOPNOTSUPP)
 
 
 class HttpServer:
@@ -128,10 +131,12 @@ class HttpServer:
 
 def _listen_unix(path: Path) -> socket.socket:
     path.unlink(missing_ok=True)  # any existing file is stale, because this process holds the data directory's lock
-    listener = socket.socket(socket.AF_UNIX)
-    listener.setblocking(False)
-    with socket_address(path) as address:
-        listener.bind(address)
-    path.chmod(0o600)
-    listener.listen(_BACKLOG)
-    return listener
+    try:
+        return listen_unix(path, SOCKET_MODES["owner"], _BACKLOG)
+    except OSError as error:
+        if error.errno not in _NO_SOCKETS:
+            error.filename = str(path)
+            raise
+        cause = "its file system probably has no Unix sockets, like exFAT and FAT"
+        remedy = "move the data directory to a file system such as ext4; backups can stay on this disk"
+        raise DataDirectoryError(f"can't create {path}: {cause} [{errno.errorcode[error.errno]}]", remedy) from error
