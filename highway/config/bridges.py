@@ -9,6 +9,7 @@ The files that a bridge names are read at every connect, so that renewed certifi
 read only to find mistakes early.
 """
 
+import json
 import re
 import shlex
 import ssl
@@ -402,9 +403,19 @@ def _stale_lines(section: BridgeSection) -> Iterator[tuple[int, str]]:
     for number, topic in enumerate(section.topics):
         for rule in read_topic_line(topic) if isinstance(topic, str) and section.start != "latest" else ():
             if not rule.inbound and not rule.qos and not is_reserved(rule.topic_filter):
-                entry = f'{{from: "{rule.topic_filter.decode()}", qos: 0, max_age: 10s}}'
                 what = "unlike with mosquitto, messages with QoS 0 are also sent after an outage, however old they are"
-                yield number, f"{what}; for commands, write an entry with max_age, such as {entry}"
+                yield number, f"{what}; for commands, {_age_limit_advice(rule, is_two_way=len(_rules(topic)) > 1)}"
+
+
+def _age_limit_advice(rule: TopicRule, *, is_two_way: bool) -> str:
+    """Return how to limit the age of a topic line's outgoing messages, and keep their names on the other broker."""
+    source = json.dumps(rule.topic_filter.decode(), ensure_ascii=False)
+    if not rule.add.endswith(rule.remove):  # `to` can add a prefix, but can't remove one
+        return f"keep this line, and set `expires_after: 10s` in the broker's topic entry for {source}"
+    prefix = rule.add.removesuffix(rule.remove).decode()
+    renaming = f", to: {json.dumps(prefix + _WHOLE_TOPIC, ensure_ascii=False)}" if prefix else ""
+    action = "change `both` to `in`, and add" if is_two_way else "replace this line with"
+    return f"{action} an entry with max_age, such as {{from: {source}{renaming}, qos: 0, max_age: 10s}}"
 
 
 def _echoes(section: BridgeSection) -> Iterator[tuple[int, str]]:

@@ -74,6 +74,10 @@ def bridge(topics, more=""):
         ("# both 1", "", None),
         ("# both 1", "    protocol: 3.1.1", "sends each message back once"),
         ("W/# out", "", '{from: "W/#", qos: 0, max_age: 10s}'),
+        ('W/# out 0 "" site7/', "", '{from: "W/#", to: "site7/%t", qos: 0, max_age: 10s}'),
+        ("# out 0 W/ site7/W/", "", '{from: "W/#", to: "site7/%t", qos: 0, max_age: 10s}'),
+        ("# out 0 W/ site7/", "", "keep this line, and set `expires_after: 10s`"),
+        ("W/# both", "", "change `both` to `in`, and add an entry"),
         ("W/# in 0", "", None),
     ],
 )
