@@ -36,28 +36,36 @@ def mosquitto(file: Path, target: Path, root: Path | None) -> None:
     Listeners, TLS, passwords, access rules, dynamic security, limits and bridges become DIR/highway.yaml. The retained
     messages, sessions, subscriptions and queued messages of mosquitto.db or mosquitto.sqlite3 go to DIR/highway-data.
     Stop mosquitto first; its files are only read. The command lists each mosquitto setting or default that has no
-    equivalent.
+    equivalent, and ends with what needs a decision.
 
     After an error, nothing is written. Exit code 2 when a line is invalid or Highway would grant more access than
     mosquitto, 5 when the database is damaged, 6 when DIR isn't empty.
     """
     from highway.importing.mosquitto.installation import CONFIG_FILE, import_mosquitto  # noqa: PLC0415
-    from highway.importing.mosquitto.lines import Report  # noqa: PLC0415  --help shouldn't load the broker
+    from highway.importing.mosquitto.lines import DECISIONS_HEADING, Report  # noqa: PLC0415  slow to import
 
     report = Report()
     try:
         imported = import_mosquitto(file, target, report, root)
-    finally:
-        notes = list(dict.fromkeys(report.notes))
-        for note in notes:
-            remark(note)
+    except Exception:
+        _remark_each(report.notes)  # they may explain the error
+        raise
+    differences, decisions = report.split_notes()
+    _remark_each(differences)
     nouns = ("retained message", "session", "subscription", "queued message")
     config = str(target / CONFIG_FILE)
     lines = [
         f"imported {', '.join(map(counted, imported, nouns))}",
         f"start with: highway serve -c {shlex.quote(config)}",
     ]
-    print_object({"config": config, **imported._asdict(), "notes": notes}, lines)
+    print_object({"config": config, **imported._asdict(), "notes": differences + decisions}, lines)
+    if decisions:
+        _remark_each([DECISIONS_HEADING, *decisions])
+
+
+def _remark_each(notes: list[str]) -> None:
+    for note in notes:
+        remark(note)
 
 
 # Converters that validate the options of `highway import readings`.

@@ -36,6 +36,10 @@ OF_BROKER = _words("""
     per_listener_settings persistence persistence_file persistence_location persistent_client_expiration
     queue_qos0_messages
 """)
+OF_LOGGING = _words(
+    "log_dest log_facility log_timestamp log_timestamp_format log_type connection_messages websockets_log_level"
+)
+OF_AUTOSAVE = _words("autosave_interval autosave_on_changes")
 OF_PLUGINS = _words("global_plugin plugin plugin_load plugin_use")
 SINCE_2_1 = _words("""
     bridge_receive_maximum bridge_session_expiry_interval bridge_tls_use_os_certs enable_control_api global_max_clients
@@ -60,11 +64,9 @@ RESTRICTIONS = _by_keyword(
 # Unsupported keywords that are safe to ignore because they grant no access, each with what Highway does instead.
 LEFT_OUT = _by_keyword(
     {
-        "log_dest log_facility log_timestamp log_timestamp_format log_type connection_messages websockets_log_level": (
-            "Highway logs to standard error; see the key `logging`"
-        ),
+        " ".join(OF_LOGGING): "Highway logs to standard error; see the key `logging`",
         "pid_file user": "the service manager runs the process",
-        "autosave_interval autosave_on_changes": "each message is stored before it is acknowledged",
+        " ".join(OF_AUTOSAVE): "each message is stored before it is acknowledged",
         "max_queued_messages max_queued_bytes": "messages wait in the log; see `retention_bytes`",
         "memory_limit max_inflight_bytes": "see the keys `memory_budget` and `limits.write_buffer`",
         "ciphers_tls1.3": "Highway offers the default ciphers of TLS 1.3",

@@ -85,7 +85,7 @@ def test_a_new_disk_is_accepted_and_keeps_its_own_folder_after_a_failure(site, m
 def test_a_database_that_was_not_written_at_a_stop_is_named(site, content):
     site.database.write_bytes(content[:39] + b"\0" + content[40:])
     site.run_import()
-    assert any("MAY BE OUT OF DATE" in note for note in site.report.notes)
+    assert any("MAY BE OUT OF DATE" in note for note in site.report.decisions)
 
 
 def test_every_cut_is_noticed_except_that_which_leaves_an_empty_database(site, content):

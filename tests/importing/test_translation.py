@@ -12,8 +12,10 @@ from highway.config import Source, mosquitto_keywords as keywords
 from highway.config.yaml_output import to_tree
 from highway.errors import ConfigError
 from highway.importing.mosquitto import installation, listeners
-from highway.importing.mosquitto.lines import Report
+from highway.importing.mosquitto.lines import DECISIONS_HEADING, Report
+from highway.importing.mosquitto.translation import admits_everyone
 from tests.harness.certificates import Authority
+from tests.harness.commands import highway
 from tests.harness.depth import seeds
 
 SEEDS = seeds(300)
@@ -42,7 +44,7 @@ try_private false
 @pytest.fixture(autouse=True)
 def _without_data_directory(monkeypatch, tmp_path):
     async def store_nothing(*_):
-        pass
+        return installation.Imported(0, 0, 0, 0)
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(installation, "store_state", store_nothing)
@@ -325,3 +327,65 @@ def test_ciphers_are_kept_and_a_folder_without_issuers_is_left_out():
     (listener,) = tree["listeners"].values()
     assert (listener["tls"]["ciphers"], tree["bridges"]["up"]["tls"]["ciphers"]) == ("ECDHE+AESGCM", "HIGH")
     assert any("capath: left out" in note for note in notes)
+
+
+OPEN = "listener 1883\nallow_anonymous true\n"
+BRIDGE = "connection up\naddress 127.0.0.1:1884\n"
+
+
+@pytest.mark.parametrize(
+    ("lines", "decision"),
+    [
+        ("protocol websockets", "`origins`"),
+        ("protocol websockets\nwebsockets_origin https://app.example", None),
+        (f"{BRIDGE}topic a/# out", "remove `start: latest`"),
+        (f"{BRIDGE}topic a/# out 1\ncleansession true", "remove `start: latest`"),
+        (f"{BRIDGE}topic a/# out 1", None),
+        ("password_file passwd", "the passwords are copied"),
+        ("plugin mosquitto_dynamic_security.so\nplugin_opt_config_file roles.json", "`$CONTROL`"),
+        ("persistence true", "NO MESSAGES"),
+    ],
+)
+def test_the_output_and_the_file_end_with_what_needs_a_decision(lines, decision):
+    Path("roles.json").write_text('{"clients": [], "roles": []}')
+    Path("m.conf").write_text(f"{OPEN}{lines}\nmax_qos 1")
+    ran = highway("import", "mosquitto", "m.conf", "--to", "new")
+    assert ran.code == 0, ran.err
+    for text in ran.err, Path("new/highway.yaml").read_text():
+        if decision is None:
+            assert DECISIONS_HEADING not in text
+        else:
+            *_, heading, last = text.splitlines()
+            assert heading.endswith(DECISIONS_HEADING)
+            assert decision in last
+
+
+def test_logging_and_autosave_take_one_line():
+    _, without = imported("", "without")
+    _, notes = imported(
+        "log_dest stdout\nlog_type error\nlog_type notice\nconnection_messages true\nautosave_interval 60"
+    )
+    (note,) = [note for note in notes if note not in without]
+    assert "logging and autosave" in note
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (OPEN, True),
+        (f"{OPEN}password_file passwd\nlistener 9001\nprotocol websockets", True),
+        ("allow_anonymous true", False),
+        ("listener 1883", False),
+        ("listener 1883 127.0.0.1\nallow_anonymous true", False),
+        (f"{OPEN}allow_anonymous false", False),
+        (f"{OPEN}acl_file acl", False),
+        (f"{OPEN}plugin go-auth.so", False),
+        (f"{OPEN}clientid_prefixes site-", False),
+        (f"{OPEN}include_dir missing", False),
+        (f"{OPEN}listener 8883\ncertfile acl\nkeyfile acl\ncafile acl\nrequire_certificate true", False),
+        (f"per_listener_settings true\n{OPEN}listener 1884\npassword_file passwd", False),
+    ],
+)
+def test_a_file_admits_everyone_only_without_any_restriction(text, expected):
+    Path("m.conf").write_text(text)
+    assert admits_everyone(Path("m.conf")) is expected

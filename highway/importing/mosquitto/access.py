@@ -27,8 +27,10 @@ _NAME_IN_LEVEL = re.compile(r"[^/]%[cu]|%[cu][^/]")
 _OPEN_RULES: list[Rule] = [
     {"allow": ["publish", "subscribe"], "topic": topic} for topic in ("#", DOLLAR_TOPICS.decode())
 ]
+_NO_CONTROL = (
+    "its users and roles are now a password file and rules, which `$CONTROL` can't change; see `highway users`"
+)
 _ROLE_DIFFERENCES = (
-    "its users and roles are now a password file and rules, which `$CONTROL` can't change; see `highway users`",
     "a client may unsubscribe from everything, and join any `$share` group on the topics that it may subscribe to",
     "as in mosquitto 2.1, %c and %u stand for names; for 2.0 they were ordinary characters",
     "as in mosquitto 2.1, a subscribePattern that begins with a wildcard neither allows nor denies `$` topics; 2.0 did",
@@ -61,6 +63,8 @@ def translate_access(draft: Draft, chain: list[Plugin], *, with_anonymous: bool)
     permissions = _asked(draft, chain, Kind.ACL_FILE)
     roles = next((plugin for plugin in logins + permissions if plugin.kind is Kind.DYNAMIC_SECURITY), None)
     security = DynamicSecurity() if roles is None else _read_roles(draft, roles)
+    if roles is not None:
+        report.ask(roles.file, _NO_CONTROL)
     access = Access()
     if logins:
         access.password_file, access.users = _passwords(draft, logins, security)
@@ -130,6 +134,9 @@ def _passwords(draft: Draft, logins: list[Plugin], security: DynamicSecurity) ->
     if name is None:
         name = unique_name("passwd", draft.files)
         draft.files[name], draft.originals[name] = content, original
+    if last.kind is Kind.PASSWORD_FILE:
+        what = f"the passwords are copied to `{name}` beside highway.yaml, so changes to {original} have no effect"
+        draft.conf.report.ask(last.file, f"{what}; use `highway users` from now on")
     users = frozenset(text.partition(":")[0] for text in lines if ":" in text and not text.startswith("#"))
     return Commented(name, logins[0].file), users
 
@@ -143,7 +150,7 @@ def _password_lines(draft: Draft, place: Line, security: DynamicSecurity) -> lis
         elif user.password_hash is None:
             note(f"the user {name!r} has no password, and can log in only with a certificate")
         elif fault := user_name_fault(name) or hash_fault(user.password_hash):
-            note(f"the user {name!r} CAN'T LOG IN with its password: {fault}")
+            draft.conf.report.ask(place, f"the user {name!r} CAN'T LOG IN with its password: {fault}")
         else:
             lines.append(f"{name}:{user.password_hash}")
         if user.client_id is not None and not user.is_disabled:

@@ -19,6 +19,9 @@ from highway.mqtt.topics import intersection
 
 _MAX_HOPS = 100  # the most that Highway allows
 _NEVER = 0xFFFF_FFFF
+_OUTAGE_IS_DROPPED = (
+    "as in mosquitto, messages published during an outage are not sent; to send them, remove `start: latest`"
+)
 
 QOS_0_IS_FORWARDED = "messages that were published with QoS 0 during an outage are now sent after it; see `max_age`"
 OWN_QOS = (
@@ -135,7 +138,7 @@ def _tls(draft: Draft, block: Block, name: str) -> dict[str, Any] | None:
         if line := block.take(f"bridge_{key}"):
             tls[key] = Commented(line.value, line)
     if (line := block.peek("bridge_insecure")) and block.switch("bridge_insecure"):
-        block.report.note(line, "left out: the certificate of the other broker has to have the name in `address`")
+        block.report.ask(line, "left out: the certificate of the other broker has to have the name in `address`")
     if (line := block.peek("bridge_require_ocsp")) and block.switch("bridge_require_ocsp"):
         block.report.refuse(line, "remove it if the bridge needn't check for a revoked certificate")
     return tls
@@ -165,6 +168,8 @@ def _forwarding(block: Block, queued: int, *, is_v5: bool, queues_qos_0: bool) -
         section["start"] = Commented("latest", "as with QoS 0; without this line, an outage loses nothing")
     elif sent and not queues_qos_0:
         block.report.note(block.head, QOS_0_IS_FORWARDED)
+    if "start" in section:
+        block.report.ask(block.head, _OUTAGE_IS_DROPPED)
     section["max_hops"] = Commented(_MAX_HOPS, "mosquitto passes on what other bridges have brought")
     if not block.switch("bridge_outgoing_retain", default=True) and sent:
         section["retain"] = "drop"

@@ -20,6 +20,10 @@ _MAX_FILE_BYTES = 4 * 1024 * 1024
 _KEYWORD = re.compile(r"[a-z][a-z0-9_.]{0,63}")
 _OPTION = re.compile(r"(?:plugin|auth)_opt_([!-~]{1,100})")
 _NUMBER = re.compile(r"-?[0-9]{1,12}")
+_LOGGING_AND_AUTOSAVE = (
+    "left out: the logging and autosave settings; Highway logs to standard error (see the key `logging`), and stores "
+    "each message as it arrives"
+)
 
 
 @dataclass(slots=True)
@@ -200,6 +204,8 @@ class ConfFile:
             self.default_listener.add(line)
         elif keyword in keywords.OF_BROKER or keyword in keywords.OF_ACCESS:
             self.broker.add(line)
+        elif keyword in keywords.OF_LOGGING or keyword in keywords.OF_AUTOSAVE:
+            self.report.note(self.path, _LOGGING_AND_AUTOSAVE)
         elif keyword in keywords.LEFT_OUT:
             self.report.note(line, f"left out: {keywords.LEFT_OUT[keyword]}")
         else:

@@ -22,7 +22,7 @@ from highway.importing.mosquitto.data_directory import Imported, store_state
 from highway.importing.mosquitto.database import Database
 from highway.importing.mosquitto.defaults import GUIDE
 from highway.importing.mosquitto.draft import Draft, yaml_lines
-from highway.importing.mosquitto.lines import Line, Report
+from highway.importing.mosquitto.lines import DECISIONS_HEADING, Line, Report
 from highway.importing.mosquitto.plugins import Kind
 from highway.importing.mosquitto.sqlite_database import read_sqlite_database
 from highway.importing.mosquitto.translation import translate
@@ -49,7 +49,8 @@ def import_mosquitto(conf_path: Path, target: Path, report: Report, root: Path |
     report.fail_if_wrong()
     note = partial(report.note, database_path or conf_path)
     if database_path is not None and (not database.is_final or _is_running(conf.pid_file)):
-        note("MAY BE OUT OF DATE: mosquitto is running or was killed; if it runs, stop it and import again")
+        what = "MAY BE OUT OF DATE: mosquitto is running or was killed"
+        report.ask(database_path, f"{what}; if it runs, stop it, delete {target} and import again")
     if database.unused_messages:
         note(f"left out: {counted(database.unused_messages, 'message')} that no stored session waits for")
     if database.wills:
@@ -60,12 +61,19 @@ def import_mosquitto(conf_path: Path, target: Path, report: Report, root: Path |
         settings = _write_and_check(translation.draft, target)
         imported = asyncio.run(store_state(database, translation, settings, note))
         record_run(settings, Source(target / CONFIG_FILE))
-        differences = list(dict.fromkeys(report.notes))[:_NOTES_IN_FILE]
-        comments = "".join(f"# {line}\n" for line in ["Differences from mosquitto:", *differences, GUIDE])
+        comments = _as_comments(report)
         replace_file(DISK, target / CONFIG_FILE, (target / _UNFINISHED).read_bytes() + f"\n{comments}".encode())
         (target / _UNFINISHED).unlink()
     report.notes.append(GUIDE)
     return imported
+
+
+def _as_comments(report: Report) -> str:
+    differences, decisions = report.split_notes()
+    lines = ["Differences from mosquitto:", *differences[:_NOTES_IN_FILE], GUIDE]
+    if decisions:
+        lines += [DECISIONS_HEADING, *decisions[:_NOTES_IN_FILE]]
+    return "".join(f"# {line}\n" for line in lines)
 
 
 def _read_database(conf: ConfFile) -> tuple[Path | None, Database]:
@@ -96,9 +104,10 @@ def _read_database(conf: ConfFile) -> tuple[Path | None, Database]:
     if path.exists():
         return path, read_database(path) if sqlite is None else read_sqlite_database(path)
     if path.parent.is_dir():
-        report.note(line, f"NO MESSAGES AND SESSIONS: {path} doesn't exist; start and stop mosquitto to get it")
+        report.ask(line, f"NO MESSAGES AND SESSIONS: {path} doesn't exist; start and stop mosquitto to get it")
     else:
-        report.error(folder or line, f"{path.parent} doesn't exist; for the paths of a container, use --root")
+        remedy = "in a container, mount mosquitto's volume there; to move out of a container, use --root"
+        report.error(folder or line, f"{path.parent} doesn't exist; {remedy}")
     return None, Database()
 
 

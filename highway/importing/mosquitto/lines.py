@@ -8,6 +8,8 @@ from highway.config.problems import MAX_PROBLEMS
 from highway.errors import ConfigError
 from highway.log_lines import printable
 
+DECISIONS_HEADING = "Decide before the first start:"
+
 
 @dataclass(frozen=True, slots=True)
 class Line:
@@ -29,9 +31,13 @@ class Line:
 
 @dataclass(slots=True)
 class Report:
-    """What an import tells the operator. `notes` are differences from mosquitto, and `errors` prevent the import."""
+    """What an import tells the operator. `notes` are differences from mosquitto, and `errors` prevent the import.
+
+    `decisions` are the notes that the operator should act on before the first start.
+    """
 
     notes: list[str] = field(default_factory=list)
+    decisions: set[str] = field(default_factory=set)
     errors: list[str] = field(default_factory=list)
     _noted: set[str] = field(default_factory=set)
 
@@ -40,6 +46,17 @@ class Report:
         if note not in self._noted:  # a role would otherwise repeat its note for each of its users
             self._noted.add(note)
             self.notes.append(note)
+
+    def ask(self, place: Line | Path, text: str) -> None:
+        """Add a note that needs a decision, because messages may be lost or clients locked out."""
+        self.note(place, text)
+        self.decisions.add(printable(f"{place}: {text}"))
+
+    def split_notes(self) -> tuple[list[str], list[str]]:
+        """Return the notes that only inform, and the notes that need a decision."""
+        notes = dict.fromkeys(self.notes)
+        information = [note for note in notes if note not in self.decisions]
+        return information, [note for note in notes if note in self.decisions]
 
     def error(self, place: Line | Path, text: str) -> None:
         """Add an error. Raises ConfigError if there are too many to go on."""

@@ -26,11 +26,16 @@ class _Login(NamedTuple):
     port: int
     access: Access
     is_anonymous: bool
+    needs_certificate: bool
     by_certificate: bool  # True if the client certificate supplies the user name
 
     @property
     def checks_names(self) -> bool:
         return self.by_certificate or self.access.password_file is not None
+
+    @property
+    def is_unrestricted(self) -> bool:
+        return self.is_anonymous and not self.needs_certificate and self.access.rules_line is None
 
 
 class Listeners:
@@ -75,6 +80,10 @@ class Listeners:
             self._draft.files[f"conf.d/acl-{start:08}.yaml"] = "".join(f"{line}\n" for line, _ in lines).encode()
         self._note_unchecked_names()
 
+    def admit_everyone(self) -> bool:
+        """Return whether clients on the network can connect, and no listener needs a login or restricts topics."""
+        return "insecure" in self._draft.tree and all(login.is_unrestricted for login in self._logins)
+
     def owner(self, session: StoredSession) -> str | None:
         """Return the user who owns a session, or None if its user name is unauthenticated or probably not its own."""
         at_port = [login for login in self._logins if session.port and login.port == session.port]
@@ -111,7 +120,7 @@ class Listeners:
         said = block.peek("allow_anonymous")
         logins = [plugin for plugin in chain if plugin.kind in (Kind.PASSWORD_FILE, Kind.DYNAMIC_SECURITY)]
         if self._is_local_only and logins and said is None:
-            self._report.note(logins[0].line, "clients need a password now, also on this machine; see `anonymous`")
+            self._report.ask(logins[0].line, "clients need a password now, also on this machine; see `anonymous`")
         return Commented(block.switch("allow_anonymous", default=self._is_local_only and not logins), said)
 
     def _add_rules(self, access: Access, condition: Rule) -> None:
@@ -143,12 +152,13 @@ class Listeners:
             origins = [Commented(line.value, line) for line in block.take_all("websockets_origin")]
             section |= {"websocket": "any", "origins": origins or None}
             if is_anonymous and not origins:
-                self._report.note(place, "web pages can connect without a password only from the sites in `origins`")
+                what = "web pages can connect without a password only from the sites in `origins`"
+                self._report.ask(place, f"{what}; add yours to this listener, as in `origins: [https://app.example]`")
         if (line := block.peek("use_username_as_clientid")) and block.switch("use_username_as_clientid"):
             section["use_username_as_clientid"] = Commented(True, line)
         limit = block.take("max_connections")
         self.max_connections.append((-1 if limit is None else block.number(limit), limit))
-        self._logins.append(_Login(port, access, is_anonymous, login == "certificate"))
+        self._logins.append(_Login(port, access, is_anonymous, login is not None, login == "certificate"))
         for wanted, address in addresses.items():
             name = unique_name(wanted, self._sections)
             self._sections[name] = Commented(address | section, head)
@@ -168,7 +178,7 @@ class Listeners:
             return  # the unknown plugin has already been reported as an error
         may_be_1 = not self._conf.plugins and not self._conf.is_2_1 and "allow_anonymous" not in self._conf.keywords
         advice = "; for mosquitto 1 without passwords or a plugin for them, see the key `anonymous`" * may_be_1
-        self._report.note(place, f"admits no client, as in mosquitto 2{advice}")
+        self._report.ask(place, f"admits no client, as in mosquitto 2{advice}")
 
     def _refuse_if_on(self, block: Block, keyword: str, remedy: str) -> None:
         line = block.peek(keyword)

@@ -2,17 +2,19 @@
 
 import re
 from collections import Counter
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from highway.config.schema import LimitsSection
 from highway.config.topic_entries import OTHER_FILTER, OTHER_LOG
 from highway.config.units import UNLIMITED, format_duration, format_size
+from highway.errors import HighwayError
 from highway.importing.mosquitto.bridges import translate_bridges
 from highway.importing.mosquitto.conf_file import Block, ConfFile
 from highway.importing.mosquitto.database import Database, StoredMessage
 from highway.importing.mosquitto.defaults import note_qos_0
 from highway.importing.mosquitto.draft import Commented, Draft
-from highway.importing.mosquitto.lines import Line
+from highway.importing.mosquitto.lines import Line, Report
 from highway.importing.mosquitto.listeners import Listeners
 from highway.importing.mosquitto.plugins import Kind
 from highway.storage.settings import DAY_MS, MIB
@@ -54,6 +56,17 @@ def translate(conf: ConfFile, database: Database) -> Translation:
     note_qos_0(conf, clients.values())
     owners = {name: listeners.owner(session) for name, session in clients.items()}
     return Translation(draft, owners, bridge_ids)
+
+
+def admits_everyone(conf_path: Path) -> bool:
+    """Return whether a mosquitto.conf lets anyone on the network use all topics; False if it can't be understood."""
+    report = Report()
+    try:
+        listeners = Listeners(Draft(ConfFile(conf_path, report), {}))
+        listeners.translate()
+    except (HighwayError, OSError):
+        return False
+    return not report.errors and listeners.admit_everyone()
 
 
 def is_ordinary_filter(topic_filter: bytes) -> bool:
