@@ -23,6 +23,7 @@ FROM $BASE
 RUN useradd --system --uid 10001 --home-dir /var/lib/highway highway && install -d -o highway /var/lib/highway
 COPY --from=build /opt/highway /opt/highway
 COPY --chown=root:root examples/docker/highway.yaml /etc/highway/highway.yaml
+COPY --chown=root:root examples/docker/entrypoint.py examples/docker/highway.yaml /opt/highway/image/
 ENV PATH=/opt/highway/bin:$PATH PYTHONUNBUFFERED=1
 USER 10001
 VOLUME /var/lib/highway
@@ -31,7 +32,6 @@ EXPOSE 1883 8080
 STOPSIGNAL SIGTERM
 # `highway status` would take more processor time, because it loads the whole program.
 HEALTHCHECK --interval=15s --timeout=5s --start-period=30s \
-    CMD ["python", "-IS", "-c", "import socket; s = socket.socket(socket.AF_UNIX); s.connect('/var/lib/highway/admin.sock'); s.sendall(b'GET /readyz HTTP/1.0\\r\\n\\r\\n'); assert b' 200 ' in s.recv(99)"]
-# The first start creates the tokens for the HTTP API, whose port is open to the network of the container.
-ENTRYPOINT ["sh", "-c", "for t in /var/lib/highway/http-token /var/lib/highway/http-read-token; do test -s $t || (umask 077; python -c 'import secrets; print(secrets.token_hex(24))' > $t); done; exec highway \"$@\"", "highway"]
+    CMD ["python", "-IS", "-c", "import os, socket; os.chdir(os.getenv('HIGHWAY__DATA_DIR') or '/var/lib/highway'); s = socket.socket(socket.AF_UNIX); s.connect('admin.sock'); s.sendall(b'GET /readyz HTTP/1.0\\r\\n\\r\\n'); assert b' 200 ' in s.recv(99)"]
+ENTRYPOINT ["python", "/opt/highway/image/entrypoint.py"]
 CMD ["serve", "-c", "/etc/highway/highway.yaml"]

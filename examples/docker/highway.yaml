@@ -5,7 +5,7 @@ data_dir: /var/lib/highway
 insecure: true
 listeners:
   container: {bind: 0.0.0.0, port: 1883}
-# The Dockerfile says how the tokens are created.
+# entrypoint.py creates the tokens.
 http:
   bind: 0.0.0.0
   port: 8080
