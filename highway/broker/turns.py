@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Generator, Hashable
 from dataclasses import dataclass
 from functools import partial
 from types import coroutine
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from highway.clock import Clock
 from highway.errors import StorageError
@@ -139,7 +139,16 @@ class Deliveries:
 MAX_READS = 8
 
 Done: TypeAlias = "Callable[[RecordBatch | StorageError], None]"
-Request: TypeAlias = "tuple[Log, int, frozenset[bytes], Done]"
+
+
+class _ReadRequest(NamedTuple):
+    """The arguments of one `ReadSlots.load`."""
+
+    log: Log
+    offset: int
+    topics: frozenset[bytes]
+    done: Done
+    has_followed: bool = False  # whether the request has already waited for another read of its position
 
 
 class ReadSlots:
@@ -148,17 +157,18 @@ class ReadSlots:
     def __init__(self) -> None:
         self._free = MAX_READS
         self._serving = False
-        self._waiting: deque[Request] = deque()
+        self._waiting: deque[_ReadRequest] = deque()
         # Reads in progress by (log, offset), each with the other requests for that position. Those requests wait for
-        # the read, and then find the batch in the cache.
-        self._reading: dict[tuple[Log, int], list[Request]] = {}
+        # the read, and then usually find the batch in the cache. A search of the topic index caches nothing for other
+        # readers, so each request waits only once. Otherwise, a fleet at one position would read one by one.
+        self._reading: dict[tuple[Log, int], list[_ReadRequest]] = {}
 
     def load(self, log: Log, offset: int, topics: frozenset[bytes], done: Done) -> None:
         """Read like `Log.load` when a slot is free.
 
         `done` is called with the slot held. The caller must call `release` afterwards.
         """
-        self._waiting.append((log, offset, topics, done))
+        self._waiting.append(_ReadRequest(log, offset, topics, done))
         self._serve()
 
     def release(self) -> None:
@@ -176,21 +186,23 @@ class ReadSlots:
         finally:
             self._serving = False
 
-    def _start(self, request: Request) -> None:
-        log, offset, _, done = request
+    def _start(self, request: _ReadRequest) -> None:
+        log, offset, topics, done, has_followed = request
         following = self._reading.get((log, offset))
-        if following is not None:
-            following.append(request)
+        if following is not None and not has_followed:
+            following.append(request._replace(has_followed=True))
             return
         self._free -= 1
         batch = log.read(offset) if offset >= log.log_start_offset else None
-        if batch is None:
-            self._read(request)
-        else:
+        if batch is not None:
             done(batch)
+        elif has_followed:
+            log.load(offset, done, topics)
+        else:
+            self._read_for_all(request)
 
-    def _read(self, request: Request) -> None:
-        log, offset, topics, done = request
+    def _read_for_all(self, request: _ReadRequest) -> None:
+        log, offset, topics, done, _ = request
 
         def read(result: RecordBatch | StorageError) -> None:
             self._waiting.extendleft(reversed(self._reading.pop((log, offset))))

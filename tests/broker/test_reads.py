@@ -329,3 +329,17 @@ def test_a_read_that_is_not_needed_any_more_frees_its_slot() -> None:
     assert position.read(0) is batch
     log.load.call_args.args[1](batch)
     assert slots(reads)[0] == 0
+
+
+@pytest.mark.parametrize(("is_cached", "further_reads"), [(True, 0), (False, MAX_READS)])
+def test_readers_of_one_position_share_a_read_or_else_read_in_parallel(*, is_cached: bool, further_reads: int) -> None:
+    reads, batch, log = ReadSlots(), Mock(), Mock(log_start_offset=0)
+    log.read.return_value = None
+    for number in range(3 * MAX_READS):
+        reads.load(log, 0, frozenset([b"commands/%d" % number]), lambda _: reads.release())
+    assert log.load.call_count == 1
+
+    log.read.return_value = batch if is_cached else None
+    log.load.call_args.args[1](batch)
+    assert log.load.call_count == 1 + further_reads
+    assert slots(reads)[0] == further_reads
