@@ -28,13 +28,15 @@ from highway.broker.sessions.inflight import SENT_1
 from highway.record_fields import FLAGS, OFFSET
 from highway.storage import FLAG_QOS_MASK, Record, SharedLog
 
+from .claim_ahead import ClaimAhead
 from .claims import GROUPS, Claims, decode_settled, encode_settled, node_of, ranges_of, settled_key, stored_groups
 
 # The maximum number of unacknowledged messages that a node claims per log and group. The limit keeps updates small,
 # because each update of the claims lists all of those offsets.
 MAX_CLAIMED = 1024
-# How long a message may wait at this node before other nodes may deliver it. FULL_S applies while the local group
-# members can't accept more messages. STUCK_S applies otherwise.
+# How long a message may wait at this node before other nodes may deliver it. FULL_S applies at a self-delivering
+# node while its group members can't accept more messages. STUCK_S applies otherwise, and must exceed the second of work
+# that `ClaimAhead` allows.
 FULL_S, STUCK_S = 0.05, 2.0
 _DECLINED_S = 30.0  # how long to wait before retrying messages that access rules denied to the local group members
 _EXACTLY_ONCE = 2
@@ -71,6 +73,7 @@ class SharedCursor(GroupCursor):
         "_values",
         "_wanted",
         "_writers",
+        "ahead",
     )
 
     reader: Group
@@ -83,6 +86,7 @@ class SharedCursor(GroupCursor):
         assert group.core.storage.cluster is not None
         self._values = group.core.storage.cluster.claims
         self._members_capacity = capacity
+        self.ahead = ClaimAhead(group.core.clock)
         self._key = GROUPS + feed.log.name.encode() + b"\0" + group.source
         self._holder = self._new_holder()
         self._wanted: list[int] = []  # offsets to claim in the next update
@@ -181,15 +185,7 @@ class SharedCursor(GroupCursor):
         if self._may_take:
             self._pass_writers()
         if claims is not None and not self._is_storing:
-            available = max(1, (self.feed.visible_end - self.next_offset) // len(claims.claimed or (0,)))
-            online = [session.inflight for session in self.reader.active_holders if session.connection is not None]
-            claimed = len(self._returned) + sum(len(inflight) - len(inflight.withheld) for inflight in online)
-            self._claim_limit = min(self._members_capacity() - len(self._returned), available, MAX_CLAIMED - claimed)
-            free = self._free(claims)
-            if self._declined:
-                self._declined &= {*free, *self._freed}
-                free = [offset for offset in free if offset not in self._declined]
-            self._wanted = free[: max(0, self._claim_limit)]
+            self._prepare_claim(claims)
         given = super().advance(budget)
         if self._wanted or self._freed or self._must_store or self._writes() != self._is_writer:
             self.store()
@@ -197,6 +193,27 @@ class SharedCursor(GroupCursor):
             # Schedule the next round of delivery now. QoS 0 messages get no acknowledgement that would trigger it.
             self.reader.wake()
         return given
+
+    def _prepare_claim(self, claims: Claims) -> None:
+        """Set the size of the next claim, and fill it with released messages first, because they are the oldest."""
+        free = self._free(claims)
+        if self._declined:
+            self._declined &= {*free, *self._freed}
+            free = [offset for offset in free if offset not in self._declined]
+        # While this node is releasing messages, a claim of newer ones would overtake them.
+        if self._declined.issuperset(self._freed):
+            unclaimed = len(free) + max(0, self.feed.visible_end - self.next_offset)
+            nodes = max(1, len(claims.claimed))
+            fair_share = max(1, unclaimed // nodes)
+            self._claim_limit = min(fair_share, self._demand())
+        self._wanted = free[: self._claim_limit]
+
+    def _demand(self) -> int:
+        """Return how many more messages this node should hold for its members."""
+        online = [session.inflight for session in self.reader.active_holders if session.connection is not None]
+        unacknowledged = sum(len(inflight) - len(inflight.withheld) for inflight in online)
+        queue_limit = min(self._members_capacity() + self.ahead.messages(), MAX_CLAIMED - unacknowledged)
+        return max(0, queue_limit - len(self._returned))
 
     # Messages that are delivered by the node at which they were published.
 
@@ -290,19 +307,39 @@ class SharedCursor(GroupCursor):
     def watch(self) -> None:
         """Start a timer that checks whether the group members at this node keep up.
 
-        If they don't, `_check` releases the waiting messages to other nodes.
+        If they don't, the timer releases the waiting messages to other nodes.
         """
-        if self._is_writer and not self._is_watched and self.first_waiting < self.feed.visible_end:
+        if self._is_watched:
+            return
+        if self._is_writer and self.first_waiting < self.feed.visible_end:
             self._is_watched = True
-            self.reader.core.scheduler.call_later(FULL_S, self._check, self.feed.visible_end, FULL_S)
+            self.reader.core.scheduler.call_later(FULL_S, self._check_taken, self.feed.visible_end, FULL_S)
+        elif self._returned and not self._is_writer:
+            self._is_watched = True
+            self.reader.core.scheduler.call_later(FULL_S, self._check_claimed, self._returned[-1] + 1, FULL_S)
 
-    def _check(self, end: int, waited_s: float) -> None:
+    def _check_taken(self, end: int, waited_s: float) -> None:
+        """Stop self-delivering if the members don't take the messages below `end` in time."""
         is_waiting = self._is_writer and self.first_waiting < end
         if is_waiting and self._members_capacity() > 0 and waited_s < STUCK_S:
-            self.reader.core.scheduler.call_later(FULL_S, self._check, end, waited_s + FULL_S)
-            return
-        self._is_watched, self._has_fallen_behind = False, is_waiting
-        if is_waiting:
+            self.reader.core.scheduler.call_later(FULL_S, self._check_taken, end, waited_s + FULL_S)
+        else:
+            self._end_watch(has_fallen_behind=is_waiting)
+
+    def _check_claimed(self, end: int, waited_s: float) -> None:
+        """Release the unsent claims if the members don't take the messages below `end` in time."""
+        is_waiting = not self._is_writer and self.first_waiting < end
+        # Wait for an update in flight, because the messages that it claims would overtake the released ones.
+        if is_waiting and (waited_s < STUCK_S or self._is_storing):
+            self.reader.core.scheduler.call_later(FULL_S, self._check_claimed, end, waited_s + FULL_S)
+        else:
+            # If the members have capacity for all waiting messages, this node would only claim them again.
+            self._end_watch(has_fallen_behind=is_waiting and len(self._returned) > self._members_capacity())
+
+    def _end_watch(self, *, has_fallen_behind: bool) -> None:
+        self._is_watched = False
+        self._has_fallen_behind = has_fallen_behind
+        if has_fallen_behind:
             self.store()
         else:
             self.watch()
@@ -442,6 +479,8 @@ class SharedCursor(GroupCursor):
         # A QoS 2 message waits until its offset is in `_claimed`. Only an update by this node fills `_claimed`, even if
         # another node has already stored the claim. So skip an unchanged update only if `_claimed` is complete.
         if changed == claims and not has_ended and self._claimed.issuperset(claimed or ()):
+            if freed:
+                self.wake()  # the next claim may have waited for this release
             self._freed.clear()
             self._has_fallen_behind = False
             return

@@ -5,8 +5,9 @@ nodes skip those messages without decoding them. The node registers in `Claims.w
 progress once a second. Only QoS 2 messages wait for a request to the NATS servers.
 
 Messages must be *claimed* if their node has no member online, has fallen behind or has died, or if their log has a
-`delay`. Each node claims as many as its members can accept. Claims use compare-and-set, so only one node gets each
-message.
+`delay`. Each node claims as many as its members can accept, and more for members that keep acknowledging
+(`claim_ahead.py`). Claims use compare-and-set, so only one node gets each message. A node releases the claimed messages
+that its members don't take in time.
 
 If access rules deny a message to all local online members, the node releases the claim, provided that some other member
 may receive the message.
@@ -66,6 +67,12 @@ class SharedGroup(Group):
             return cursor.claim(record[OFFSET])
         return cursor.may_give(record) and super().give(cursor, record)
 
+    def flush(self, cursor: GroupCursor) -> None:
+        assert isinstance(cursor, SharedCursor)
+        for member, (_, offsets) in self._given.items():
+            cursor.ahead.note_sent(member, len(offsets))
+        super().flush(cursor)
+
     def deliver_pending(self) -> bool:
         has_more = super().deliver_pending()
         # Start the stall timer of every waiting cursor. `super().deliver_pending()` doesn't visit them all: it stops at
@@ -99,6 +106,9 @@ class SharedGroup(Group):
         self.wake()
 
     def went_offline(self, member: Member) -> None:
+        if isinstance(member.online, OnlineMember):
+            for cursor in self.cursors.values():
+                cursor.ahead.forget(member.online)
         super().went_offline(member)
         if not self._online:
             for position in list(self._moved):

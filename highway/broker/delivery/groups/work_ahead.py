@@ -13,8 +13,8 @@ from highway.broker.sessions.recipient import Recipient
 MIN_AHEAD = 20
 
 
-class _Rate:
-    """A moving estimate of messages per second. It is updated only by `count`."""
+class MessageRate:
+    """A moving estimate of messages per second. `per_second` is its value at the last `count`."""
 
     __slots__ = ("_counted_at", "per_second")
 
@@ -22,9 +22,13 @@ class _Rate:
         self.per_second = self._counted_at = 0.0
 
     def count(self, messages: int, now: float) -> None:
-        share_kept = max(0, 1 - (now - self._counted_at))
-        self.per_second = self.per_second * share_kept + messages
+        self.per_second = self.at(now) + messages
         self._counted_at = now
+
+    def at(self, now: float) -> float:
+        """Return the estimate at a monotonic time. It falls to 0 within a second of the last `count`."""
+        share_kept = max(0, 1 - (now - self._counted_at))
+        return self.per_second * share_kept
 
 
 class WorkAhead:
@@ -36,8 +40,8 @@ class WorkAhead:
         self._recipient = recipient
         self._ahead_s = ahead_ms / 1000
         self._packet_ids: set[int] = set()  # packet ids of the member's unacknowledged messages from this group
-        self._acknowledged = _Rate()
-        self._without_id = _Rate()  # the rate of QoS 0 messages, which have no packet id
+        self._acknowledged = MessageRate()
+        self._without_id = MessageRate()  # the rate of QoS 0 messages, which have no packet id
 
     @property
     def capacity(self) -> int:
