@@ -173,5 +173,5 @@ groups:
         for: 5m
         labels: {severity: warn}
         annotations:
-          summary: "{{ $labels.instance }}: the NATS server {{ $labels.server }} does not answer"
+          summary: "{{ $labels.instance }}: the NATS server {{ $labels.server }} is down"
           description: Two of three servers are enough. If another one fails, no message is acknowledged.

@@ -14,14 +14,15 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from nats.aio.client import Client
 from nats.aio.msg import Msg
-from nats.errors import Error as NatsError, NoRespondersError
+from nats.errors import Error as NatsError, MaxPayloadError, NoRespondersError, SlowConsumerError
 
 from highway.errors import StorageError
-from highway.log_lines import hide_credentials
+from highway.log_lines import about, hide_credentials
 from highway.tasks import Tasks
 from highway.tls import client_context, explain
 
@@ -92,10 +93,17 @@ class _Client(Client):
         await super()._close(status, do_cbs)
 
 
-async def _log_error(error: Exception) -> None:
-    # Only permission errors need attention here. Any other error ends the connection, and `_keep` logs that.
-    level = logging.ERROR if "permissions violation" in str(error).lower() else logging.DEBUG
-    _logger.log(level, "connection to the NATS servers: %s", hide_credentials(repr(error)))
+async def _log_error(error: Exception, server: str | None = None) -> None:
+    """Log an error that nats-py reports instead of raising it. With `server`, repeats are only counted."""
+    if "permissions violation" in str(error).lower():
+        level = logging.ERROR
+    elif isinstance(error, NatsError | OSError) and not isinstance(error, SlowConsumerError | MaxPayloadError):
+        level = logging.DEBUG  # the connection ends, and `_keep` logs that
+    else:
+        level = logging.WARNING  # nats-py has dropped a message, or a subscription's callback has failed
+    # Not `repr`, which for a decoding error contains the whole message.
+    text = hide_credentials(f"{type(error).__name__}: {error}")
+    _logger.log(level, "connection to the NATS servers: %s", text, extra=about(peer=server))
 
 
 async def _close(client: Client) -> None:
@@ -172,7 +180,7 @@ class Connection:
                 await client.connect(
                     address,
                     name="highway",
-                    error_cb=_log_error,
+                    error_cb=partial(_log_error, server=shown),
                     closed_cb=closed,
                     allow_reconnect=False,
                     max_reconnect_attempts=1,  # with 0, nats-py would retry a closed port forever

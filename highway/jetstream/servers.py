@@ -27,6 +27,9 @@ _OPEN = (
     "NATS server %s takes clients without a login, so anyone who reaches it can read and delete all messages; "
     "docs/cluster.md shows how to close it"
 )
+_WITHOUT_REPLICAS = (
+    "NATS server doesn't store its replicas: %s; check its disk and routes, and give a replacement the same server_name"
+)
 
 _logger = logging.getLogger(__name__)
 
@@ -80,6 +83,7 @@ class Servers:
         self._answers: dict[str, dict[str, Any]] = {}
         self._silent: dict[str, float] = {}  # by monitoring URL: the monotonic time at which it stopped answering
         self._absent: dict[str, float] = {}  # by server name: the monotonic time at which its replica went missing
+        self._down: set[str] = set()  # the names of the servers whose replicas have stayed absent
         self._open: set[str] = set()  # the names of the servers that accept clients without a login
         # Maps each monitoring URL as it is logged, with credentials hidden, to the full URL.
         self._monitors = {hide_credentials(monitor): monitor for monitor in monitors}
@@ -135,20 +139,30 @@ class Servers:
             why = f"can't check that the NATS servers sync: no answer from {', '.join(self._silent) or 'any'}"
             raise UnavailableError(why, "`storage.monitors` needs the monitor of each server")
 
-    def silent(self, absent_replicas: Iterable[str]) -> dict[str, str]:
-        """Return {server: warning} for the servers that don't answer.
+    def check_replicas(self, absent: Iterable[str]) -> None:
+        """Count a server as down once its replica stays absent. Log when that starts and ends. Call `ask` first.
 
-        There are two sources: the monitoring endpoints that are down, and `absent_replicas`. To avoid reporting a
-        server twice, this method uses `absent_replicas` only while all endpoints are up.
-
-        `absent_replicas` names the servers that a stream's leader can't reach. Such a server may have no monitoring
-        endpoint, or may be cut off only from the other servers.
+        `absent` names the servers that a stream's leader can't reach. Such a server may have no monitoring endpoint. Its
+        endpoint may also still answer, if its disk has failed or it is cut off only from the other servers.
         """
         now = time.monotonic()
-        absent = () if self._silent else absent_replicas
-        self._absent = {name: self._absent.get(name, now) for name in absent}
+        names = set(absent)
+        for name in sorted(self._down - names):
+            _logger.warning("NATS server is no longer missing from its streams: %s", name)
+        if self._silent:
+            # Any other name may belong to a silent endpoint, whose server must not be reported twice.
+            names &= {answer["name"] for answer in self._answers.values()}
+        self._absent = {name: self._absent.get(name, now) for name in names}
         # Allow a grace period, because a newly elected leader hasn't heard from its replicas yet.
-        silent = self._silent | {name: since for name, since in self._absent.items() if now - since >= _RUNNING_S}
+        down = {name for name, since in self._absent.items() if now - since >= _RUNNING_S}
+        for name in sorted(down - self._down):
+            _logger.warning(_WITHOUT_REPLICAS, name)
+        self._down = down
+
+    def silent(self) -> dict[str, str]:
+        """Return {server: warning} for the silent monitoring endpoints, and the servers whose replicas stay absent."""
+        now = time.monotonic()
+        silent = self._silent | {name: self._absent[name] for name in sorted(self._down)}
         return {name: f"NATS server {name} has not answered for {now - since:.0f} s" for name, since in silent.items()}
 
     @property
@@ -158,8 +172,13 @@ class Servers:
 
     @property
     def up(self) -> dict[str, int]:
-        """For each monitoring URL, 1 if it answered the last poll, and otherwise 0."""
-        return {monitor: int(monitor in self._answers) for monitor in self._monitors}
+        """For each monitoring URL, 1 if its server answered the last poll and stores its replicas, and otherwise 0.
+
+        A server that is down and has no known URL is listed by its name.
+        """
+        up = {monitor: int(monitor in self._answers) for monitor in self._monitors}
+        monitors = {answer["name"]: monitor for monitor, answer in self._answers.items()}
+        return up | {monitors.get(name, name): 0 for name in self._down}
 
     @property
     def free_bytes(self) -> int:

@@ -116,7 +116,8 @@ clock_doubted: gauge, 0 or 1
     1 while the broker suspects a wrong system time. `highway status` shows the reason. In a cluster, the value is
     always 0.
 nats_server_up{server}: gauge, 0 or 1
-    1 if the NATS server responds at its `storage.monitors` URL (clusters only).
+    1 if the NATS server responds at its `storage.monitors` URL and stores its replicas (clusters only). A missing
+    server without a known URL is listed by name.
 nats_reconnects_total: counter, times
     Reconnects to the NATS servers (clusters only).
 failing_tasks: gauge, tasks
