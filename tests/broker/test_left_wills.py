@@ -125,3 +125,69 @@ def test_a_successor_that_reconnects_replaces_no_second_will():
     left.remove("a")
     left.connected("x", b"signature")
     assert left.take_successor(b"signature") is None
+
+
+# Runs that end before a will is due.
+
+
+@pytest.mark.parametrize(("returning", "dead"), [("ab", 0), ("a", 1)])
+def test_short_runs_leave_one_will_for_each_device(harness, stop, returning, dead):
+    for run in range(6):
+        for device in returning if run else "ab":
+            connect(harness, f"{device}{run}")
+        harness.advance(10)
+        stop()
+        assert len(list(harness.storage.meta.items(b"w/"))) == 2
+    for device in returning:
+        connect(harness, device)
+    assert wills_after_grace(harness) == dead
+
+
+@pytest.mark.parametrize(
+    ("event", "dead"),
+    [("successor leaves", 1), ("successor dies", 2), ("client returns", 2), ("both leave", 0)],
+)
+def test_a_stop_loses_no_will_that_a_successor_has_not_replaced(harness, stop, event, dead):
+    connect(harness, "a")
+    stop()
+    successor = connect(harness, "x")
+    if event == "client returns":
+        connect(harness, "a")
+    elif event == "successor dies":
+        successor.drop()
+    else:
+        if event == "both leave":
+            connect(harness, "a").send(DISCONNECT)
+        successor.send(DISCONNECT)
+    stop()
+    assert wills_after_grace(harness) == dead
+
+
+DELAYED = {"will": WILL, "will_properties": {"will_delay_interval": 100}}
+
+
+def run_for(harness, seconds):
+    """Let the broker run, and return the number of wills that it has ever published."""
+    for _ in range(seconds):
+        harness.advance(1)
+    return len(harness.connect("reader").send(packets.subscribe(1, ("$replay/earliest/#", 0))).payloads())
+
+
+@pytest.mark.parametrize("run_s", [10, 39])
+def test_a_will_delay_adds_up_over_short_runs(harness, stop, run_s):
+    harness.connect5("a", **DELAYED)
+    for ran_s in range(run_s, 201, run_s):
+        harness.clock.advance(3600)
+        stop()
+        published = run_for(harness, run_s)
+        assert ran_s >= 100 or not published
+    assert published == 1
+
+
+@pytest.mark.parametrize("client_ids", ["aaaa", "abcd"])
+def test_a_device_that_returns_late_in_each_run_gets_its_whole_delay_again(harness, stop, client_ids):
+    for client_id in client_ids:
+        stop()
+        run_for(harness, 90)
+        harness.connect5(client_id, **DELAYED)
+    assert run_for(harness, 200) == 0

@@ -3,13 +3,14 @@
 Many clients choose a random id at each start, so reconnecting doesn't cancel the will of their old id. A *successor* is
 a client that has connected since the stop, under an id that the broker didn't know then, and is still connected. Each
 successor cancels ("replaces") one pending will that has the same *signature* as its own will. The signature is a hash
-of the user and the whole will.
+of the user and the will's message.
 
 Wills are matched when they are due, and not at the successor's CONNECT. Until then, the will's own client may still
-return, and the successor may leave.
+return, and the successor may leave. But the power may fail first, and then each short run would leave one more will. So
+while a successor is connected, its will *displaces* one pending will from the stored state to memory.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 
 class LeftWills:
@@ -21,6 +22,9 @@ class LeftWills:
         self._known: set[str] = set()
         self._successors: dict[bytes, set[str]] = {}  # will signature -> ids of the new clients with that will
         self._signatures: dict[str, bytes] = {}  # id of a new client -> its will signature
+        self.displaced: dict[str, bytes] = {}  # client id -> the stored form of a pending will that is only in memory
+        self._displaceable: dict[bytes, list[str]] = {}  # will signature -> client ids; some may no longer be waiting
+        self._displaced_by: dict[str, tuple[str, bytes]] = {}  # successor -> (client id, signature) of the will
 
     def add(self, client_ids: Iterable[str], known: Iterable[str]) -> None:
         """Add the wills left over from a stop. Clients that are connected now, or are `known`, can't be successors."""
@@ -32,8 +36,10 @@ class LeftWills:
     def remove(self, client_id: str) -> None:
         """Forget a will that is published, cancelled or replaced."""
         self.waiting.discard(client_id)
+        self.displaced.pop(client_id, None)
         if not self.waiting:
-            for table in self.waiting, self._known, self._successors, self._signatures:
+            displacing = self.displaced, self._displaceable, self._displaced_by
+            for table in self.waiting, self._known, self._successors, self._signatures, *displacing:
                 table.clear()  # even an empty table keeps its allocated memory until it is cleared
 
     def connected(self, client_id: str, signature: bytes) -> None:
@@ -60,3 +66,34 @@ class LeftWills:
             self.disconnected(client_id)
             self._known.add(client_id)
         return client_id
+
+    def allow_displacing(self, client_id: str, signature: bytes) -> None:
+        """Let a successor displace the pending will of `client_id`."""
+        self._displaceable.setdefault(signature, []).append(client_id)
+
+    def displace(self, successor: str, read: Callable[[str], bytes | None]) -> str | None:
+        """Return the client whose stored will the caller must delete for a new connection, if there is one.
+
+        `read` returns the stored will of a client id.
+        """
+        signature = self._signatures.get(successor)
+        if signature is None or successor in self._displaced_by:
+            return None
+        candidates = self._displaceable.get(signature)
+        while candidates:
+            client_id = candidates.pop()
+            if client_id in self.waiting and (stored := read(client_id)) is not None:
+                self.displaced[client_id] = stored
+                self._displaced_by[successor] = client_id, signature
+                return client_id
+        return None
+
+    def put_back(self, successor: str) -> tuple[str, bytes] | None:
+        """Return the client id and the will that the caller must store again once `successor` no longer counts."""
+        if successor not in self._displaced_by:
+            return None
+        client_id, signature = self._displaced_by.pop(successor)
+        if client_id not in self.displaced:
+            return None
+        self.allow_displacing(client_id, signature)
+        return client_id, self.displaced.pop(client_id)

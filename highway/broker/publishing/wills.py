@@ -5,6 +5,9 @@ broker finds a will when it starts, the connection ended with the broker. The br
 reconnect (`limits.will_grace`) before it publishes the will. The client may return under a new id: see `left_wills`. Each
 client has at most one will, that of its newest connection.
 
+The grace period begins again at each start, but a will's own delay may be longer than every run. The broker therefore
+counts down the delay in the stored wills that it has found at its start.
+
 The access rules are checked when a will is published, for the user of the CONNECT, because they may have changed since,
 even while the broker was stopped.
 
@@ -16,6 +19,8 @@ MQTT allows.
 import logging
 import struct
 from collections.abc import Container, Iterable, Mapping
+from dataclasses import replace
+from functools import partial
 from hashlib import blake2b
 
 from highway.broker.access.authentication import Identity
@@ -25,6 +30,7 @@ from highway.broker.extensions.bridge_properties import FLAG_WILL
 from highway.broker.memory_budget import LIMIT
 from highway.broker.sessions.session import Session
 from highway.broker.turns import TimerHandle
+from highway.coroutines import run
 from highway.errors import ProtocolError, StorageError
 from highway.log_lines import about
 from highway.mqtt import PublishPacket, Will, publish_first_byte
@@ -45,6 +51,8 @@ _USER_LENGTH = struct.Struct(">H")
 USUAL_WILL_BYTES = 2048
 _WAITING_BYTES = 800  # estimated memory for a delayed will's timer and key
 _COPIES = 2  # a will counts twice: in the stored state, and in the journal or checkpoint that is being written or read
+# The stored delays are first counted down this long after a start, and then whenever the run's length has doubled.
+_FIRST_COUNTDOWN_S = 5
 
 
 class Wills:
@@ -55,6 +63,7 @@ class Wills:
         self._dispatcher = dispatcher
         self._timers: dict[str, TimerHandle] = {}  # by client id
         self._left = LeftWills()
+        self._countdown: TimerHandle | None = None
 
     def note_stop(self, known: Iterable[str], connected: Container[str]) -> list[str]:
         """Find the wills left over from a broker or node stop; return the client ids of those without a timer yet.
@@ -77,6 +86,38 @@ class Wills:
         grace_s = self._core.settings.will_grace_ms / 1000
         for client_id in self.note_stop(sessions, connected):
             self.connection_lost(client_id, sessions.get(client_id), grace_s)
+        if self._left.waiting and self._core.storage.cluster is None:
+            self._prepare_for_power_cut(sessions)
+
+    def _prepare_for_power_cut(self, sessions: Container[str]) -> None:
+        """Keep the stored wills up to date from now on, in case this run ends before they are due."""
+        for client_id in self._left.waiting:
+            # A client with a persistent session returns under the same id.
+            if client_id not in sessions and (stored := self._own(client_id)) is not None:
+                self._left.allow_displacing(client_id, _signature(*decode_will(stored)))
+        self._count_down_in(_FIRST_COUNTDOWN_S, counted_s=0)
+
+    def _count_down_in(self, step_s: int, counted_s: int) -> None:
+        self._countdown = self._core.scheduler.call_later(step_s, self._count_down, step_s, counted_s + step_s)
+
+    def _count_down(self, step_s: int, run_s: int) -> None:
+        if self._left.waiting:
+            self._count_down_in(run_s, counted_s=run_s)
+            run(self._core.for_each(list(self._left.waiting), partial(self._shorten_delay, step_s)))
+
+    def _shorten_delay(self, step_s: int, client_id: str) -> None:
+        """Subtract `step_s` from the stored delay of a will that is still pending. Its timer doesn't change."""
+        storage = self._core.storage
+        if self._countdown is None or storage.fault is not None or client_id not in self._left.waiting:
+            return
+        stored = storage.meta.get(_key(client_id))
+        if stored is None:
+            return  # a successor has displaced it
+        first_byte, delay_s, *lengths = _STORED.unpack_from(stored)
+        if delay_s > 1:
+            left_s = max(1, delay_s - step_s)  # with 0, the will would wait for `will_grace`
+            head = _STORED.pack(first_byte, left_s, *lengths)
+            self._core.store([(_key(client_id), head + stored[_STORED.size :])])
 
     def has_capacity(self, client_id: str, will: Will, owner: str | None) -> bool:
         """Return whether a new connection may have a will of this size."""
@@ -92,11 +133,14 @@ class Wills:
         if will is not None:
             identity = user if isinstance(user, Identity) else Identity(user, user)
             self._core.memory_budget.set(client_id, identity.owner, _excess(will))
-            if self._left.waiting:
-                self._left.connected(client_id, _signature(will, identity))
             # Store the listener only if the access rules need it, because nodes with an older release can't read it.
             listener = identity.listener if self._core.settings.rules_name_listeners else ""
-            return [(key, encode_will(will, identity.user, listener, is_claimed=identity.owner is None))]
+            puts: Puts = [(key, encode_will(will, identity.user, listener, is_claimed=identity.owner is None))]
+            if self._left.waiting:
+                self._left.connected(client_id, _signature(will, identity))
+                if (displaced := self._left.displace(client_id, self._own)) is not None:
+                    puts.append((_key(displaced), None))
+            return puts
         return [] if self._core.storage.meta.get(key) is None else [(key, None)]
 
     def note_listener(self, client_id: str, identity: Identity) -> None:
@@ -111,9 +155,16 @@ class Wills:
     def forget(self, client_id: str) -> None:
         """Delete the will after a DISCONNECT. [MQTT-3.1.2-10]"""
         if self._left.waiting:
-            self._left.disconnected(client_id)
+            self._end_succession(client_id)
         self._core.memory_budget.release(client_id)
         self._core.store(self.set_puts(client_id, None, None))
+
+    def _end_succession(self, client_id: str) -> None:
+        """Stop counting a client as a successor, and store the will that it has displaced."""
+        self._left.disconnected(client_id)
+        if (displaced := self._left.put_back(client_id)) is not None:
+            displaced_id, stored = displaced
+            self._core.store([(_key(displaced_id), stored)])
 
     def connection_lost(self, client_id: str, session: Session | None, grace_s: float = 0.0) -> None:
         """Publish the will of a client if it has one, now or after its delay.
@@ -127,7 +178,7 @@ class Wills:
         A will without a delay waits for `grace_s` seconds. Does nothing if another node is responsible for the will.
         """
         core, stored = self._core, self._own(client_id)
-        self._left.disconnected(client_id)
+        self._end_succession(client_id)
         if stored is None:
             return
         will, identity = decode_will(stored)
@@ -149,7 +200,7 @@ class Wills:
         Otherwise release the will's memory budget and return None.
         """
         storage, key = self._core.storage, _key(client_id)
-        stored = storage.meta.get(key)
+        stored = storage.meta.get(key) or self._left.displaced.get(client_id)
         if stored is not None and storage.keeps(key):
             return stored
         self._core.memory_budget.release(client_id)
@@ -198,8 +249,9 @@ class Wills:
         """Publish a will that is due, unless its device has reconnected under a new id after a broker stop."""
         if client_id in self._left.waiting and self._drop_if_replaced(client_id):
             return
+        stored = self._own(client_id)  # first, because `resumed` forgets a displaced will
         self.resumed(client_id)
-        if (stored := self._own(client_id)) is not None:
+        if stored is not None:
             self._publish(client_id, stored)
 
     def _drop_if_replaced(self, client_id: str) -> bool:
@@ -211,6 +263,7 @@ class Wills:
         logger.info("will dropped: its device is back as client %r", successor, extra=about(client=client_id))
         self.resumed(client_id)
         self.forget(client_id)
+        self._end_succession(successor)  # it may have displaced the identical will of another device
         return True
 
     def _drop_replaced(self) -> None:
@@ -221,6 +274,9 @@ class Wills:
     def close(self) -> None:
         """Cancel the timers. The wills stay stored."""
         self._drop_replaced()
+        if self._countdown is not None:
+            self._countdown.cancel()
+            self._countdown = None
         for timer in self._timers.values():
             timer.cancel()
 
@@ -257,7 +313,9 @@ def _excess(will: Will) -> int:
 
 
 def _signature(will: Will, identity: Identity) -> bytes:
-    """Return a hash of a will and its user. The hash doesn't depend on the client id or the listener."""
+    """Return a hash of a will and its user. The hash doesn't depend on the client id, the listener or the delay."""
+    if will.delay_interval:  # a stored delay may have been counted down
+        will = replace(will, delay_interval=0)
     return blake2b(encode_will(will, identity.user, is_claimed=identity.owner is None), digest_size=16).digest()
 
 
