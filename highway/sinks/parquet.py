@@ -162,9 +162,15 @@ class ParquetSink(Sink):
         path.rename(target)
         DISK.sync_dir(self._directory)
 
-    async def _is_over(self, feed: Feed, end_ms: int) -> bool:
-        """Return whether the period ending at wall-clock time `end_ms` is over, and its messages are readable."""
+    async def _is_over(self, feed: Feed, oldest_ms: int, end_ms: int) -> bool:
+        """Return whether the period ending at wall-clock time `end_ms` is over, and its messages are readable.
+
+        `oldest_ms` is the commit time of the period's first unwritten message.
+        """
         times = self._broker.core.storage.time
+        # A wall clock that starts at the same date after each boot may never reach `end_ms`.
+        if times.age_ms(oldest_ms) >= self._period_ms + feed.delay_ms + _GRACE_MS:
+            return True
         if times.wall_ms(times.now_ms()) < end_ms + _GRACE_MS:
             return False
         delayed_ms = await time_at(feed.log, feed.visible_end) if feed.is_delayed else None
@@ -183,7 +189,7 @@ class ParquetSink(Sink):
         end_ms = begin_ms + self._period_ms
         # Write messages with a future time immediately, so that a wrong clock doesn't hold up the later messages.
         is_ahead = begin_ms > times.wall_ms(times.now_ms())
-        if reader.lag < MAX_RECORDS and not is_ahead and not await self._is_over(feed, end_ms):
+        if reader.lag < MAX_RECORDS and not is_ahead and not await self._is_over(feed, oldest_ms, end_ms):
             return False
         start, prefix = reader.position, self._prefix(feed)
         reader.hold(self, start)

@@ -242,3 +242,15 @@ def test_a_message_that_a_wrong_clock_dated_ahead_holds_up_no_later_one(tmp_path
     harness.advance(HOUR_S)
     run(harness, section(tmp_path / "files"), written_up_to(0))
     assert sorted(speed for _, _, speed in rows(tmp_path / "files")) == [1.0, 2.0]
+
+
+def test_a_period_ends_even_if_each_boot_has_the_same_date(harness: BrokerHarness, tmp_path: Path):
+    files = tmp_path / "files"
+    for speed in range(4):
+        harness.clock.step((BEGIN_MS - harness.clock.now_ms()) / 1000)
+        harness.kill()
+        harness.advance(1500)
+        publish(harness, speed)
+    run(harness, section(files), written_up_to(0))
+    assert [speed for _, _, speed in rows(files)] == [0, 1, 2, 3]
+    assert len(list(files.iterdir())) == 1

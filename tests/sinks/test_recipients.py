@@ -131,6 +131,22 @@ def test_reminders_come_until_an_acknowledgement_and_again_for_the_next_alarm(si
     assert [site.told(), site.told(61)] == [[NORMAL], []]
 
 
+@pytest.mark.parametrize("has_battery", [True, False])
+def test_reminders_keep_their_interval_over_short_runs(site, has_battery):
+    site.notify(remind="1h")
+    booted_ms = site.clock.now_ms()
+    site.temp("cold/1", 9)
+    assert site.told() == [WARM]
+    runs = []
+    for _ in range(6):
+        if not has_battery:
+            site.clock.step((booted_ms - site.clock.now_ms()) / 1000)
+        site.kill()
+        runs.append(site.told() + site.told(25))
+        site.temp("cold/1", 9)
+    assert runs == [[], [], [STILL_WARM]] * 2
+
+
 def test_a_silence_is_reminded_of_and_acknowledged_like_a_value(site):
     def change(state, last_ms):
         alarms = SilenceAlarms(site.harness.broker.core, site.harness.broker.dispatcher)

@@ -38,7 +38,7 @@ _NEVER = float("inf")
 class _Draft:
     """A notification to send, and the state changes to apply after its delivery."""
 
-    now_ms: int  # Unix time
+    commit_ms: int  # when the draft was begun
     muted: MutedSensors
     ended_mutes: list[Mute]
     is_reminder: bool
@@ -60,6 +60,7 @@ class UrlRecipient:
         self.unsent = Unsent()
         self._attempted: Unsent | None = None  # the messages being sent now; newer ones collect in `unsent`
         self._clock = core.clock
+        self._time = core.time
         self._board = board
         self._wants = wants
         self._remind_ms = notify.remind
@@ -67,7 +68,7 @@ class UrlRecipient:
         self._repeats = Repeats()
         now_ms = self._clock.now_ms()
         ended = [mute.until_ms for mute in board.mutes.all() if mute.until_ms <= now_ms]
-        self._remembered = Remembered(core, url.sink_name, url.key, Reminded(now_ms, ended))
+        self._remembered = Remembered(core, url.sink_name, url.key, Reminded(core.time.now_ms(), ended))
         # Review the stored held-back changes at once. The rate limits in `Repeats` don't survive a restart, so these
         # changes are due unless their sensor is muted.
         self._review_at_ms = 0 if self._remembered.held else _NEVER
@@ -81,7 +82,7 @@ class UrlRecipient:
         """Return the seconds until the next attempt is due. A new message or a change of `mutes` can alter this."""
         now = time.monotonic()
         now_ms = self._clock.now_ms()
-        waits_ms = [self._review_at_ms - self._monotonic_ms(), self._reminder_in_ms(now_ms)]
+        waits_ms = [self._review_at_ms - self._monotonic_ms(), self._reminder_in_ms()]
         waits_ms += [mute.until_ms - now_ms for mute in self._without_notified_end(mutes)]
         wait_s = min(waits_ms) / 1000
         if self.unsent.count:
@@ -97,11 +98,13 @@ class UrlRecipient:
     def _is_review_due(self) -> bool:
         return self._monotonic_ms() >= self._review_at_ms
 
-    def _reminder_in_ms(self, now_ms: int) -> float:
+    def _reminder_in_ms(self) -> float:
         if self._remind_ms is None:
             return _NEVER
-        elapsed_ms = now_ms - self._remembered.reminded.time_ms
-        return self._remind_ms - elapsed_ms if elapsed_ms >= 0 else 0  # due at once if the clock was set back
+        reminded_ms = self._remembered.reminded.time_ms
+        if reminded_ms > self._time.now_ms():  # stored by another node or an earlier release, whose clock was ahead
+            return 0
+        return self._remind_ms - self._time.older_age_ms(reminded_ms)
 
     def _without_notified_end(self, mutes: Sequence[Mute]) -> list[Mute]:
         known = set(self._remembered.reminded.mutes_until_ms)
@@ -131,7 +134,7 @@ class UrlRecipient:
         now_ms, mutes = self._clock.now_ms(), self._board.mutes.all()
         muted = MutedSensors(mute for mute in mutes if mute.until_ms > now_ms)
         ended_mutes = [mute for mute in mutes if mute.until_ms <= now_ms]
-        draft = _Draft(now_ms, muted, ended_mutes, self._reminder_in_ms(now_ms) <= 0)
+        draft = _Draft(self._time.now_ms(), muted, ended_mutes, self._reminder_in_ms() <= 0)
         newly_ended = self._without_notified_end(ended_mutes)
 
         held = self._remembered.held
@@ -208,7 +211,7 @@ class UrlRecipient:
         # A notification that lists all alarms that need reminders restarts the reminder interval. So the first reminder
         # comes one `remind` interval after the alarm's own notification.
         is_like_reminder = draft.is_reminder or (bool(draft.summary) and not draft.leaves_out_reminders)
-        time_ms = draft.now_ms if is_like_reminder and self._remind_ms else self._remembered.reminded.time_ms
+        time_ms = draft.commit_ms if is_like_reminder and self._remind_ms else self._remembered.reminded.time_ms
         reminded = Reminded(time_ms, [mute.until_ms for mute in draft.ended_mutes])
         self._remembered.note_reminded(reminded, has_sent=bool(draft.summary))
 

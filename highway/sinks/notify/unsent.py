@@ -120,10 +120,12 @@ class Unsent:
 
 
 class Reminded(NamedTuple):
-    """The reminder state of one URL. The times are Unix times."""
+    """The reminder state of one URL."""
 
-    time_ms: int  # the next reminder counts from here
-    mutes_until_ms: list[int]  # the end times of the expired mutes whose open alarms were already sent
+    # The commit time from which the next reminder counts. Unlike the wall clock, it advances even if each boot has the
+    # same date. Releases up to 0.8.0 stored a Unix time, which is the same unless the clock was wrong.
+    time_ms: int
+    mutes_until_ms: list[int]  # the Unix end times of the expired mutes whose open alarms were already sent
 
 
 class Remembered:
