@@ -99,7 +99,7 @@ DESCRIPTION = _add(b"E/", "field descriptions of log {}", Trait.OF_NEW_BROKER)
 
 # Health.
 RECENT_LOSS = _add(b"J/", "record of lost data")  # see `broker.recent_losses`
-HEALTH_RECEIPT = _add(b"O/", "record of a notified health problem")  # see `server.health.receipts`
+HEALTH_RECEIPT = _add(b"O/", "record of a health problem")  # see `receipts` and `pending` in `server.health`
 
 # The retention limits in effect for each history; see `server.history_holds`.
 HISTORY_LIMITS = _add(b"X/", "accepted limits of the history of log {}", Trait.OF_NEW_BROKER)

@@ -1,6 +1,6 @@
 """Decide when people are notified of a health problem, reminded of it, and given the all-clear.
 
-A problem of one broker is tracked only in memory, because the disk or the cluster may be what has failed. For the same
+A problem of one broker is tracked in memory, because the disk or the cluster may be what has failed. For the same
 reason, each node sends the alerts for its own problems, even if another node runs the sink. A site-wide problem, such
 as lost data, is reported by only one node, the leader, which stores a record of each delivered alert.
 
@@ -78,10 +78,18 @@ class HealthProblems:
                 problem.told.clear()
                 problem.delivered.clear()
 
-    def update(self, found: Iterable[Finding], listeners: Listeners, now: float, sender: str) -> None:
+    def update(
+        self,
+        found: Iterable[Finding],
+        listeners: Listeners,
+        now: float,
+        sender: str,
+        earlier_s: Callable[[str], float] = lambda _: 0.0,
+    ) -> None:
         """Send the alerts, reminders and all-clears that are due, given the current findings `found`.
 
-        A listener with a new key is also alerted to this broker's problems that are already open.
+        A listener with a new key is also alerted to this broker's problems that are already open. `earlier_s` is called
+        with the all-clear text of each new problem, and returns how long that problem has lasted in earlier runs.
         """
         current: dict[str, list[Finding]] = {}
         for finding in found:
@@ -91,7 +99,9 @@ class HealthProblems:
                 del self._ended[all_clear]
 
         for all_clear, findings in current.items():
-            problem = self._open.setdefault(all_clear, HealthProblem(findings[0], began_at=now))
+            if all_clear not in self._open:
+                self._open[all_clear] = HealthProblem(findings[0], began_at=now - earlier_s(all_clear))
+            problem = self._open[all_clear]
             problem.finding = findings[0]
             problem.gone_at = None
             if self._is_due(problem, now):
@@ -99,6 +109,11 @@ class HealthProblems:
 
         for all_clear in [all_clear for all_clear in self._open if all_clear not in current]:
             self._note_absence(self._open[all_clear], listeners, now, sender)
+
+    def pending_s(self, now: float) -> dict[str, float]:
+        """Return how long each current problem has lasted whose alert isn't due yet, by its all-clear text."""
+        current = {all_clear: problem for all_clear, problem in self._open.items() if problem.gone_at is None}
+        return {all_clear: now - one.began_at for all_clear, one in current.items() if not self._is_due(one, now)}
 
     def _is_due(self, problem: HealthProblem, now: float) -> bool:
         row = problem.finding.kind.row

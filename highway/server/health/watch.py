@@ -10,6 +10,7 @@ from highway.server.reloader import Reloader
 from highway.tasks import Regular
 
 from .findings import Health
+from .pending import PendingProblems
 from .problems import HealthProblems, Listener
 from .receipts import Receipts
 
@@ -25,6 +26,8 @@ class HealthWatch:
         self._problems = problems
         self._core = reloader.broker.core
         self._receipts = Receipts(self._core)
+        # The nodes of a cluster share their stored state, but each node has its own problems.
+        self._pending = PendingProblems(self._core, LOOK_S) if self._core.storage.cluster is None else None
         self._is_in_charge: bool | None = None  # whether this node reported site-wide problems at the last check
         self._looks: Regular | None = None
         # Alerts name their sender, because several brokers may notify the same person.
@@ -60,10 +63,16 @@ class HealthWatch:
         listeners: dict[Hashable, Listener] = {
             (name, repr(urls.section)): urls for name, urls in reloader.bridges.urls.items() if urls.notifies_of_alarms
         }
-        if listeners:
-            self._follow_leader()
-            found = self._health.to_notify()
-            self._problems.update(found, listeners, self._core.clock.monotonic(), self._sender)
+        if not listeners:
+            return
+        self._follow_leader()
+        found = self._health.to_notify()
+        now = self._core.clock.monotonic()
+        if self._pending is None:
+            self._problems.update(found, listeners, now, self._sender)
+        else:
+            self._problems.update(found, listeners, now, self._sender, self._pending.take_earlier_s)
+            self._pending.store(self._problems.pending_s(now))
 
     def _follow_leader(self) -> None:
         cluster = self._core.storage.cluster
