@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
-from math import isinf
+from math import inf, isinf
 from typing import TypeVar
 
 from highway.broker.core import Core
@@ -12,6 +12,17 @@ T = TypeVar("T")
 
 _TASK = "=alarms"  # the name of the cluster claim; no bridge or sink can have this name
 STEP_ALARMS = 200  # alarms handled per turn of the event loop, at about 20 us each
+_AFTER_CRASH_S = 2.0
+
+
+def first_store_at(core: Core) -> float:
+    """Return the monotonic time by which to store what is being recovered from the logs; infinite without a crash.
+
+    A gateway that is switched off at the mains may never run for the usual interval between two writes. Each start would
+    then read more messages again, until retention deletes them.
+    """
+    report = core.storage.report
+    return inf if report.clean or report.new else core.clock.monotonic() + _AFTER_CRASH_S
 
 
 async def is_in_charge(core: Core) -> bool:

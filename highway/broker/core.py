@@ -54,7 +54,7 @@ class Core:
     generation: str  # the name of the first generation, which identifies the broker to bridges
     generations: Generations = field(init=False)
     counters: Counters = field(default_factory=Counters)
-    devices: Devices = field(default_factory=Devices)
+    devices: Devices = field(init=False)
     caches: ClientCaches = field(default_factory=ClientCaches)
     memory_budget: MemoryBudget = field(init=False)
     # Client ids of the sessions whose positions must be stored.
@@ -81,6 +81,7 @@ class Core:
         self.lookups = Lookups(self.scheduler, self.clock)
         self.syncs = SessionSyncs(self.storage, self.scheduler, self.store)
         self.time = self.storage.time
+        self.devices = Devices(lambda: (self.clock.now_ms(), self.time.now_ms()))
         self.tasks = self.storage.tasks
         self.order = ArrivalOrder(self.time.now_ms)
 

@@ -21,9 +21,9 @@ def cold(log="cold", **alarm):
 class Site:
     """A broker with a manual clock, whose check runs only when the test says so, and a subscriber with a session."""
 
-    def __init__(self, directory, runner):
+    def __init__(self, directory, runner, **options):
         self.directory, self.runner = directory, runner
-        self.harness = BrokerHarness(directory)
+        self.harness = BrokerHarness(directory, **options)
         self.clock = self.harness.clock
         self.yesterday_ms = self.clock.now_ms() - 24 * 60 * MINUTE_MS
         self.harness.connect("pager", clean=False).send(packets.subscribe(1, ("$highway/alarms/#", 1))).drop()

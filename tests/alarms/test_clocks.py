@@ -219,7 +219,7 @@ def test_a_step_of_the_broker_clock_is_an_outage(site, reports):
     if reports == "after the step":
         site.send("door/1", b"open")
     assert after(site, 0.5) == []
-    assert site.watch.uptime.silent_before_ms(MINUTE, site.clock.now_ms()) < heard_ms
+    assert site.watch.uptime.silent_before_ms(MINUTE, site.harness.storage.time.now_ms()) < heard_ms
     assert (after(site, 190), after(site, 20)) == ([], OPEN)
 
 

@@ -14,7 +14,6 @@ from highway.alarms.silence import sender as alarms
 from highway.alarms.silence.watch import DeviceWatch
 from highway.broker.devices import Refusal
 from highway.broker.extensions.bridge_properties import Trail
-from highway.broker.operations import broker_uptime
 from highway.config.schema import TopicSection
 from highway.config.sources import Source
 from highway.storage import Durability
@@ -73,6 +72,7 @@ class Site:
     def stop(self, seconds, *, is_killed):
         if not is_killed:
             self.run(self.watch.store())
+            self.watch.uptime.close()
         self.clock.advance(seconds)
         self.harness.kill() if is_killed else self.harness.restart()
         self._watch()
@@ -166,8 +166,7 @@ def test_a_pause_of_the_process_is_no_silence_of_its_sensors(site):
     assert site.states() == [("road/1", "silent")]
 
 
-def test_a_broker_that_never_runs_for_a_whole_limit_still_raises_alarms(site, monkeypatch):
-    monkeypatch.setattr(broker_uptime, "MAX_RUNS", 2)
+def test_a_broker_that_never_runs_for_a_whole_limit_still_raises_alarms(site):
     site.send("road/dead")
     found = []
     for _ in range(5):

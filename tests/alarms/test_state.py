@@ -220,8 +220,8 @@ def test_a_stored_sensor_goes_on_like_one_in_memory(only_changes):
         values = [chance.choice([1.0] * 6 + [9.0, 9.0, BAD, None])]
         stored = decode_sensor(encode_sensor(stored))
         assert decode_sensor(compress_sensor(stored)) == stored
-        changes += (made := kept.add(stamp, values, entry))
-        assert (stored.add(stamp, values, entry), stored) == (made, kept)
+        changes += (made := kept.add(stamp, values, entry, lambda _: 0))
+        assert (stored.add(stamp, values, entry, lambda _: 0), stored) == (made, kept)
     assert {change.fires for change in changes} == {"above", "missing", None}
 
 

@@ -71,7 +71,7 @@ def test_acknowledgements_keep_their_order_and_their_durability(tmp_path, seed):
 @pytest.mark.parametrize(("sync_s", "is_silent"), [(0.5, True), (8, False)])
 def test_a_stalled_disk_does_not_count_as_a_sensors_silence(tmp_path, sync_s, is_silent):
     harness = BrokerHarness(tmp_path)
-    uptime = Uptime(harness.broker.core)
+    uptime = Uptime(harness.broker.core, lambda: False)
     last_message_ms = harness.clock.now_ms()
     for half_seconds in range(16):
         if half_seconds % (2 * sync_s) == 0:

@@ -7,6 +7,9 @@ ranges in `unread`.
     {"topics": [["plant/press", 1790000000000, "client id", [60000, 60010]], ...], "users": {"plant/press": "name"}}
     {"refusals": [["client id", 1790000000000, "reason", "address"], ...]}
 
+A `topics` line also has `"shifts": [[shift, rows], ...]`, with the `Device.shift_ms` of consecutive rows. Earlier
+releases ignore it, and don't write it.
+
 A damaged file is ignored, and the list is rebuilt from the logs. Functions with a path argument do blocking I/O.
 """
 
@@ -15,6 +18,7 @@ import logging
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import chain, groupby, repeat
 from pathlib import Path
 
 from highway.broker.devices import Device, Refusal
@@ -57,7 +61,7 @@ def _lines(stored: StoredDevices) -> Iterator[bytes]:
     yield head_line(stored)
     topics, clients = stored.topics, list(stored.refusals)
     for start in range(0, len(topics), LINE_ROWS):
-        yield topics_line(topics[start : start + LINE_ROWS])
+        yield topics_line(topics[start : start + LINE_ROWS], with_shifts=True)
     for start in range(0, len(clients), LINE_ROWS):
         refusals = [(name, *stored.refusals[name]) for name in clients[start : start + LINE_ROWS]]
         yield json.dumps({"refusals": refusals}).encode()
@@ -69,19 +73,23 @@ def head_line(stored: StoredDevices) -> bytes:
     return json.dumps({"format": _FORMAT, "ends": stored.ends, "unread": unread}).encode()
 
 
-def topics_line(topics: Sequence[Device]) -> bytes:
-    """Encode devices as one `topics` line of the file."""
+def topics_line(topics: Sequence[Device], *, with_shifts: bool = False) -> bytes:
+    """Encode devices as one `topics` line. Shifts are valid only with the commit times of their own data directory."""
     devices = {device.topic_name.decode(): device for device in topics}
     rows = [(name, device.last_ms, device.client_id, device.samples_ms) for name, device in devices.items()]
     users = {name: device.user for name, device in devices.items() if device.user}
-    return json.dumps({"topics": rows, "users": users}).encode()
+    line: dict[str, object] = {"topics": rows, "users": users}
+    if with_shifts:
+        groups = groupby(device.shift_ms for device in devices.values())
+        line["shifts"] = [(shift_ms, len(list(group))) for shift_ms, group in groups]
+    return json.dumps(line).encode()
 
 
-def read_devices(path: Path) -> StoredDevices:
+def read_devices(path: Path, default_shift_ms: int = 0) -> StoredDevices:
     """Return the content of the file; an empty `StoredDevices` if it is missing, unreadable or damaged."""
     try:
         with path.open("rb") as file:
-            return decode_lines(file)
+            return decode_lines(file, default_shift_ms)
     except FileNotFoundError:
         return StoredDevices()
     except (OSError, ValueError, LookupError, TypeError, AttributeError, OverflowError) as error:
@@ -89,7 +97,7 @@ def read_devices(path: Path) -> StoredDevices:
         return StoredDevices()
 
 
-def decode_lines(lines: Iterable[bytes]) -> StoredDevices:
+def decode_lines(lines: Iterable[bytes], default_shift_ms: int = 0) -> StoredDevices:
     """Return the content of some lines of the file."""
     stored = StoredDevices()
     for line in map(json.loads, lines):
@@ -99,11 +107,13 @@ def decode_lines(lines: Iterable[bytes]) -> StoredDevices:
             stored.ends = {log: int(end) for log, end in line["ends"].items()}
             stored.unread = {log: [range(start, end) for start, end in parts] for log, parts in line["unread"].items()}
         users = line.get("users", {})
+        shifts_ms = chain.from_iterable(repeat(int(shift), rows) for shift, rows in line.get("shifts", ()))
         for name, last, client_id, intervals_ms in line.get("topics", ()):
             last_ms = int(last)
             device = Device(name.encode(), last_ms, sys.intern(str(client_id)), last_ms)
             device.intervals_ms = tuple(map(int, intervals_ms))
             device.user = sys.intern(str(users[name])) if name in users else None
+            device.shift_ms = next(shifts_ms, default_shift_ms)
             stored.topics.append(device)
         for name, when_ms, reason, peer in line.get("refusals", ()):
             stored.refusals[str(name)] = Refusal(int(when_ms), str(reason), str(peer))

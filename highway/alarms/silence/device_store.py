@@ -105,12 +105,12 @@ class DeviceStore:
     def _path(self) -> Path:
         return self._data_dir() / (REFUSALS if self._storage.is_shared else DEVICES)
 
-    async def read_file(self) -> StoredDevices:
+    async def read_file(self, default_shift_ms: int = 0) -> StoredDevices:
         """Read the local file: DEVICES on a single broker, REFUSALS on a cluster node."""
         if self._storage.is_shared and _has_own_list(self._data_dir(), self._storage):
             with suppress(StorageError):  # the next start tries again
                 await self._share_earlier_file()
-        return await asyncio.to_thread(read_devices, self._path)
+        return await asyncio.to_thread(read_devices, self._path, default_shift_ms)
 
     async def _share_earlier_file(self) -> None:
         """Copy the DEVICES file to the shared state.

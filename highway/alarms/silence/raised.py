@@ -15,6 +15,7 @@ from highway.broker.access.authorisation import ALARMS
 from highway.broker.core import Core
 from highway.broker.devices import Device
 from highway.broker.publishing.dispatcher import Dispatcher
+from highway.config.topic_entries import ALARMS_LOG
 from highway.stored_keys import SILENCE_ALARM
 
 _PREFIX = SILENCE_ALARM + b"\0"
@@ -52,6 +53,10 @@ class SilenceAlarms:
         self._meta = core.storage.meta
         self._peers = core.peers
         self._dispatcher = dispatcher
+        log = core.storage.logs.get(ALARMS_LOG)
+        self._earlier_alarms_ms = (
+            0 if log is None else log.last_ms
+        )  # the commit time of the last alarm before the start
 
     def follow_other_nodes(self, on_change: Callable[[bytes], None]) -> None:
         """Call `on_change` with each sensor whose alarm another node has fired or cleared."""
@@ -60,17 +65,22 @@ class SilenceAlarms:
     def is_raised(self, sensor: bytes) -> bool:
         return self._meta.get(_PREFIX + sensor) is not None
 
-    def change_of(self, device: Device, limit_ms: int, now_ms: int, silent_before_ms: int) -> Alarm | None:
-        """Return the silence alarm or all-clear that is due for a sensor, if any. `limit_ms` is its `silent_after`."""
+    def change_of(self, device: Device, limit_ms: int, now_ms: int, *, age_ms: int, is_silent: bool) -> Alarm | None:
+        """Return the silence alarm or all-clear that is due for a sensor, if any. `limit_ms` is its `silent_after`.
+
+        `age_ms` is the age of its last message. Unlike `is_silent`, it includes the broker's outages.
+        """
         last_ms, stored = device.last_ms, self._meta.get(_PREFIX + device.topic_name)
         if stored is None:
-            is_silent = last_ms < silent_before_ms
             return silence_alarm(device.topic_name, SILENT, now_ms, last_ms, limit_ms) if is_silent else None
         raised_last_ms, raised_limit_ms, raised_ms = _RAISED.unpack_from(stored)
         # A gateway's late message or a longer `silent_after` can clear the alarm. Setting the clock back must not, so
         # one of the two stored values must have changed.
-        is_in_time = now_ms - last_ms <= limit_ms and (last_ms, limit_ms) != (raised_last_ms, raised_limit_ms)
-        is_back = is_in_time or (last_ms > raised_ms and last_ms >= silent_before_ms)
+        is_in_time = age_ms <= limit_ms and (last_ms, limit_ms) != (raised_last_ms, raised_limit_ms)
+        # A message that followed the alarm clears it even if an outage has made the message old. Its date alone doesn't
+        # prove the order, because the clock may have been set since.
+        follows_alarm = last_ms > max(raised_ms, raised_last_ms) and device.heard_ms > self._earlier_alarms_ms
+        is_back = is_in_time or (follows_alarm and not is_silent)
         if not is_back:
             return None
         return silence_alarm(device.topic_name, OK, now_ms, last_ms, limit_ms, urgent=_was_urgent(stored))

@@ -6,7 +6,7 @@ A watched topic is evaluated when it joins the list of devices, and then:
     while it is silent       when the time of its last message has changed
     while an alarm is due    at every check, until some node has stored that alarm
 
-All topics are evaluated again after a reload, and after the clock was set. Owner: the event loop.
+All topics are evaluated again after a reload, and after the clock of a cluster was set. Owner: the event loop.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ class Due(NamedTuple):
     """The topics that seem to need an alarm."""
 
     names: list[bytes]
-    silent_since_ms: dict[str, int]  # by log, the oldest last-message time among the topics that just went silent
+    silent_since_ms: dict[str, int]  # by log, the oldest `Device.heard_ms` among the topics that just went silent
 
 
 class _Silent(NamedTuple):
@@ -42,7 +42,7 @@ class _Silent(NamedTuple):
 
 
 class _Deadlines:
-    """The deadline of each topic, as a Unix time rounded down to a slot of `_SLOT_MS`."""
+    """The deadline of each topic, as a commit time rounded down to a slot of `_SLOT_MS`."""
 
     def __init__(self) -> None:
         self._slot_of: dict[bytes, dict[bytes, None]] = {}
@@ -80,6 +80,7 @@ class Schedule:
     def __init__(self, core: Core, sender: AlarmSender) -> None:
         self.counts: Counter[str] = Counter()  # the number of silent topics, by the log of their topic entry
         self._clock = core.clock
+        self._time = core.time
         self._devices = core.devices
         self._sender = sender
         self._silent: dict[bytes, _Silent] = {}
@@ -99,7 +100,7 @@ class Schedule:
     def due_in_s(self) -> float:
         """The time until the next deadline; infinite without one."""
         next_ms = self._deadlines.next_ms
-        return float("inf") if next_ms is None else (next_ms - self._clock.now_ms()) / 1000
+        return float("inf") if next_ms is None else (next_ms - self._time.now_ms()) / 1000
 
     async def update(self, rules: TopicCache[Rule] | None) -> Due:
         """Evaluate the topics whose state may have changed, a few in each turn of the event loop."""
@@ -110,7 +111,7 @@ class Schedule:
                 self._clear()
                 return due
             await self._collect(rules)
-            evaluation = self._sender.evaluation(self._clock.now_ms())
+            evaluation = self._sender.evaluation()
             async for name in in_steps(list(self._unevaluated)):
                 self._evaluate(name, rules[name], evaluation, due)
                 del self._unevaluated[name]
@@ -129,7 +130,7 @@ class Schedule:
 
     async def _collect(self, rules: TopicCache[Rule]) -> None:
         topics = self._devices.topics
-        now_ms = self._clock.now_ms()
+        now_ms = self._time.now_ms()
         clock_offset_ms = now_ms - round(self._clock.monotonic() * 1000)
         if rules is not self._rules or abs(clock_offset_ms - self._clock_offset_ms) > _CLOCK_STEP_MS:
             self._rules = rules
@@ -154,7 +155,7 @@ class Schedule:
         now_ms = evaluation.now_ms
         change = evaluation.change_of(device, limit_ms)
         stays_open = change is None and self._sender.alarms.is_raised(name)
-        if stays_open or now_ms - device.last_ms > limit_ms:
+        if stays_open or now_ms - device.heard_ms > limit_ms:
             self._silent[name] = _Silent(rule.log, device.last_ms)
             self.counts[rule.log] += 1
 
@@ -162,6 +163,6 @@ class Schedule:
             self._deadlines.add(name, now_ms)
             due.names.append(name)
             if change.is_open:
-                due.silent_since_ms[rule.log] = min(device.last_ms, due.silent_since_ms.get(rule.log, now_ms))
+                due.silent_since_ms[rule.log] = min(device.heard_ms, due.silent_since_ms.get(rule.log, now_ms))
         elif not stays_open:
             self._deadlines.add(name, evaluation.deadline_ms(device, limit_ms))

@@ -11,6 +11,7 @@ from itertools import islice
 from highway.alarms.alarm import Alarm
 from highway.alarms.duty import STEP_ALARMS, is_in_charge
 from highway.broker import Broker
+from highway.broker.core import Core
 from highway.broker.devices import Device
 from highway.broker.operations.broker_uptime import Uptime
 from highway.callbacks import result_of
@@ -20,28 +21,32 @@ from .raised import SilenceAlarms
 
 
 class Evaluation:
-    """Evaluates sensors for silence as of `now_ms`. In its methods, `limit_ms` is the sensor's `silent_after`."""
+    """Evaluates sensors for silence as of its creation. In its methods, `limit_ms` is the sensor's `silent_after`."""
 
-    def __init__(self, alarms: SilenceAlarms, uptime: Uptime, now_ms: int, resolution_ms: int) -> None:
-        self.now_ms = now_ms
+    def __init__(self, core: Core, alarms: SilenceAlarms, uptime: Uptime) -> None:
+        self.now_ms = core.time.now_ms()  # a commit time, like the deadlines
+        self._date_ms = core.clock.now_ms()
         self._alarms = alarms
-        self._noted_ms = now_ms - resolution_ms  # a device's `last_ms` may lag its last message by the resolution
+        # A device's time may lag its last message by the resolution.
+        self._noted_ms = self.now_ms - round(core.devices.resolution_s * 1000)
         self._silent_before_ms = cache(uptime.silent_before_ms)
 
     def change_of(self, device: Device, limit_ms: int) -> Alarm | None:
         """Return the alarm or the all-clear that is due for a sensor, if there is one."""
-        return self._alarms.change_of(device, limit_ms, self.now_ms, self._silent_before_ms(limit_ms, self._noted_ms))
+        age_ms = self.now_ms - device.heard_ms
+        is_silent = device.heard_ms < self._silent_before_ms(limit_ms, self._noted_ms)
+        return self._alarms.change_of(device, limit_ms, self._date_ms, age_ms=age_ms, is_silent=is_silent)
 
     def deadline_ms(self, device: Device, limit_ms: int) -> int:
         """Return when to evaluate a sensor again. It has no silence alarm, and none can fire before that time."""
-        # After the clock was set back, the next message has an earlier time than the last one.
-        overdue_ms = min(device.last_ms, self.now_ms) + limit_ms
+        # After the clock of a cluster was set back, the next message has an earlier time than the last one.
+        overdue_ms = min(device.heard_ms, self.now_ms) + limit_ms
         if overdue_ms >= self.now_ms:
             return overdue_ms
         # The sensor is overdue, but the broker hasn't been up long enough to call it silent. Halve the wait until it
         # ends before the alarm is due.
         wait_ms = limit_ms
-        while wait_ms and device.last_ms < self._silent_before_ms(limit_ms, self._noted_ms + wait_ms):
+        while wait_ms and device.heard_ms < self._silent_before_ms(limit_ms, self._noted_ms + wait_ms):
             wait_ms //= 2
         return self.now_ms + wait_ms
 
@@ -49,14 +54,14 @@ class Evaluation:
 class AlarmSender:
     """Decides which alarms are due, and stores them. Its coroutines raise StorageError."""
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: Broker, uptime: Uptime) -> None:
         self._core = broker.core
         self.alarms = SilenceAlarms(broker.core, broker.dispatcher)
-        self.listening = Uptime(broker.core)
+        self._uptime = uptime
 
-    def evaluation(self, now_ms: int) -> Evaluation:
-        """Return an `Evaluation` that checks sensors for silence as of `now_ms`."""
-        return Evaluation(self.alarms, self.listening, now_ms, round(self._core.devices.resolution_s * 1000))
+    def evaluation(self) -> Evaluation:
+        """Return an `Evaluation` that checks sensors for silence as of now."""
+        return Evaluation(self._core, self.alarms, self._uptime)
 
     async def send(self, names: Sequence[bytes], change_of: Callable[[bytes], Alarm | None]) -> None:
         """Publish the alarm that `change_of` returns for each topic, if any.

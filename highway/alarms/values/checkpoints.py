@@ -10,8 +10,10 @@ Owner: the event loop, at the node that checks.
 
 import json
 from collections.abc import AsyncIterator, Callable, Sequence
+from math import inf
 from typing import NamedTuple
 
+from highway.alarms.duty import first_store_at
 from highway.broker.core import Core
 from highway.record_fields import COMMIT_MS
 from highway.storage import RETENTION, Gap, Record
@@ -48,6 +50,7 @@ class Checkpoints:
         self.checked_ms: dict[str, int] = {}  # by log: the commit time of the last evaluated message
         self._unstored_records = 0
         self._stored_at = core.clock.monotonic()
+        self._first_store_at = first_store_at(core)
         self._unfinished: _Checkpoint | None = None
         # By log, the offset up to which messages may already have been evaluated, before a crash or by another node.
         is_exact = core.storage.report.clean or core.storage.report.new
@@ -78,7 +81,8 @@ class Checkpoints:
             return 0
         if not self._unstored_records:
             return None
-        return max(0, self._stored_at + STORE_S + topics * _STORE_S_PER_TOPIC - self._core.clock.monotonic())
+        due_at = min(self._first_store_at, self._stored_at + STORE_S + topics * _STORE_S_PER_TOPIC)
+        return max(0, due_at - self._core.clock.monotonic())
 
     async def store_some(self) -> None:
         """Begin or continue a checkpoint."""
@@ -100,6 +104,7 @@ class Checkpoints:
         self.checked_ms = {name: time_ms for name, time_ms in self.checked_ms.items() if name in logs}
         self._unstored_records = 0
         self._stored_at = self._core.clock.monotonic()
+        self._first_store_at = inf
         return _Checkpoint(list(self._sensors.unstored), json.dumps(self.positions).encode())
 
     async def store_in_steps(self) -> AsyncIterator[None]:

@@ -47,9 +47,9 @@ class _Clients(NamedTuple):
 
 
 def _state(
-    topic: bytes, device: Device, limit_ms: int | None, refusal: Refusal | None, now_ms: int, alarms: RowAlarms
+    topic: bytes, device: Device, limit_ms: int | None, refusal: Refusal | None, commit_ms: int, alarms: RowAlarms
 ) -> int:
-    age_ms = now_ms - device.last_ms
+    age_ms = commit_ms - device.heard_ms
     if topic in alarms.silent_elsewhere:
         return _SILENT
     if limit_ms is not None:
@@ -61,7 +61,7 @@ def _state(
             return _OVERDUE
     if topic in alarms.with_wrong_value:
         return _ALARM
-    return _REFUSED if refusal is not None and _is_current(refusal, device.last_ms, now_ms) else _OK
+    return _REFUSED if refusal is not None and _is_current(refusal, device.last_ms, device.last_ms + age_ms) else _OK
 
 
 def _state_without_device(topic: bytes, alarms: RowAlarms) -> int:
@@ -96,7 +96,7 @@ async def _last_refusals(api: Api) -> dict[str, Refusal]:
 async def _find_topics(api: Api, search: str, refusals: dict[str, Refusal], alarms: RowAlarms) -> list[_Rows]:
     """Return the topics whose name, client id or last refusal contains `search`, grouped in the order of STATES."""
     watch = api.monitor.devices
-    rules, now_ms = watch.rules(), api.broker.core.clock.now_ms()
+    rules, commit_ms = watch.rules(), api.broker.core.time.now_ms()
     found = [_Rows([], []) for _ in STATES]
     # A topic can have an alarm but no device: a Last Will creates no device, and a gateway may forward only alarms.
     without_device = dict.fromkeys(alarms.topics())
@@ -106,7 +106,7 @@ async def _find_topics(api: Api, search: str, refusals: dict[str, Refusal], alar
             refusal = refusals.get(device.client_id)
             if not search or search in name.decode().casefold() or search in _text_of(device.client_id, refusal):
                 limit_ms = None if rules is None else rules[name].silent_after_ms
-                found[_state(name, device, limit_ms, refusal, now_ms, alarms)].topics.append(name)
+                found[_state(name, device, limit_ms, refusal, commit_ms, alarms)].topics.append(name)
     async for name in in_turns(without_device):
         if search in name.decode().casefold():
             found[_state_without_device(name, alarms)].topics.append(name)
@@ -154,8 +154,8 @@ def _row_of(api: Api, topic: bytes, refusals: dict[str, Refusal], alarms: RowAla
     rules, device = api.monitor.devices.rules(), api.broker.core.devices.topics.get(topic)
     if device is not None:
         limit_ms = None if rules is None else rules[topic].silent_after_ms
-        refusal, now_ms = refusals.get(device.client_id), api.broker.core.clock.now_ms()
-        found[_state(topic, device, limit_ms, refusal, now_ms, alarms)].topics.append(topic)
+        refusal, commit_ms = refusals.get(device.client_id), api.broker.core.time.now_ms()
+        found[_state(topic, device, limit_ms, refusal, commit_ms, alarms)].topics.append(topic)
     elif any(alarms.of(topic)):
         found[_state_without_device(topic, alarms)].topics.append(topic)
     return found
