@@ -155,6 +155,7 @@ INTERVALS = (
     "highway.tasks.FIRST_PAUSE_S",
     "highway.broker.position_store.POSITIONS_INTERVAL_S",
     "highway.broker.broker.EXPIRY_INTERVAL_S",
+    "highway.broker.broker._FIRST_EXPIRY_S",
     "highway.broker.broker.CHECK_INTERVAL_S",
     "highway.broker.operations.broker_uptime._TICK_S",
     "highway.server.http.sampler.INTERVAL_S",
@@ -221,8 +222,7 @@ def test_single_tasks_threads_and_callbacks_are_shown_but_not_at_another_broker(
         patch.setattr("highway.alarms.silence.device_store.read_devices", fail)
         patch.setattr("highway.server.health.disk.Disk.measure", fail_once_in_another(healthy))
         patch.setattr("highway.server.http.tree._Reader._run", fail_later)
-        patch.setattr("highway.broker.broker.MEMBERS_RETURN_S", 0)
-        patch.setattr("highway.broker.connections.all_sessions.Sessions.relieve_absent_members", fail)
+        patch.setattr("highway.broker.broker.Wills.start", lambda *_: asyncio.get_running_loop().call_soon(fail))
         with Broker({"http": {"port": 0}}) as broker:
             get(broker, "/api/v1/tree")
             wait_for_failures(broker, ["load the devices", "topic tree", "measure the disk", CALLBACKS], at_least=1)

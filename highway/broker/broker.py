@@ -44,9 +44,7 @@ from .turns import Scheduler, TimerHandle
 logger = logging.getLogger("highway.broker")
 
 EXPIRY_INTERVAL_S = 30.0
-# After startup, group members have this long to reconnect. Then the unacknowledged QoS 1 messages that a crash has left
-# in their sessions return to the group.
-MEMBERS_RETURN_S = 300.0
+_FIRST_EXPIRY_S = 5.0  # soon after the start, because a run may be shorter than the interval
 
 
 class Broker:
@@ -117,8 +115,7 @@ class Broker:
     def _start_tasks(self) -> None:
         core, timers = self.core, self._timers
         every = partial(core.tasks.every, core.scheduler)
-        timers["expiry"] = every("expiry of sessions", EXPIRY_INTERVAL_S, self._expire)
-        timers["members"] = core.scheduler.call_later(MEMBERS_RETURN_S, self.sessions.relieve_absent_members)
+        timers["expiry"] = every("expiry of sessions", EXPIRY_INTERVAL_S, self._expire, first_in_s=_FIRST_EXPIRY_S)
         self._sys = timers["sys"] = every("$SYS topics", core.settings.sys_interval_s, self._publish_sys, first_in_s=0)
         tell = self.clients.gateway_clocks.tell
         telling = timers["time"] = every("tell gateways the time", CHECK_INTERVAL_S, tell, is_aligned=True)
@@ -159,6 +156,7 @@ class Broker:
 
     def _expire(self) -> None:
         self.sessions.expire()
+        self.sessions.relieve_absent_members()
         self._awaited.tidy()
         run(remove_empty_logs(self.core, self.router, self.dispatcher.buffer))
 

@@ -44,6 +44,18 @@ def test_commands_outlive_floods_and_restarts(harness, topic_filter, before, aft
     assert copies(harness) == 0
 
 
+def test_a_short_run_deletes_the_copies_of_delivered_commands_and_keeps_the_others(harness):
+    for name in "door", "gate":
+        sleep(harness, name, f"{name}/#")
+        command(harness, b"open", topic=f"{name}/lock")
+    flood(harness)
+    for name, left in ("door", 1), ("gate", 0):
+        harness.kill()
+        assert wake(harness, name) == ([b"open"], False)
+        wait(harness, 9)
+        assert copies(harness) == left
+
+
 def test_a_session_that_lost_nothing_is_told_of_no_gap(harness):
     sleep(harness)
     command(harness, b"1")

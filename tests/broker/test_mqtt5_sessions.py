@@ -37,6 +37,7 @@ def test_a_session_can_be_resumed_before_it_expires(harness: BrokerHarness) -> N
 
 
 def test_an_expired_session_is_not_resumed_even_if_it_still_exists(harness: BrokerHarness) -> None:
+    harness.advance(10)  # past the first deletion of expired sessions
     harness.connect5("c", session_expiry_interval=10).send(packets5.subscribe(1, ("t", 1))).drop()
     harness.advance(11)
     assert "c" in harness.broker.sessions, "expired sessions are deleted only from time to time"

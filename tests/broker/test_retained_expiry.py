@@ -31,6 +31,17 @@ def test_a_new_message_takes_the_place_of_an_expired_one(tmp_path, limit, restar
     assert stored_topics(harness) == expected
 
 
+def test_a_message_that_expired_without_power_is_deleted_at_the_start(tmp_path):
+    harness = BrokerHarness(tmp_path)
+    retain(harness, "a", message_expiry_interval=60)
+    retain(harness, "b", message_expiry_interval=7200)
+    harness.advance(2)
+    harness.clock.advance(3600)
+    harness.kill()
+    harness.advance(1)
+    assert stored_topics(harness) == [b"b"]
+
+
 def test_expired_messages_are_deleted_without_a_limit(tmp_path):
     harness = BrokerHarness(tmp_path)
     for topic in ("a", "b"):

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from highway.broker.access.authorisation import AclRule, Permission
-from highway.broker.broker import MEMBERS_RETURN_S
+from highway.broker.connections.all_sessions import MEMBERS_RETURN_S
 from highway.broker.operations.administration import session_summary
 from highway.broker.sessions.stored_format import encode_offsets
 from highway.storage import Durability

@@ -33,6 +33,9 @@ from .stored_sessions import load_sessions
 
 # Number of ended sessions whose events are remembered. Each typically takes half a kilobyte.
 MAX_HISTORIES = 5000
+# After the start that follows a crash, group members have this long to reconnect. Then the unacknowledged QoS 1
+# messages in their sessions return to the group.
+MEMBERS_RETURN_S = 300.0
 
 
 class Sessions(dict[str, Session]):
@@ -149,11 +152,16 @@ class Sessions(dict[str, Session]):
         run(self._core.for_each(list(self.values()), self._end_if_expired))
 
     def relieve_absent_members(self) -> None:
-        """Return unacknowledged QoS 1 messages to their groups, for members still offline since startup."""
+        """Return unacknowledged QoS 1 messages to their groups, for members that haven't come back after a crash."""
         if self._core.storage.cluster is None:  # a cluster frees the claims of a dead node instead
-            absent = [session for session in self.values() if session.connection is None and session.inflight]
-            for session in absent:
-                return_unacknowledged(session)
+            holders = [session for group in self.groups.values() for session in group.holders]
+            run(self._core.for_each(holders, self._relieve_if_absent))
+
+    def _relieve_if_absent(self, session: Session) -> None:
+        if session.connection is not None or self.get(session.client_id) is not session or self._is_closed:
+            return
+        if session.inflight and self._core.time.age_ms(session.since_ms) >= MEMBERS_RETURN_S * 1000:
+            return_unacknowledged(session)
 
     def _end_if_expired(self, session: Session) -> None:
         if session.has_expired and self.get(session.client_id) is session and not self._is_closed:
