@@ -23,7 +23,7 @@ from highway.history.recent import ALL_OFFSETS, RecentSearch
 from highway.history.search import Requester, RunSearch
 from highway.mqtt.topics import has_wildcard
 from highway.readings.counters import Consumption, Increase
-from highway.readings.decoding import FIELD_PATTERN, charted_fields
+from highway.readings.decoding import COMMIT_TIME, FIELD_PATTERN, charted_fields
 from highway.readings.reducers import (
     AGGREGATES,
     CONSUMPTION,
@@ -62,6 +62,11 @@ _ASK_FOR_LESS = "use a longer step, fewer points, a shorter range or a narrower 
 _ASK_FOR_FEWER_READINGS = "use a shorter range or a narrower filter; or `highway query`"
 # Advice after a timeout. It doesn't mention `step` or `points`, because neither changes how much is read.
 _READ_LESS = f"give the topic entry `history`, with which a year is quick; or {_ASK_FOR_FEWER_READINGS}"
+# A reading may arrive any time after its timestamp, so a range that ends in the past is read up to the log's end.
+_READ_LESS_OF_THE_PAST = (
+    "all later messages are searched for backfill too: give the topic entry `history`, "
+    f"or add `time_field={COMMIT_TIME}` to the API request to select messages by the time when they were stored"
+)
 
 _PARAMETERS = (
     query("topic", "Topic name, or a filter with wildcards: each topic is a series of its own", required=True),
@@ -134,7 +139,7 @@ class _Query:
 
     async def run(self) -> None:
         """Read the logs. Raises Problem at a limit, and if the client has disconnected."""
-        async with limited(self._api, MAX_QUERY_S, _READ_LESS):
+        async with limited(self._api, MAX_QUERY_S, self._timeout_advice()):
             look_back_ms = max(_LOOK_BACK_MS, self.step_ms or 0)
             search = await self._read(look_back_ms)
             if self._field is None and not self._counts_messages and await self._has_wrong_fields(search):
@@ -143,6 +148,12 @@ class _Query:
             may_look_further = self._start.kind is FromKind.TIME and self._longest_look_back_ms > look_back_ms
             if may_look_further and any(found.lacks_earlier_reading for found in self.series.values()):
                 await self._read(self._longest_look_back_ms)
+
+    def _timeout_advice(self) -> str:
+        """Return how to read less. A shorter range hardly helps if most of the searched time lies after the range."""
+        from_ms, until_ms = self.period
+        searched_after_ms = 0 if self._time_field == COMMIT_TIME else self._api.broker.core.clock.now_ms() - until_ms
+        return _READ_LESS_OF_THE_PAST if searched_after_ms > until_ms - from_ms else _READ_LESS
 
     async def _read(self, look_back_ms: int) -> RunSearch:
         """Rebuild all series from the logs, and return the search that found their readings."""

@@ -100,6 +100,19 @@ def test_a_query_above_a_limit_is_refused_with_advice(monkeypatch, limit):
         assert "step" not in answer.json()["detail"]
 
 
+def test_the_advice_after_a_timeout_depends_on_what_was_read(monkeypatch):
+    monkeypatch.setattr(handlers, "MAX_QUERY_S", 0)
+    ranges = "from=300d&until=299d", "from=300d&until=1d", "from=300d&until=299d&time_field=$commit_ms"
+    with Broker() as broker:
+        publish_all(broker.port, "a", [b"1"])
+        answers = [request(broker.data_dir / "admin.sock", f"/api/v1/series?topic=a&{one}") for one in ranges]
+    old_day, *others = (answer.json()["detail"] for answer in answers)
+    assert "`history`" in old_day
+    assert "`time_field=$commit_ms`" in old_day
+    assert "shorter" not in old_day
+    assert all("shorter range" in advice and "time_field" not in advice for advice in others)
+
+
 def test_a_query_lets_clients_publish_and_ends_when_its_own_client_disconnects(monkeypatch):
     began, ended = threading.Event(), threading.Event()
 
