@@ -56,8 +56,8 @@ class HeldSearch:
             self.discovery_left = max(0, self.discovery_left - 1)
             await backwards.turns.give_way()
             # Without `only_changes`, stop at the first reading that isn't a Last Will, because only a Last Will's value
-            # is held. Searching further could scan entire logs.
-            if not self.last.description.only_changes and not stamp[ORIGIN] & WILL:
+            # is held. Searching beyond `discovery_left` could scan entire logs.
+            if not (self.last.description.only_changes or self.discovery_left or stamp[ORIGIN] & WILL):
                 self.parts = []
                 break
         self.before = found.offset

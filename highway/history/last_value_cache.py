@@ -219,14 +219,17 @@ def _new_row(search: _RowSearch, topic: bytes, extents: tuple[_Extent, ...], rec
     is_all_in_future = last.future > 0 and not last.fields
     # Skip the costly search for unconfigured fields if there are future readings, because such a row is never reused.
     discovery = MAX_READINGS if search.discovers(description) and not last.future else 0
-    if not description.only_changes or is_all_in_future:
+    if is_all_in_future or (not description.only_changes and len(extents) == 1):
         return _Row(extents, recent, HeldSearch(last, []))
     parts = search.parts_from(topic, recent)
     # Restart with empty values if `last` was read with another description, or if the topic has left this log and
     # returned. In the second case, `last` lacks the changes that were stored in other logs meanwhile.
     if parts and (recent.oldest_offset not in parts[0].offsets or description != recent.description):
         afresh = LastValues(description, last.horizon_ms)
-        return _Row(extents, recent, HeldSearch(afresh, parts, recent.offset + 1, discovery))
+        readings = discovery if description.only_changes else max(recent.readings, RECENT_READINGS)
+        return _Row(extents, recent, HeldSearch(afresh, parts, recent.offset + 1, readings))
+    if not description.only_changes:
+        return _Row(extents, recent, HeldSearch(last, []))
     # Search a history again from its end, because `recent` has only the newest readings of each block.
     before = NO_LIMIT if recent.source.is_history else recent.stopped_at or 0
     return _Row(extents, recent, HeldSearch(last, parts, before, discovery))

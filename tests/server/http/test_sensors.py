@@ -97,6 +97,33 @@ def test_a_row_has_the_last_value_of_each_described_field_also_after_a_crash_and
         assert shown() == {(topic, "heat"): value for (topic, field), value in expected.items() if field == "temp"}
 
 
+@pytest.mark.parametrize("only_changes", [True, False])
+def test_both_pages_follow_a_sensor_to_another_log_and_back(tmp_path, only_changes):
+    fields = {"door": {"type": "text", "path": "contact"}}
+    entry = {"topic": "door/+", "log": "doors", "only_changes": only_changes, "fields": fields}
+    with BrokerProcess(tmp_path, topics=[entry]) as broker, broker.client("sensor") as sensor:
+
+        def move_to(topic_filter):
+            broker.write_config({"topics": [entry | {"topic": topic_filter}]})
+            assert highway("reload", "-c", broker.config).code == 0
+
+        def doors():
+            pages = ask(broker, "values?topic=door/1"), ask(broker, "sensors")["sensors"][0]
+            return [dict(values_of(page)).get("door") for page in pages]
+
+        sensor.publish("door/1", b'{"contact": "closed"}')
+        assert doors() == ["closed", "closed"]
+        move_to("dor/+")
+        sensor.publish("door/1", b'{"contact": "open"}')
+        move_to("door/+")
+        if only_changes:
+            assert doors() == ["open", "open"]
+        sensor.publish("door/1", b'{"battery": 90}')
+        assert doors() == ["open", "open"]
+        sensor.publish("door/1", b'{"contact": "closed"}')
+        assert doors() == ["closed", "closed"]
+
+
 def test_a_held_value_stays_on_the_pages_although_its_entry_does_not_name_it(tmp_path):
     topics = [{"topic": "plc/+", "only_changes": True}, {"topic": "press/+", "only_changes": True, "fields": ["count"]}]
     with BrokerProcess(tmp_path, topics=topics) as broker, broker.client("edge") as edge:
