@@ -100,7 +100,7 @@ def check(file: Path | None, config_file: Path | None) -> int:
 def show(file: Path | None, config_file: Path | None, *, effective: bool) -> None:
     """Print the whole configuration: FILE, its conf.d/, the environment, and all defaults.
 
-    The output is a valid configuration file, except that secrets are hidden.
+    To use the output as a configuration file, fill in what it shows as (hidden).
 
     With --effective, each value has a line of its own, with its origin: a
     place in a file (file:line:column), an environment variable, or the default.

@@ -8,8 +8,9 @@ connection pooler may silently drop `channel_binding`.
 import re
 import ssl
 from typing import NamedTuple
-from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
+from urllib.parse import parse_qsl, quote, unquote, urlencode
 
+from highway.config.sink_urls import split_url
 from highway.errors import HighwayError
 
 # libpq parameters that the sink ignores. Its own `timeout` detects a dead connection, and its single connection needs
@@ -84,22 +85,30 @@ def failover_dsns(dsn: str) -> list[str]:
     asyncpg has one timeout for all hosts, so it never gets past a silent host. Every URL still names all hosts, because
     asyncpg uses the whole list for `target_session_attrs` and to find a password in .pgpass.
     """
-    url = urlsplit(dsn)
+    url = split_url(dsn)
     user, at, hosts = url.netloc.rpartition("@")
-    # Python's URL parser accepts brackets only if the first host has them, so IPv6 addresses are percent-encoded.
+    # asyncpg uses Python's URL parser, which refuses brackets in most host lists, so IPv6 addresses are percent-encoded.
     hosts = re.sub(r"\[(.*?)\]", lambda address: address[1].replace(":", "%3A"), hosts)
     parameters = dict(parse_qsl(url.query))
+    if "host" in parameters:
+        parameters["host"] = ",".join(map(_bracketed, parameters["host"].split(",")))
     count = len((hosts or parameters.get("host", "")).split(","))
 
     def starting_at(first: int, **changes: str) -> str:
         changes |= {name: _rotated(parameters[name], first) for name in parameters.keys() & {"host", "port"}}
         return f"{url.scheme}://{user}{at}{_rotated(hosts, first)}{url.path}?{urlencode(parameters | changes)}"
 
-    dsns = [dsn, *map(starting_at, range(1, count))]
+    dsns = [starting_at(first) for first in range(count)]
     # Like libpq, make a second pass that accepts any server if no standby answered.
     if count > 1 and parameters.get("target_session_attrs") == "prefer-standby":
         dsns += [starting_at(first, target_session_attrs="any") for first in range(count)]
     return dsns
+
+
+def _bracketed(host: str) -> str:
+    """Put an IPv6 address in brackets. In the parameter `host`, libpq takes it without them, and asyncpg with them."""
+    is_bare_ipv6 = host.count(":") > 1 and not host.startswith(("[", "/"))
+    return f"[{host}]" if is_bare_ipv6 else host
 
 
 def _rotated(comma_separated: str, first: int) -> str:

@@ -4,7 +4,7 @@ Providers put keys anywhere: `?code=KEY`, `?sig=KEY`, `/hooks/KEY`. So a part is
 """
 
 import re
-from urllib.parse import quote, unquote, unquote_plus, urlsplit
+from urllib.parse import SplitResult, quote, unquote, unquote_plus, urlsplit
 
 from highway.log_lines import HIDDEN
 
@@ -26,6 +26,18 @@ _HOST_AND_PORT = re.compile(r"(\[[^\]]*\]|[^:&=]*)(:\d*)?")
 _PARAMETER = re.compile(r"([\w.$%-]+)=([^=].*)")  # doesn't match a bare Base64 key, which may end with '='
 # Shorter values stay visible in error messages; hiding every `1` because of `v=1` would garble them.
 _MIN_SECRET_CHARS = 6
+_POSTGRESQL_AUTHORITY = re.compile(r"postgres(?:ql)?://([^/?#]*)", re.IGNORECASE)
+
+
+def split_url(url: str) -> SplitResult:
+    """Like `urlsplit`, but accept IPv6 addresses anywhere in a PostgreSQL host list. Raises ValueError."""
+    found = _POSTGRESQL_AUTHORITY.match(url)
+    if found is None:
+        return urlsplit(url)
+    user, at, hosts = found[1].rpartition("@")
+    before, after = url[: found.start(1)], url[found.end() :]
+    one_for_each_host = [urlsplit(f"{before}{user}{at}{host}{after}") for host in hosts.split(",")]
+    return one_for_each_host[0]._replace(netloc=found[1])
 
 
 class MaskedUrl:
@@ -46,7 +58,7 @@ class MaskedUrl:
         return text
 
     def _mask(self, url: str) -> str:
-        scheme, authority, path, query, fragment = urlsplit(url)
+        scheme, authority, path, query, fragment = split_url(url)
         user, at, hosts = authority.rpartition("@")
         has_odd_path = self._kind != "http" and not set(path).isdisjoint("@&=")
         if has_odd_path or not all(map(_HOST_AND_PORT.fullmatch, hosts.split(","))):

@@ -15,6 +15,7 @@ from highway.config.postgresql_url import translate_url
 from highway.config.problems import KeyPath
 from highway.config.secret_files import SecretError
 from highway.config.sections import Backoff, FilePath, SecretFileSection, Section, duration, matching, valid_filter
+from highway.config.sink_urls import split_url
 from highway.config.topic_entries import Coverage
 from highway.config.unpack import UnpackSection
 from highway.config.yaml_loader import Document
@@ -22,6 +23,7 @@ from highway.descriptions import Description
 from highway.errors import CertificateError, HighwayError
 from highway.exporting.rows import RESERVED_NAMES
 from highway.extras import install_command
+from highway.log_lines import HIDDEN
 from highway.mqtt.topics import intersection
 from highway.tls import client_context
 
@@ -49,7 +51,7 @@ def _url(example: str, *schemes: str) -> AfterValidator:
 
     def check(text: str) -> str:
         try:
-            url = urlsplit(text)
+            url = split_url(text)
             secret = url.password or parse_qs(url.query).keys() & {"password", "p"}
         except ValueError:
             raise ValueError(f"this is not a URL such as {example}: check the part before the path") from None
@@ -288,6 +290,11 @@ def _check_target(document: Document, path: KeyPath, target: Section) -> None:
         # Only warn: the broker works without the sink, and the messages wait in the log.
         what = f"the extra `{kind}` is missing, so this sink can't work; install it with: {install_command(kind)}"
         document.warn(path, what)
+    if isinstance(target, PostgresqlSection | PostedSection) and HIDDEN in target.url:
+        what = (
+            f"`highway config show` has replaced a part of this URL with {HIDDEN}: copy the URL from the original file"
+        )
+        document.add((*path, "url"), what)
     if isinstance(target, PostgresqlSection):
         _check_postgresql_url(document, (*path, "url"), target.url)
     if isinstance(target, NotifySection):

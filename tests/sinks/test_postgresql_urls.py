@@ -11,10 +11,11 @@ import sys
 import pytest
 
 from highway.config.postgresql_url import failover_dsns, translate_url
+from highway.config.sinks import PostgresqlSection
 from highway.errors import HighwayError
 from highway.sinks.postgresql_connection import open_connection
 from highway.sinks.timeouts import Patience
-from tests.harness.broker_process import ROOT
+from tests.harness.broker_process import ROOT, free_port
 from tests.harness.certificates import Authority
 from tests.harness.commands import highway
 from tests.harness.databases import Pgbouncer, Postgresql
@@ -194,6 +195,19 @@ def test_failover_skips_a_read_only_host_and_keeps_the_password_of_pgpass(databa
 
 def test_an_ipv6_host_keeps_its_port_in_any_position():
     assert failover_dsns("postgresql://[::1]:1,b:2/c?user=d")[1:] == ["postgresql://b:2,%3A%3A1:1/c?user=d"]
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "127.0.0.1:{closed},[::ffff:127.0.0.1]:{open}/postgres",
+        "[::1]:{closed},127.0.0.1:{open},[::1]:{closed}/postgres",
+        "/postgres?host=::1,::ffff:127.0.0.1&port={closed},{open}",
+    ],
+)
+def test_a_host_list_takes_ipv6_addresses_in_any_position(rest, database):
+    url = f"postgresql://highway@{rest.format(closed=free_port(), open=database.port)}"
+    assert port_reached(PostgresqlSection(url=url, table="readings").url) == database.port
 
 
 CONNECT = """

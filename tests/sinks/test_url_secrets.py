@@ -7,6 +7,7 @@ import pytest
 from highway.config import Source
 from highway.config.sink_urls import MaskedUrl
 from highway.config.sinks import SinkSection
+from highway.config.yaml_output import dump_yaml, shown_tree
 from highway.errors import ConfigError, HighwayError
 from highway.sinks.http import HttpTarget
 from highway.sinks.influxdb import InfluxdbTarget
@@ -26,11 +27,28 @@ KEY = "hunter2"
         ("influxdb", "http://a/write&key=KEY", "http://*"),
         ("postgresql", "postgres://u@a:1,b/c?ssl=true&options=KEY", "postgres://u@a:1,b/c?ssl=true&options=*"),
         ("postgresql", "postgres:///c?host=/run&sslpassword=KEY", "postgres:///c?host=/run&sslpassword=*"),
+        ("postgresql", "postgres://a,[::1],[::2]:1/c?options=KEY", "postgres://a,[::1],[::2]:1/c?options=*"),
         ("postgresql", "postgres://u:12/KEY@a/c", "postgres://*"),
     ],
 )
 def test_only_harmless_parts_are_shown(kind, url, shown):
     assert MaskedUrl(kind, url).shown == shown.replace("*", "(hidden)")
+
+
+@pytest.mark.parametrize(
+    "target",
+    [
+        "http: {url: 'https://a/readings'}",
+        "influxdb: {url: 'http://a/write?db=b&u=c'}",
+        "postgresql: {url: 'postgresql://a/b?options=c', table: d}",
+    ],
+)
+def test_a_url_that_config_show_has_masked_is_refused(target, tmp_path):
+    path = tmp_path / "c.yaml"
+    path.write_text(f"sinks: {{app: {{topics: [a], {target}}}}}")
+    path.write_text(dump_yaml(shown_tree(Source(path, environ={}).load())))
+    with pytest.raises(ConfigError, match="copy the URL from the original file"):
+        Source(path, environ={}).load()
 
 
 @pytest.mark.parametrize(
