@@ -7,6 +7,7 @@ import shutil
 import sys
 import traceback
 from collections.abc import Generator, Iterator
+from functools import wraps
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -72,6 +73,7 @@ def task_failures(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[tuple[str, B
     failures: list[tuple[str, BaseException]] = []
     report = Tasks.report
 
+    @wraps(report)
     def note(tasks: Tasks, name: str, error: BaseException, **options: float) -> None:
         failures.append((name, error))
         report(tasks, name, error, **options)

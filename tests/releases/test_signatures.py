@@ -1,9 +1,13 @@
 """The exported functions and classes take the arguments that they took in each release."""
 
+from dataclasses import replace
+
 import pytest
 
+from highway.broker import BrokerSettings
+from highway.broker.access.authorisation import AclRule, Right
 from tests.releases.record import RELEASES
-from tests.releases.signatures import differences, parse, problems
+from tests.releases.signatures import differences, parse, problems, signatures
 
 pytestmark = pytest.mark.smoke
 
@@ -38,6 +42,7 @@ def test_only_additions_to_the_arguments_are_allowed(old, new, reasons):
     "line",
     [
         "highway.Gone()",
+        "highway.broker.settings.Gone",
         "highway.Broker(gone)",
         "highway.Broker.gone",
         "highway.Broker.port()",
@@ -46,3 +51,18 @@ def test_only_additions_to_the_arguments_are_allowed(old, new, reasons):
 )
 def test_a_line_that_no_longer_holds_is_reported(line):
     assert problems(line)
+
+
+def test_the_listing_includes_the_types_in_exported_signatures():
+    lines = {line.removeprefix("highway.broker.access.authorisation.") for line in signatures()}
+    assert {"AclRule.rights", "Permission.FETCH", "RuleIndex"} <= lines
+
+
+def test_an_access_rule_has_its_permissions_under_both_names():
+    some, every = frozenset([Right.PUBLISH]), frozenset(Right)
+    rule = AclRule(allow=True, rights=some, topic_filter=b"a")
+    assert {rule, AclRule(allow=True, permissions=some, topic_filter=b"a")} == {AclRule(True, some, b"a")}
+    assert replace(rule, rights=every).permissions == replace(rule, permissions=every).rights == every
+    assert BrokerSettings(acl=(rule,)).rules.rights_of(None, "sensor").may(Right.PUBLISH, b"a")
+    with pytest.raises(TypeError, match="permissions"):
+        AclRule(allow=True, topic_filter=b"a")

@@ -97,7 +97,7 @@ class UserPrefix(NamedTuple):
 User: TypeAlias = str | UserPrefix | None  # the users that a rule applies to; None for all
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, init=False)
 class AclRule:
     """One rule: what it allows or denies, and for which clients; None matches all."""
 
@@ -109,6 +109,32 @@ class AclRule:
     where: str = field(default="", compare=False)  # file:line, to explain decisions
     listener: str | None = None
     anonymous: bool | None = None  # True: only clients without a user name; False: only clients with one; None: both
+
+    def __init__(
+        self,
+        allow: bool,  # noqa: FBT001  a field
+        permissions: frozenset[Permission] | None = None,
+        topic_filter: bytes | None = None,
+        user: User = None,
+        client: str | None = None,
+        where: str = "",
+        listener: str | None = None,
+        anonymous: bool | None = None,  # noqa: FBT001  a field
+        *,
+        rights: frozenset[Permission] | None = None,
+    ) -> None:
+        """`rights` is another released name of `permissions`. It wins, because `dataclasses.replace` passes both."""
+        if rights is not None:
+            permissions = rights
+        if permissions is None or topic_filter is None:
+            raise TypeError("an AclRule needs `permissions` and `topic_filter`")
+        values = allow, permissions, topic_filter, user, client, where, listener, anonymous
+        for name, value in zip(self.__match_args__, values, strict=True):
+            object.__setattr__(self, name, value)
+
+    @property
+    def rights(self) -> frozenset[Permission]:
+        return self.permissions
 
 
 Names = dict[bytes, bytes]  # the client id under b"c", and the user name under b"u"
@@ -231,6 +257,8 @@ class RuleIndex:
             permissions = self._shared[key] = Permissions(rules, None, names, grants_wide=self._grants_wide)
         return permissions
 
+    rights_of = permissions_of  # a released name
+
     def own_rules(self, user: str | None, client_id: str, permission: Permission) -> tuple[OwnRule, ...]:
         """Return the client-specific rules that affect a permission: those that name the client or have placeholders.
 
@@ -340,6 +368,11 @@ class Question(NamedTuple):
     permission: Permission
     topic: bytes
     selects: bool = False
+
+    @property
+    def right(self) -> Permission:
+        """A released name of `permission`."""
+        return self.permission
 
 
 class Undecided(Exception):  # noqa: N818  this is control flow, not an error
@@ -507,6 +540,11 @@ class Permissions:
         del self._asked[question]
         for done in waiting:
             done()
+
+
+# Released names, to which the signatures of `BrokerSettings` lead.
+Right = Permission
+Rights = Permissions
 
 
 def deciding_rule(
