@@ -1,14 +1,15 @@
-// Shows the page for the address, and reads the stream of events that all pages use.
+// Shows the page for the address, and polls the broker's state, which all pages use.
 
 import { currentAddress } from "./address.js";
-import { Problem, listen, setToken } from "./api.js";
+import { Problem, getPromptly, setToken } from "./api.js";
 import { ClientsPage } from "./clients.js";
 import { DevicesPage } from "./devices.js";
 import { h, put, show } from "./dom.js";
 import { span } from "./format.js";
-import { PATIENCE_MS, noteDisconnected, noteState, showFreshness } from "./freshness.js";
+import { PATIENCE_MS, isDisconnected, noteDisconnected, noteState, showFreshness } from "./freshness.js";
 import { LogPage } from "./log.js";
 import { Overview } from "./overview.js";
+import { LIVE, Refresher } from "./refresher.js";
 import { SensorsPage } from "./sensors.js";
 import { TreePage } from "./tree.js";
 
@@ -17,19 +18,25 @@ const STEP_MS = 5000; // between two samples, as in the history that the broker 
 
 const KEEP_RATES = 60;
 const TICK_MS = 1000;
+// Pauses between requests for the state. Pages other than the overview show little of it, and poll their own data.
+const OVERVIEW_POLL_MS = 2000;
+const OTHER_POLL_MS = 5000;
+const RETRY_MS = 1000;
 
 const page = document.getElementById("page");
 const health = document.getElementById("health");
 const uptime = document.getElementById("uptime");
-// The data of all pages. `samples`: [time_ms, received, sent, dropped] of the last hour. `latest`: the two newest samples, one
-// second apart. `state`: the newest overview. `rates`: messages a second of each log in the last minute.
+// The data of all pages. `samples`: [time_ms, received, sent, dropped] of the last hour. `latest`: the two newest samples.
+// `state`: the newest overview. `rates`: messages a second of each log in the last minute.
 const model = { samples: [], latest: [], rates: new Map(), state: null };
 let shown = null;
 let shownPath = null;
-let clockOffsetMs = Infinity; // The smallest difference between the page's clock and the broker's uptime on this connection.
+let chartedMs = -Infinity; // when the overview's charts were last brought up to date
+let ticker;
+const refresher = new Refresher(loadState, pauseMs, LIVE);
 
 function route() {
-  // Without a page in the URL, open Sensors if any topic entry has `fields`. That is known from the first state event.
+  // Without a page in the URL, open Sensors if any topic entry has `fields`. That is known from the first state.
   if (!location.hash) {
     if (!model.state) return;
     history.replaceState(null, "", model.state.has_fields ? "#/sensors" : "#/");
@@ -50,6 +57,7 @@ function route() {
   const current = shown instanceof Overview ? "#/" : `#/${kind}`;
   for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.getAttribute("href") === current ? "page" : null;
   if (model.state) shown.update(model);
+  if (model.state && shown instanceof Overview) refresher.now();
   scrollTo(0, 0);
 }
 
@@ -58,33 +66,47 @@ function setHealth(text, kind) {
   health.className = `pill ${kind}`;
 }
 
-// On a slow link, state events queue up and arrive ever later. Throwing makes `listen` reconnect, which drops the
-// queue.
-function checkDelay(state) {
-  const offsetMs = performance.now() - state.uptime_seconds * 1000;
-  clockOffsetMs = Math.min(clockOffsetMs, offsetMs);
-  if (offsetMs - clockOffsetMs > PATIENCE_MS) throw new Error("The broker's state arrives too late.");
+function pauseMs() {
+  if (isDisconnected()) return RETRY_MS;
+  return shown instanceof Overview ? OVERVIEW_POLL_MS : OTHER_POLL_MS;
 }
 
-function onEvent(event, value) {
-  if (event === "history") {
-    model.samples = value;
-    model.latest = value.slice(-1);
+// The overview extends its charts with each state. It asks for their past only at first, and after an interruption.
+async function loadState(signal) {
+  const hasCharts = shown instanceof Overview;
+  const needsPast = hasCharts && Date.now() - chartedMs > PATIENCE_MS;
+  let answer;
+  try {
+    answer = await getPromptly(needsPast ? "overview?history=true" : "overview", signal);
+  } catch (error) {
+    if (!signal.aborted) showFailure(error);
     return;
   }
-  if (event === "rates") model.rates = new Map(Object.entries(value));
-  if (event !== "state") return;
-  checkDelay(value);
+  if (hasCharts) chartedMs = Date.now();
+  updateModel(answer);
+  // A separate microtask, so that an error in drawing a page doesn't end the polling.
+  queueMicrotask(() => showState(answer.state));
+}
+
+function updateModel({ state, history, rates }) {
+  if (history) {
+    model.samples = history;
+    model.latest = history.slice(-1);
+    model.rates = new Map(Object.entries(rates));
+  } else {
+    addRates(model.state, state);
+  }
+  addSample([state.time_ms, state.publish_received, state.publish_sent, state.publish_dropped]);
+  model.state = state;
+}
+
+function showState(state) {
   noteState();
-  const before = model.state;
-  model.state = value;
-  addSample([value.time_ms, value.publish_received, value.publish_sent, value.publish_dropped]);
-  addRates(before, value);
-  const worst = value.attention.some((item) => item.level === "error");
-  if (!value.writable) setHealth("read-only", "bad");
-  else if (value.attention.length) setHealth("needs attention", worst ? "bad" : "warn");
+  const worst = state.attention.some((item) => item.level === "error");
+  if (!state.writable) setHealth("read-only", "bad");
+  else if (state.attention.length) setHealth("needs attention", worst ? "bad" : "warn");
   else setHealth("taking messages", "good");
-  put(uptime, `up ${span(value.uptime_seconds)}`);
+  put(uptime, `up ${span(state.uptime_seconds)}`);
   if (shown && location.hash) shown.update(model);
   else route();
 }
@@ -93,20 +115,23 @@ function addSample(sample) {
   const { samples, latest } = model;
   if (latest.length && sample[0] <= latest.at(-1)[0]) return;
   model.latest = [...latest.slice(-1), sample];
-  // Replace the last sample every second, until it is a whole step after the one before it.
+  // Replace the last sample until it is a whole step after the one before it.
   if (samples.length > 1 && samples.at(-1)[0] - samples.at(-2)[0] < STEP_MS) samples.pop();
   samples.push(sample);
   while (samples[0][0] < sample[0] - HOUR_MS) samples.shift();
 }
 
+// A log has one rate for each second, so the mean since the previous state is repeated.
 function addRates(before, now) {
   if (!before || now.time_ms <= before.time_ms) return;
+  const seconds = (now.time_ms - before.time_ms) / 1000;
+  const repeats = Math.min(KEEP_RATES, Math.round(seconds));
   const ends = new Map(before.logs.map((log) => [log.log, log.log_end_offset]));
   for (const { log, log_end_offset: end } of now.logs) {
     if (!ends.has(log)) continue;
-    const rates = model.rates.get(log) || model.rates.set(log, []).get(log);
-    rates.push((Math.max(0, end - ends.get(log)) * 1000) / (now.time_ms - before.time_ms));
-    if (rates.length > KEEP_RATES) rates.shift();
+    const rate = Math.max(0, end - ends.get(log)) / seconds;
+    const rates = [...(model.rates.get(log) ?? []), ...Array(repeats).fill(rate)];
+    model.rates.set(log, rates.slice(-KEEP_RATES));
   }
 }
 
@@ -125,12 +150,12 @@ function askForToken() {
   input.focus();
 }
 
-function onState(connected, error) {
+function showFailure(error) {
+  chartedMs = -Infinity;
   if (error instanceof Problem && error.status === 401) {
+    refresher.stop();
     setHealth("token required", "warn");
     askForToken();
-  } else if (connected) {
-    clockOffsetMs = Infinity;
   } else {
     setHealth("no connection", "bad");
     noteDisconnected();
@@ -144,7 +169,14 @@ function tick() {
   shown?.showAges?.();
 }
 
+// A tab that becomes visible has one tick to catch up before the banner calls it outdated.
+function startTicking() {
+  clearInterval(ticker);
+  ticker = setInterval(tick, TICK_MS);
+}
+
 addEventListener("hashchange", route);
-setInterval(tick, TICK_MS);
+document.addEventListener("visibilitychange", startTicking);
+startTicking();
 route();
-listen("events", new AbortController().signal, onEvent, onState);
+refresher.now();

@@ -65,7 +65,7 @@ export class AttentionList {
     if (!items.some(isSummarised)) {
       this.refresher.stop();
       this.rows = {};
-    } else if (!document.hidden) {
+    } else {
       this.refresher.soon();
     }
     this.showProblems();

@@ -1,7 +1,7 @@
 // The chart of a page: asks the broker for the view that the address has, and keeps each change in the address.
 
 import { currentView, keepView } from "./address.js";
-import { request } from "./api.js";
+import { limiter, request } from "./api.js";
 import { parseExactly } from "./csv.js";
 import { choose, h, put, show } from "./dom.js";
 import { Downloads } from "./downloads.js";
@@ -22,7 +22,7 @@ const TOTALS = ["sum", "count", "consumption", "increase"];
 const REPORT_STEPS = ["1d", "week", "month"];
 const REPORT_LOOK_BACK = "62d";
 const GATEWAY_TIMEOUT = 504; // a proxy timed out, so the broker's own advice never arrives
-const READ_LESS = "The query took too long for a proxy. Give the topic entry `history`, or choose a shorter range.";
+const READ_LESS = "The query took too long for a proxy. Give the topic entry `history`, or choose a shorter range that is recent.";
 const IDLE_MS = 30_000; // refresh interval while no message arrives on the page's topic
 const OWN_ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
 
@@ -101,6 +101,9 @@ function rangeOf(answers, series, view) {
   const last = Math.max(hasEnd ? until : -Infinity, ...times);
   return last > first ? [first, last] : [view.step ? first : first - 1000, first + 1000];
 }
+
+// A series can take a minute. Half of the browser's six connections stay free for values and the broker's state.
+const inTurn = limiter(3);
 
 export class HistoryCard {
   // `topic` is charted unless the URL names other series. `onSeries` gets the {topic, field} list after each load.
@@ -219,7 +222,7 @@ export class HistoryCard {
 
   async ask({ topic, field }, parameters, signal) {
     const query = Object.entries({ topic, field, states: true, ...parameters }).filter(([, value]) => value);
-    return (await request(`series?${new URLSearchParams(query)}`, { signal })).text();
+    return inTurn(async () => (await request(`series?${new URLSearchParams(query)}`, { signal })).text());
   }
 
   async load(signal) {

@@ -1,12 +1,13 @@
 // The page of a log or of one sensor in it: last values, a chart, live tail, replay, and one message by its offset.
 
 import { topicAddress } from "./address.js";
-import { Problem, get, listen, records } from "./api.js";
+import { Problem, get, records } from "./api.js";
 import { h, put, show } from "./dom.js";
 import { hasWildcard } from "./filters.js";
 import { day, hex, indented, moment, number, sizeText, withOffset } from "./format.js";
 import { HistoryCard } from "./history.js";
 import { SensorCard } from "./sensor.js";
+import { followLog } from "./tail.js";
 
 const MAX_SHOWN = 500;
 const REPLAY_LIMIT = 500;
@@ -163,19 +164,20 @@ export class LogPage {
     this.skipped = 0;
     this.tail.setAttribute("aria-pressed", "true");
     put(this.state, "waiting for the next message; Replay shows stored ones");
-    const query = new URLSearchParams({ log: this.name, ...this.filter });
-    const onEvent = (event, value) => {
-      if (event === "skipped") this.skipped += value;
-      if (event === "records") this.add(value.filter((record) => !this.rows.has(record.offset)));
-      put(this.state, `live${this.skipped ? `, ${number(this.skipped)} skipped, too many to show` : ""}`);
-    };
-    listen(`events?${query}`, signal, onEvent, (connected, error) => {
-      if (error) this.fail(error);
-      if (!connected) return;
+    const onAnswer = ({ records: fresh, skipped }, isStart) => {
+      this.skipped += skipped;
+      this.add(fresh.filter((record) => !this.rows.has(record.offset)));
+      if (fresh.length || skipped) this.showLive();
+      if (!isStart) return;
       put(this.problem, "");
-      // Load stored messages only once the live stream is open, so that none is missed in between.
+      // Load stored messages only once the tail has its position, so that none is missed in between.
       this.showStored(signal).catch((failure) => this.fail(failure));
-    });
+    };
+    followLog(this.name, this.filter, signal, onAnswer, (error) => this.fail(error));
+  }
+
+  showLive() {
+    put(this.state, `live${this.skipped ? `, ${number(this.skipped)} skipped, too many to show` : ""}`);
   }
 
   // The chart of a log doesn't wait for the next message, which a meter may send in an hour.
@@ -202,7 +204,7 @@ export class LogPage {
     this.rows.clear();
     this.body.replaceChildren();
     this.add(all.sort((one, other) => one.offset - other.offset));
-    put(this.state, "live");
+    this.showLive();
   }
 
   pause() {

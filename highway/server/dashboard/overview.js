@@ -7,7 +7,7 @@ import { frequency, number, short, size, sizeText, span } from "./format.js";
 
 const WINDOW_S = 3600;
 const SPARK = 60; // the number of samples in a log's sparkline
-const BUSY = 10; // from this many messages a second, the last second's rate is shown instead of the mean
+const BUSY = 10; // from this many messages a second, the latest rate is shown instead of the mean
 const MAX_BARS = 40;
 
 class Tile {
@@ -42,11 +42,11 @@ function perSecond(samples, column) {
   return [times, values];
 }
 
-// The rate to show: that of the last second if it was busy, else the broker's mean over a longer time.
-function currentRate(lastSecond, mean) {
-  const isOfLastSecond = lastSecond >= BUSY || (lastSecond > 0 && !mean.per_second);
-  const [value, unit] = frequency(isOfLastSecond ? lastSecond : mean.per_second);
-  return { value, unit, over: isOfLastSecond ? "in the last second" : `mean of last ${span(mean.seconds)}` };
+// The rate to show: that since the previous state if it is high, else the broker's mean over a longer time.
+function currentRate(latestRate, mean) {
+  const isLatest = latestRate >= BUSY || (latestRate > 0 && !mean.per_second);
+  const [value, unit] = frequency(isLatest ? latestRate : mean.per_second);
+  return { value, unit, over: isLatest ? "in the last seconds" : `mean of last ${span(mean.seconds)}` };
 }
 
 export class Overview {
@@ -103,8 +103,8 @@ export class Overview {
     const rates = {};
     for (const chart of this.charts) {
       chart.plot.set([perSecond(samples, chart.column)]);
-      const lastSecond = perSecond(latest, chart.column)[1].at(-1) || 0;
-      const current = currentRate(lastSecond, chart.way === "in" ? state.mean_received : state.mean_sent);
+      const latestRate = perSecond(latest, chart.column)[1].at(-1) || 0;
+      const current = currentRate(latestRate, chart.way === "in" ? state.mean_received : state.mean_sent);
       put(chart.now, `${current.value} ${current.unit}`);
       put(chart.over, current.over);
       rates[chart.way] = current;
@@ -132,7 +132,7 @@ export class Overview {
     put(incoming.over, rates.in.over);
     put(out.over, rates.out.over);
     const now = latest.length > 1 ? latest[1][3] - latest[0][3] : 0;
-    dropped.set(number(state.publish_dropped), "", now > 0 ? `${number(now)} in the last second` : "since the start", state.publish_dropped > 0 ? "bad" : "");
+    dropped.set(number(state.publish_dropped), "", now > 0 ? `${number(now)} in the last seconds` : "since the start", state.publish_dropped > 0 ? "bad" : "");
     if (state.sync_p99_ms === null) sync.set("–", "", "no sync for a minute");
     else sync.set(state.sync_p99_ms < 10 ? String(+state.sync_p99_ms.toFixed(1)) : number(state.sync_p99_ms), "ms", "in the last minute", state.sync_p99_ms >= 500 ? "warn" : "");
     const [bytes, unit] = size(state.at_risk_bytes);

@@ -1,15 +1,17 @@
-// Polls the broker, one request at a time, and backs off when responses are slow.
+// Polls the broker, one request at a time, and backs off when responses are slow. A hidden tab loads nothing, which
+// leaves the browser's connections to the visible ones.
 
 import { PATIENCE_MS, connection, isDisconnected, noteWaiting } from "./freshness.js";
 
-const MIN_PAUSE_MS = 2000;
 const PAUSE_FACTOR = 20; // The pause is this multiple of a load's duration, which leaves the broker 95% of its time.
 const MAX_TIMEOUT_FACTOR = 4;
 
 // Values and states must be current: the longest pause and the timeout add up to less than 30 s.
-const VALUES = { maxPauseMs: 10_000, timeoutMs: PATIENCE_MS, mustBeCurrent: true };
+const VALUES = { minPauseMs: 2000, maxPauseMs: 10_000, timeoutMs: PATIENCE_MS, mustBeCurrent: true };
 // Charts have no maximum pause: a query that takes a minute is repeated after twenty minutes.
-export const CHART = { maxPauseMs: Infinity, timeoutMs: 150_000, mustBeCurrent: false };
+export const CHART = { minPauseMs: 2000, maxPauseMs: Infinity, timeoutMs: 150_000, mustBeCurrent: false };
+// For cheap loads that use `getPromptly`, and report its timeout themselves.
+export const LIVE = { minPauseMs: 0, maxPauseMs: 0, timeoutMs: 10 * PATIENCE_MS, mustBeCurrent: false };
 
 export class Refresher {
   // `load` gets an AbortSignal, and handles its own errors. It runs again after `idleMs()`, or never if that is null.
@@ -21,6 +23,7 @@ export class Refresher {
     this.lastDurationMs = Infinity;
     // A request from before the connection was restored may never be answered.
     this.onRestored = () => (this.reading ? this.run() : this.soon());
+    this.onVisibilityChange = () => this.reading && this.run();
   }
 
   // Loads at once, because the page shows something else now. Earlier durations no longer apply.
@@ -39,6 +42,7 @@ export class Refresher {
     this.cancel();
     noteWaiting(this, false);
     connection.removeEventListener("restored", this.onRestored);
+    document.removeEventListener("visibilitychange", this.onVisibilityChange);
   }
 
   async run(timeoutMs = this.pace.timeoutMs) {
@@ -46,7 +50,9 @@ export class Refresher {
     this.reading = new AbortController();
     const { signal } = this.reading;
     connection.addEventListener("restored", this.onRestored);
+    document.addEventListener("visibilitychange", this.onVisibilityChange);
     noteWaiting(this, this.pace.mustBeCurrent);
+    if (document.hidden) return; // The load counts as unanswered, and `onVisibilityChange` repeats it.
     // The connection may be dead or only slow, so the next attempt gets more time.
     this.timer = setTimeout(() => this.run(Math.min(2 * timeoutMs, MAX_TIMEOUT_FACTOR * this.pace.timeoutMs)), timeoutMs);
     const began = performance.now();
@@ -61,7 +67,7 @@ export class Refresher {
   // The quicker of the last two loads sets the pause, because a single slow answer is usually the network's fault.
   pauseAfter(durationMs) {
     const pauseMs = Math.min(this.pace.maxPauseMs, PAUSE_FACTOR * Math.min(durationMs, this.lastDurationMs));
-    this.allowedAt = performance.now() + Math.max(MIN_PAUSE_MS, pauseMs);
+    this.allowedAt = performance.now() + Math.max(this.pace.minPauseMs, pauseMs);
     this.lastDurationMs = durationMs;
   }
 

@@ -76,9 +76,7 @@ export class SensorsPage {
         h("label", { class: "check" }, this.onlyAlarms, "Only with alarms"), this.search),
       this.problem, this.desk.element, this.empty, this.pager));
     // A tab in the background costs the broker nothing.
-    this.refresher = new Refresher((signal) => this.load(signal), () => (document.hidden ? null : REFRESH_MS));
-    this.onVisible = () => document.hidden || this.refresher.soon();
-    document.addEventListener("visibilitychange", this.onVisible);
+    this.refresher = new Refresher((signal) => this.load(signal), () => REFRESH_MS);
     this.refresher.now();
   }
 
@@ -139,7 +137,6 @@ export class SensorsPage {
   }
 
   close() {
-    document.removeEventListener("visibilitychange", this.onVisible);
     clearTimeout(this.typing);
     this.refresher.stop();
   }

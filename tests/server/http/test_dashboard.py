@@ -15,7 +15,7 @@ from playwright.sync_api import Page, expect
 
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port
-from tests.harness.http import Events
+from tests.harness.http import request
 from tests.harness.publisher import publish_all
 
 TOPICS = [
@@ -27,7 +27,7 @@ READINGS = [json.dumps({"speed": 80 + number % 7, "gps": {"lat": 52.5}}).encode(
 HOSTILE = b"<script>window.hacked = 1</script><img src=x onerror='window.hacked = 1'>"
 HOSTILE_TOPIC = "<b>/<img src=x onerror=window.hacked=1>"
 # A page gets new messages only once the broker has answered this request.
-LIVE_TAIL = re.compile(r"/api/v1/events\?log=")
+LIVE_TAIL = re.compile(r"/api/v1/logs/.+/tail")
 
 
 @pytest.fixture(scope="module")
@@ -65,13 +65,11 @@ def test_numbers_move_while_messages_are_published(broker: BrokerProcess, show: 
 def test_charts_show_the_last_hour_also_after_a_reload(
     broker: BrokerProcess, http_port: int, show: Callable[..., Page]
 ) -> None:
-    with Events(http_port, "/api/v1/events") as stream:
-        events = [stream.next() for _ in range(3)]
-    now_ms = events[2][1]["time_ms"]
-    events[0] = ("history", [[now_ms - ago * 5000, 10 * (720 - ago), 0, 0] for ago in range(720, 0, -1)])
-    page = show()
-    body = "".join(f"event: {name}\ndata: {json.dumps(value)}\n\n" for name, value in events)
-    page.route("**/api/v1/events", lambda route: route.fulfill(body=body))
+    answer = request(http_port, "/api/v1/overview?history=true").json()
+    now_ms = answer["state"]["time_ms"]
+    answer["history"] = [[now_ms - ago * 5000, 10 * (720 - ago), 0, 0] for ago in range(720, 0, -1)]
+    page = show("#/")
+    page.route("**/api/v1/overview?history=true", lambda route: route.fulfill(json=answer))
     page.reload()
     page.locator(".chart .u-over").first.hover(position={"x": 5, "y": 50})
     shown, value = page.locator(".tip").first.inner_text().split()
@@ -273,15 +271,14 @@ def test_attention_list_has_a_failed_reload(tmp_path: Path, show: Callable[..., 
 
 
 def test_attention_list_names_every_kind_of_health_problem(broker, http_port, show):
-    with Events(http_port, "/api/v1/events") as stream:
-        _, state = [stream.next() for _ in range(3)][-1]
+    state = request(http_port, "/api/v1/overview").json()["state"]
     text = f"The task 'watch' has failed 3 times: KeyError: {HOSTILE.decode()}{'x' * 150}"
     state["attention"] = [
         {"level": "error", "kind": "task", "text": text, "when_ms": state["time_ms"] - 600_000},
         {"level": "warning", "kind": "history", "text": "The history of log plant is behind"},
     ]
     page = show(width=360)
-    page.route("**/api/v1/events", lambda route: route.fulfill(body=f"event: state\ndata: {json.dumps(state)}\n\n"))
+    page.route("**/api/v1/overview*", lambda route: route.fulfill(json={"state": state}))
     page.reload()
     expect(page.locator("#attention b")).to_have_text(["Failed task", "History"])
     expect(page.locator("#attention .error span")).to_have_text([text, "10 min ago"])

@@ -25,6 +25,17 @@ RECORD_PAUSES = """async ([pace, durations]) => {
   const refresher = new module.Refresher(load, () => 3000, module[pace]);
   refresher.now();
 }"""
+# Playwright keeps every page visible.
+SET_HIDDEN = """(value) => {
+  Object.defineProperty(document, "hidden", {value, configurable: true});
+  document.dispatchEvent(new Event("visibilitychange"));
+}"""
+COUNT_REQUESTS = """() => {
+  const original = fetch;
+  window.requests = 0;
+  window.fetch = (...all) => { requests += 1; return original(...all); };
+}"""
+SENSOR = "/#/log/cold/cold%2Fdairy"
 
 
 @pytest.fixture(scope="module")
@@ -80,14 +91,14 @@ def test_every_page_reports_a_silent_cut_and_recovers(page, proxy, address, age)
     expect(page.locator("#health")).to_have_text("taking messages")
 
 
-def test_a_request_that_hangs_beside_a_working_stream_is_reported_and_repeated(broker, page):
+def test_a_request_that_hangs_while_the_state_arrives_is_reported_and_repeated(broker, page):
     page.goto("/#/sensors")
     expect(page.locator(".sensors")).to_contain_text("4.25")
     held = []
     with page.expect_request("**/api/v1/sensors?*"):
         page.route("**/api/v1/sensors?*", lambda route: held.append(route))  # noqa: PLW0108  Playwright takes no built-in
     publish_all(broker.port, "cold/dairy", [b'{"temp": 15.75}'])
-    page.clock.run_for(8000)  # A longer jump would also end the stream.
+    page.clock.run_for(8000)  # A longer jump could also time out a request for the state.
     expect(page.locator("#outdated")).to_contain_text("answer is overdue")
     page.route("**/api/v1/sensors?*", lambda route: route.continue_())
     page.clock.fast_forward(30_000)
@@ -97,8 +108,55 @@ def test_a_request_that_hangs_beside_a_working_stream_is_reported_and_repeated(b
         route.abort()
 
 
+def test_the_page_works_behind_a_proxy_that_passes_on_only_whole_answers(broker, page):
+    """A page that needs no stream also leaves the browser's six connections to any number of other tabs."""
+    page.route("**/api/**", lambda route: route.fulfill(response=route.fetch()))
+    page.goto(SENSOR)
+    expect(page.locator("#state")).to_have_text("live")
+    publish_all(broker.port, "cold/dairy", [b'{"temp": 17.5}'])
+    expect(page.locator(".messages")).to_contain_text("17.5")
+    expect(page.locator("#health")).to_have_text("taking messages")
+    page.unroute_all(behavior="ignoreErrors")
+
+
+def test_a_hidden_tab_asks_nothing_and_catches_up_when_it_is_shown(broker, page):
+    page.goto(SENSOR)
+    expect(page.locator("#state")).to_have_text("live")
+    page.evaluate(SET_HIDDEN, arg=True)
+    page.evaluate(COUNT_REQUESTS)
+    publish_all(broker.port, "cold/dairy", [b'{"temp": %d.125}' % number for number in range(30)])
+    page.clock.run_for(120_000)
+    assert page.evaluate("requests") == 0
+    page.evaluate(SET_HIDDEN, arg=False)
+    expect(page.locator("#values")).to_contain_text("29.125")
+    expect(page.locator(".messages tr", has_text=".125}")).to_have_count(30)
+    expect(page.locator("#outdated")).to_be_hidden()
+
+
+def test_a_tab_that_is_shown_again_warns_until_it_has_new_values(page):
+    page.goto("/#/sensors")
+    expect(page.locator(".sensors")).to_contain_text("4.25")
+    page.evaluate(SET_HIDDEN, arg=True)
+    page.clock.run_for(60_000)
+    page.route("**/api/v1/sensors?*", lambda _: None)
+    with page.expect_response("**/api/v1/overview"):
+        page.evaluate(SET_HIDDEN, arg=False)
+    page.clock.run_for(2000)
+    assert page.locator("#outdated").is_visible()
+    page.unroute_all(behavior="ignoreErrors")
+
+
+def test_a_slow_chart_leaves_connections_for_the_values(page):
+    held = []
+    page.route("**/api/v1/series?*", lambda route: held.append(route))  # noqa: PLW0108
+    page.goto(SENSOR + "?" + "&".join(f"topic=cold/{number}&field=temp" for number in range(6)))
+    expect(page.locator("#state")).to_have_text("live")
+    assert len(held) == 3
+    page.unroute_all(behavior="ignoreErrors")
+
+
 def test_the_page_reconnects_after_a_proxy_has_answered_404(page):
-    page.route("**/api/v1/events", lambda route: route.fulfill(status=404, body="no backend"))
+    page.route("**/api/v1/overview*", lambda route: route.fulfill(status=404, body="no backend"))
     page.goto("/#/")
     expect(page.locator("#outdated")).to_be_visible()
     page.unroute_all()

@@ -1,4 +1,4 @@
-"""Server-sent events of a running broker."""
+"""The overview and the tail of a log, polled and as server-sent events."""
 
 from __future__ import annotations
 
@@ -62,6 +62,27 @@ def test_a_tail_reports_the_messages_that_it_skips(broker: BrokerProcess, http_p
                 last = value[-1]["payload"]
     assert (shown + skipped, last) == (count, "2999")
     assert skipped
+
+
+def test_a_polled_overview_has_its_history_only_on_request(get):
+    assert get("/api/v1/overview").json().keys() == {"state"}
+    assert get("/api/v1/overview?history=true").json().keys() == {"state", "history", "rates"}
+
+
+def test_a_polled_tail_continues_where_the_previous_answer_ended(broker, get):
+    path = "/api/v1/logs/small/tail?topic=small/tail"
+    end = get(path).json()["next_offset"]
+    publish_all(broker.port, "small/other", [b"not this"])
+    publish_all(broker.port, "small/tail", [b"new"])
+    assert [record["payload"] for record in get(f"{path}&offset={end}").json()["records"]] == ["new"]
+    for offset in end + 2, end + 1000:  # after a restore, the log may end before the offset
+        assert get(f"{path}&offset={offset}").json() == {"records": [], "skipped": 0, "next_offset": end + 2}
+
+
+def test_a_polled_tail_that_is_far_behind_gets_the_newest_records(get):
+    answer = get("/api/v1/logs/road/tail?offset=0").json()
+    assert [record["offset"] for record in answer["records"]] == list(range(2600, 3000))
+    assert answer["skipped"] == 2600
 
 
 @pytest.mark.parametrize(("query", "status"), [("log=nope", 404), ("log=small&topic=a/%23/b", 400)])
