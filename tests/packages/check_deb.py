@@ -18,14 +18,13 @@ from tests.harness.broker_process import ROOT, wait_until
 from tests.harness.certificates import Authority
 from tests.harness.guides import README, blocks, commands_of, prose, section
 from tests.packages.debian import ARCH, SMALL, System, booted, build_package, released_package
+from tests.releases.programs import LAST_RELEASE, LAST_RELEASE_COMMIT
 
 pytestmark = pytest.mark.timeout(3600)  # the first test waits for debootstrap and the build
 
 INSTALL = "install /srv/highway.deb"
 UPGRADE = "install /srv/next.deb"
 CONFIGURATION = "/etc/highway/highway.yaml"
-LAST_RELEASE = "0.8.0"
-LAST_RELEASE_COMMIT = "a40a137d"
 
 # The next release has another default configuration, as real ones have.
 BUILD_NEXT = """

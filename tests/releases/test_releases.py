@@ -15,9 +15,10 @@ from tests.harness.commands import highway
 from tests.harness.raw_client import PUBREC
 from tests.harness.stored_state import unknown_keys
 from tests.jetstream.server import NatsServer
-from tests.releases import details, operations, partners, sensors
+from tests.releases import details, operations, partners, sensors, stored
 from tests.releases.archives import unpack
 from tests.releases.declared import declared, exported_names
+from tests.releases.programs import LAST_RELEASE, LAST_RELEASE_COMMIT, program_of, release_of
 from tests.releases.record import RELEASES
 from tests.releases.served import served
 from tests.releases.stored import BULK, FIRST_RELEASE, MISSED, SESSIONS, Receivers, new_broker, publish_numbered
@@ -201,3 +202,25 @@ def test_what_a_release_stored_opens_whole(archive, tmp_path):
     assert len(broker.lines("replay_topics: plain")) == (release == FIRST_RELEASE)
     if nats is None:
         output_of("log", "verify", "--data-dir", broker.data)
+
+
+def test_the_last_release_opens_a_directory_after_a_kill_and_can_be_upgraded_again(tmp_path):
+    last_release = program_of(LAST_RELEASE_COMMIT, tmp_path)
+    stored.write(tmp_path, PROGRAM)
+    receivers = Receivers(tmp_path / "second central")
+    broker = new_broker(tmp_path, None, **receivers.settings)
+    broker.program = last_release
+    with receivers.running():
+        with broker, broker.client("publisher", clean=False) as publisher:
+            assert release_of(broker) == LAST_RELEASE
+            check_messages(broker)
+            check_duplicates(broker, publisher)
+            check_sessions(broker, publisher, LAST_RELEASE_COMMIT, [b"in flight", *MISSED])
+            assert replayed(receivers.central, "site/a/out", 1) == [b"out-unsent"]
+            wait_until(lambda: receivers.sunk == [b"out-unsent"])
+        broker.program = PROGRAM
+        with broker, broker.client("publisher") as publisher:
+            check_messages(broker)
+            check_sessions(broker, publisher, LAST_RELEASE_COMMIT, [])
+    assert broker.lines("ERROR") == []
+    output_of("log", "verify", "--data-dir", broker.data)

@@ -1,0 +1,31 @@
+"""Run the code of a release from this repository's history, with the dependencies of today."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.harness.broker_process import ROOT
+
+LAST_RELEASE = "0.8.0"
+LAST_RELEASE_COMMIT = "a40a137d"
+
+
+def program_of(commit, folder):
+    """Unpack a release into `folder`, and return its command for `BrokerProcess.program`."""
+    archive, source = folder / f"{commit}.zip", folder / commit
+    try:
+        subprocess.run(["git", "archive", "-o", archive, commit, "highway"], cwd=ROOT, check=True, capture_output=True)
+    except (FileNotFoundError, subprocess.CalledProcessError):
+        pytest.skip(f"needs git, and a clone that has the commit {commit}")
+    shutil.unpack_archive(archive, source)
+    # -P keeps the working directory out of the path.
+    return ["env", f"PYTHONPATH={source}", "PYTHONDONTWRITEBYTECODE=", sys.executable, "-P", "-m", "highway"]
+
+
+def release_of(broker):
+    """Return the version number that a running broker reports."""
+    with broker.client("") as operator:
+        operator.subscribe(("$SYS/broker/version", 0))
+        return operator.message().payload.decode().removeprefix("highway version ")
