@@ -5,7 +5,7 @@ imagePullSecrets: []
 # More than one needs NATS servers with logins and TLS: set `config.storage` as docs/cluster.md describes. Put its `ca.pem`, `node.pem`
 # and `node.key` into the Secret, and name them as in `cafile: /etc/highway-secrets/ca.pem`. Let only these pods reach the servers'
 # monitors. Put `http-token` into the Secret too, and name it in `config.http.token.file`, so that all nodes accept the same token.
-# 0 stops all nodes, which a new version needs first: see docs/upgrading.md.
+# 0 stops all nodes, which an upgrade to another format needs first: see docs/upgrading.md.
 nodes: 1
 
 # On NATS servers, new `config.topics` take effect when the last pod has restarted. Those that keep messages for a shorter time or

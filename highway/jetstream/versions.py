@@ -30,6 +30,6 @@ def format_of(config: Mapping[str, Any]) -> int:
 
 
 def other_version(node: str) -> StorageError:
-    """Return the error that stops this node from starting because `node` runs a different release."""
+    """Return the error that stops this node from starting because `node` has a different format."""
     why = f"a node with another version of Highway is running: node={node}"
     return StorageError(why, "to upgrade, stop all nodes first; the NATS servers must run")

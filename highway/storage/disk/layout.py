@@ -16,8 +16,7 @@ from highway.errors import CorruptionError
 from .filesystem import FileSystem, is_full, opened
 from .small_files import replace_file
 
-# Incremented by each release that stores anything new, so that older releases refuse the directory instead of ignoring
-# data.
+# Incremented only if the last release would misread or lose something, because that release then refuses the directory.
 DATA_FORMAT = 8
 _FORMAT_CRC = b', "crc32c": "'
 _FORMAT_UUID = re.compile(rb'"([0-9a-f]{32})"')
