@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from highway.alarms.mutes import Mutes
 from highway.alarms.silence.device_file import DEVICES, read_devices
 from highway.broker.operations.run_lists import MAX_RUNS, ending_with, thinned
 from tests.alarms.nights import doors
@@ -306,6 +307,7 @@ def test_without_a_clock_battery_messages_age_only_while_the_broker_runs(site, b
     site.kill(road(DAY_S) | {"retention": "10m"})
     first_ms = site.clock.now_ms()
     site.send("road/1", b"1")
+    Mutes(site.harness.broker.core).add(b"#", 600_000)
     are_deleted = []
     for _ in range(5):
         idle(site, 240)
@@ -314,6 +316,7 @@ def test_without_a_clock_battery_messages_age_only_while_the_broker_runs(site, b
         site.cut_power(DAY_S, date_ms=dates_ms[boots_with])
     assert are_deleted[:2] == [False, False]
     assert are_deleted[-1]
+    assert bool(Mutes(site.harness.broker.core).current()) == (boots_with == "the same date")
     ahead_s = (site.now_ms() - first_ms) // 1000
     assert ahead_s in (range(-1, 1) if boots_with == "the same date" else range(900, 1201))
 
