@@ -35,15 +35,13 @@ from .format import (
     FILE_HEADER_BYTES,
     FIRST_FRAME,
     FRAME_HEADER_BYTES,
-    FRAME_MAGIC,
     FrameHeader,
     is_next,
     make_position,
     next_block,
-    parse_file_header,
-    parse_frame_header,
     split_position,
 )
+from .scanned_file import ScannedFile
 from .sync_mark import NO_MARK, SyncMark
 
 _USUAL_FILE_BYTES = StorageSettings().journal_file_bytes
@@ -111,16 +109,12 @@ class JournalScan:
         start_sequence, start_offset = split_position(self.end_position)
         for sequence, path in self.files:
             if sequence >= start_sequence:
-                data = self._read_file(path)
-                self._largest = max(self._largest, len(data))
-                try:
-                    found += self._find_frames(
-                        data, path, sequence, start_offset if sequence == start_sequence else FILE_HEADER_BYTES
+                with opened(self._filesystem, path) as fd:
+                    file = ScannedFile(self._filesystem, path, fd)
+                    self._unreadable[path] = file.unreadable
+                    found += self._scan(
+                        file, sequence, start_offset if sequence == start_sequence else FILE_HEADER_BYTES
                     )
-                except CorruptionError as error:
-                    # This is no torn write, because the header is synced before the file gets its name.
-                    self.damaged.append(error)
-                    self._headless[path] = len(data.rstrip(b"\0")) if FRAME_MAGIC in data else 0
         self._classify(found)
         self._find_torn()
         self._refuse_unreadable()
@@ -170,33 +164,27 @@ class JournalScan:
                         reason = "a journal frame was valid in one read and damaged in the next"
                         self.damaged.append(CorruptionError(str(path), offset, reason))
 
-    def _read_file(self, path: Path) -> bytes:
-        """Return the content of a file, with zeros for unreadable blocks; raises OSError if its header is unreadable."""
-        with opened(self._filesystem, path) as fd:
-            read_file_at(self._filesystem, fd, path, FILE_HEADER_BYTES, 0)
-            unreadable = self._unreadable.setdefault(path, [])
-            return read_salvaged(self._filesystem, fd, self._filesystem.size(fd), 0, unreadable)
-
-    def _find_frames(self, data: bytes, path: Path, sequence: int, offset: int) -> Iterator[FoundFrame]:
-        """Yield the valid frames of one file; raises CorruptionError if both copies of its header are damaged."""
-        if len(data) < FILE_HEADER_BYTES:
-            self._shortened[path] = len(data), max(self._largest, _USUAL_FILE_BYTES)
-        stored, salt, _, size = parse_file_header(data, str(path))
+    def _scan(self, file: ScannedFile, sequence: int, offset: int) -> Iterator[FoundFrame]:
+        """Check a file's header and size, and yield its valid frames from `offset` on."""
+        path = file.path
+        self._largest = max(self._largest, file.size)
+        if file.size < FILE_HEADER_BYTES:
+            self._shortened[path] = file.size, max(self._largest, _USUAL_FILE_BYTES)
+        try:
+            stored, salt, _, full_size = file.header()
+        except CorruptionError as error:
+            # This is no torn write, because the header is synced before the file gets its name.
+            self.damaged.append(error)
+            self._headless[path] = file.used_bytes()
+            return
         if stored != sequence:
             return  # the process ended while it recycled the file, so none of its frames is needed
-        if len(data) < size:
-            _logger.warning("journal file shortened: path=%s bytes=%d of %d", path, len(data), size)
-            self._shortened[path] = len(data), size
-        while 0 <= offset < len(data):
-            frame = parse_frame_header(data, offset, salt)
-            if frame is not None:
-                body = memoryview(data)[offset + FRAME_HEADER_BYTES :][: frame.length]
-                self._ends[path] = offset + FRAME_HEADER_BYTES + len(body)
-                if frame.fits(body):
-                    yield FoundFrame(path, make_position(sequence, offset), frame)
-                    offset = self._ends[path]
-                    continue
-            offset = data.find(FRAME_MAGIC, offset + 1)
+        if file.size < full_size:
+            _logger.warning("journal file shortened: path=%s bytes=%d of %d", path, file.size, full_size)
+            self._shortened[path] = file.size, full_size
+        for start, header in file.frames(offset, salt):
+            yield FoundFrame(path, make_position(sequence, start), header)
+        self._ends[path] = file.frames_end
 
     def _classify(self, found: list[FoundFrame]) -> None:
         """Take the valid frames in order, and decide for each missing one: the end, a torn tail, or corruption."""
