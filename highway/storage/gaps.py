@@ -80,11 +80,26 @@ def skip_gaps(gaps: Sequence[Gap], offset: int) -> int:
 def pass_gaps(gaps: Sequence[Gap], start: int) -> list[Gap]:
     """Return the gaps of a log whose start has moved to `start`.
 
-    The newest `MAX_PASSED` gaps below `start` are kept, so that a late reader doesn't count offsets that were never
-    used as deleted messages. Corruption gaps below `start` are dropped.
+    Gaps below `start` are kept, so that a late reader doesn't count offsets that were never used as deleted messages.
+    Beyond `MAX_PASSED`, the oldest of them are merged. Corruption gaps below `start` are dropped.
     """
     passed = [gap for gap in gaps if gap.to_offset <= start and gap.reason != CORRUPTION]
-    return [*passed[-MAX_PASSED:], *(gap for gap in gaps if gap.to_offset > start)]
+    if len(passed) > MAX_PASSED:
+        count = len(passed) - MAX_PASSED + 1
+        passed[:count] = [_merged(passed[:count])]
+    return [*passed, *(gap for gap in gaps if gap.to_offset > start)]
+
+
+def _merged(gaps: Sequence[Gap]) -> Gap:
+    """Return one gap with the total length of `gaps`, and the kind that is reported to the most readers.
+
+    It ends where the last gap ends. So a reader below all of them counts its missed messages exactly, and a reader
+    between them counts too few instead of too many.
+    """
+    length = sum(gap.to_offset - gap.from_offset for gap in gaps)
+    gravest = max(gaps, key=lambda gap: (gap.may_be_loss, gap.reason != SKIPPED))
+    last = gaps[-1]
+    return gravest._replace(from_offset=last.to_offset - length, to_offset=last.to_offset, when_ms=last.when_ms)
 
 
 def join_ranges(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:

@@ -15,7 +15,16 @@ from highway.storage.checkpoint.checkpoint import (
     encode_log_state,
     parse_checkpoint,
 )
-from highway.storage.gaps import CORRUPTION, MAX_PASSED, UNCLEAN_STOP, add_gap, find_gap, pass_gaps
+from highway.storage.gaps import (
+    CORRUPTION,
+    MAX_PASSED,
+    UNCLEAN_STOP,
+    RecordCounter,
+    UnusedOffsets,
+    add_gap,
+    find_gap,
+    pass_gaps,
+)
 from tests.storage.harness import DIRECTORY, StorageHarness
 from tests.storage.simulated_filesystem import Crash, Failure, SimulatedFileSystem
 
@@ -114,12 +123,25 @@ def test_gaps_are_sorted_and_do_not_overlap():
     assert add_gap(gaps, Gap(12, 18, "c", 9)) == gaps
 
 
-def test_the_newest_unused_offsets_below_the_log_start_stay_known():
+def test_unused_offsets_below_the_log_start_stay_known():
     crashes = [Gap(offset, offset + 5, UNCLEAN_STOP, 1) for offset in range(0, 1000, 10)]
     gaps = add_gap(crashes, Gap(7, 9, CORRUPTION, 2))
     assert pass_gaps(gaps, 3) == gaps
     assert pass_gaps(gaps, 10) == [gap for gap in gaps if gap.reason != CORRUPTION]
-    assert pass_gaps(gaps, 1000) == crashes[-MAX_PASSED:]
+    assert pass_gaps(gaps, 1000) == [Gap(805 - 81 * 5, 805, UNCLEAN_STOP, 1), *crashes[1 - MAX_PASSED :]]
+
+
+@pytest.mark.parametrize("may_be_loss", [True, False])
+def test_merged_gaps_keep_their_length_and_a_possible_loss(may_be_loss):
+    gaps = []
+    for number in range(100):
+        kind = Gap if may_be_loss and number == 3 else UnusedOffsets
+        gaps = pass_gaps([*gaps, kind(10 * number + 1, 10 * number + 10, UNCLEAN_STOP, number)], 10 * number + 10)
+    assert len(gaps) == MAX_PASSED
+    assert gaps[0].may_be_loss == may_be_loss
+    counter = RecordCounter(gaps)
+    assert counter.between(0, 1000) == 100
+    assert all(0 < counter.between(10 * number, 1000) <= 100 - number for number in range(100))
 
 
 # The checkpointer.
