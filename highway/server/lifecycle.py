@@ -20,7 +20,7 @@ from highway.errors import DiskFailedError, NodeExpelledError, StorageError
 from highway.history.histories import Histories
 from highway.log_lines import LogHandler
 from highway.metrics import Histogram
-from highway.storage import Engine
+from highway.storage import Engine, Storage
 from highway.tasks import Tasks
 
 from .access.authenticator import ConfiguredAuthenticator, load_authenticator
@@ -57,6 +57,8 @@ async def _open_checked(
     check = RetentionCheck(settings, source) if topics is None else None  # in a cluster, `SharedTopics` checks this
     careful = settings if check is None else check.careful_settings
     storage, name, generation = await open_engine(careful, asyncio.get_running_loop(), clock, tasks, topics)
+    if isinstance(storage, Storage):
+        storage.postpone_retention()  # until sessions, sinks and histories have registered their holds
     try:
         if check is not None:
             await check.apply(storage)
@@ -65,6 +67,11 @@ async def _open_checked(
         await close_storage(storage)
         raise
     return storage, name, generation, holds
+
+
+def _begin_retention(storage: Engine) -> None:
+    if isinstance(storage, Storage):
+        storage.begin_retention()
 
 
 def _shared_topics_for(
@@ -204,6 +211,7 @@ async def serving(
         # Record the run only now, so that the next start repeats the warnings if this start fails earlier.
         await reloader.record_run()
         await http.start(settings.data_dir / ADMIN_SOCKET, settings.file.http)
+        _begin_retention(storage)
         yield reloader, http
     finally:
         excusing.cancel()

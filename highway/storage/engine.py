@@ -51,7 +51,7 @@ from highway.storage.recovery.recovery import Recovery, recover
 from highway.storage.recovery.report import RecoveryReport
 from highway.storage.recovery.run_mark import RunMark, read_last_run
 from highway.storage.settings import Durability, LogSettings, StorageSettings, find_settings, unconfigured
-from highway.tasks import Tasks
+from highway.tasks import Regular, Tasks
 
 _POOL_THREADS = 2
 _PUT_FLUSH_MS = 100  # a FAST put is written to the journal after this time at the latest
@@ -61,6 +61,7 @@ _DRAINED_TOGETHER = 32  # write several tails, because finding the largest of 10
 _STILL_THERE = 1 << 62  # placeholder in `Checkpointer.removed` while a removed log's directory still exists
 _VERIFY = ("off", "cache", "direct")  # the strictest one last
 _CLOSE_TIMEOUT_S = 60.0  # a close stops waiting for the disk after this time without progress
+_FIRST_RETENTION_S = 3.0  # leaves time for the start's own checkpoints, and for a bridge to learn the time
 _PACKING_AFTER_S, _PACKING_PAUSE_S = 1.0, 0.002
 
 _logger = logging.getLogger(__name__)
@@ -99,6 +100,7 @@ class Storage:
         self._threads = threads
         self._is_clock_doubted = False  # the state at the last check, so that the warning is logged only once
         self._run_mark: RunMark | None = None  # None on a read-only file system
+        self._reaping: Regular | None = None  # the timer of retention; None on a read-only file system
         self._largest: list[Log] = []  # the logs that `_save_memory` has drained last
         self._mailbox = Mailbox(scheduler, inline=not threads)
         self._committer = Committer(scheduler, clock, recovered, settings)
@@ -136,11 +138,10 @@ class Storage:
         self._next_log_id = recovered.highest_log_id + 1
         self._first_offset = recovered.floors.new_logs  # the offset at which a new log starts
         self._open_logs(recovered)
-        self._update_bounds()
         self._checkpointer = Checkpointer(core, self.logs, recovered, self._journal_files)
         self.maintainer = Maintainer(core, self.logs, self._checkpointer)
         self._reaper = Reaper(core, self.logs, self._checkpointer, self.maintainer.copy_cuts)
-        self.scrubber = Scrubber(core, self.logs)
+        self.scrubber = Scrubber(core, self.logs, recovered.start.file_sequence)
         self._space = SpaceGuard(core, self._journal_files, self._checkpointer, self._reaper)
         self._listen_to_committer()
 
@@ -293,12 +294,24 @@ class Storage:
             self._save_runs()  # before the first record of this run
             self._space.keep_back()
             self._core.pool.submit(files.prepare)
+            self._checkpointer.free_earlier_runs()
         else:
             self._space.hit(full)  # refuse appends until a checkpoint is durable
         interval_s = self.settings.reaper_interval_ms / 1000
         self._reaping = self.tasks.every(self._core.scheduler, "retention", interval_s, self._reap)
-        if any(log.tail.undurable_entry for log in self.logs.values()):
-            self._checkpointer.note_commit()
+
+    def postpone_retention(self) -> None:
+        """Run no regular round of retention and maintenance until `begin_retention` is called."""
+        if self._reaping is not None:
+            self._reaping.cancel()
+
+    def begin_retention(self) -> None:
+        """Run the next round of retention and maintenance soon, because a run may be shorter than `reaper_interval`.
+
+        Call this once every reader that retention must wait for has registered, with `before_retention` or `keep_from`.
+        """
+        if self._reaping is not None:
+            self._reaping.call_in(min(_FIRST_RETENTION_S, self._reaping.interval_s))
 
     # The methods of `interface.Engine`.
 
@@ -493,6 +506,7 @@ class Storage:
             new = self._new_log(item.name)
             new.skip(0, self._first_offset)
             self._add_log(new, item)
+        self._update_bounds()
 
     def _settings_of(self, name: str) -> LogSettings:
         return find_settings(self._configured, name) or unconfigured(name)
@@ -575,7 +589,7 @@ class Storage:
 
     def _reap(self) -> None:
         if self.closed:
-            self._reaping.cancel()
+            self.postpone_retention()
             return
         self._save_runs()
         self._warn_of_clock()

@@ -198,6 +198,7 @@ class SimulatedFileSystem:
         self.operations: list[Operation] = []
         self.on_operation: Callable[[Operation], None] | None = None
         self.during_sync: Callable[[Path], object] | None = None
+        self.read_bytes = 0
         self.lying = False
         self.read_only = False
         self.capacity: int | None = None
@@ -463,7 +464,9 @@ class SimulatedFileSystem:
         with self._lock:
             opened = self._descriptor(fd)
             self._refuse_bad_sectors(opened.path, length, position)
-            return bytes(opened.node.cached[position : position + length])
+            data = bytes(opened.node.cached[position : position + length])
+            self.read_bytes += len(data)
+            return data
 
     def _refuse_bad_sectors(self, path: Path, length: int, position: int) -> None:
         for start, end, times in self.bad_sectors.get(path, ()):

@@ -17,6 +17,7 @@ import pytest
 from highway.storage import Durability, FileSystem, LogSettings
 from highway.storage.disk.layout import DATA_FORMAT
 from highway.storage.log.writer import SETTLING_CHECKPOINTS
+from highway.storage.segment.segment import INDEX_SUFFIX
 from tests.storage.harness import DIRECTORY, StorageHarness
 
 FORMATS = Path(__file__).parent / "formats"
@@ -83,9 +84,10 @@ def test_a_directory_of_each_format_version_is_read_and_used(version, tmp_path):
 
 def test_a_segment_with_a_single_header_is_sealed_so_that_its_index_has_a_copy(tmp_path):
     harness = unpacked(1, tmp_path)
+    indexes = set(tmp_path.rglob(f"*{INDEX_SUFFIX}"))
     harness.open([LogSettings("safe", Durability.SAFE)])
-    active = harness.log("safe").writer.segments[-1]
-    assert (active.header.version, active.sealed) == (1, False)
+    *_, active = [segment for segment in harness.log("safe").writer.segments if segment.header.version == 1]
+    assert active.path.with_suffix(INDEX_SUFFIX) not in indexes
     harness.store("safe", payload(RECORDS))
     harness.close()
     active.path.write_bytes(b"?" + active.path.read_bytes()[1:])

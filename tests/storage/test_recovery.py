@@ -141,7 +141,8 @@ def quarantined(harness):
     return [path.name for path in files_of(harness, "") if path.parent.name == "quarantine"]
 
 
-def test_segments_newer_than_the_checkpoint_are_replaced_from_the_journal():
+def test_segments_newer_than_the_checkpoint_are_replaced_from_the_journal(monkeypatch):
+    monkeypatch.setattr("highway.storage.checkpoint.checkpointer.Checkpointer.free_earlier_runs", lambda _: None)
     harness = StorageHarness(settings=replace(SMALL, checkpoint_bytes=1 << 30))
     harness.open(LOGS)
     number = 0

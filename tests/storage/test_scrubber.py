@@ -53,7 +53,7 @@ def harness():
 def test_damage_is_found_and_reported(harness):
     flip(harness, "a", 1)
     before = harness.contents("b")
-    harness.advance(59, step=1.0)
+    harness.advance(29, step=1.0)
     assert harness.storage.scrubber.rounds == 0
     harness.advance(32, step=1.0)
     assert harness.storage.scrubber.rounds == 1
@@ -117,7 +117,7 @@ def test_a_rate_of_zero_disables_the_scrub():
 
 
 def test_segments_deleted_by_retention_are_not_reported_as_damage(harness):
-    harness.advance(59, step=1.0)
+    harness.advance(29, step=1.0)
     log = harness.log("a")
     harness.storage.trim("a", log.writer.segments[-1].base_offset, lambda _: None)
     harness.advance(60, step=1.0)
@@ -127,7 +127,7 @@ def test_segments_deleted_by_retention_are_not_reported_as_damage(harness):
 
 
 def test_a_close_stops_the_scrub(harness):
-    harness.advance(60.5, step=0.25)
+    harness.advance(30.5, step=0.25)
     assert harness.storage.scrubber.running
     harness.close()
     assert not harness.storage.scrubber.running

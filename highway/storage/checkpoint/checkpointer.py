@@ -4,7 +4,7 @@ One checkpoint is written at a time, in these steps:
 
 1. Sync the journal, because only records that are durable there may go to segments and into a snapshot.
 2. Write large or old tails to segments, then sync the segments that have new frames. Many segments may share one sync.
-3. If the journal since the last snapshot of Meta is long, or the broker closes, write a snapshot.
+3. Write a snapshot of Meta if the broker closes, or if the journal since the last snapshot takes much disk space.
 4. Write the checkpoint. Its journal position is that of the first entry that neither a durable segment nor the snapshot
    has. The tail of a quiet log may stay in memory for a few checkpoints; then the journal files with its records are
    kept. On a full disk, the checkpoint covers the entries that the journal has written, and there is no new snapshot.
@@ -21,7 +21,7 @@ from highway.errors import DiskFailedError
 from highway.storage.core import Core
 from highway.storage.disk.bulk_writes import SMALL_BYTES
 from highway.storage.disk.filesystem import storage_error
-from highway.storage.disk.medium import can_sync_whole
+from highway.storage.disk.medium import can_sync_whole, disk_share
 from highway.storage.journal.files import JournalFiles
 from highway.storage.journal.format import split_position
 from highway.storage.log.log import Log
@@ -81,9 +81,20 @@ class Checkpointer:
         self._cut_entries = [committer.entry] * _MAX_QUIET_CHECKPOINTS  # the last entry at each recent checkpoint
         # Journal positions of the last checkpoint, snapshot and carry-forward of stopped logs. The growth of the
         # journal since each position determines when the next one is due.
-        self._last_position = self._snapshot_position = self._carried_position = committer.end_position
+        self._start_position = self._last_position = self._carried_position = committer.end_position
+        self._snapshot_position = committer.frame_of(self._snapshot_entry)[0]  # it may be from an earlier run
+        self._snapshot_bytes = recovered.snapshot_bytes
+        self._disk_share = disk_share(filesystem.total_bytes(core.layout.directory))
 
     # Starting a checkpoint.
+
+    def free_earlier_runs(self) -> None:
+        """After `write_first`, start the checkpoints that free the journal files of earlier runs, one for each slot.
+
+        Each start begins a journal file, and the run may end before a regular checkpoint is due.
+        """
+        if self._first_file < split_position(self._start_position)[0]:
+            self.request(lambda _: self.request())
 
     def note_commit(self) -> None:
         """After a commit, start the timer for the next checkpoint; if the journal is long, write the checkpoint now."""
@@ -146,10 +157,7 @@ class Checkpointer:
         callbacks, self._waiting = self._waiting, []
         self._last_position = committer.end_position
         self._cut_entries.append(committer.entry)
-        is_due = (
-            self._distance(self._snapshot_position) >= self._settings.checkpoint_bytes
-            or len(self.removed) > _MANY_REMOVED
-        )
+        is_due = self._is_snapshot_due() or len(self.removed) > _MANY_REMOVED
         # Copy Meta before the journal sync, so that every change in the snapshot is durable in the journal.
         snapshot = None
         if committer.last_put >= self._snapshot_entry and (clean or is_due) and not committer.stalled:
@@ -170,6 +178,15 @@ class Checkpointer:
             self.request()
         elif not self.closed and committer.fault is None:
             self.note_commit()
+
+    def _is_snapshot_due(self) -> bool:
+        """Return whether the journal since the last snapshot takes enough disk space to justify a new snapshot."""
+        journal_bytes = self._distance(self._snapshot_position)
+        # A snapshot rewrites the whole state. With a large state, frequent snapshots would wear out a memory card.
+        if journal_bytes < min(self._snapshot_bytes, self._disk_share):
+            return False
+        is_from_earlier_run = self._snapshot_position < self._start_position
+        return is_from_earlier_run or journal_bytes >= self._settings.checkpoint_bytes
 
     async def _try(self, work: Callable[[], None], what: str) -> bool:
         """Run `work` in the pool, and return whether it succeeded; report an error as a failure of `what`."""
@@ -262,7 +279,7 @@ class Checkpointer:
         """
         core = self._core
         try:
-            await write_snapshot(core.filesystem, core.layout.meta, meta, entry, core.pool.call)
+            self._snapshot_bytes = await write_snapshot(core.filesystem, core.layout.meta, meta, entry, core.pool.call)
         except Exception as error:  # noqa: BLE001 - the committer reports it
             self._committer.report(storage_error(error, "can't write a snapshot"))
         else:

@@ -52,8 +52,8 @@ async def write_snapshot(
     items: Iterable[tuple[bytes, bytes]],
     entry: int,
     in_pool: Callable[[Callable[[], None]], Awaitable[None]],
-) -> None:
-    """Write and sync a snapshot that covers all journal entries before `entry`; delete all but the newest two.
+) -> int:
+    """Write and sync a snapshot of the journal entries before `entry`, and return its size. Keep only the newest two.
 
     The loop thread encodes one part, then serves clients while `in_pool` writes it, so a busy broker spends less of its
     time on the snapshot. Encoding in another thread would compete for the GIL at each of the loop's system calls.
@@ -66,6 +66,7 @@ async def write_snapshot(
     except Exception:
         await in_pool(files.discard)
         raise
+    return files.size
 
 
 def _encode(items: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int]]:
@@ -94,13 +95,13 @@ class _SnapshotFiles:
         self._files = NewFile(filesystem, target.with_suffix(COPY_SUFFIX)), NewFile(filesystem, target)
         self._count = 0
         # The header contains the number of keys, so it is written last. Until then, the checksum treats it as zeros.
-        self._size = _HEADER.size
+        self.size = _HEADER.size
         self._checksum = crc32c(bytes(_HEADER.size))
 
     def append(self, part: bytes, count: int) -> None:
         for file in self._files:
-            file.write(part, self._size)
-        self._size += len(part)
+            file.write(part, self.size)
+        self.size += len(part)
         self._count += count
         self._checksum = crc32c(part, self._checksum)
 
@@ -108,10 +109,10 @@ class _SnapshotFiles:
         """Make both files complete and durable, and delete the older ones that are no longer needed."""
         header = _HEADER.pack(_MAGIC, _FORMAT, 0, self._entry, self._count)
         # A CRC is linear: for data of one length, crc(a ^ b) = crc(a) ^ crc(b) ^ crc(zeros).
-        checksum = self._checksum ^ _padded_checksum(header, self._size) ^ _padded_checksum(b"", self._size)
+        checksum = self._checksum ^ _padded_checksum(header, self.size) ^ _padded_checksum(b"", self.size)
         for file in self._files:
             file.write(header, 0)
-            file.write(checksum.to_bytes(_CRC_BYTES, "big"), self._size)
+            file.write(checksum.to_bytes(_CRC_BYTES, "big"), self.size)
             file.commit()
 
         filesystem, directory = self._filesystem, self._directory

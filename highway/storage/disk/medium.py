@@ -48,9 +48,14 @@ def can_sync_whole(filesystem: FileSystem, directory: Path) -> bool:
     return filesystem.syncfs_tells and filesystem.kind(directory) == ""
 
 
+def disk_share(total_bytes: int) -> int:
+    """Return how many bytes of a disk one part of the journal, or RESERVE, may take."""
+    return max(total_bytes // _SHARE, 1)
+
+
 def fit_to_machine(settings: StorageSettings, total_bytes: int) -> StorageSettings:
     """Return the settings with journal and reserve sizes reduced to fit the disk size and the memory budget."""
-    share = max(total_bytes // _SHARE, 1)
+    share = disk_share(total_bytes)
     journal_bytes = min(share, settings.memory_budget // _MEMORY_SHARE)
     return replace(
         settings,

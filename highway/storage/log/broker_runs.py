@@ -98,7 +98,8 @@ class Calendar:
         """
         runs = self.runs
         shifts = [run.shift_ms for run in runs]
-        dated = [at for at, run in enumerate(runs) if not run.doubted_until_ms or self._is_possible(at)]
+        believed = [at for at, run in enumerate(runs) if not run.doubted_until_ms]
+        dated = [at for at, run in enumerate(runs) if not run.doubted_until_ms or self._is_possible(at, believed)]
         last_dated, is_dated = max(dated, default=0), set(dated)
         for at in reversed(range(last_dated)):
             if at not in is_dated:
@@ -109,19 +110,20 @@ class Calendar:
         self._begins = [run.began_ms for run in runs[1:]]  # the first run covers all earlier commit times
         self._has_shifts = any(shifts)
 
-    def _is_possible(self, at: int) -> bool:
+    def _is_possible(self, at: int, believed: Sequence[int]) -> bool:
         """Return whether the wall clock of the doubted run at index `at` may have been right.
 
         The clock was wrong if it showed a date before 2025, or if the believed runs before and after it are in order
-        and its dates don't fit between them.
+        and its dates don't fit between them. `believed` has the indexes of the believed runs.
         """
         runs, run = self.runs, self.runs[at]
         if run.doubted_until_ms == NEVER_MS:
             return False
-        before = self.last_believed(at)
-        after = next((later for later in runs[at + 1 :] if not later.doubted_until_ms), None)
-        if before is None or after is None:
+        earlier = bisect_right(believed, at)
+        if earlier in (0, len(believed)):
             return True
+        before = believed[earlier - 1]
+        after = runs[believed[earlier]]
         from_ms, until_ms = runs[before + 1].last_ms + runs[before].shift_ms, after.began_ms + after.shift_ms
         if from_ms > until_ms + TOLERANCE_MS:
             return True

@@ -37,6 +37,7 @@ _FIRMWARE_MS = 7 * 24 * 60 * 60 * 1000
 _ASK_KERNEL_MS = 1000
 # An idle broker stores the time this often, so that after a power cut its idle time doesn't look like downtime.
 _HEARTBEAT_MS = 60 * 60 * 1000
+_FIRST_HEARTBEAT_MS = 2000
 
 
 class CommitTime(Calendar):
@@ -303,7 +304,7 @@ class CommitTime(Calendar):
 
     @property
     def needs_saving(self) -> bool:
-        """Whether the clock's state (`puts`) must be stored now: the runs have changed, or the hourly save is due."""
+        """Whether the clock's state (`puts`) must be stored now: the runs have changed, or a regular save is due."""
         self.look()
         return not self._is_saved or self.now_ms() >= self._heartbeat_ms
 
@@ -322,6 +323,10 @@ class CommitTime(Calendar):
             return []
         puts = self.puts()
         self._is_saved, self._stored_ms, self._heartbeat_ms = True, now_ms, now_ms + _HEARTBEAT_MS
+        run = self.runs[-1]
+        if run.doubted_until_ms:
+            # Only stored time counts as age now, so store it whenever the length of a short run has doubled.
+            self._heartbeat_ms = min(self._heartbeat_ms, now_ms + max(_FIRST_HEARTBEAT_MS, now_ms - run.began_ms))
         return puts
 
     def checkpoint_ms(self) -> int:

@@ -24,7 +24,7 @@ _logger = logging.getLogger(__name__)
 
 # Number of checkpoints after which a newly sealed segment may be rewritten. A checkpoint stores the active segment's
 # length, so both checkpoint slots must be overwritten first. That takes two checkpoints, plus one that may already have
-# been running when the segment was sealed.
+# been running when the segment was sealed. Segments from earlier runs needn't wait, because a start writes both slots.
 SETTLING_CHECKPOINTS = 3
 
 # An active segment with this many small frames is sealed, because only sealed segments are rewritten with larger
@@ -75,8 +75,6 @@ class LogWriter:
         self.settings = settings
         self.segments = segments  # oldest first; the last one is active
         self.busy = False
-        for segment in segments:
-            segment.settled_at = SETTLING_CHECKPOINTS  # the older checkpoint may list any segment as active
 
     def close(self) -> None:
         """Close the active segment, without a sync."""

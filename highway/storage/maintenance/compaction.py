@@ -31,8 +31,8 @@ _logger = logging.getLogger(__name__)
 
 def is_due(segments: Sequence[Segment]) -> bool:
     """Return whether there is enough new data in these sealed segments to compact the log."""
-    fresh = sum(segment.length for segment in segments if not segment.tidy)
-    return fresh > 0 and fresh >= _DIRTY * sum(segment.length for segment in segments if segment.tidy)
+    fresh = [segment.length for segment in segments if not segment.tidy]  # after a start, a length may still be 0
+    return bool(fresh) and sum(fresh) >= _DIRTY * sum(segment.length for segment in segments if segment.tidy)
 
 
 class Compactor:

@@ -142,7 +142,8 @@ class Maintainer(Background):
         cut.segment.copied_from = cut.offset
 
     def _merge_frames(self, log: Log, segments: Sequence[Segment]) -> Rewriting:
-        for segment in segments:
+        # Newest first: earlier runs have already tried the older segments, and this run may be short.
+        for segment in reversed(segments):
             yield from rewrite(segment, self._core.filesystem, log.settings)
 
     def _maintain(self, work: Sequence[tuple[Log, LogSettings, Rewriting]]) -> Task:

@@ -64,6 +64,17 @@ def has_small_frames(index: SparseIndex) -> bool:
     )
 
 
+def _is_split_by_crashes(segment: Segment) -> bool:
+    """Return whether a segment has fewer than two frames per epoch. Frames of different epochs can't be merged.
+
+    Without this check, every start of a broker with short runs would copy all its segments in vain.
+    """
+    index = segment.index
+    last_epochs = [found.epoch for found in segment.walk_from(index.end_position) if isinstance(found, FrameHeader)]
+    epochs = max(last_epochs, default=0) - segment.header.epoch + 1
+    return index.frames < 2 * epochs
+
+
 def rewrite(
     segment: Segment, filesystem: FileSystem, settings: LogSettings, keep: Callable[[Record], bool] | None = None
 ) -> Generator[int | Rewritten, None, bool]:
@@ -74,7 +85,7 @@ def rewrite(
     """
     is_readable = True
     try:
-        if keep is not None or has_small_frames(segment.index):
+        if keep is not None or (has_small_frames(segment.index) and not _is_split_by_crashes(segment)):
             yield from _replace(segment, filesystem, settings, keep)
     except (CorruptionError, FileNotFoundError) as error:
         _logger.info("segment not rewritten: path=%s error=%s", segment.path, error)

@@ -1,8 +1,12 @@
-"""Applying the result of recovery to the files of a log: restoring torn blocks, syncing, deleting and quarantining."""
+"""Applying the result of recovery to the files: restoring torn blocks, syncing, deleting and quarantining."""
 
 import logging
+from pathlib import Path
 
 from highway.storage.disk.filesystem import FileSystem, opened
+from highway.storage.disk.small_files import file_size
+from highway.storage.journal.format import FIRST_FRAME, FRAME_HEADER_BYTES, next_block, split_position
+from highway.storage.journal.reader import JournalScan
 from highway.storage.segment.segment import SEGMENT_SUFFIX
 
 from .intact_copies import TornSegment
@@ -44,3 +48,25 @@ def clean_up(log: RecoveredLog, filesystem: FileSystem, quarantine: Quarantine) 
     if has_damage and log.segments:
         active = log.segments[-1]
         quarantine.keep(active.path, active.length, active.read_tail())
+
+
+def free_unused_journal_space(scan: JournalScan, filesystem: FileSystem, directory: Path) -> None:
+    """Truncate the older journal files after their last frames, if that more than doubles the free disk space.
+
+    Each start begins a journal file, so short runs leave files that are nearly empty. Only a checkpoint can free them,
+    and that checkpoint needs space itself. The last file stays whole, because its size shows that no frame was cut off.
+    """
+    if scan.damaged or not scan.frames:
+        return
+    ends = {frame.path: split_position(frame.end)[1] for frame in scan.frames}
+    older = [path for _, path in scan.files if scan.frames[0].path <= path < scan.frames[-1].path]
+    # Leave space for one more frame header, by which `JournalScan.find_missing_end` sees that no frame is missing.
+    sizes = {path: next_block(ends.get(path, FIRST_FRAME)) + FRAME_HEADER_BYTES for path in older}
+    unused = {path: file_size(filesystem, path) - size for path, size in sizes.items()}
+    if sum(unused.values()) <= filesystem.free_bytes(directory):
+        return
+    _logger.warning("little disk space; freeing the unused parts of %d journal files", len(older))
+    for path in older:
+        if unused[path] > 0:
+            with opened(filesystem, path, write=True) as fd:
+                filesystem.truncate(fd, sizes[path])

@@ -15,6 +15,8 @@ from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.small_files import file_size, read_file, replace_file
 
 _MAX_BYTES = 256 * 1024 * 1024  # limit for the total size of the quarantine directory
+# Any power cut may tear the end of the journal, so such bytes are kept only while the quarantine has fewer files.
+_MAX_TORN_FILES = 100
 
 _logger = logging.getLogger(__name__)
 
@@ -57,6 +59,13 @@ class Quarantine:
             )
             return False
         return True
+
+    def keep_torn(self, path: Path, position: int, data: bytes) -> None:
+        """Like `keep`, for a write that a power cut has interrupted."""
+        if len(self._filesystem.listdir(self._directory)) < _MAX_TORN_FILES:
+            self.keep(path, position, data)
+        else:
+            _logger.info("quarantine has many files; torn bytes aren't kept: path=%s bytes=%d", path, len(data))
 
     def move(self, path: Path) -> None:
         """Move a whole file to the quarantine; if that is on another file system, rename it in its directory."""

@@ -21,7 +21,7 @@ import logging
 import math
 import re
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from highway.clock import Clock
@@ -31,7 +31,7 @@ from highway.storage.checkpoint.meta import Meta
 from highway.storage.checkpoint.snapshot import list_snapshots, load_snapshot, remove_unfinished
 from highway.storage.disk.filesystem import FileSystem, is_full, opened, read_salvaged
 from highway.storage.disk.layout import DATA_FORMAT, Layout, parse_format, remove_directories, write_format
-from highway.storage.disk.small_files import delete_file, read_file
+from highway.storage.disk.small_files import delete_file, file_size, read_file
 from highway.storage.journal.format import (
     BlockEntry,
     Entry,
@@ -50,7 +50,7 @@ from highway.storage.log.faults import is_local
 from highway.storage.segment.records import RECORD_HEAD_BYTES, RecordBatch
 from highway.storage.settings import Durability, LogSettings, find_settings
 
-from .cleanup import clean_up
+from .cleanup import clean_up, free_unused_journal_space
 from .failed_syncs import SyncError
 from .intact_copies import use_intact_copies
 from .log_recovery import RecoveredLog, rebuild_state, recover_segments
@@ -88,6 +88,7 @@ class Recovery:
         self.logs: dict[int, RecoveredLog] = {}  # by log id
         self.meta = Meta()
         self.meta_entry = 1  # first journal entry that no snapshot covers
+        self.snapshot_bytes = 0  # the size of the snapshot that was loaded
         self.last_put = 0  # the last journal entry that changed meta and isn't covered by a snapshot, or 0
         self.frames: list[tuple[int, int, int]] = []  # (last entry, position, sequence)
         self.start = JournalStart(1, 1, 1)
@@ -126,6 +127,7 @@ class Recovery:
         Bytes that are cut or damaged are copied to the quarantine, unless the quarantine or the disk is full.
         """
         filesystem, layout = self._filesystem, self._layout
+        free_unused_journal_space(self._scan, filesystem, layout.directory)
         for path in (layout.journal, layout.meta, layout.logs, layout.quarantine):
             filesystem.mkdir(path)
         quarantine = Quarantine(filesystem, layout.quarantine)
@@ -143,7 +145,7 @@ class Recovery:
             quarantine.keep(lost.path, lost.offset, lost.data)  # the file will be recycled
         for path, start, end in self.report.torn:
             with opened(filesystem, path, write=True) as fd:
-                quarantine.keep(path, start, read_salvaged(filesystem, fd, end - start, start, []))
+                quarantine.keep_torn(path, start, read_salvaged(filesystem, fd, end - start, start, []))
                 filesystem.pwrite(fd, bytes(end - start), start)  # a shorter file would count as damaged
                 filesystem.fsync(fd)
         unsynced = [frame.path for frame in self._scan.frames]  # a killed process may have left unsynced frames
@@ -252,6 +254,8 @@ class Recovery:
                 _logger.error("%s", error)
                 failed.append(error)
                 continue
+            with suppress(OSError):  # only the snapshot's copy may be readable
+                self.snapshot_bytes = file_size(self._filesystem, path)
             break
         if self.meta_entry < expected:
             self.report.damaged += failed or [CorruptionError(str(self._layout.meta), 0, "the snapshot is missing")]
