@@ -172,3 +172,45 @@ def test_an_entry_has_its_whole_record_or_none(later_ms, property_bytes):
     backlogs.add(listed, [(7, order, record)])
     fits = later_ms < 2**31 and property_bytes < 2**16
     assert list(map(backlog.unpack, listed.entries)) == [(7, order, record if fits else None)]
+
+
+# Stages of a shared pass.
+
+
+@pytest.mark.parametrize("first", ["nobody", "status", "retired"])
+def test_returning_sensors_do_not_wait_for_the_months_of_a_retired_one(tmp_path, monkeypatch, first):
+    monkeypatch.setattr(backlog_refills, "LONE_SEARCHES", 0)
+    harness = BrokerHarness(tmp_path)
+    office, names = harness.connect("office"), ["s1", "s2", "s3", "s4"]
+    subscribe_and_sleep(harness, "dev/retired", "dev/all", name="retired")
+    for day in range(10):
+        publish(harness, "dev/retired", day)
+        office.send(packets.publish("noise", b"0") * 100)
+    for name in names:
+        subscribe_and_sleep(harness, f"dev/{name}", "dev/all", name=name)
+        publish(harness, f"dev/{name}", 20)
+    publish(harness, "dev/all", 21)
+    office.send(packets.publish("noise", b"0") * 100)
+    harness.restart()
+    read, old_reads, counted = backlog_refills._Stage._read_some, [], []
+
+    async def read_old_messages_slowly(stage, offset, *arguments):
+        if offset < 1000:
+            old_reads.append(offset)
+            await harness.broker.core.sleep(60)
+        return await read(stage, offset, *arguments)
+
+    monkeypatch.setattr(backlog_refills._Stage, "_read_some", read_old_messages_slowly)
+    other = harness.broker.logs.feeds["other"]
+    monkeypatch.setattr(type(other.log), "finds_quickly", lambda *_: False)
+    if first == "status":
+        harness.broker.router.refills.refill(other, lambda: counted.append(True))
+    elif first == "retired":
+        wake(harness, "retired", receive_maximum=1)
+    sensors = [wake(harness, name, receive_maximum=1) for name in names]
+    assert [sensor.numbers() for sensor in sensors] == [[20]] * 4
+    assert bool(old_reads) == (first != "nobody")
+    for _ in range(3):
+        harness.advance(60)
+    assert len(counted) == (first == "status")
+    assert numbers(wake(harness, "retired").drain()) == [*range(10), 21]

@@ -152,6 +152,6 @@ def test_sensors_that_wake_in_turn_do_not_wait_for_a_long_shared_pass(tmp_path, 
     send_commands(harness, 100, "others")
     harness.restart()
     monkeypatch.setattr(backlog_refills, "LONE_SEARCHES", 0)
-    monkeypatch.setattr(backlog_refills._Pass, "run", lambda _: harness.broker.core.sleep(60))
+    monkeypatch.setattr(backlog_refills.Refills, "_run_pass", lambda *_: harness.broker.core.sleep(60))
     for name in names:
         assert kinds(harness.connect(name, clean=False).send(READING)) == [CONNACK, PUBLISH, PUBACK]

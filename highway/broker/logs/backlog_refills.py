@@ -5,13 +5,17 @@ search the log by themselves, which the topic index makes quick. But a frame hol
 and each sensor would decode it again. Further readers therefore wait for one pass that serves all filters, including
 those of offline readers. A pass may take longer than a sensor stays awake, so one reader at a time may still search by
 itself during the pass.
+
+A pass works in stages, from the newest positions to the oldest, and wakes each reader as soon as its stage is done. So
+no reader waits while months are read for a retired sensor. The pass ends once nobody has asked for an older position.
 """
 
 import logging
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from typing import TypeAlias
 from weakref import WeakKeyDictionary
 
 from highway.broker.core import Core
@@ -25,8 +29,8 @@ from highway.storage import CORRUPTION, RecordBatch
 from . import backlog as limits
 from .backlog import Backlog, offset_of
 from .cursor import Cursor
-from .feed import Feed
-from .subscribers import Filters, Subscribers
+from .feed import NO_LIMIT, Feed, messages_between
+from .subscribers import Filters
 from .topic_logs import Logs
 
 logger = logging.getLogger("highway.broker")
@@ -38,6 +42,12 @@ FILTERS_PER_SEARCH = 512
 _MAX_NAMES = 250_000  # a pass caches the matching filters of up to this many topic names
 # The number of batches to read before the set of filters is updated. Each update repeats all index look-ups.
 _BATCHES_PER_SELECTION = 100
+# Each stage goes back at least this many times as far as the stage before. With 4, a reader waits for about five times
+# its own part of the log, and all stages together read at most a third more than the last one.
+_STAGE_FACTOR = 4
+
+# A filter, its backlog, and the sorted positions of its readers that are below the backlog's start.
+_ColdFilter: TypeAlias = tuple[bytes, Backlog, list[int]]
 
 
 @dataclass(slots=True, eq=False)
@@ -51,23 +61,58 @@ class _Part:
     end: int
 
 
-class _Pass:
-    """One sequential read of a log that refills the backlogs of all its filters."""
+async def _find_cold(filters: Filters, logs: Logs, feed: Feed) -> list[_ColdFilter]:
+    """Return the filters that have cold readers in a log."""
+    found = []
+    for subscribers in filters.in_log(feed):
+        await let_others_run()
+        if subscribers.may_read(feed, logs):
+            positions = {max(position, feed.log.log_start_offset) for _, position in subscribers.positions(feed)}
+            backlog = filters.backlogs.of(subscribers.topic_filter, feed)
+            if cold := sorted(position for position in positions if backlog.floor <= position < backlog.start):
+                found.append((subscribers.topic_filter, backlog, cold))
+    return found
 
-    def __init__(self, filters: Filters, logs: Logs, feed: Feed) -> None:
-        self._logs = logs
+
+def _in_stages(feed: Feed, cold: list[_ColdFilter]) -> list[tuple[range, list[_ColdFilter]]]:
+    """Divide the cold readers into stages; return each stage's range of positions with its filters, the newest first."""
+    positions = sorted({position for _, _, of_filter in cold for position in of_filter})
+    end = max((backlog.start for _, backlog, _ in cold), default=0)
+
+    def nearness(position: int) -> int:
+        return -messages_between(feed.log, position, end)  # not in offsets, because each crash skips thousands
+
+    stages = []
+    first = 0
+    while first < len(positions):
+        stop = bisect_right(positions, nearness(positions[first]) / _STAGE_FACTOR, first + 1, key=nearness)
+        lowest, highest = positions[first], positions[stop - 1]
+        cold = [item for item in cold if item[2][-1] >= lowest]
+        stages.append((range(lowest, highest + 1), [item for item in cold if item[2][0] <= highest]))
+        first = stop
+    return stages[::-1]
+
+
+class _Stage:
+    """One sequential read of a log that refills the backlogs of many filters."""
+
+    def __init__(self, filters: Filters, feed: Feed) -> None:
         self._filters = filters
         self._backlogs = filters.backlogs
         self._feed = feed
         self._parts: TopicMap[_Part] = TopicMap()
         self._matching: TopicCache[list[_Part]] = TopicCache(_MAX_NAMES, self._parts.match)
 
-    async def run(self) -> None:
-        """Refill the backlogs. Run this with `turns.Lookups`. Raises StorageError if the log can't be read."""
+    async def run(self, cold: list[_ColdFilter], lowest: int) -> None:
+        """Refill the backlogs for the positions from `lowest` on. Raises StorageError if the log can't be read."""
         try:
-            for subscribers in self._filters.in_log(self._feed):
+            for topic_filter, backlog, positions in cold:
                 await let_others_run()
-                self._plan(subscribers)
+                first = bisect_left(positions, max(lowest, backlog.floor))
+                served = positions[first : bisect_left(positions, backlog.start)]
+                if served:
+                    found = Backlog(served[0], self._feed.routed_from)
+                    self._parts.set(topic_filter, _Part(topic_filter, backlog, served, found, backlog.start))
             await self._read()
             for part in self._parts.values():
                 await let_others_run()
@@ -75,17 +120,6 @@ class _Pass:
         finally:
             for part in self._parts.values():
                 self._backlogs.discard(part.found)
-
-    def _plan(self, subscribers: Subscribers) -> None:
-        feed, topic_filter = self._feed, subscribers.topic_filter
-        if not subscribers.may_read(feed, self._logs):
-            return
-        positions = {max(position, feed.log.log_start_offset) for _, position in subscribers.positions(feed)}
-        backlog = self._backlogs.of(topic_filter, feed)
-        cold = sorted(position for position in positions if backlog.floor <= position < backlog.start)
-        if cold:
-            found = Backlog(cold[0], feed.routed_from)
-            self._parts.set(topic_filter, _Part(topic_filter, backlog, cold, found, backlog.start))
 
     async def _read(self) -> None:
         """Read the frames that may match the filters, according to the topic index.
@@ -183,7 +217,8 @@ class _Demand:
     searches: int = 0  # individual searches that have started since the last pass
     is_running: bool = False
     beside: Cursor | None = None  # the cursor that was last allowed to search by itself during the pass
-    # These cursors are woken, and these callbacks are called, when the running pass ends.
+    lowest: int = NO_LIMIT  # the lowest position for which the running pass is wanted
+    # These cursors are woken after their stage, and these callbacks are called when the running pass ends.
     cursors: set[Cursor] = field(default_factory=set)
     callbacks: list[Callable[[], None]] = field(default_factory=list)
 
@@ -207,23 +242,34 @@ class Refills:
         if not demand.is_running:
             # Let this cursor search by itself after the pass if it still has to, so that it doesn't trigger another
             # pass.
-            self.refill(cursor.feed, cursor.read_alone)
+            self.refill(cursor.feed, cursor.read_alone, cursor.next_offset)
         if demand.beside is None or not demand.beside.reads_alone:  # the previous cursor has caught up or gone offline
             demand.beside = cursor
             cursor.read_alone()
             return True
         demand.cursors.add(cursor)
+        demand.lowest = min(demand.lowest, cursor.next_offset)
         return False
 
-    def refill(self, feed: Feed, done: Callable[[], None]) -> None:
-        """Refill the backlogs of a log in a new pass, then call `done`, even if the pass fails."""
+    def refill(self, feed: Feed, done: Callable[[], None], lowest: int = 0) -> None:
+        """Refill a log's backlogs in a new pass, for the positions from `lowest` on. Call `done` even if that fails."""
         demand = self._demands.setdefault(feed, _Demand())
         if demand.is_running:
-            demand.callbacks.append(partial(self.refill, feed, done))
+            demand.callbacks.append(partial(self.refill, feed, done, lowest))
             return
         demand.is_running = True
+        demand.lowest = lowest
         demand.callbacks.append(done)
-        self._core.lookups.run(feed, _Pass(self._filters, self._logs, feed).run, partial(self._ended, feed))
+        self._core.lookups.run(feed, partial(self._run_pass, feed, demand), partial(self._ended, feed))
+
+    async def _run_pass(self, feed: Feed, demand: _Demand) -> None:
+        for positions, cold in _in_stages(feed, await _find_cold(self._filters, self._logs, feed)):
+            if demand.lowest >= positions.stop:
+                return
+            await _Stage(self._filters, feed).run(cold, positions.start)
+            for cursor in [cursor for cursor in demand.cursors if cursor.next_offset >= positions.start]:
+                demand.cursors.remove(cursor)
+                cursor.wake()
 
     def _ended(self, feed: Feed, error: Exception | None) -> None:
         demand = self._demands.pop(feed)
