@@ -18,6 +18,7 @@ from .arrival_order import ArrivalOrder
 from .client_caches import ClientCaches
 from .devices import Devices, Refusal
 from .extensions.generations import Generations
+from .large_payloads import LargePayloads
 from .memory_budget import MemoryBudget
 from .message import Message, remaining
 from .peers import Peers
@@ -56,6 +57,7 @@ class Core:
     counters: Counters = field(default_factory=Counters)
     devices: Devices = field(init=False)
     caches: ClientCaches = field(default_factory=ClientCaches)
+    large_payloads: LargePayloads = field(default_factory=LargePayloads)
     memory_budget: MemoryBudget = field(init=False)
     # Client ids of the sessions whose positions must be stored.
     dirty_sessions: dict[str, None] = field(default_factory=dict)
@@ -69,6 +71,7 @@ class Core:
     syncs: SessionSyncs = field(init=False)
     order: ArrivalOrder = field(init=False)
     time: Times = field(init=False)  # the clock for commit times, which never goes back
+    started_ms: int = field(init=False)  # the commit time at which this broker started
     tasks: Tasks = field(init=False)  # starts all background work
     retained: TopicMap[Message] = field(default_factory=TopicMap)
     _catchup: TokenBuckets = field(default_factory=TokenBuckets)  # enforces `limits.catchup_bytes` for each reader
@@ -82,6 +85,7 @@ class Core:
         self.syncs = SessionSyncs(self.storage, self.scheduler, self.store)
         self.time = self.storage.time
         self.devices = Devices(lambda: (self.clock.now_ms(), self.time.now_ms()))
+        self.started_ms = self.time.now_ms()
         self.tasks = self.storage.tasks
         self.order = ArrivalOrder(self.time.now_ms)
 

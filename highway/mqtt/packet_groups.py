@@ -3,6 +3,8 @@
 from highway.speedups import prefer_c
 
 _MAX_LENGTH_BYTES = 4  # the maximum size of the Remaining Length field
+_PUBLISH = 3
+_QOS_BITS = 0b0110
 
 
 @prefer_c
@@ -24,10 +26,26 @@ def group_packets(data: bytes, max_bytes: int, /) -> list[bytes]:
     return groups
 
 
+def start_of_payload(packet: bytes, *, has_properties: bool) -> int:
+    """Return where the payload begins in a packet that the broker has encoded; its length if it is no PUBLISH."""
+    if packet[0] >> 4 != _PUBLISH:
+        return len(packet)
+    _, position = _read_length(packet, 1)
+    position += 2 + int.from_bytes(packet[position : position + 2], "big")  # the topic name
+    if packet[0] & _QOS_BITS:
+        position += 2  # the packet id
+    return sum(_read_length(packet, position)) if has_properties else position
+
+
 def _end_of_packet(data: bytes, position: int) -> int:
-    remaining = 0
-    for index, digit in enumerate(data[position + 1 : position + 1 + _MAX_LENGTH_BYTES]):
-        remaining |= (digit & 0x7F) << 7 * index
+    return min(sum(_read_length(data, position + 1)), len(data))
+
+
+def _read_length(data: bytes, position: int) -> tuple[int, int]:
+    """Return a variable byte integer and the position after it; (0, the end of `data`) if it is incomplete."""
+    length = 0
+    for index, digit in enumerate(data[position : position + _MAX_LENGTH_BYTES]):
+        length |= (digit & 0x7F) << 7 * index
         if digit < 0x80:
-            return min(position + 2 + index + remaining, len(data))
-    return len(data)
+            return length, position + index + 1
+    return 0, len(data)

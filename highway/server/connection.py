@@ -16,18 +16,22 @@ from typing import Any, cast
 from highway.broker import Broker
 from highway.broker.access.authentication import anonymous_at
 from highway.broker.connections.client import Client
+from highway.broker.large_payloads import LARGE_BYTES
 from highway.broker.sessions.link import UNLIMITED_CREDIT, PacedSender, initial_credit
 from highway.broker.turns import Deliveries
 from highway.errors import MqttError
 from highway.log_lines import about
-from highway.mqtt import ReasonCode
-from highway.mqtt.packet_groups import group_packets
+from highway.mqtt import V5, ReasonCode
+from highway.mqtt.packet_groups import group_packets, start_of_payload
 
 from .access.client_certificates import ClientCertificates
 from .deadlines import Deadlines
+from .large_writes import PiecewiseTransport
 from .limits import ConnectionSlot, ConnectionSlots
 from .pacing import LOCAL_ROUND_TRIP_S, Pacer
-from .transport import Transport
+from .tcp_progress import TcpProgress
+from .tls import TlsTransport
+from .transport import SocketTransport, Transport
 
 logger = logging.getLogger("highway.server")
 
@@ -158,6 +162,7 @@ class Connection:
         "_open_transport",
         "_pacer",
         "_paused",
+        "_pieces",
         "_shared",
         "_slot",
         "_throttle_timer",
@@ -191,6 +196,7 @@ class Connection:
         self._paused = 0  # the reasons for which reading is paused, one bit each
         self._unread_bytes = 0  # size of the write buffer at the last check
         self._pacer: Pacer | None = None  # created for the first large backlog, unless the network is local
+        self._pieces: PiecewiseTransport | None = None  # the top layer of `_transport`, after the first large message
         self.congested = False
         self._largest_write = 0  # size in bytes of the largest write since the congestion began
         self.can_take_plain = False  # the next read begins with a whole packet and may be handled by `take_plain`
@@ -235,6 +241,8 @@ class Connection:
 
     def eof_received(self) -> None:
         self._shared.handle_reads()
+        if self._pieces is not None:
+            self._pieces.pass_all()
 
     def handle(self, data: bytes) -> None:
         """Handle the packets in `data`, then decide whether to go on reading from the client."""
@@ -281,15 +289,26 @@ class Connection:
             self.handle(b"")
 
     def pause_writing(self) -> None:
-        self.congested = True
-        self.can_take_plain = False
-        self.client.write_buffer_filled()
+        if self._pieces is None:
+            self.set_congested(is_congested=True)
+        else:
+            self._pieces.pause_writing()
 
     def resume_writing(self) -> None:
-        self.congested = False
-        self._largest_write = 0
-        self._resume(_UNREAD)
-        self.client.write_buffer_drained()
+        if self._pieces is None:
+            self.set_congested(is_congested=False)
+        else:
+            self._pieces.resume_writing()
+
+    def set_congested(self, *, is_congested: bool) -> None:
+        self.congested = is_congested
+        if is_congested:
+            self.can_take_plain = False
+            self.client.write_buffer_filled()
+        else:
+            self._largest_write = 0
+            self._resume(_UNREAD)
+            self.client.write_buffer_drained()
 
     def pause_if_unread(self) -> None:
         """Stop reading requests from a client that doesn't read the answers to earlier ones."""
@@ -307,7 +326,9 @@ class Connection:
         if self._throttle_timer is not None:
             self._throttle_timer.cancel()
             self._throttle_timer = None
-        self._transport = self._open_transport = self._pacer = None
+        if self._pieces is not None:
+            self._pieces.abort()
+        self._transport = self._open_transport = self._pacer = self._pieces = None
         self.can_take_plain = False
         self._finish()
 
@@ -426,13 +447,37 @@ class Connection:
         if transport is None:
             return
         self._counters.bytes_sent += size
-        if size > TLS_GROUP_BYTES and self.ssl_object is not None:
-            for group in group_packets(data, TLS_GROUP_BYTES):
-                transport.write(group)  # each write starts a new TLS record
+        if size > TLS_GROUP_BYTES:
+            self._write_long(transport, data)
         else:
             transport.write(data)
         if self.congested:
             self._largest_write = max(self._largest_write, size)
+
+    def _write_long(self, transport: Transport, data: bytes) -> None:
+        """Write packets that may need several TLS records, or may include a large message."""
+        if self.ssl_object is not None:
+            groups = group_packets(data, TLS_GROUP_BYTES)  # each write starts a new TLS record
+        else:
+            groups = group_packets(data, LARGE_BYTES) if len(data) > LARGE_BYTES else [data]
+        for group in groups:
+            if len(group) > LARGE_BYTES:
+                transport = self._write_large(transport, group)
+            else:
+                transport.write(group)
+
+    def _write_large(self, transport: Transport, packet: bytes) -> Transport:
+        """Write one large packet, with a shared payload if possible; return the transport for later writes."""
+        if isinstance(transport, SocketTransport | TlsTransport):  # a WebSocket frame needs the whole packet
+            transport = self._pieces = PiecewiseTransport(self._shared.loop, transport, self)
+            self._transport = self._open_transport = transport
+        start = start_of_payload(packet, has_properties=self.client.inbox.protocol.version == V5)
+        if self._pieces is None or start == len(packet):
+            transport.write(packet)
+        else:
+            self._pieces.write(packet[:start])
+            self._pieces.write_shared(self._core.large_payloads.share(packet, start))
+        return transport
 
     @property
     def unsent_bytes(self) -> int:
@@ -443,13 +488,15 @@ class Connection:
         if self._open_transport is None:
             return 0
         if self._pacer is None:
-            read_progress = partial(self._open_transport.get_extra_info, "tcp_progress")
-            progress = read_progress()
+            progress = self._read_progress()
             if progress is None or progress.round_trip_s < LOCAL_ROUND_TRIP_S:
                 return UNLIMITED_CREDIT
             first_window = initial_credit(self._keep_alive_s / KEEP_ALIVE_FACTOR)
-            self._pacer = Pacer(read_progress, first_window, self._deadlines, self._shared.loop.time)
+            self._pacer = Pacer(self._read_progress, first_window, self._deadlines, self._shared.loop.time)
         return self._pacer.request_credit(sender)
+
+    def _read_progress(self) -> TcpProgress | None:
+        return None if self._transport is None else self._transport.get_extra_info("tcp_progress")
 
     def close(self, last: bytes = b"") -> None:
         self._shared.handle_reads()

@@ -4,6 +4,7 @@ A connection is a stack. Each layer is the `Receiver` of the one below, and the 
 
     Connection            MQTT
     WebSocketTransport    at a listener with `websocket`
+    PiecewiseTransport    at other listeners, from the first large message on
     TlsTransport          at a listener with `tls`
     SocketTransport       TCP, or a Unix socket
 

@@ -18,6 +18,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple, Protocol
 
 from highway.broker.core import Puts
+from highway.broker.large_payloads import SharedPayload
 from highway.log_lines import about
 from highway.mqtt.topics import intersection
 from highway.storage import RETENTION, Gap
@@ -168,6 +169,7 @@ class NextMessages(NamedTuple):
     entries: list[BacklogEntry]
     end: int
     filters: frozenset[bytes]
+    shared: tuple[SharedPayload, ...] = ()  # keeps the large payloads in `entries` available to other readers
 
 
 class Cursor:

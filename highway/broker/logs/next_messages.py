@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterable, Sequence
 from heapq import merge
 from itertools import groupby
 
+from highway.broker.large_payloads import LARGE_BYTES
 from highway.matching import FilterSet, join_names
 from highway.record_fields import COMMIT_MS, PAYLOAD
 from highway.storage import RecordBatch, skip_gaps
@@ -55,7 +56,21 @@ def find_next(cursor: Cursor, end: int, router: Router, *, logs: int = 1) -> Nex
         cursor.cross(EmptyRange(offset, first))
     if not entries or first == end:
         return None
-    return found if entries[0][2] is not None or _load_records(cursor, entries, end, logs) else None
+    if entries[0][2] is None:
+        if not _load_records(cursor, entries, end, logs):
+            return None
+        cursor.keep_found(_sharing_payloads(cursor, entries, found.end))
+    return found
+
+
+def _sharing_payloads(cursor: Cursor, entries: list[BacklogEntry], end: int) -> NextMessages:
+    """Return a search result, with the shared copy of each large payload. A slow client may keep it for minutes."""
+    shared = []
+    for index, (offset, order, record) in enumerate(entries):
+        if record is not None and len(record[PAYLOAD]) > LARGE_BYTES:
+            shared.append(cursor.feed.core.large_payloads.share(record[PAYLOAD]))
+            entries[index] = offset, order, (*record[:PAYLOAD], shared[-1].data)
+    return NextMessages(entries, end, cursor.reader.filters, tuple(shared))
 
 
 def _cross_gap(cursor: Cursor, end: int, router: Router) -> NextMessages | None:
@@ -82,7 +97,7 @@ def keep_next(cursor: Cursor, batch: RecordBatch) -> None:
     index = batch.index_of(cursor.next_offset)
     if index < batch.count and (offset := batch.columns().offsets[index]) < cursor.feed.visible_end:
         entries = cursor.feed.listed(batch.columns(), [index])
-        cursor.keep_found(NextMessages(entries, offset + 1, cursor.reader.filters))
+        cursor.keep_found(_sharing_payloads(cursor, entries, offset + 1))
 
 
 def _search(cursor: Cursor, end: int, router: Router, logs: int) -> NextMessages | RecordBatch | None:
@@ -96,7 +111,7 @@ def _search(cursor: Cursor, end: int, router: Router, logs: int) -> NextMessages
         if not is_dense:
             # End the result at the first gap, so that the gap is reported before the messages that follow it.
             end = next((gap.from_offset for gap in overlapping_gaps(feed.log.gaps, offset, end)), end)
-            return _unpacked(merged(tails, end), end, cursor.reader.filters, logs)
+            return _unpacked(cursor, merged(tails, end), end, logs)
     elif _may_share(cursor, router) and not router.refills.admit(cursor):
         return None
     return _search_log(cursor, end, logs)
@@ -146,16 +161,19 @@ def merged(tails: list[tuple[Backlog, int]], end: int) -> Iterable[bytes]:
     return (max(equal, key=len) for _, equal in groupby(merge(*parts), offset_of))
 
 
-def _unpacked(entries: Iterable[bytes], end: int, filters: frozenset[bytes], logs: int) -> NextMessages:
+def _unpacked(cursor: Cursor, entries: Iterable[bytes], end: int, logs: int) -> NextMessages:
     """Decode backlog entries until the reader's memory allowance for this log is used up."""
-    free_bytes = _byte_budget(logs)
+    free_bytes = budget = _byte_budget(logs)
     listed: list[BacklogEntry] = []
     for entry in entries:
         if free_bytes <= 0:
-            return NextMessages(listed, offset_of(entry), filters)
+            end = offset_of(entry)
+            break
         free_bytes -= _ENTRY_BYTES + len(entry)
         listed.append(unpack(entry))
-    return NextMessages(listed, end, filters)
+    if budget - free_bytes > LARGE_BYTES:
+        return _sharing_payloads(cursor, listed, end)
+    return NextMessages(listed, end, cursor.reader.filters)
 
 
 def has_lost_nothing(cursor: Cursor, router: Router, start: int, end: int) -> bool:
@@ -259,7 +277,7 @@ def _search_log(cursor: Cursor, end: int, logs: int) -> NextMessages | RecordBat
             indexes, end = indexes[:count], columns.offsets[index]
             break
         free_bytes -= _ENTRY_BYTES + len(columns.payloads[index])
-    return NextMessages(cursor.feed.listed(columns, indexes), end, filters)
+    return _sharing_payloads(cursor, cursor.feed.listed(columns, indexes), end)
 
 
 def _few_matching(cursor: Cursor, batch: RecordBatch) -> Sequence[int] | None:
