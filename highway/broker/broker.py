@@ -116,6 +116,8 @@ class Broker:
         core, timers = self.core, self._timers
         every = partial(core.tasks.every, core.scheduler)
         timers["expiry"] = every("expiry of sessions", EXPIRY_INTERVAL_S, self._expire, first_in_s=_FIRST_EXPIRY_S)
+        if self.sessions and core.storage.cluster is None:  # in a cluster, an absent client may be at another node
+            run(self.sessions.store_interrupted())
         self._sys = timers["sys"] = every("$SYS topics", core.settings.sys_interval_s, self._publish_sys, first_in_s=0)
         tell = self.clients.gateway_clocks.tell
         telling = timers["time"] = every("tell gateways the time", CHECK_INTERVAL_S, tell, is_aligned=True)

@@ -96,6 +96,10 @@ def _of_session(core: Core, before: dict[str, Any], after: dict[str, Any]) -> in
     # A power cut would restore the old expiry time. Don't defer the sync once less than half of the expiry interval is
     # left, or the session of a client that connects regularly could expire.
     expires_at_ms = before["expires_at_ms"]
-    if expires_at_ms is not None and expires_at_ms - core.time.now_ms() < before["expiry_ms"] / 2:
-        return _USUAL
+    if expires_at_ms is not None:
+        is_running_out = expires_at_ms - core.time.now_ms() < before["expiry_ms"] / 2
+        # The first return after a start doesn't wait either: if runs are short, every return could be lost.
+        is_first_return = expires_at_ms - before["expiry_ms"] <= core.started_ms
+        if is_running_out or is_first_return:
+            return _USUAL
     return max(core.settings.long_syncs_ms.values())

@@ -25,6 +25,7 @@ def harness(tmp_path):
     harness = BrokerHarness(tmp_path / "data", storage=replace(SMALL, checkpoint_interval_ms=5000))
     harness.settings, harness.logs = settings.broker, settings.logs
     harness.restart()
+    harness.advance(0.01)  # no client leaves in the millisecond of the start
     return harness
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping
+from itertools import islice
 from operator import attrgetter
 
 from highway.broker.core import Core, Puts
@@ -27,12 +28,16 @@ from highway.broker.sessions.stuck import StuckSessions
 from highway.broker.small_mappings import NO_ITEMS, with_item, without
 from highway.broker.topic_tables import TopicCache
 from highway.coroutines import run
+from highway.storage import Durability
 from highway.stored_keys import UNRELEASED
 
 from .stored_sessions import load_sessions
 
 # Number of ended sessions whose events are remembered. Each typically takes half a kilobyte.
 MAX_HISTORIES = 5000
+# After a crash, this many sessions are stored at a time. The pause leaves the broker to the returning clients.
+_STORED_TOGETHER = 1000
+_STORING_PAUSE_S = 0.5
 # After the start that follows a crash, group members have this long to reconnect. Then the unacknowledged QoS 1
 # messages in their sessions return to the group.
 MEMBERS_RETURN_S = 300.0
@@ -150,6 +155,21 @@ class Sessions(dict[str, Session]):
     def expire(self) -> None:
         """End the sessions that have expired, in several turns of the event loop if there are many."""
         run(self._core.for_each(list(self.values()), self._end_if_expired))
+
+    async def store_interrupted(self) -> None:
+        """Store the sessions of clients that were connected at a crash and are still absent.
+
+        Their expiry counts from this start. Without the stored time, it would begin again at every later start.
+        """
+        core = self._core
+        await core.sleep(_STORING_PAUSE_S)
+        interrupted = [name for name, session in self.items() if session.since_ms == core.started_ms]
+        sessions = filter(None, map(self.get, interrupted))
+        absent = (session for session in sessions if session.connection is None and session.since_ms == core.started_ms)
+        while not self._is_closed and (batch := list(islice(absent, _STORED_TOGETHER))):
+            # Sync at once, because this run may be shorter than the `sync_interval`.
+            core.store([session.put() for session in batch], Durability.SAFE)
+            await core.sleep(_STORING_PAUSE_S)
 
     def relieve_absent_members(self) -> None:
         """Return unacknowledged QoS 1 messages to their groups, for members that haven't come back after a crash."""

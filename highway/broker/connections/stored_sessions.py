@@ -69,7 +69,7 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
     for client_id in sorted(stored):  # stored keys come in no particular order
         row = parse_row(stored[client_id])
         session = sessions[client_id] = Session(core, groups.router, client_id)
-        session.load(row, now_ms)
+        session.load(row, now_ms if prefix else core.started_ms)
         upgrade.note_session(session, row)
         for subscription_row in upgrade.subscriptions_in(session, row):
             _load_subscription(session, subscription_row, groups, upgrade, now_ms)
