@@ -134,7 +134,7 @@ class OnlineReader:
     def awaits_retained(self) -> bool:
         """Return whether the retained messages for a SUBSCRIBE must be sent before this reader's new messages."""
         subscriptions = self.reader.session.subscriptions
-        return self.reader is subscriptions.ordinary and subscriptions.next_snapshot() is not None
+        return self.reader is subscriptions.ordinary and any(one.holds_back for one in subscriptions.snapshots.values())
 
     def count_fallback(self) -> None:
         self.recipient.counters.catchup_fallbacks += 1

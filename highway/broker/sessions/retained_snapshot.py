@@ -110,6 +110,11 @@ class RetainedSnapshot:
         return not self._topic_names
 
     @property
+    def holds_back(self) -> bool:
+        """Whether later messages must wait. They don't while the snapshot is paused, or all its topics are postponed."""
+        return not self.subscription.is_paused and (bool(self._topic_names) or not self._postponed)
+
+    @property
     def is_complete(self) -> bool:
         return not self._topic_names and not self._postponed
 
