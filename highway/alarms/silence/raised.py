@@ -54,9 +54,8 @@ class SilenceAlarms:
         self._peers = core.peers
         self._dispatcher = dispatcher
         log = core.storage.logs.get(ALARMS_LOG)
-        self._earlier_alarms_ms = (
-            0 if log is None else log.last_ms
-        )  # the commit time of the last alarm before the start
+        # The commit time of the last alarm before the start.
+        self._earlier_alarms_ms = 0 if log is None else log.last_ms
 
     def follow_other_nodes(self, on_change: Callable[[bytes], None]) -> None:
         """Call `on_change` with each sensor whose alarm another node has fired or cleared."""

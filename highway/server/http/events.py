@@ -77,7 +77,7 @@ async def _newest(
     """Return the newest matching records with the offsets `new`. Raises ConnectionError and StorageError."""
     stored = range(max(new.start, feed.log.log_start_offset), new.stop)
     scanned = stored[-MAX_SCANNED * intervals :]
-    skipped = len(new) - len(scanned)
+    skipped = max(0, new.stop - new.start) - len(scanned)  # on a 32-bit system, `len(new)` may overflow
     shown: deque[Record] = deque()
     size = 0
     async for record in api.records(request, feed, scanned, topic_filter):
