@@ -9,6 +9,7 @@ from typing import Protocol, TypeGuard, TypeVar
 from highway.errors import OffsetError, StorageError
 from highway.record_fields import COMMIT_MS, OFFSET
 from highway.storage import Log, RecordBatch
+from highway.tasks import stop_tasks
 
 T = TypeVar("T")
 
@@ -83,8 +84,7 @@ async def scan(
                 # Drop this list's reference, because a batch takes much memory once the caller has decoded it.
                 yield batches.pop(), unread
     finally:
-        reading.cancel()
-        await asyncio.gather(reading, return_exceptions=True)
+        await stop_tasks(reading)
 
 
 async def _batches_at(log: Log, offset: int, end: int, topics: frozenset[bytes]) -> list[RecordBatch]:

@@ -1,8 +1,9 @@
-"""Run the broker's background tasks, and report every failure.
+"""Start and stop the broker's background tasks, and report every failure.
 
     tasks.keep("watch the devices", self._run)          # a loop; after a failure, it starts again
     tasks.start("login", self._answer(check, done))     # runs once
     tasks.every(scheduler, "$SYS topics", 10, publish)  # a function for a timer
+    await stop_tasks(self._task)                        # in the owner's `close`
 
 A failure is logged and counted, and stays in `failing` until the task has run without errors for a while. `status`,
 `/readyz`, the metrics and the notifications show that list. A task's name becomes a metric label, so it must never
@@ -22,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from highway.clock import Clock
 
-# asyncio is imported only by the methods that create a task. CLI commands load this module through the storage and
+# asyncio is imported only by the functions that need it. CLI commands load this module through the storage and
 # broker packages, need no event loop, and would be slowed down by the import.
 if TYPE_CHECKING:
     import asyncio
@@ -36,6 +37,7 @@ MAX_PAUSE_S = 60.0
 STEADY_S = 60.0  # a task counts as recovered after running for at least this long without a failure
 # If a task fails again within this interval, it must run for twice the gap between the failures to count as recovered.
 RELATED_S = 3600.0
+CLEANUP_S = 1.0  # how long a cancelled task may clean up before it is cancelled again
 CALLBACKS = "callbacks of the event loop"  # the task name under which errors in unnamed callbacks are reported
 
 
@@ -47,6 +49,25 @@ def aligned_s(clock: Clock, interval_s: float) -> float:
     """
     now = clock.monotonic()
     return interval_s if interval_s < 1 else round(now + interval_s) - now
+
+
+async def stop_tasks(*tasks: asyncio.Future[Any] | None) -> None:
+    """Cancel tasks, and wait until they have ended. Their errors aren't raised. None is a task that never started.
+
+    The cancellation is repeated every `CLEANUP_S`, because a library may swallow it, an error may replace it, or the
+    cleanup may hang on a peer. That also interrupts a cleanup that is merely slow. So don't wait for a last write in
+    the task's `finally`: store the state after this function has returned, as `DeviceWatch.close` does.
+    """
+    import asyncio  # noqa: PLC0415
+
+    started = [task for task in tasks if task is not None]
+    while running := [task for task in started if not task.done()]:
+        for task in running:
+            task.cancel()
+        await asyncio.wait(running, timeout=CLEANUP_S)
+    for task in started:
+        if not task.cancelled():
+            task.exception()  # otherwise asyncio logs that the error was never retrieved
 
 
 class _Timer(Protocol):
@@ -80,12 +101,12 @@ class Tasks:
         # Keeps tasks from being garbage-collected; the event loop holds only weak references.
         self._running: set[asyncio.Future[Any]] = set()
 
-    # Starting.
+    # Starting and stopping.
 
     def start(
         self, name: str, work: Coroutine[Any, Any, T], *, loop: asyncio.AbstractEventLoop | None = None
     ) -> asyncio.Task[T]:
-        """Run `work` once as a task, by default in the running loop. The caller must cancel the task at shutdown."""
+        """Run `work` once as a task, by default in the running loop. `close` stops it, unless its owner has."""
         import asyncio  # noqa: PLC0415
 
         task = (loop or asyncio.get_running_loop()).create_task(work, name=name)
@@ -179,6 +200,13 @@ class Tasks:
                 loop.default_exception_handler(context)
 
         loop.set_exception_handler(handle)
+
+    async def close(self) -> None:
+        """Stop the tasks that no owner has stopped, such as logins. Call this last.
+
+        Closing the event loop isn't enough: asyncio cancels each task once, and then waits without a time limit.
+        """
+        await stop_tasks(*self._running)
 
     # Failures.
 

@@ -11,8 +11,11 @@ import pytest
 
 from highway import Broker, tasks as tasks_module
 from highway.coroutines import run, wait_for
-from highway.tasks import CALLBACKS, MAX_PAUSE_S, STEADY_S, Tasks
+from highway.tasks import CALLBACKS, MAX_PAUSE_S, STEADY_S, Tasks, stop_tasks
+from tests.harness import lost_cancellations
+from tests.harness.broker_process import BrokerProcess, free_port
 from tests.harness.clock import ManualClock
+from tests.harness.http import request
 from tests.server.manual_loop import Loop
 
 PATIENCE_S = 30
@@ -122,6 +125,29 @@ def test_the_cancellation_of_something_else_does_not_end_a_task(monkeypatch):
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("hangs", [False, True])
+def test_stopping_waits_for_a_clean_up_unless_that_hangs(monkeypatch, hangs):
+    monkeypatch.setattr(tasks_module, "CLEANUP_S", 0.01 if hangs else PATIENCE_S)
+    cleaned = []
+
+    async def work():
+        try:
+            await asyncio.Future()
+        finally:
+            await asyncio.sleep(PATIENCE_S if hangs else 0.01)
+            cleaned.append(True)
+            fail()
+
+    async def main():
+        task = asyncio.create_task(work())
+        await asyncio.sleep(0)
+        await stop_tasks(None, task)
+        assert task.done()
+
+    asyncio.run(main())
+    assert bool(cleaned) != hangs
+
+
 def test_aligned_timers_end_together_whenever_they_start():
     clock = ManualClock()
     scheduler, calls = Loop(clock), []
@@ -229,3 +255,32 @@ def test_single_tasks_threads_and_callbacks_are_shown_but_not_at_another_broker(
             patch.undo()
             assert get(broker, "/api/v1/devices"), "the list is loaded again"
         assert get(healthy, "/readyz") == "ready\n"
+
+
+@pytest.mark.slow
+def test_sigterm_ends_a_broker_whose_tasks_lose_cancellations(tmp_path):
+    nobody = f"127.0.0.1:{free_port()}"
+    (tmp_path / "urls").touch(0o600)
+    (tmp_path / "urls").write_text(f"json://{nobody}\n")
+    broker = BrokerProcess(
+        tmp_path,
+        topics=[{"log": "cold", "topic": "cold/#", "history": "1y"}],
+        bridges={"up": {"addresses": [nobody], "topics": ["# out 1"]}},
+        sinks={"phone": {"topics": ["$highway/alarms/#"], "notify": {"urls": {"file": "urls"}}}},
+    )
+    broker.program = lost_cancellations.PROGRAM
+    with broker:
+        assert request(broker.data / "admin.sock", "/api/v1/tree").status == 200
+        names = lost_cancellations.stop_cleanly(broker)
+    assert names >= {
+        "bridge up",
+        "check the values",
+        "follow the alarms of gateways",
+        "sink phone",
+        "sink phone: URLs",
+        "topic tree",
+        "watch the bridges and sinks",
+        "watch the configuration",
+        "watch the devices",
+        "write the history",
+    }

@@ -23,6 +23,7 @@ from highway.broker.extensions.bridge_properties import OPEN_ALARMS_TOPIC
 from highway.broker.sessions.recipient import ENDED, Recipient
 from highway.mqtt import V5, encode_publish
 from highway.mqtt.topics import has_wildcard
+from highway.tasks import stop_tasks
 
 from .gateways import FOLLOW_S, GatewayAlarms
 
@@ -66,9 +67,7 @@ class OpenLists:
             task.add_done_callback(self._sending.discard)
 
     async def close(self) -> None:
-        for task in self._sending:
-            task.cancel()
-        await asyncio.gather(*self._sending, return_exceptions=True)
+        await stop_tasks(*self._sending)
 
     async def _answer(self, recipient: Recipient, roots: Sequence[bytes]) -> None:
         """Send a gateway its open alarms below `roots`, which are topic prefixes such as `site7/$highway/alarms/`."""

@@ -45,6 +45,7 @@ from highway.mqtt import (
 )
 from highway.record_fields import COMMIT_MS, TOPIC
 from highway.storage import Record
+from highway.tasks import stop_tasks
 
 from .bookmarks import Bookmarks
 from .connection import Connection, ConnectionFailedError, open_tcp
@@ -154,7 +155,7 @@ class Bridge(Forwarder):
             is_limited = self.state == "connected" and self._has_packet_limit and super().dead_letter_count > 0
             if not is_limited or self._is_closed or self.section.start == "latest":
                 return commands + await super().retry()
-            await self._stop()
+            await stop_tasks(self._task)
             try:
                 return commands + await super().retry()
             finally:

@@ -21,6 +21,7 @@ from highway.config.bridges import BridgeSection
 from highway.config.sinks import SinkSection
 from highway.errors import HighwayError, StorageError
 from highway.storage import Record
+from highway.tasks import stop_tasks
 
 from .filter_periods import MAX_CACHED_TOPICS, Selector
 from .policy import Backoff
@@ -29,7 +30,6 @@ from .positions import Positions
 logger = logging.getLogger("highway.bridge")
 
 TICK_S = 1.0
-CLOSE_TIMEOUT_S = 1.0
 STEADY_S = 60.0  # a connection that has lasted this long resets the backoff
 TOLERATED_LAG_S = 60.0  # lag may exceed the expected lag by this much, because batching always adds a few seconds
 MAX_FRUITLESS = 3  # the next address is tried after this many consecutive connections that deliver nothing
@@ -103,17 +103,10 @@ class Forwarder(ABC):
     def _start(self) -> None:
         self._task = self._broker.core.tasks.keep(self.title, self._run)
 
-    async def _stop(self) -> None:
-        # Cancel repeatedly, because the task's cleanup may hang on the target, or an error may replace the
-        # cancellation.
-        while not self._task.done():
-            self._task.cancel()
-            await asyncio.wait([self._task], timeout=CLOSE_TIMEOUT_S)
-
     async def close(self) -> None:
         async with self._restarting:
             self._is_closed = True
-            await self._stop()
+            await stop_tasks(self._task)
             self.positions.close()
 
     # Commands of the operator.
@@ -137,7 +130,7 @@ class Forwarder(ABC):
         async with self._restarting:
             if self._is_closed:
                 raise HighwayError(f"a reload has changed the {self.kind} {self.name}", "run the command again")
-            await self._stop()
+            await stop_tasks(self._task)
             moved = {}
             try:
                 for feed in offsets.keys() & self.positions.logs.keys():

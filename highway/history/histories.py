@@ -19,6 +19,7 @@ from highway.broker.recent_losses import Part, loss_puts
 from highway.errors import StorageError
 from highway.log_lines import counted
 from highway.storage import AGE, SIZE
+from highway.tasks import stop_tasks
 
 from .ends import logs_with_writer
 from .running import feeds_with_history
@@ -89,10 +90,7 @@ class Histories:
 
     async def close(self) -> None:
         """Stop the writers. A span that is interrupted is written again after the next broker start."""
-        tasks = [*self._tasks.values(), *self._waits]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await stop_tasks(*self._tasks.values(), *self._waits)
 
     # Writing.
 

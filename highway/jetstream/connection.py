@@ -23,7 +23,7 @@ from nats.errors import Error as NatsError, MaxPayloadError, NoRespondersError, 
 
 from highway.errors import StorageError
 from highway.log_lines import about, hide_credentials
-from highway.tasks import Tasks
+from highway.tasks import Tasks, stop_tasks
 from highway.tls import client_context, explain
 
 from .access import Access, takes_anyone
@@ -325,7 +325,5 @@ class Connection:
             await client.subscribe(subject, cb=take)
 
     async def close(self) -> None:
-        if self._keeper is not None:
-            self._keeper.cancel()
-            await asyncio.wait([self._keeper])
+        await stop_tasks(self._keeper)
         await _close(self._client)

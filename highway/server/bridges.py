@@ -14,7 +14,7 @@ from highway.config.bridges import BridgeSection
 from highway.config.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S, Forwarder
 from highway.sinks.notify.urls import Urls
-from highway.tasks import aligned_s
+from highway.tasks import aligned_s, stop_tasks
 
 logger = logging.getLogger("highway.bridge")
 
@@ -135,9 +135,6 @@ class Bridges:
 
     async def close(self) -> None:
         """Stop all bridges and sinks, and cancel their background tasks."""
-        if self._ticker is not None:
-            self._ticker.cancel()
+        await stop_tasks(self._ticker)
         await self.configure({}, {})
-        for task in self._examinations:
-            task.cancel()
-        await asyncio.gather(*self._examinations, return_exceptions=True)
+        await stop_tasks(*self._examinations)

@@ -128,10 +128,13 @@ class _Faults:
                 self.on_failure(error)
 
 
-async def _close(reloader: Reloader, http: HttpServer, monitor: Monitor, to_abort: Connections | None) -> None:
+async def _close(
+    reloader: Reloader, health: Health, http: HttpServer, monitor: Monitor, to_abort: Connections | None
+) -> None:
     """Close the parts of a broker, the storage last. `to_abort` are the connections of an expelled node."""
     reloader.listeners.close()
-    reloader.close()
+    await reloader.close()
+    await health.close()
     await http.close()
     await monitor.close()
     await reloader.histories.close()
@@ -145,6 +148,7 @@ async def _close(reloader: Reloader, http: HttpServer, monitor: Monitor, to_abor
     # Needed because the process keeps running if it embeds the broker or rejoins its cluster.
     reloader.listeners.shut_down()
     await close_storage(reloader.broker.core.storage)
+    await reloader.broker.core.tasks.close()
 
 
 @asynccontextmanager
@@ -216,5 +220,4 @@ async def serving(
     finally:
         excusing.cancel()
         watch.close()
-        health.close()
-        await _close(reloader, http, monitor, connections if faults.is_expelled else None)
+        await _close(reloader, health, http, monitor, connections if faults.is_expelled else None)

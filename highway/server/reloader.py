@@ -47,6 +47,7 @@ from highway.history.histories import Histories
 from highway.log_lines import LogHandler, counted
 from highway.metrics import Histogram
 from highway.storage import SAFE, Deletion, LogSettings
+from highway.tasks import stop_tasks
 
 from .access.authenticator import ConfiguredAuthenticator, load_authenticator
 from .access.hidden_users import HiddenUsers
@@ -385,10 +386,9 @@ class Reloader:
                 self.schedule()
             before = now
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """Cancel the reloads and stop watching the files."""
-        for task in self._tasks:
-            task.cancel()
+        await stop_tasks(*self._tasks)
 
 
 def _reading_of_rules(settings: Settings) -> tuple[object, ...]:

@@ -22,9 +22,9 @@ from typing import Any
 from highway.config.sink_urls import MaskedUrl
 from highway.config.sinks import SinkSection
 from highway.extras import install_command
-from highway.forwarding.forwarder import CLOSE_TIMEOUT_S
 from highway.forwarding.policy import Failure
 from highway.log_lines import rfc3339
+from highway.tasks import CLEANUP_S
 
 from .postgresql_connection import open_connection
 from .rows import Row
@@ -176,7 +176,7 @@ class PostgresqlTarget:
         try:
             # A graceful close cancels a timed-out statement, which would otherwise keep running during the retry.
             with suppress(TargetError, RefusedError), _translated():
-                async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                async with asyncio.timeout(CLEANUP_S):
                     await connection.close()
         finally:
             connection.terminate()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import signal
 
-from tests.harness import packets
-from tests.harness.broker_process import BrokerProcess
+from tests.harness import lost_cancellations, packets
+from tests.harness.broker_process import BrokerProcess, free_port
 from tests.harness.log_reader import read_log
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client import RawClient, close_all
@@ -72,3 +72,12 @@ def test_acknowledged_messages_survive_a_killed_node_and_are_read_at_another_one
     finally:
         for node in nodes:
             node.kill()
+
+
+def test_sigterm_ends_a_node_whose_tasks_lose_cancellations(server, tmp_path):
+    bridge = {"addresses": [f"127.0.0.1:{free_port()}"], "topics": ["# out 1"]}
+    node = BrokerProcess(tmp_path, storage=storage_of(server), bridges={"up": bridge})
+    node.program = lost_cancellations.PROGRAM
+    with node:
+        names = lost_cancellations.stop_cleanly(node)
+    assert names >= {"claim the bridges and sinks", "connection to the NATS servers", "keep the roster of the nodes"}

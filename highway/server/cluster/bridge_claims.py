@@ -11,6 +11,7 @@ from highway.errors import StorageError
 from highway.forwarding.forwarder import TICK_S, Forwarder
 from highway.server.bridges import Bridges
 from highway.storage import Cluster
+from highway.tasks import stop_tasks
 
 # The timeout for releasing claims. Without it, a node that can't reach NATS would keep waiting, and not notice that its
 # lease has expired.
@@ -93,5 +94,5 @@ class ClaimedBridges(Bridges):
     async def close(self) -> None:
         if self._claimer is not None:
             async with self._changing:  # take the lock, so that the task isn't cancelled while it closes a bridge
-                self._claimer.cancel()
+                await stop_tasks(self._claimer)
         await super().close()

@@ -20,6 +20,7 @@ from typing import NamedTuple, TypeAlias
 from highway.broker.core import Core
 from highway.errors import NodeExpelledError, StorageError
 from highway.storage import Cluster
+from highway.tasks import stop_tasks
 
 KEEP_MS = 86_400_000
 CHECK_S = 5.0
@@ -74,13 +75,13 @@ class Roster:
         self._cluster.handlers[_PING] = lambda _: asyncio.sleep(0)
         self._task = self._core.tasks.keep("keep the roster of the nodes", self._run)
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """Record that this node has stopped cleanly.
 
         The engine stores the change before the node leaves the cluster.
         """
         if self._task is not None:
-            self._task.cancel()
+            await stop_tasks(self._task)
             if not isinstance(self._core.storage.fault, NodeExpelledError):
                 seat = Seat(self._place, self._core.time.now_ms(), has_stopped=True)
                 self._change(lambda seats: seats | {self._node: seat}, done=lambda: None)

@@ -62,12 +62,12 @@ class Health:
         self._timer.call_now()
         self._timestamps.start(loop)
 
-    def close(self) -> None:
+    async def close(self) -> None:
         if self._roster is not None:
-            self._roster.close()
+            await self._roster.close()
         if self._timer is not None:
             self._timer.cancel()
-        self._timestamps.close()
+        await self._timestamps.close()
 
     def _measure(self, loop: asyncio.AbstractEventLoop) -> None:
         self.backlogs.sample()

@@ -20,7 +20,7 @@ from highway.log_lines import printable
 from highway.readings.decoding import COMMIT_TIME
 from highway.readings.undated import Undated, check_timestamps
 from highway.storage import Columns
-from highway.tasks import Regular
+from highway.tasks import Regular, stop_tasks
 
 from .finding import Finding, short_name
 from .kinds import Kind
@@ -66,10 +66,10 @@ class Timestamps:
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         self._looks = self._core.tasks.every(loop, _TASK, LOOK_S, self._look, is_aligned=True)
 
-    def close(self) -> None:
-        for work in self._looks, self._reading:
-            if work is not None:
-                work.cancel()
+    async def close(self) -> None:
+        if self._looks is not None:
+            self._looks.cancel()
+        await stop_tasks(self._reading)
 
     def _look(self) -> None:
         if self._reading is not None and not self._reading.done():

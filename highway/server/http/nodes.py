@@ -14,6 +14,7 @@ from highway.server.health.findings import Health
 from highway.server.health.kinds import Kind
 from highway.server.reloader import Reloader
 from highway.storage import Cluster
+from highway.tasks import stop_tasks
 
 from .device_clients import QUESTIONS
 from .sampler import COUNTERS, HISTORY_INTERVAL, INTERVAL_S, MAX_READERS, Sampler
@@ -54,10 +55,9 @@ class NodeSampler(Sampler):
         self._cluster.handlers |= {name: partial(answer, self._broker) for name, answer in QUESTIONS.items()}
         super().start()
 
-    def close(self) -> None:
-        super().close()
-        if self._counting is not None:
-            self._counting.cancel()
+    async def close(self) -> None:
+        await super().close()
+        await stop_tasks(self._counting)
 
     async def _own_counters(self, _: None) -> dict[str, int]:
         return {name: getattr(self._broker.core.counters, name) for name in COUNTERS}

@@ -58,7 +58,7 @@ class Sampler:
         self._timer = tasks.every(self._loop, "take samples", INTERVAL_S, self._take_sample, is_aligned=True)
         self._timer.call_now()
 
-    def close(self) -> None:
+    async def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 

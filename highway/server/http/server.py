@@ -27,6 +27,7 @@ from highway.server.health.findings import Health
 from highway.server.listeners import listen_error
 from highway.server.reloader import Reloader
 from highway.server.unix_sockets import SOCKET_MODES, listen_unix
+from highway.tasks import stop_tasks
 
 from .sampler import Sampler
 
@@ -116,10 +117,8 @@ class HttpServer:
 
     async def close(self) -> None:
         """Stop serving, and cancel the requests in progress."""
-        self._sampler.close()
-        if self._first_connection is not None:
-            self._first_connection.cancel()
-            await asyncio.wait([self._first_connection])
+        await self._sampler.close()
+        await stop_tasks(self._first_connection)
         if self._admin_socket is not None:
             self._loop.remove_reader(self._admin_socket)
             self._admin_socket.close()

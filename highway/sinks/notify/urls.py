@@ -22,7 +22,7 @@ from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.policy import Backoff
 from highway.mqtt.topics import matches
 from highway.sinks.sink import TargetError
-from highway.tasks import Tasks
+from highway.tasks import Tasks, stop_tasks
 
 from .sentences import about_the_broker
 from .services import Service
@@ -148,15 +148,12 @@ class Urls:
 
     async def close(self) -> None:
         """Stop, after a last attempt to send the queued health alerts, which may explain why the broker stops."""
-        self._task.cancel()
-        await asyncio.wait([self._task])
+        await stop_tasks(self._task)
         if self._told:
             with suppress(TimeoutError):
                 async with asyncio.timeout(LAST_ATTEMPT_S):
                     await self._tell_once_more()
-        for task in self._tellers.values():
-            task.cancel()
-        await asyncio.gather(*self._tellers.values(), return_exceptions=True)
+        await stop_tasks(*self._tellers.values())
 
     async def _tell_once_more(self) -> None:
         async def tell(url: Url) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from pathlib import Path
@@ -181,7 +182,7 @@ def test_a_subscriber_that_stays_far_behind_is_reported(harness: BrokerHarness) 
     assert len(item["text"]) < 150
     harness.connect(name, clean=False)
     assert health.as_json() == []
-    health.close()
+    asyncio.run(health.close())
 
 
 def test_a_replay_under_way_is_not_far_behind(harness: BrokerHarness) -> None:
@@ -199,7 +200,7 @@ def test_a_replay_under_way_is_not_far_behind(harness: BrokerHarness) -> None:
     harness.settle()
     (item,) = health.as_json()
     assert item["kind"] == "behind"
-    health.close()
+    asyncio.run(health.close())
 
 
 @pytest.mark.parametrize("error_s", [400 * DAY_S, -3000, -1_790_000_000])
@@ -276,7 +277,7 @@ def test_days_left_follows_from_the_growth_of_the_logs(harness: BrokerHarness) -
     health.disk._trend.clear()
     look(health, harness, [1000] * 10)
     assert (health.disk.growth, health.disk.days_left) == (0.0, None), "not filling"
-    health.close()
+    asyncio.run(health.close())
 
 
 def test_history_covers_the_last_hour_and_no_more(harness: BrokerHarness) -> None:
@@ -286,7 +287,7 @@ def test_history_covers_the_last_hour_and_no_more(harness: BrokerHarness) -> Non
         harness.advance(1)
     assert sampler.samples[-1][0] - sampler.samples[0][0] == 3_600_000
     assert len(sampler.samples) < 1000
-    sampler.close()
+    asyncio.run(sampler.close())
 
 
 def test_messages_from_before_the_start_do_not_count_as_growth(harness: BrokerHarness) -> None:
@@ -304,7 +305,7 @@ def test_messages_from_before_the_start_do_not_count_as_growth(harness: BrokerHa
     for _ in range(10):
         harness.advance(10)
     assert (health.disk.growth, health.disk.days_left) == (0.0, None)
-    health.close()
+    asyncio.run(health.close())
 
 
 @pytest.mark.parametrize(
