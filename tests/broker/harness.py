@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-from collections import deque
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
@@ -15,6 +13,7 @@ from highway.storage import DISK, Durability, LogSettings, Storage, StorageSetti
 from tests.harness import packets, packets5
 from tests.harness.authenticator import EveryoneAuthenticator
 from tests.harness.clock import ManualClock
+from tests.harness.scheduler import ManualScheduler
 
 SMALL = StorageSettings(
     journal_file_bytes=1024 * 1024,
@@ -22,63 +21,6 @@ SMALL = StorageSettings(
     reserve_bytes=64 * 1024,
     checkpoint_interval_ms=4999,  # below the default, so that checkpoints happen although tests store little
 )
-
-
-class Timer:
-    def __init__(self, due: float, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
-        self.due = due
-        self.callback = callback
-        self.args = args
-        self.cancelled = False
-
-    def cancel(self) -> None:
-        self.cancelled = True
-
-
-class ManualScheduler:
-    """The event loop of a harness. It runs only when the test calls `run`."""
-
-    def __init__(self, clock: ManualClock) -> None:
-        self.clock = clock
-        self.soon: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
-        self.timers: list[Timer] = []
-
-    def call_soon(self, callback: Callable[..., object], *args: Any) -> None:
-        self.soon.append((callback, args))
-
-    call_soon_threadsafe = call_soon
-
-    def call_later(self, delay: float, callback: Callable[..., object], *args: Any) -> Timer:
-        timer = Timer(self.clock.monotonic() + delay, callback, args)
-        self.timers.append(timer)
-        return timer
-
-    def run(self) -> bool:
-        """Run everything that is due; return whether there was anything."""
-        ran = False
-        while self.soon:
-            callback, args = self.soon.popleft()
-            callback(*args)
-            ran = True
-        return self._run_timers() or ran
-
-    def turn(self) -> None:
-        """Run one turn of the event loop. What its callbacks ask for with `call_soon` waits for the next one."""
-        for _ in range(len(self.soon)):
-            callback, args = self.soon.popleft()
-            callback(*args)
-        self._run_timers()
-
-    def _run_timers(self) -> bool:
-        ran = False
-        now = self.clock.monotonic()
-        due = sorted((timer for timer in self.timers if timer.due <= now), key=lambda timer: timer.due)
-        self.timers = [timer for timer in self.timers if timer.due > now]
-        for timer in due:
-            if not timer.cancelled:
-                timer.callback(*timer.args)
-                ran = True
-        return ran
 
 
 class FakeLink:

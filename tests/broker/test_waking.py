@@ -9,9 +9,10 @@ from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.topic_tables import TopicMap
 from highway.broker.turns import MAX_TURNS, TURN_S, Deliveries
 from highway.storage import Durability
-from tests.broker.harness import BrokerHarness, ManualScheduler
+from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 from tests.harness.clock import ManualClock
+from tests.harness.scheduler import ManualScheduler
 
 SUBSCRIBE = packets.subscribe(1, ("fleet/s1/cmd/#", 1))
 GRANTED = (0x90, b"\x00\x01\x01")

@@ -2,7 +2,7 @@
 
 import select
 
-from tests.broker.harness import ManualScheduler
+from tests.harness.scheduler import ManualScheduler
 
 
 class Loop(ManualScheduler):

@@ -11,8 +11,6 @@ harness.power_cut() / harness.kill()        # the next reopen() finds what this 
 
 from __future__ import annotations
 
-import heapq
-import itertools
 import random
 from pathlib import Path
 
@@ -21,6 +19,7 @@ from highway.storage import Durability, LogSettings, RecordBatch, Storage, Stora
 from highway.storage.settings import MIB
 from highway.stored_keys import COMPARED, TIME_KEYS
 from tests.harness.clock import ManualClock
+from tests.harness.scheduler import ManualScheduler
 from tests.storage.simulated_filesystem import Crash, SimulatedFileSystem
 
 ROOT = Path("/data")
@@ -37,44 +36,9 @@ SMALL = StorageSettings(
 )
 
 
-class ManualScheduler:
-    """Timers that fire when the test advances the clock."""
-
-    def __init__(self, clock):
-        self.clock = clock
-        self._timers = []
-        self._numbers = itertools.count()
-
+class ThreadlessScheduler(ManualScheduler):
     def call_soon_threadsafe(self, callback, *args):
         raise AssertionError("without threads nothing is posted from another one")
-
-    def call_later(self, delay, callback, *args):
-        timer = [self.clock.monotonic() + delay, next(self._numbers), callback, args]
-        heapq.heappush(self._timers, timer)
-        return _Timer(timer)
-
-    def run_due(self):
-        """Run the timers that are due; return whether there were any."""
-        fired = False
-        while self._timers and self._timers[0][0] <= self.clock.monotonic() + 1e-9:
-            _, _, callback, args = heapq.heappop(self._timers)
-            if callback is not None:
-                callback(*args)
-                fired = True
-        return fired
-
-    @property
-    def pending(self):
-        """The number of active timers."""
-        return len([timer for timer in self._timers if timer[2] is not None])
-
-
-class _Timer:
-    def __init__(self, timer):
-        self._timer = timer
-
-    def cancel(self):
-        self._timer[2] = None
 
 
 class StorageHarness:
@@ -85,7 +49,7 @@ class StorageHarness:
         self.directory = directory
         self.settings = settings
         self.clock = clock or ManualClock()
-        self.scheduler = ManualScheduler(self.clock)
+        self.scheduler = ThreadlessScheduler(self.clock)
         self.storage = None
         self.faults = []
         self.configured = []
@@ -94,7 +58,7 @@ class StorageHarness:
         """Open the data directory; without `logs`, use those of the last call."""
         if logs is not None:
             self.configured = [LogSettings(log) if isinstance(log, str) else log for log in logs]
-        self.scheduler = ManualScheduler(self.clock)
+        self.scheduler = ThreadlessScheduler(self.clock)
         self.storage = Storage.open(
             self.directory,
             self.configured,

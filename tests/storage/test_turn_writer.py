@@ -13,7 +13,8 @@ from highway.errors import DiskFailedError, DiskFullError
 from highway.storage import Durability, LogSettings, Storage
 from highway.storage.disk.pool import Mailbox
 from highway.storage.journal.turn_writer import PAUSE_S, SMALL_FRAME_BYTES
-from tests.storage.harness import SMALL, ManualScheduler, StorageHarness
+from tests.harness.scheduler import ManualScheduler
+from tests.storage.harness import SMALL, StorageHarness
 
 PATIENCE_S = 60
 
@@ -23,7 +24,6 @@ class Loop(ManualScheduler):
 
     def __init__(self, clock: Any) -> None:
         super().__init__(clock)
-        self.soon: list[Callable[[], None]] = []
         self.posted: SimpleQueue[Callable[[], None]] = SimpleQueue()
 
     def call_soon_threadsafe(self, callback: Callable[[], None]) -> None:
@@ -31,7 +31,8 @@ class Loop(ManualScheduler):
 
     def turn(self) -> None:
         while self.soon:
-            self.soon.pop(0)()
+            callback, args = self.soon.popleft()
+            callback(*args)
 
     def run_until(self, condition: Callable[[], object]) -> None:
         while not condition():
@@ -47,7 +48,7 @@ class TurnHarness(StorageHarness):
         self.loop = Loop(self.clock)
         options = {"clock": self.clock, "filesystem": self.filesystem, "settings": self.settings, "threads": threads}
         self.storage = Storage.open(
-            self.directory, [LogSettings("a")], scheduler=self.loop, call_soon=self.loop.soon.append, **options
+            self.directory, [LogSettings("a")], scheduler=self.loop, call_soon=self.loop.call_soon, **options
         )
         synced = self.publish(b"reserves offsets", Durability.SAFE)
         if not threads:
