@@ -8,6 +8,7 @@ import sys
 import traceback
 from collections.abc import Generator, Iterator
 from functools import wraps
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -18,7 +19,7 @@ from xdist.scheduler import LoadFileScheduling
 from highway import installed
 from highway.config.schema import LimitsSection
 from highway.tasks import Tasks
-from tests.broker.harness import HARNESSES
+from tests.broker.harness import HARNESSES, BrokerHarness
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.depth import DEPTH, FIRST_SEED, scaled
 from tests.harness.fork_server import ForkServer
@@ -148,3 +149,15 @@ def mosquitto_clients() -> None:
     for name in ("mosquitto_pub", "mosquitto_sub"):
         if shutil.which(name) is None:
             pytest.skip(f"{name} is not installed (Debian: mosquitto-clients)")
+
+
+@pytest.fixture
+def harness(tmp_path: Path) -> BrokerHarness:
+    return BrokerHarness(tmp_path)
+
+
+@pytest.fixture(scope="module")
+def authority(tmp_path_factory):
+    from tests.harness.certificates import Authority  # few tests need its libraries
+
+    return Authority(tmp_path_factory.mktemp("authority"))

@@ -1,6 +1,5 @@
 """Dead probes, doors, wills and odd clocks hide no alarm."""
 
-import asyncio
 import json
 
 import pytest
@@ -11,15 +10,9 @@ from highway.alarms.values.sensors import SENSORS
 from highway.bridge.local_client import client_prefix
 from highway.broker.extensions.bridge_properties import IS_WILL
 from highway.mqtt import PublishPacket
-from tests.alarms.cold_store import MINUTE_MS, Site, cold
+from tests.alarms.cold_store import MINUTE_MS, cold
 from tests.alarms.nights import SETTLE_S, Gateway, after, doors, minutes_of
 from tests.harness import packets
-
-
-@pytest.fixture
-def site(tmp_path):
-    with asyncio.Runner() as runner:
-        yield Site(tmp_path, runner)
 
 
 @pytest.mark.parametrize(

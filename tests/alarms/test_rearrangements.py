@@ -7,10 +7,11 @@ import pytest
 
 from tests.harness.broker_process import wait_until
 from tests.harness.depth import seeds
+from tests.harness.http import ask
 from tests.harness.sparkplug import INT16, metric
 from tests.server.health.conftest import site  # noqa: F401  a fixture
 from tests.sinks.mail_server import IGNORE_PGPY
-from tests.sinks.unpack.conftest import ask, unpacked
+from tests.sinks.unpack.conftest import unpacked
 from tests.sinks.unpack.edge_node import PLANT, EdgeNode
 
 # ruff: noqa: F811  the fixture

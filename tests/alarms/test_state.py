@@ -19,7 +19,7 @@ from highway.history import backwards, last_value_cache
 from highway.history.last_value_cache import LastValueCache
 from highway.readings.quality import BAD
 from highway.readings.state import DATED, WILL
-from tests.alarms.cold_store import MINUTE_MS, Site, WatchedSite, cold, shown
+from tests.alarms.cold_store import MINUTE_MS, WatchedSite, cold, shown
 from tests.alarms.nights import SETTLE_S, Gateway, after, doors, minutes_of
 from tests.harness import packets
 from tests.harness.depth import seeds
@@ -29,12 +29,6 @@ FREEZER, DOOR, PUMP, GATEWAY = (
     yaml.safe_load(text)[0]
     for text in re.findall(r"```yaml\n(.*?)```", MANUAL.partition("## Recipes")[2], re.DOTALL)[:4]
 )
-
-
-@pytest.fixture
-def site(tmp_path):
-    with asyncio.Runner() as runner:
-        yield Site(tmp_path, runner)
 
 
 def tanks(**level):

@@ -1,21 +1,13 @@
 """Each change of a value with an alarm is one stored message."""
 
-import asyncio
-
 import pytest
 
 from highway.alarms.values import check, sensors, steps
 from highway.broker.extensions.bridge_properties import Trail
 from highway.broker.recent_losses import recent_losses
 from highway.errors import StorageError
-from tests.alarms.cold_store import MINUTE_MS, Site, cold
+from tests.alarms.cold_store import MINUTE_MS, cold
 from tests.harness import packets
-
-
-@pytest.fixture
-def site(tmp_path):
-    with asyncio.Runner() as runner:
-        yield Site(tmp_path, runner)
 
 
 def test_a_backlog_gives_the_alarms_that_live_readings_would_have_given(site):

@@ -26,8 +26,8 @@ from typing import Any
 from highway.cli.disk_benchmark import measure_disk
 from tests.benchmarks import footprints
 from tests.benchmarks.curve_load import Bench, Work, subscribe_all, topic_windows
-from tests.benchmarks.curves import LOGS, ONE_LOG, allow_descriptors, say
-from tests.benchmarks.replay import cpu_seconds
+from tests.benchmarks.curves import LOGS, ONE_LOG, allow_descriptors
+from tests.benchmarks.replay import cpu_seconds, say
 from tests.benchmarks.report import machine
 from tests.benchmarks.rows import varied_readings
 from tests.crash.large_logs import add_stored_logs

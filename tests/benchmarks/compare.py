@@ -19,6 +19,7 @@ from highway.cli.load_generator import LoadError
 from tests.benchmarks.curves import allow_descriptors
 from tests.benchmarks.pages import PAGES, update_pages
 from tests.benchmarks.peers import Peer, all_peers
+from tests.benchmarks.replay import say
 from tests.benchmarks.report import Results, machine, write_report
 from tests.benchmarks.rows import FLEET, ROWS, STORED, TRAFFIC, Row
 from tests.benchmarks.running import Running
@@ -28,10 +29,6 @@ __all__ = ["run"]
 
 STARTED_S = 0.25  # a broker may still prepare files after it has accepted its first client
 STALL_S = 15.0  # a broker that sends nothing for this long gets no figure
-
-
-def say(text: str) -> None:
-    print(text, flush=True)  # noqa: T201
 
 
 class SelectionError(ValueError):

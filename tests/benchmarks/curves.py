@@ -29,6 +29,7 @@ from tests.benchmarks.curve_load import (
     subscribe_all,
     topic_windows,
 )
+from tests.benchmarks.replay import say
 from tests.benchmarks.report import machine
 from tests.harness import packets
 
@@ -63,10 +64,6 @@ def _curve(
         return grow
 
     return add
-
-
-def say(text: str) -> None:
-    print(text, flush=True)  # noqa: T201
 
 
 def allow_descriptors() -> None:

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import psutil
 
+from tests.benchmarks.replay import say
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.raw_client import RawClient, close_all
@@ -27,10 +28,6 @@ TOPICS = [{"topic": "plant/#", "log": "plant", "durability": "BALANCED", "per_to
 MIB = 1 << 20
 SLICES = 50  # of a second
 PAYLOAD = b'{"t":21.5,"h":40,"p":1013,"battery":3.1,"ok":true}'
-
-
-def say(text: str) -> None:
-    print(text, flush=True)  # noqa: T201
 
 
 class Sensors:

@@ -15,10 +15,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
-import psutil
-
 from highway.storage import StorageSettings
-from tests.benchmarks.replay import say
+from tests.benchmarks.replay import cpu_seconds, say
 from tests.benchmarks.soak_load import Fleet
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.http import request
@@ -92,17 +90,13 @@ def deleted_messages(broker):
     return sum(log["log_start_offset"] for log in logs)
 
 
-def processor_s(broker):
-    return sum(psutil.Process(broker.process.pid).cpu_times()[:2])
-
-
 def counts(fleet):
     return fleet.wakes, sum(fleet.sent), fleet.readings
 
 
 def run_period(broker, fleet, seconds, rates):
     """Run the load; return the most memory in MiB, and a line of the table."""
-    before, used, began = counts(fleet), processor_s(broker), time.monotonic()
+    before, used, began = counts(fleet), cpu_seconds(broker), time.monotonic()
     fleet.waits_s.clear()
     memory_mib = max(broker.rss_bytes() for _ in fleet.run(seconds, *rates)) / 2**20
     elapsed = time.monotonic() - began
@@ -110,7 +104,7 @@ def run_period(broker, fleet, seconds, rates):
     cells = [
         *((now - earlier) / elapsed for now, earlier in zip(counts(fleet), before, strict=True)),
         memory_mib,
-        100 * (processor_s(broker) - used) / elapsed,
+        100 * (cpu_seconds(broker) - used) / elapsed,
         1000 * waits_s[len(waits_s) * 99 // 100],
         1000 * waits_s[-1],
         deleted_messages(broker),
@@ -144,7 +138,7 @@ def crash(broker, fleet):
     listens_s = time.monotonic() - began
     fleet.visit(sensors)
     ready_s = time.monotonic() - began
-    used = f"processor {processor_s(broker):.2f} s"
+    used = f"processor {cpu_seconds(broker):.2f} s"
     say(f"kill -9: ready after {listens_s:.2f} s, a sensor has its commands after {ready_s:.2f} s; {used}")
     return ready_s
 

@@ -32,8 +32,8 @@ import psutil
 import yaml
 
 from highway.storage import StorageSettings
-from tests.benchmarks.compare import say
 from tests.benchmarks.fleet_clients import PHASE_S, Clients
+from tests.benchmarks.replay import say
 from tests.crash.loop_disk import LoopDisk, loop_disk_missing, run
 from tests.harness.broker_process import ROOT, BrokerProcess, free_port
 from tests.harness.http import Events, request

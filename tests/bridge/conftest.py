@@ -15,9 +15,9 @@ from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.harness import http
 from tests.harness.broker_process import BrokerProcess, wait_until
+from tests.harness.closing import _clients_are_closed  # noqa: F401  a fixture
 from tests.harness.commands import highway
 from tests.harness.fault_proxy import FaultProxy
-from tests.harness.raw_client import close_all
 from tests.harness.timing import PATIENCE_S
 
 TOPICS = [{"topic": "plant/#", "log": "plant"}]
@@ -97,6 +97,10 @@ class Pair(Bridged):
         self.gateway = self.process
 
 
+def first_error(forwarding):
+    return forwarding.wait_for(lambda status: status["error"])["error"]
+
+
 def wait_until_subscribed(central: BrokerProcess) -> None:
     """Wait until a Highway has the incoming filter of a bridge. The bridge's first subscription is to gap notices."""
 
@@ -127,12 +131,6 @@ def restore_in_place(process: BrokerProcess, saved: Path) -> None:
     shutil.copytree(saved, process.data, dirs_exist_ok=True)
     shutil.rmtree(saved)
     process.start()
-
-
-@pytest.fixture(autouse=True)
-def _clients_are_closed() -> Iterator[None]:
-    yield
-    close_all()
 
 
 @pytest.fixture

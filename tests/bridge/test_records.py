@@ -12,11 +12,6 @@ from tests.broker.harness import BrokerHarness
 
 
 @pytest.fixture
-def gateway(tmp_path_factory):
-    return BrokerHarness(tmp_path_factory.mktemp("gateway"))
-
-
-@pytest.fixture
 def centre(tmp_path_factory):
     return Centre(tmp_path_factory.mktemp("centre"))
 

@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from tests.bridge.conftest import first_error
 from tests.harness import packets5
 from tests.harness.broker_process import ROOT
 from tests.harness.fake_broker import FakeBroker
@@ -13,10 +14,6 @@ NOT_AUTHORIZED, SERVER_UNAVAILABLE = 0x87, 0x88
 
 def has_retained_will(connect):
     return connect[7] & 0x20
-
-
-def first_error(gateway):
-    return gateway.wait_for(lambda status: status["error"])["error"]
 
 
 @pytest.mark.parametrize(("protocol", "refusal"), [(5, NOT_AUTHORIZED), (5, "close"), ("3.1.1", 5), ("3.1.1", "close")])

@@ -6,12 +6,6 @@ from dataclasses import replace
 import pytest
 
 from tests.bridge.in_process import CENTRE, Centre, delete_everything, forward, new_bridge, publish, settled
-from tests.broker.harness import BrokerHarness
-
-
-@pytest.fixture
-def gateway(tmp_path_factory):
-    return BrokerHarness(tmp_path_factory.mktemp("gateway"))
 
 
 @pytest.fixture

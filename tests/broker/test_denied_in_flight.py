@@ -5,16 +5,10 @@ import pytest
 from highway.broker.delivery import redelivery
 from highway.broker.sessions.inflight import MAX_PACKET_ID
 from highway.storage import RETENTION, Gap
-from tests.broker.harness import BrokerHarness
 from tests.broker.resuming import allow_all_but, configure, wake, with_each_stop
 from tests.harness import packets
 
 IMAGE = b"x" * 300_000
-
-
-@pytest.fixture
-def harness(tmp_path):
-    return BrokerHarness(tmp_path)
 
 
 def publish(harness, topic, *payloads, qos=1, retain=False):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
@@ -12,14 +11,10 @@ from highway.broker.access.authorisation import AclRule, Permission
 from highway.mqtt import PublishPacket, publish_first_byte
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
+from tests.broker.steps import numbers_of
 from tests.harness import packets, packets5
 
 BRIDGE_STATE = "$SYS/broker/connection/site7/state"
-
-
-@pytest.fixture
-def harness(tmp_path: Path) -> BrokerHarness:
-    return BrokerHarness(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -69,10 +64,6 @@ def test_a_qos_2_message_on_a_dollar_topic_is_delivered_once_across_a_crash(harn
 def publish_numbers(harness, topic, numbers, qos=1):
     packet_list = [packets.publish(topic, b"%d" % number, qos=qos, packet_id=number + 1) for number in numbers]
     harness.connect("device").send(b"".join(packet_list))
-
-
-def numbers_of(client):
-    return [int(message.payload) for message in client.drain()]
 
 
 @pytest.mark.parametrize("qos", [1, 2])

@@ -13,6 +13,7 @@ from highway.broker.settings import BrokerSettings
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.broker.resuming import configure, wake
+from tests.broker.steps import numbers_of
 from tests.harness import packets
 from tests.harness.depth import scaled
 from tests.harness.line_counter import lines_run
@@ -38,10 +39,6 @@ def publish(harness, *numbers, qos=2, topic="t/1"):
     harness.connect("publisher").send(b"".join(burst)).drop()
 
 
-def drained(member):
-    return [int(message.payload) for message in member.drain()]
-
-
 # QoS 2.
 
 
@@ -54,12 +51,12 @@ def test_what_a_clean_member_got_goes_to_no_other(harness, stop, completes, join
     helper = join(harness, "helper", is_persistent=False)
     harness.advance(2)
     publish(harness, 0, 1)
-    assert (drained(helper) if completes else helper.numbers()) == [0, 1]
+    assert (numbers_of(helper) if completes else helper.numbers()) == [0, 1]
     if not joins_first:
         join(harness, "stays")
     getattr(harness, stop)()
     publish(harness, 2)
-    assert drained(wake(harness, "stays")) == [2]
+    assert numbers_of(wake(harness, "stays")) == [2]
 
 
 def test_only_the_qos_1_messages_of_a_clean_member_go_to_another_after_a_crash(harness):
@@ -69,7 +66,7 @@ def test_only_the_qos_1_messages_of_a_clean_member_go_to_another_after_a_crash(h
         publish(harness, number, qos=qos)
     assert helper.numbers() == [0, 1, 2, 3]
     harness.kill()
-    assert drained(wake(harness, "stays")) == [0, 2]
+    assert numbers_of(wake(harness, "stays")) == [0, 2]
 
 
 def test_a_session_that_stops_being_stored_keeps_its_message(harness):
@@ -80,7 +77,7 @@ def test_a_session_that_stops_being_stored_keeps_its_message(harness):
     helper.drop()
     assert harness.connect5("helper", clean_start=False).numbers() == [1, 0]  # the group has had the first one back
     harness.kill()
-    assert drained(wake(harness, "stays")) == [0]
+    assert numbers_of(wake(harness, "stays")) == [0]
 
 
 def give_without_sync(harness):
@@ -102,7 +99,7 @@ def test_a_message_that_was_never_written_to_a_clean_member_goes_to_another(harn
     if stop != "restart":
         helper.drop()
     getattr(harness, stop)()
-    assert drained(wake(harness, "stays")) == [0]
+    assert numbers_of(wake(harness, "stays")) == [0]
 
 
 def test_a_group_of_clean_members_does_not_wait_for_the_disk(harness):
@@ -122,7 +119,7 @@ def with_logs(directory, count):
 
 def one_message(harness, member):
     publish(harness, 7)
-    assert drained(member) == [7]
+    assert numbers_of(member) == [7]
 
 
 def checkpoint(harness, member):
@@ -133,7 +130,7 @@ def checkpoint(harness, member):
 def only_member_returns(harness, member):
     member.drop()
     publish(harness, 7)
-    assert drained(wake(harness, "first")) == [7]
+    assert numbers_of(wake(harness, "first")) == [7]
 
 
 def another_comes_and_goes(harness, _):
@@ -163,7 +160,7 @@ def test_an_acknowledgement_costs_the_same_however_many_logs_wait(tmp_path):
         for number in range(count):
             publish(harness, number, qos=1, topic=f"t/{number}")
         lines = lines_run(lambda: member.send(packets.ack(0x40, member.message().packet_id)))
-        assert sorted(drained(member)) == list(range(1, count))
+        assert sorted(numbers_of(member)) == list(range(1, count))
         return lines
 
     assert cost(300) < cost(5) + 200
@@ -178,7 +175,7 @@ def test_a_log_that_was_idle_when_the_last_member_left_keeps_its_messages(harnes
     harness.advance(2)
     publish(harness, 2)
     getattr(harness, stop)()
-    assert drained(wake(harness, "first")) == [0, 1, 2]
+    assert numbers_of(wake(harness, "first")) == [0, 1, 2]
 
 
 # Offline members.
@@ -228,8 +225,8 @@ def test_a_message_waits_for_the_one_of_many_offline_members_that_may_get_it(tmp
     publish(harness, 1, topic="t/m3/secret")
     configure(harness, acl=(rule(True, "t/m3/secret", "m3"), *harness.settings.acl))
     publish(harness, 2, topic="t/m3/secret")
-    assert drained(wake(harness, "m2")) == [0]
-    assert drained(wake(harness, "m3")) == [0, 2]
+    assert numbers_of(wake(harness, "m2")) == [0]
+    assert numbers_of(wake(harness, "m3")) == [0, 2]
 
 
 RULES = st.builds(

@@ -13,6 +13,7 @@ from highway.storage import Durability
 from tests.broker.awaited_messages import command, flood, wait
 from tests.broker.harness import BrokerHarness
 from tests.broker.permissions import RIGHT, change, publish, received
+from tests.broker.steps import retain
 from tests.harness import packets
 from tests.harness.line_counter import lines_run
 
@@ -35,10 +36,6 @@ def archive(harness, *filters):
 def remove_the_entry(harness):
     harness.settings = replace(harness.settings, entries=harness.settings.entries[1:])
     harness.broker.reconfigure(harness.settings)
-
-
-def retain(harness, topic, payload):
-    harness.connect("p").send(packets.publish(topic, payload, qos=1, packet_id=1, retain=True))
 
 
 def set_delay(harness, seconds):

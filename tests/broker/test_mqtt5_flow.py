@@ -8,16 +8,11 @@ from pathlib import Path
 import pytest
 
 from highway.storage import Durability
-from tests.broker.harness import BrokerHarness, FakeClient, FakeClient5
+from tests.broker.harness import BrokerHarness, FakeClient
+from tests.broker.steps import EXPIRY, reconnect
 from tests.harness import packets, packets5
 
 FAST, BALANCED, SAFE = Durability.FAST, Durability.BALANCED, Durability.SAFE
-EXPIRY = {"session_expiry_interval": 300}
-
-
-@pytest.fixture
-def harness(tmp_path: Path) -> BrokerHarness:
-    return BrokerHarness(tmp_path)
 
 
 def publish(harness: BrokerHarness, topic: str, *payloads: bytes, qos: int = 1) -> None:
@@ -39,12 +34,6 @@ def subscribe_and_disconnect(harness: BrokerHarness, topic_filter: str = "t/#", 
     peer = harness.connect5("s", **EXPIRY, **limits)
     peer.subscribe((topic_filter, qos))
     peer.drop()
-
-
-def reconnect(harness: BrokerHarness, **limits: int) -> FakeClient5:
-    peer = harness.connect5("s", clean_start=False, **EXPIRY, **limits)
-    assert peer.connack.session_present
-    return peer
 
 
 # Receive maximum.

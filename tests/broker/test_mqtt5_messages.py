@@ -33,11 +33,6 @@ AS_PAIRS = (
 )
 
 
-@pytest.fixture
-def harness(tmp_path: Path) -> BrokerHarness:
-    return BrokerHarness(tmp_path)
-
-
 def publish(
     harness: BrokerHarness,
     payload: bytes = b"x",

@@ -13,11 +13,6 @@ from tests.harness import packets5
 NO_MATCHING_SUBSCRIBERS = 0x10
 
 
-@pytest.fixture
-def harness(tmp_path: Path) -> BrokerHarness:
-    return BrokerHarness(tmp_path)
-
-
 def publish(peer: FakeClient5, topic: str, qos: int = 1) -> int:
     """Publish a message and return the reason code of its acknowledgement."""
     (ack,) = peer.send(packets5.publish(topic, b"x", qos=qos, packet_id=1)).acks()

@@ -16,11 +16,6 @@ FAST, SAFE = Durability.FAST, Durability.SAFE
 EXPIRY = {"session_expiry_interval": 300}
 
 
-@pytest.fixture
-def harness(tmp_path: Path) -> BrokerHarness:
-    return BrokerHarness(tmp_path)
-
-
 def publish(harness: BrokerHarness, topic: str, *payloads: bytes, qos: int = 1, retain: bool = False) -> None:
     peer = harness.connect5("publisher")
     peer.send(

@@ -9,6 +9,7 @@ import pytest
 
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
+from tests.broker.steps import retain
 from tests.harness import packets
 
 DAY = 86_400.0
@@ -18,10 +19,6 @@ DAY = 86_400.0
 def harness(tmp_path: Path) -> BrokerHarness:
     entries = ((b"late/#", "late", Durability.BALANCED), (b"#", "other", Durability.BALANCED))
     return BrokerHarness(tmp_path, entries, delays={"late": 30_000}, session_expiry_ms=3_600_000)
-
-
-def publish(harness: BrokerHarness, topic: str, payload: bytes) -> None:
-    harness.connect("p").send(packets.publish(topic, payload, qos=1, packet_id=1, retain=True))
 
 
 def retained(harness: BrokerHarness, topic_filter: str) -> list[bytes]:
@@ -35,14 +32,14 @@ def keys(harness: BrokerHarness, prefix: bytes) -> list[bytes]:
 
 @pytest.mark.parametrize("restart", ["restart", "kill"])
 def test_a_delayed_retained_message_survives_a_restart(harness: BrokerHarness, restart: str) -> None:
-    publish(harness, "late/t", b"old")
+    retain(harness, "late/t", b"old")
     harness.advance(40.0)
-    publish(harness, "late/t", b"new")
-    publish(harness, "late/gone", b"x")
+    retain(harness, "late/t", b"new")
+    retain(harness, "late/gone", b"x")
     harness.advance(10.0)
     getattr(harness, restart)()
     assert retained(harness, "late/#") == [b"old"], "the new message is still delayed"
-    publish(harness, "late/gone", b"")
+    retain(harness, "late/gone", b"")
     harness.advance(25.0)
     assert sorted(retained(harness, "late/#")) == [b"new", b"x"]
     harness.advance(15.0)
@@ -53,7 +50,7 @@ def test_a_delayed_retained_message_survives_a_restart(harness: BrokerHarness, r
 
 
 def test_a_retained_message_whose_delay_ended_during_a_stop_is_available(harness: BrokerHarness) -> None:
-    publish(harness, "late/t", b"new")
+    retain(harness, "late/t", b"new")
     harness.clock.advance(60.0)
     harness.kill()
     harness.advance(1.0)
@@ -62,7 +59,7 @@ def test_a_retained_message_whose_delay_ended_during_a_stop_is_available(harness
 
 
 def test_a_retained_message_keeps_its_delay_if_its_log_loses_it(harness: BrokerHarness) -> None:
-    publish(harness, "late/t", b"new")
+    retain(harness, "late/t", b"new")
     harness.settings = replace(
         harness.settings, entries=tuple(replace(entry, delay_ms=0) for entry in harness.settings.entries)
     )
@@ -76,7 +73,7 @@ def test_a_retained_message_keeps_its_delay_if_its_log_loses_it(harness: BrokerH
 def test_a_group_whose_members_ended_with_the_broker_leaves_no_stored_state(harness: BrokerHarness) -> None:
     harness.connect("m").send(packets.subscribe(1, ("$share/g/a/#", 1)))
     harness.connect("s", clean=False).send(packets.subscribe(1, ("$share/stays/a/#", 1)))
-    publish(harness, "a/t", b"1")
+    retain(harness, "a/t", b"1")
     harness.advance(2.0)
     assert {key[2:].split(b"\0")[0] for key in keys(harness, b"g/")} == {b"$share/g/a/#", b"$share/stays/a/#"}
     harness.kill()

@@ -2,19 +2,11 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from tests.broker.harness import BrokerHarness, FakeClient5
+from tests.broker.steps import EXPIRY, reconnect
 from tests.harness import packets, packets5
-
-EXPIRY = {"session_expiry_interval": 300}
-
-
-@pytest.fixture
-def harness(tmp_path: Path) -> BrokerHarness:
-    return BrokerHarness(tmp_path)
 
 
 def retain(harness: BrokerHarness, count: int, qos: int = 1, prefix: str = "t/") -> None:
@@ -27,12 +19,6 @@ def retain(harness: BrokerHarness, count: int, qos: int = 1, prefix: str = "t/")
 def subscribed(harness: BrokerHarness, qos: int, **limits: int) -> FakeClient5:
     peer = harness.connect5("s", **EXPIRY, **limits)
     peer.subscribe(("t/#", qos))
-    return peer
-
-
-def reconnect(harness: BrokerHarness, **limits: int) -> FakeClient5:
-    peer = harness.connect5("s", clean_start=False, **EXPIRY, **limits)
-    assert peer.connack.session_present
     return peer
 
 

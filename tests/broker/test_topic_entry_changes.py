@@ -12,6 +12,7 @@ from highway.broker import TopicEntry
 from highway.mqtt.topics import matches
 from highway.storage import Durability, LogSettings
 from tests.broker.harness import BrokerHarness, FakeClient
+from tests.broker.steps import expire_all_messages
 from tests.harness import packets, packets5
 from tests.harness.depth import seeds
 
@@ -49,12 +50,6 @@ def random_entries(choice: random.Random) -> Entries:
     entries = [(name, log, choice.choice([0, 0, 1, 2])) for name, log in zip(filters, logs, strict=True)]
     own = [("#", "own", choice.randint(1, 4))] if choice.random() < 0.5 else []
     return [*entries, *own, ("#", "other", 0)]
-
-
-def expire_all_messages(harness: BrokerHarness) -> None:
-    """Advance the clock until retention has emptied all logs that have an entry, and removed those of single topics."""
-    for _ in range(8):
-        harness.advance(300)
 
 
 class Subscriber:

@@ -15,6 +15,7 @@ from highway.broker.operations.topic_entry_reload import remove_empty_logs
 from highway.coroutines import run
 from highway.storage import Durability, LogSettings, LogTotals
 from tests.broker.harness import BrokerHarness, FakeClient
+from tests.broker.steps import expire_all_messages
 from tests.harness import packets
 from tests.harness.timing import calls_of
 
@@ -217,11 +218,6 @@ def short(tmp_path: Path) -> BrokerHarness:
     harness.logs = [replace(log, retention_ms=20 * 60_000) for log in harness.logs]
     harness.restart()
     return harness
-
-
-def expire_all_messages(harness: BrokerHarness) -> None:
-    for _ in range(8):
-        harness.advance(300)
 
 
 def offsets_of(harness: BrokerHarness, topic: str) -> list[int]:

@@ -1,13 +1,12 @@
 """A notice means that something may really be lost, and names no topic that its reader is denied."""
 
-from dataclasses import replace
-
 import pytest
 
 from highway.broker.operations import administration
 from highway.storage import Durability
 from tests.broker.access_rules import ALL_OF_OPS, publish, rule
 from tests.broker.harness import BrokerHarness
+from tests.broker.permissions import change
 from tests.harness import packets5
 
 LASTING = {"clean_start": False, "session_expiry_interval": 100_000}
@@ -95,12 +94,6 @@ EVERYTHING = (ALL_OF_OPS, rule("allow", "#"))
 NO_SECRET = (ALL_OF_OPS, rule("deny", "a/secret"), rule("allow", "#"))
 
 
-def use_rules(harness, rules):
-    harness.settings = replace(harness.settings, acl=rules)
-    harness.broker.reconfigure(harness.settings)
-    harness.settle()
-
-
 def lose_messages(harness, *topics):
     for topic in topics:
         publish(harness, topic, b"lost")
@@ -127,7 +120,7 @@ def test_a_stored_notice_needs_the_permissions_of_the_time_when_it_is_sent(tmp_p
     harness.broker.core.store([harness.broker.sessions["sensor"].put()])
     if was_sent:
         harness.connect5("sensor", **LASTING).drop()
-    use_rules(harness, NO_SECRET)
+    change(harness, NO_SECRET)
     getattr(harness, stop)()
     assert notices(harness.connect5("sensor", **LASTING).drain())[0] == ["$gap/log/a/open"]
     assert not harness.broker.sessions["sensor"].inflight
@@ -138,13 +131,13 @@ def test_the_notice_of_a_paused_subscription_waits_for_its_permission(tmp_path, 
     harness = start(tmp_path, per_topic={"log": 10}, acl=EVERYTHING)
     sleep(harness, "sensor", "a/#")
     harness.broker.sessions["sensor"].notify("$gap/log/a/secret", {})
-    use_rules(harness, (ALL_OF_OPS,))
+    change(harness, (ALL_OF_OPS,))
     sensor = harness.connect5("sensor", **LASTING)
     assert sensor.drain() == []
     if stop == "restart":
         harness.restart()
         sensor = harness.connect5("sensor", **LASTING)
-    use_rules(harness, EVERYTHING)
+    change(harness, EVERYTHING)
     assert notices(sensor.drain())[0] == ["$gap/log/a/secret"]
 
 

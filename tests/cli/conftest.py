@@ -5,6 +5,8 @@ from typing import NamedTuple
 import pytest
 
 from highway.cli.main import run
+from highway.storage.checking import verification
+from tests.cli.data_directory import stopped
 
 
 class CommandResult(NamedTuple):
@@ -26,3 +28,19 @@ def highway(capfd, monkeypatch, tmp_path):
         return CommandResult(code, captured.out, captured.err)
 
     return call
+
+
+@pytest.fixture
+def admin(broker, highway):
+    """Run a command on the broker's data directory."""
+    return lambda *words: highway(*words, "--data-dir", broker.data)
+
+
+@pytest.fixture
+def data(tmp_path):
+    return stopped(tmp_path / "highway-data")
+
+
+@pytest.fixture
+def short_verification_pause(monkeypatch):
+    monkeypatch.setattr(verification, "_PAUSE_S", 0.01)

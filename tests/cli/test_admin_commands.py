@@ -31,12 +31,6 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
         close_all()
 
 
-@pytest.fixture
-def admin(broker, highway):
-    """Run a command on the broker's data directory."""
-    return lambda *words: highway(*words, "--data-dir", broker.data)
-
-
 def columns(out):
     """Return the rows of a table as dicts."""
     headers, *rows = (re.split(r" {2,}", line.strip()) for line in out.splitlines())

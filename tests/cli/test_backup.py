@@ -11,7 +11,6 @@ import pytest
 from crc32c import crc32c
 
 from highway.cli.exits import Exit
-from highway.storage.checking import verification
 from highway.storage.disk.filesystem import FileSystem
 from tests.cli.data_directory import (
     LOGS,
@@ -25,15 +24,7 @@ from tests.cli.data_directory import (
     stopped,
 )
 
-
-@pytest.fixture(autouse=True)
-def _no_pause(monkeypatch):
-    monkeypatch.setattr(verification, "_PAUSE_S", 0.01)
-
-
-@pytest.fixture
-def data(tmp_path):
-    return stopped(tmp_path / "highway-data")
+pytestmark = pytest.mark.usefixtures("short_verification_pause")
 
 
 def files(directory):

@@ -278,11 +278,6 @@ def broker(tmp_path_factory):
             yield running
 
 
-@pytest.fixture
-def admin(broker, highway):
-    return lambda *words: highway(*words, "--data-dir", broker.data)
-
-
 def test_a_noun_alone_lists(admin):
     del (nouns := dict(GROUPS))[("highway",)]
     assert all(isinstance(group, Noun) for group in nouns.values())

@@ -10,7 +10,6 @@ from dataclasses import replace
 import pytest
 
 from highway.cli.exits import Exit
-from highway.storage.checking import verification
 from tests.cli.data_directory import (
     LOGS,
     NO_DATA_DIRECTORY,
@@ -25,15 +24,7 @@ from tests.cli.data_directory import (
 )
 from tests.cli.fake_terminal import open_terminal
 
-
-@pytest.fixture(autouse=True)
-def _no_pause(monkeypatch):
-    monkeypatch.setattr(verification, "_PAUSE_S", 0.01)
-
-
-@pytest.fixture
-def data(tmp_path):
-    return stopped(tmp_path / "highway-data")
+pytestmark = pytest.mark.usefixtures("short_verification_pause")
 
 
 def segments(data, log="telemetry"):

@@ -17,7 +17,7 @@ from highway.exporting import export
 from highway.storage import DISK, LogSettings, StorageSettings
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.clock import ManualClock
-from tests.harness.commands import highway
+from tests.harness.commands import highway, run_at
 from tests.harness.http import request
 from tests.storage.harness import StorageHarness
 
@@ -49,12 +49,8 @@ def broker(tmp_path_factory):
         yield process
 
 
-def run(broker, *words):
-    return highway(*words, "--data-dir", broker.data)
-
-
 def rows(broker, statement, *words):
-    ran = run(broker, "query", statement, "--json", *words)
+    ran = run_at(broker, "query", statement, "--json", *words)
     assert ran.code == 0, ran.err
     return [tuple(json.loads(line).values()) for line in ran.out.splitlines()]
 
@@ -70,7 +66,7 @@ def test_the_hourly_mean_equals_that_of_an_export_and_of_the_history(broker, tmp
     target = tmp_path / "road.parquet"
     assert (
         "don't convert: 1 of speed"
-        in run(broker, "export", "parquet", "road", "--field", "speed:float", "-o", target).err
+        in run_at(broker, "export", "parquet", "road", "--field", "speed:float", "-o", target).err
     )
     assert duckdb.sql(hourly.format(f"'{target}'")).fetchall() == found
     points = get(broker, "history", topic="road/+", field="speed", step="1h").json()
@@ -90,7 +86,7 @@ def test_a_late_reading_belongs_to_the_hour_in_which_it_was_taken(broker, topic,
     period = {"topic": topic, "from": f"@{BEGIN_MS + HOUR_MS}", "until": f"@{BEGIN_MS + 2 * HOUR_MS}"}
     words = [f"--{name}={value}" for name, value in {**period, "time-field": time_field}.items() if value]
     assert [speed for (speed,) in rows(broker, "select speed from readings", "--field=speed", *words)] == speeds
-    exported = run(broker, "export", "jsonl", topic.partition("/")[0], "--field=speed", *words).out.splitlines()
+    exported = run_at(broker, "export", "jsonl", topic.partition("/")[0], "--field=speed", *words).out.splitlines()
     assert [json.loads(line)["speed"] for line in exported] == speeds
     assert [point["value"] for point in get(broker, "history", time_field=time_field, **period).json()] == speeds
 
@@ -99,12 +95,12 @@ def test_readings_keep_their_times_when_their_log_loses_its_entry(tmp_path):
     def times():
         (point,) = get(broker, "history", topic="meter/1").json()
         ((queried,),) = rows(broker, "select epoch_ms(time) from readings")
-        exported = json.loads(run(broker, "export", "jsonl", "meter").out)
+        exported = json.loads(run_at(broker, "export", "jsonl", "meter").out)
         return {point["time"], queried, exported["time_ms"]}
 
     def reload(**entry):
         broker.write_config({"topics": [{"topic": "meter/#", **entry}]})
-        assert run(broker, "reload").code == 0
+        assert run_at(broker, "reload").code == 0
 
     with BrokerProcess(tmp_path, topics=TOPICS) as broker:
         reading = json.dumps({"ts": BEGIN_MS, "speed": 7})
@@ -166,8 +162,8 @@ def test_statements(broker, statement, topic, expected):
 
 def test_the_result_is_a_table_or_csv(broker):
     words = ["query", "select payload, value from readings", "--topic", "bare"]
-    assert run(broker, *words).out.split()[:4] == [b"payload", b"value", b"21.5", b"21.5"]
-    ran = run(broker, *words, "--format", "csv")
+    assert run_at(broker, *words).out.split()[:4] == [b"payload", b"value", b"21.5", b"21.5"]
+    ran = run_at(broker, *words, "--format", "csv")
     assert ran.out == b"payload,value\n21.5,21.5\n22,22.0\n'=1+1,\n"
     assert ran.err == "highway: values that don't convert: 1 of value\n"
 
@@ -183,7 +179,7 @@ def test_the_result_is_a_table_or_csv(broker):
     ],
 )
 def test_a_wrong_statement_gets_advice(broker, statement, advice):
-    ran = run(broker, "query", statement)
+    ran = run_at(broker, "query", statement)
     assert (ran.code, ran.out) == (Exit.USAGE, b"")
     assert advice in ran.err
 
@@ -202,19 +198,19 @@ def test_a_result_without_damaged_messages_says_so(broker, tmp_path):
 def test_without_duckdb_the_command_says_how_to_install_it(broker, monkeypatch):
     monkeypatch.setitem(sys.modules, "highway.exporting.sql", None)
     monkeypatch.delattr("highway.exporting.sql", raising=False)
-    assert "'duckdb>=" in run(broker, "query", "select 1").err
+    assert "'duckdb>=" in run_at(broker, "query", "select 1").err
 
 
 def test_a_long_integer_beside_a_fraction_is_not_rounded_in_parquet(broker, tmp_path, monkeypatch):
     monkeypatch.setattr(export, "_CHUNK_RECORDS", 1)
     target = tmp_path / "odd.parquet"
-    assert run(broker, "export", "parquet", "other", "--topic", "odd", "--field", "n", "-o", target).code == 0
+    assert run_at(broker, "export", "parquet", "other", "--topic", "odd", "--field", "n", "-o", target).code == 0
     assert duckdb.sql(f"select n from '{target}'").fetchall() == [("0.5",), (str(SIM),), (None,)]
 
 
 def test_copy_writes_a_file(broker, tmp_path):
     target = tmp_path / "bare.parquet"
-    assert run(broker, "query", f"copy (select value from readings) to '{target}'", "--topic", "bare").code == 0
+    assert run_at(broker, "query", f"copy (select value from readings) to '{target}'", "--topic", "bare").code == 0
     assert duckdb.sql(f"from '{target}'").fetchall() == [(21.5,), (22,), (None,)]
 
 
@@ -254,13 +250,13 @@ def test_value_is_a_bare_payload_or_the_field_of_that_name(changing_sensors):
 
 
 def test_a_filter_without_messages_is_named_as_the_cause(changing_sensors):
-    assert "check --topic" in run(changing_sensors, "query", "select speed from readings", "--topic", "none/#").err
+    assert "check --topic" in run_at(changing_sensors, "query", "select speed from readings", "--topic", "none/#").err
 
 
 def test_a_long_integer_outside_of_the_sample_is_not_rounded(changing_sensors):
     statement = "select lane from readings where topic = 'road/long'"
     assert rows(changing_sensors, statement) == [(None,), (None,)]
-    complaint = run(changing_sensors, "query", statement).err
+    complaint = run_at(changing_sensors, "query", statement).err
     assert "2 of lane" in complaint
     assert "--field lane:integer" in complaint
     assert rows(changing_sensors, statement, "--field", "lane:integer") == [(SIM,), (SIM,)]
@@ -305,7 +301,7 @@ def test_offsets_left_unused_by_a_crash_and_then_by_a_move_are_no_damage(tmp_pat
     assert [gap.reason for gap in log.gaps] == ["unclean-stop", "skipped"]
     storage.close()
     assert rows(broker, "select value from readings") == [(1,), (2,)]
-    assert run(broker, "export", "csv", "road").code == 0
+    assert run_at(broker, "export", "csv", "road").code == 0
 
 
 def test_a_log_that_is_named_counts_with_its_dollar_topics(tmp_path):
@@ -320,4 +316,4 @@ def test_a_log_that_is_named_counts_with_its_dollar_topics(tmp_path):
     assert rows(site, "select state from readings", "--log", "_alarms", "--from", "-1") == [("ok",)]
     assert rows(site, "select count(*) from readings", "--topic", "$highway/alarms/#") == [(2,)]
     assert rows(site, "select topic from readings") == [("road/A1",)]
-    assert len(run(site, "export", "jsonl", "_alarms").out.splitlines()) == 2
+    assert len(run_at(site, "export", "jsonl", "_alarms").out.splitlines()) == 2

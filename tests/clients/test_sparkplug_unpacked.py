@@ -10,8 +10,9 @@ import yaml
 from tests.clients.conftest import CLIENTS
 from tests.harness.broker_process import wait_until
 from tests.harness.guides import ROOT, blocks, section
+from tests.harness.http import ask
 from tests.sinks.conftest import secret_file, web  # noqa: F401  a fixture
-from tests.sinks.unpack.conftest import ask, new_broker, stored, unpacked  # noqa: F401  a fixture
+from tests.sinks.unpack.conftest import new_broker, stored, unpacked  # noqa: F401  a fixture
 
 PUMP = "plant/hall/press/pump"
 TYPES = {

@@ -22,16 +22,6 @@ auth:
 """
 
 
-@pytest.fixture
-def load(tmp_path):
-    def load(text):
-        path = tmp_path / "c.yaml"
-        path.write_text(text)
-        return Source(path, environ={}).load()
-
-    return load
-
-
 def rules(*lines):
     return "auth:\n  anonymous: true\n  acl:\n" + "".join(f"    - {line}\n" for line in lines)
 

@@ -18,7 +18,7 @@ from highway.config.certificates import certificate_end, check_files, make_conte
 from highway.config.sources import Source, shipped_text
 from highway.config.yaml_output import to_yaml
 from highway.errors import CertificateError, ConfigError
-from tests.harness.certificates import Authority, tls_section
+from tests.harness.certificates import tls_section
 from tests.harness.depth import scaled
 
 LINES = """listeners:
@@ -33,11 +33,6 @@ LINES = """listeners:
 """
 # Key -> (line, column) of its value in LINES.
 PLACES = {"certfile": "6:17", "keyfile": "7:16", "cafile": "8:15", "require_certificate": "9:28"}
-
-
-@pytest.fixture(scope="module")
-def authority(tmp_path_factory):
-    return Authority(tmp_path_factory.mktemp("authority"))
 
 
 @pytest.fixture(scope="module")

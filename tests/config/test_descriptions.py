@@ -26,15 +26,6 @@ topics:
 """
 
 
-@pytest.fixture
-def load(tmp_path):
-    def load(text):
-        (tmp_path / "c.yaml").write_text(text, encoding="utf-8")
-        return Source(tmp_path / "c.yaml", environ={}).load()
-
-    return load
-
-
 def test_every_key_arrives_and_is_remembered_for_commands(load, tmp_path):
     settings = load(EVERY_KEY)
     fields = ("temp", "sensors.t", "float", "°C", 0.5, (-55, 84)), ("mode", "mode", "text", None, None, None)

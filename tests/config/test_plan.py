@@ -13,7 +13,6 @@ from highway.config.plan import (
     weaker_logs,
 )
 from highway.config.settings import digests_of
-from highway.config.sources import Source
 from highway.config.yaml_output import to_tree
 from highway.storage import Deletion
 
@@ -27,16 +26,6 @@ topics:
 
 def lines_of(plan):
     return [str(change) for change in plan.changes]
-
-
-@pytest.fixture
-def load(tmp_path):
-    def load(text):
-        path = tmp_path / "c.yaml"
-        path.write_text(text)
-        return Source(path, environ={}).load()
-
-    return load
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ import pytest
 from highway.cli.exits import Exit
 from tests.erasure.traces import files_with
 from tests.harness.broker_process import ROOT, BrokerProcess, free_port, wait_until
-from tests.harness.commands import highway
-from tests.harness.http import request
+from tests.harness.commands import highway, run_at
+from tests.harness.http import ask, request
 from tests.releases.archives import unpack
 from tests.releases.record import RELEASES
 
@@ -36,16 +36,8 @@ def publish(client, numbers):
         client.publish("flat/7", b'{"kwh": %d, "contract": "%b"}' % (number, SECRET), retain=True)
 
 
-def get(broker, path):
-    return request(broker.data / "admin.sock", f"/api/v1/{path}").json()
-
-
-def run(broker, *words):
-    return highway(*words, "--data-dir", broker.data)
-
-
 def readings(broker, topic):
-    return sum(point["value"] for point in get(broker, f"history?aggregate=count&topic={topic}"))
+    return sum(point["value"] for point in ask(broker, f"history?aggregate=count&topic={topic}"))
 
 
 @pytest.fixture
@@ -57,39 +49,39 @@ def broker(tmp_path):
         with broker.client("meter", will=("flat/7", SECRET, 1, False)) as meter:
             publish(meter, range(5))
             broker.write_config({"topics": [FLATS]})
-            assert run(broker, "reload").code == 0
+            assert run_at(broker, "reload").code == 0
             publish(meter, range(5, 20))
             # A trim first writes the history, and then finds no sealed segment.
             request(broker.data / "admin.sock", "/api/v1/retention/trim?log=flats&before=latest", method="POST")
-            wait_until(lambda: b"flat/7" in run(broker, "alarms").out)
+            wait_until(lambda: b"flat/7" in run_at(broker, "alarms").out)
             yield broker
 
 
 @pytest.mark.parametrize("end", ["stop", "kill"])
 def test_no_file_has_an_erased_sensor_and_the_other_one_is_whole(broker, tmp_path, end):
-    assert run(broker, "alarms", "ack", "flat/7").code == 0
+    assert run_at(broker, "alarms", "ack", "flat/7").code == 0
     getattr(broker, end)()
     assert files_with(broker.data, SECRET)
-    planned = json.loads(run(broker, "log", "erase", "flat/7", "--json").out)
+    planned = json.loads(run_at(broker, "log", "erase", "flat/7", "--json").out)
     (counts,) = planned["topics"]
     assert counts.items() >= {"topic": "flat/7", "messages": 20, "history": 15, "alarms": 1, "retained": 1}.items()
 
-    done = run(broker, "log", "erase", "flat/7", "--apply", "--json")
+    done = run_at(broker, "log", "erase", "flat/7", "--apply", "--json")
 
     assert (done.code, json.loads(done.out)) == (0, planned | {"applied": True})
     assert files_with(broker.data, SECRET) == files_with(broker.data, b"flat/7") == []
-    assert run(broker, "log", "verify").code == 0
+    assert run_at(broker, "log", "verify").code == 0
     broker.start()
     assert (readings(broker, "flat/7"), readings(broker, "flat/8")) == (0, 20)
     for noun in "alarms", "devices", "retained":
-        wait_until(lambda noun=noun: b"flat/8" in run(broker, noun).out)
-        assert b"flat/7" not in run(broker, noun).out
+        wait_until(lambda noun=noun: b"flat/8" in run_at(broker, noun).out)
+        assert b"flat/7" not in run_at(broker, noun).out
     with broker.client("away", clean=False) as away:
         assert [one.payload for one in away.messages(20)] == [b'{"kwh": %d}' % number for number in range(20)]
-    status = get(broker, "status")
+    status = ask(broker, "status")
     assert status["history"][0]["lost"] == 0
     assert not re.search("lost|lacks|missed|damaged", json.dumps(status["attention"]))
-    assert run(broker, "backup", "create", "--copy", tmp_path / "backup").code == 0
+    assert run_at(broker, "backup", "create", "--copy", tmp_path / "backup").code == 0
     assert files_with(tmp_path / "backup", SECRET) == files_with(tmp_path / "backup", b"flat/7") == []
     assert {path.name for path in broker.data.iterdir()} <= ERASED | NAMED | WITHOUT_MESSAGES
 
@@ -98,18 +90,18 @@ def test_imported_readings_are_erased_and_can_be_imported_again(broker, tmp_path
     def bring_in(topic, contract):
         file = tmp_path / "old.csv"
         file.write_text(f"time,kwh,contract\n2020-03-01T12:00:00Z,1,{contract}\n2020-03-02T12:00:00Z,2,{contract}\n")
-        assert run(broker, "import", "readings", file, "--topic", topic, "--apply").code == 0
+        assert run_at(broker, "import", "readings", file, "--topic", topic, "--apply").code == 0
 
     bring_in("flat/9", "only-imported")
     bring_in("flat/8", "stays")
     broker.stop()
     assert files_with(broker.data, b"only-imported")
 
-    (counts,) = json.loads(run(broker, "log", "erase", "flat/9", "--apply", "--json").out)["topics"]
+    (counts,) = json.loads(run_at(broker, "log", "erase", "flat/9", "--apply", "--json").out)["topics"]
 
     assert (counts["imported"], counts["messages"]) == (2, 0)
     assert files_with(broker.data, b"only-imported") == files_with(broker.data, b"flat/9") == []
-    assert b"42" in run(broker, "query", "select count(*) from readings where topic like 'flat/%'").out
+    assert b"42" in run_at(broker, "query", "select count(*) from readings where topic like 'flat/%'").out
     broker.start()
     assert (readings(broker, "flat/9"), readings(broker, "flat/8")) == (0, 22)
     bring_in("flat/9", "only-imported")
@@ -126,21 +118,21 @@ def test_the_history_and_the_alarms_go_on_after_all_topics_are_erased(broker):
     with broker.client("late") as late:
         publish(late, [20])
     broker.stop()
-    assert b"2 topics erased" in run(broker, "log", "erase", "#", "--apply").out
-    assert b"no stored topic matches" in run(broker, "log", "erase", "$log/#").out
+    assert b"2 topics erased" in run_at(broker, "log", "erase", "#", "--apply").out
+    assert b"no stored topic matches" in run_at(broker, "log", "erase", "$log/#").out
     broker.start()
-    wait_until(lambda: not get(broker, "status")["history"][0]["lag_records"])
+    wait_until(lambda: not ask(broker, "status")["history"][0]["lag_records"])
     with broker.client("new") as new:
         publish(new, [30])
-    wait_until(lambda: b"flat/7" in run(broker, "alarms").out)
-    assert (readings(broker, "flat/7"), get(broker, "status")["history"][0]["lost"]) == (1, 0)
+    wait_until(lambda: b"flat/7" in run_at(broker, "alarms").out)
+    assert (readings(broker, "flat/7"), ask(broker, "status")["history"][0]["lost"]) == (1, 0)
 
 
 def test_a_running_broker_allows_only_the_list(broker):
-    listed = run(broker, "log", "erase", "flat/7")
+    listed = run_at(broker, "log", "erase", "flat/7")
     assert re.search(rb"(?s)flat/7 +20 +15 .*backups.*sinks.*gateways.*unpack.*nothing was changed", listed.out)
-    assert run(broker, "log", "erase", "flat/7", "--apply").code == Exit.REFUSED
-    assert run(broker, "log", "erase", "flat/#/7").code == Exit.USAGE
+    assert run_at(broker, "log", "erase", "flat/7", "--apply").code == Exit.REFUSED
+    assert run_at(broker, "log", "erase", "flat/#/7").code == Exit.USAGE
     assert readings(broker, "flat/7") == 20
 
 
@@ -150,15 +142,15 @@ def test_damaged_files_are_named_and_the_advice_completes_the_erasure(broker):
     segment.write_bytes(segment.read_bytes()[:-4] + b"oops")
     (broker.data / "quarantine/cut").write_bytes(SECRET)
 
-    done = run(broker, "log", "erase", "flat/7", "--apply")
+    done = run_at(broker, "log", "erase", "flat/7", "--apply")
 
     assert done.code == Exit.DAMAGED
     assert re.search(rf"(?s){segment.name} is damaged.*quarantine/cut.*incomplete", done.out.decode())
     segment.unlink()
-    assert run(broker, "log", "repair", "--apply").code == 0
+    assert run_at(broker, "log", "repair", "--apply").code == 0
     for path in broker.data.glob("quarantine/*"):
         path.unlink()
-    assert run(broker, "log", "erase", "flat/7", "--apply").code == 0
+    assert run_at(broker, "log", "erase", "flat/7", "--apply").code == 0
     assert files_with(broker.data, SECRET) == []
 
 

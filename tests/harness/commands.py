@@ -11,7 +11,7 @@ from unittest import mock
 
 from highway.cli import main
 
-__all__ = ["CommandResult", "highway"]
+__all__ = ["CommandResult", "highway", "run_at"]
 
 
 class CommandResult(NamedTuple):
@@ -35,3 +35,8 @@ def highway(*words: object, stdin: bytes = b"") -> CommandResult:
         code = main.run([str(word) for word in words])
         out.flush()
     return CommandResult(code, out.buffer.getvalue(), err.getvalue())
+
+
+def run_at(broker, *words: object) -> CommandResult:
+    """Run a command on the data directory of a broker."""
+    return highway(*words, "--data-dir", broker.data)

@@ -13,7 +13,7 @@ from typing import Any, Self
 
 from tests.harness.timing import PATIENCE_S
 
-__all__ = ["Events", "Response", "request"]
+__all__ = ["Events", "Response", "ask", "request"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +49,11 @@ def request(
         connection.request(method, path, body, headers=headers or {})
         response = connection.getresponse()
         return Response(response.status, response.headers.get_content_type(), response.read())
+
+
+def ask(broker, path: str) -> Any:
+    """Return the JSON that a broker answers at a path under `/api/v1/`."""
+    return request(broker.data / "admin.sock", f"/api/v1/{path}").json()
 
 
 def _unix_socket(path: Path, timeout: float) -> socket.socket:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.harness.broker_process import BrokerProcess
-from tests.harness.raw_client import close_all
+from tests.harness.closing import _clients_are_closed  # noqa: F401  a fixture
 
 # One log for each durability mode, and `highway/#` as in the documentation.
 TOPICS = [
@@ -17,12 +17,6 @@ TOPICS = [
     {"topic": "highway/+/telemetry", "log": "telemetry", "durability": "BALANCED"},
     {"topic": "highway/+/control", "log": "control", "durability": "SAFE"},
 ]
-
-
-@pytest.fixture(autouse=True)
-def _clients_are_closed() -> Iterator[None]:
-    yield
-    close_all()
 
 
 @pytest.fixture(scope="module")

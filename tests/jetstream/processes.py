@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.harness.http import request
+from tests.harness.http import ask
 
 ENTRY = {"topic": "plant/#", "log": "plant", "durability": "SAFE", "retention": "7d"}
 
@@ -11,5 +11,5 @@ def storage_of(server):
     return {"engine": "jetstream", "servers": [server.url], "monitors": [server.monitor], "replicas": 1}
 
 
-def ask(node, path):
-    return request(node.data / "admin.sock", f"/api/v1/{path}").json()
+def chart(node):
+    return [point["value"] for point in ask(node, "history?topic=plant/1&points=all")]

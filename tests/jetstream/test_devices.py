@@ -8,9 +8,8 @@ from highway.alarms.silence.device_store import DeviceStore
 from highway.broker.devices import Device
 from highway.stored_keys import DEVICE_LIST
 from tests.harness.broker_process import wait_until
-from tests.harness.http import request
+from tests.harness.http import ask, request
 from tests.harness.publisher import publish_all
-from tests.jetstream.processes import ask
 
 
 def list_of(*names):

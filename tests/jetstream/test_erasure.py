@@ -5,7 +5,7 @@ import pytest
 from highway.storage import DISK
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.commands import highway
-from tests.jetstream.processes import ask
+from tests.harness.http import ask
 from tests.storage.harness import StorageHarness
 
 ENTRY = {"topic": "flat/+", "log": "flats", "history": "10y"}

@@ -10,10 +10,11 @@ from highway.jetstream.stream import EntryStream
 from highway.storage import LogSettings
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.commands import highway
+from tests.harness.http import ask
 from tests.harness.publisher import publish_all
 from tests.history.stored_readings import stored_contents
 from tests.jetstream.harness import JetStreamHarness
-from tests.jetstream.processes import ask
+from tests.jetstream.processes import chart
 
 ENTRY = {"topic": "plant/#", "log": "plant", "retention": "7d", "history": "3650d"}
 
@@ -73,10 +74,6 @@ def test_a_backup_has_the_readings_that_move_to_the_history_while_it_begins(new_
     after = asyncio.run(read())
     assert during["plant"].log_start_offset == 1
     assert during["_history-plant"].high_watermark == after["_history-plant"].high_watermark
-
-
-def chart(node):
-    return [point["value"] for point in ask(node, "history?topic=plant/1&points=all")]
 
 
 def test_a_trim_says_that_it_takes_the_newest_history_and_retention_goes_on_afterwards(new_node):

@@ -5,9 +5,9 @@ import pytest
 from highway.server.history_holds import HistoryHolds
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
+from tests.harness.http import ask
 from tests.harness.publisher import publish_all
 from tests.history.edited_site import site  # noqa: F401  a fixture
-from tests.jetstream.processes import ask
 
 ENTRY = {"topic": "plant/#", "log": "plant", "retention": "2s", "history": "10y"}
 TYPO = ENTRY | {"history": "1s"}

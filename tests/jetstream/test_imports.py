@@ -3,13 +3,9 @@
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.commands import highway
 from tests.harness.publisher import publish_all
-from tests.jetstream.processes import ask
+from tests.jetstream.processes import chart
 
 ENTRY = {"topic": "plant/#", "log": "plant", "history": "10y"}
-
-
-def chart(node):
-    return [point["value"] for point in ask(node, "history?topic=plant/1&points=all")]
 
 
 def test_any_node_imports_and_a_migration_keeps_the_result(new_node, tmp_path):

@@ -3,8 +3,8 @@
 import json
 
 from tests.harness.broker_process import wait_until
+from tests.harness.http import ask
 from tests.harness.publisher import publish_all
-from tests.jetstream.processes import ask
 from tests.sinks.conftest import secret_file, web  # noqa: F401  a fixture
 
 TOPICS = [{"topic": "cold/+", "log": "cold", "fields": {"value": {"alarm": {"above": 5}}}}]

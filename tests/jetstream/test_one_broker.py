@@ -7,9 +7,9 @@ import json
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.commands import highway
 from tests.harness.fault_proxy import FaultProxy
-from tests.harness.http import Events
+from tests.harness.http import Events, ask
 from tests.harness.publisher import publish_all
-from tests.jetstream.processes import ENTRY, ask, storage_of
+from tests.jetstream.processes import ENTRY, storage_of
 from tests.jetstream.server import NatsServer
 from tests.releases.stored import Receivers
 

@@ -6,8 +6,8 @@ import time
 from contextlib import suppress
 
 from tests.harness.broker_process import wait_until
+from tests.harness.http import ask
 from tests.harness.publisher import publish_all
-from tests.jetstream.processes import ask
 from tests.jetstream.sites import Site, succeed
 
 LEVEL = {"time_field": "ts", "fields": {"level": {}}}

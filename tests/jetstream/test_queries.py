@@ -10,8 +10,8 @@ from highway.history.writer import worthy_messages
 from highway.jetstream.link import Link
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.commands import highway
+from tests.harness.http import ask
 from tests.harness.publisher import publish_all
-from tests.jetstream.processes import ask
 
 ENTRY = {"topic": "plant/#", "log": "plant", "history": "3650d", "time_field": "time"}
 OLD_S = 1_600_000_000

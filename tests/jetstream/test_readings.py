@@ -8,10 +8,9 @@ from highway.broker.extensions.bridge_properties import Trail
 from highway.mqtt import V5, encode_publish
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.commands import highway
-from tests.harness.http import request
+from tests.harness.http import ask, request
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client5 import RawClient5
-from tests.jetstream.processes import ask
 
 
 def test_a_node_answers_for_the_sensors_of_another(server, tmp_path):

@@ -13,6 +13,7 @@ from highway.broker import awaited_messages
 from highway.history.writer import Writer
 from highway.jetstream import retention
 from highway.storage import LogSettings, Wish
+from tests.broker.awaited_messages import wake
 from tests.harness import packets
 from tests.jetstream.nodes import run_until
 
@@ -77,13 +78,6 @@ def tidy(nodes):
     run_until(nodes, lambda: not nodes[0].broker.core.lookups.waiting(keeper))
     for node in nodes:
         node.follow()
-
-
-def wake(node, name="door"):
-    """Return the payloads that a session gets, and whether it is told of a gap."""
-    messages = node.connect(name, clean=False).drain()
-    payloads = [message.payload for message in messages if not message.topic.startswith("$gap/")]
-    return payloads, len(payloads) < len(messages)
 
 
 def copies(node):

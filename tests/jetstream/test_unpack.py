@@ -4,9 +4,10 @@ import random
 from types import SimpleNamespace
 
 from tests.harness.broker_process import wait_until
+from tests.harness.http import ask
 from tests.harness.publisher import publish_all
 from tests.harness.sparkplug import INT16, metric, payload
-from tests.sinks.unpack.conftest import ENTRIES, ask, sinks, stored, tags, unpacked, values
+from tests.sinks.unpack.conftest import ENTRIES, sinks, stored, tags, unpacked, values
 from tests.sinks.unpack.edge_node import PLANT, EdgeNode, states
 
 

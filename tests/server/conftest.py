@@ -10,7 +10,8 @@ import pytest
 
 from tests.harness.broker_process import BrokerProcess, free_port
 from tests.harness.certificates import Authority
-from tests.harness.raw_client import RawClient, close_all
+from tests.harness.closing import _clients_are_closed  # noqa: F401  a fixture
+from tests.harness.raw_client import RawClient
 from tests.harness.web_socket import WebSocket
 
 TOPICS = [
@@ -18,12 +19,6 @@ TOPICS = [
     {"topic": "fast/#", "log": "fast", "durability": "FAST"},
 ]
 DASHBOARD = "https://dashboard.example.com"
-
-
-@pytest.fixture(autouse=True)
-def _clients_are_closed() -> Iterator[None]:
-    yield
-    close_all()
 
 
 @pytest.fixture(scope="session")

@@ -15,6 +15,7 @@ from highway.config.sinks import PostgresqlSection
 from highway.errors import HighwayError
 from highway.sinks.postgresql_connection import open_connection
 from highway.sinks.timeouts import Patience
+from tests.bridge.conftest import first_error
 from tests.harness.broker_process import ROOT, free_port
 from tests.harness.certificates import Authority
 from tests.harness.commands import highway
@@ -22,11 +23,6 @@ from tests.harness.databases import Pgbouncer, Postgresql
 from tests.sinks.conftest import secret_file
 
 URL = "postgresql://highway@db.example/plant"
-
-
-@pytest.fixture(scope="module")
-def authority(tmp_path_factory):
-    return Authority(tmp_path_factory.mktemp("authority"))
 
 
 @pytest.fixture(scope="module")
@@ -52,10 +48,6 @@ def sink_to(new_sink, database):
         return sink
 
     return sink_to
-
-
-def error_of(sink):
-    return sink.wait_for(lambda status: status["error"])["error"]
 
 
 @pytest.mark.parametrize(
@@ -117,20 +109,20 @@ def test_the_usual_parameters_of_libpq_work(sink_to, database):
 def test_connect_timeout_ends_the_wait_for_a_silent_server(sink_to):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"postgresql://highway@127.0.0.1:{silent.getsockname()[1]}/plant?connect_timeout=1"
-        assert error_of(sink_to(url)) == "PostgreSQL: no answer"
+        assert first_error(sink_to(url)) == "PostgreSQL: no answer"
 
 
 def test_the_system_cas_verify_the_server(sink_to, database, authority, tmp_path, monkeypatch):
     url = f"{database.url}?sslrootcert=system"
     monkeypatch.setenv("SSL_CERT_FILE", str(Authority(tmp_path / "other").cafile))
-    assert "certificate verify failed" in error_of(sink_to(url))
+    assert "certificate verify failed" in first_error(sink_to(url))
     monkeypatch.setenv("SSL_CERT_FILE", str(authority.cafile))
     assert sink_to(url).wait_until_sent()["acknowledged"] == 1
 
 
 def test_a_server_that_refuses_channel_binding_leads_to_the_remedy(sink_to, database):
     sink = sink_to(f"{database.url}?sslmode=require&channel_binding=require")
-    for text in error_of(sink), highway("config", "check", sink.process.config).err:
+    for text in first_error(sink), highway("config", "check", sink.process.config).err:
         assert re.search(r"channel_binding=require is not enforced.*sslmode=verify-full", text)
     assert database.query("SELECT to_regclass('readings')") == [(None,)]
 
@@ -268,7 +260,7 @@ def test_the_privileges_of_the_guide_suffice_and_messages_wait_under_row_level_s
         database.query(statement)
     database.query("ALTER TABLE readings ENABLE ROW LEVEL SECURITY")
     sink = sink_to(database.url.replace("highway@", "writer@"))
-    assert "row-level security" in error_of(sink)
+    assert "row-level security" in first_error(sink)
     database.query("ALTER USER writer BYPASSRLS")
     sink.wait_until_sent()
     assert database.query("SELECT speed FROM readings") == [(1,)]

@@ -221,3 +221,7 @@ class StorageHarness:
 def is_storage_error(outcome):
     """Return whether `load` returned a storage error."""
     return isinstance(outcome, StorageError)
+
+
+def files_of(harness, folder):
+    return harness.filesystem.listdir(DIRECTORY / folder)

@@ -12,7 +12,7 @@ from highway.storage.disk.filesystem import DISK
 from highway.storage.journal import scanned_file
 from highway.storage.recovery import quarantine
 from highway.storage.settings import KIB, MIB
-from tests.storage.harness import DIRECTORY, SMALL, StorageHarness
+from tests.storage.harness import DIRECTORY, SMALL, StorageHarness, files_of
 from tests.storage.simulated_filesystem import Crash, Failure, PowerCut
 
 QUIET = replace(SMALL, checkpoint_interval_ms=60_000, checkpoint_bytes=MIB, memory_budget=8 * MIB)
@@ -23,10 +23,6 @@ def site(log=LOG, **settings):
     harness = StorageHarness(settings=replace(QUIET, **settings))
     harness.open([log])
     return harness
-
-
-def files(harness, folder):
-    return harness.filesystem.listdir(DIRECTORY / folder)
 
 
 def store_in_runs(harness, count):
@@ -56,7 +52,7 @@ def with_a_file_for_each_run(count):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Checkpointer, "free_earlier_runs", lambda _: None)  # like release 0.8.0
         store_in_runs(harness, count)
-    assert len(files(harness, "journal")) > count
+    assert len(files_of(harness, "journal")) > count
     return harness
 
 
@@ -64,7 +60,7 @@ def test_the_journal_does_not_grow_with_the_number_of_starts():
     harness = site()
     store_in_runs(harness, 20)
     harness.reopen()
-    assert len(files(harness, "journal")) == 3
+    assert len(files_of(harness, "journal")) == 3
     assert "allocate" not in {one.kind for one in harness.filesystem.operations if one.path.parent.name == "journal"}
     assert_whole(harness, 20)
 
@@ -77,7 +73,7 @@ def test_one_start_frees_the_journal_files_that_an_earlier_release_left(disk):
         harness.filesystem.capacity = harness.filesystem._used()
     harness.reopen()
     assert harness.storage.fault is None
-    assert len(files(harness, "journal")) <= 4
+    assert len(files_of(harness, "journal")) <= 4
     assert_whole(harness, 12)
 
 
@@ -136,7 +132,7 @@ def test_frames_and_damage_are_found_across_the_pieces_of_a_file(monkeypatch, pi
     for payload in sent.values():
         harness.store("a", payload)
     harness.power_cut()
-    path = DIRECTORY / "journal" / min(files(harness, "journal"))
+    path = DIRECTORY / "journal" / min(files_of(harness, "journal"))
     harness.filesystem.overwrite(path, harness.filesystem.content(path).replace(b"<5>", b"<?>", 1))
     harness.reopen()
     del sent[5]
@@ -153,7 +149,7 @@ def test_torn_writes_add_a_limited_number_of_files_to_the_quarantine(monkeypatch
         harness.store("a", b"x" * 5000)
         harness.power_cut(Crash.TORN, seed)
         torn += len(harness.reopen().report.torn)
-    assert torn > len(files(harness, "quarantine")) == 2
+    assert torn > len(files_of(harness, "quarantine")) == 2
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -168,7 +164,7 @@ def test_the_journal_grows_by_the_size_of_a_snapshot_or_its_share_of_the_disk(re
     for number in range(70):
         harness.storage.put([(b"k/0", bytes(25 * KIB))], Durability.SAFE)
         harness.settle()
-        written.add(max(files(harness, "meta")))
+        written.add(max(files_of(harness, "meta")))
         if restarts and number % 7 == 6:
             harness.kill()
             harness.filesystem.capacity = disk_bytes

@@ -12,7 +12,7 @@ from highway.storage import Durability, LogSettings, RecordBatch
 from highway.storage.checking.offline_repair import repair
 from highway.storage.checking.verification import verify
 from highway.storage.journal.files import list_journal
-from tests.storage.harness import DIRECTORY, SMALL, StorageHarness
+from tests.storage.harness import DIRECTORY, SMALL, StorageHarness, files_of
 
 SAFE = Durability.SAFE
 LOGS = [
@@ -176,10 +176,6 @@ def test_a_start_fails_while_the_journal_can_not_be_read(bad):
     assert harness.contents("a") == sent
     assert not harness.storage.report.damaged
     assert harness.log("a").gaps == []
-
-
-def files_of(harness, folder):
-    return harness.filesystem.listdir(DIRECTORY / folder)
 
 
 def test_a_journal_file_without_a_header_loses_its_frames_but_frees_no_offsets():

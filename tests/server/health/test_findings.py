@@ -30,11 +30,6 @@ from tests.server.health.notifications import Looks
 DAY_S = 86_400.0
 
 
-@pytest.fixture
-def harness(tmp_path: Path) -> BrokerHarness:
-    return BrokerHarness(tmp_path)
-
-
 def server(failure: ReloadFailure | None = None, files: Sequence[ExpiringFile] = (), **bridges: object) -> Reloader:
     """What the list of problems asks the server about."""
     parts = SimpleNamespace(

@@ -31,11 +31,6 @@ LIVE_TAIL = re.compile(r"/api/v1/logs/.+/tail")
 
 
 @pytest.fixture(scope="module")
-def http_port() -> int:
-    return free_port()
-
-
-@pytest.fixture(scope="module")
 def broker(tmp_path_factory: pytest.TempPathFactory, http_port: int) -> Iterator[BrokerProcess]:
     with BrokerProcess(tmp_path_factory.mktemp("dashboard"), topics=TOPICS, http={"port": http_port}) as process:
         publish_all(process.port, "plant/truck", READINGS)

@@ -13,7 +13,7 @@ from highway.server.http.name_order import in_order
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.commands import highway
-from tests.harness.http import request
+from tests.harness.http import ask, request
 from tests.harness.publisher import publish_all
 
 FIELDS = {"temp": {"unit": "°C"}, "leak": {"unit": "A"}, "firmware": {"type": "text"}, "sim": {"type": "integer"}}
@@ -27,10 +27,6 @@ NORTH = b'{"sim": 8949012345678901234, "temp": 21.899999618530273, "leak": 4.199
 NORTH_SHOWN = ["21.9 °C", "0.000042 A", "1.10", "8949012345678901234"]
 MANY = 2100  # more than are sorted at once
 IS_CUT = "boxes => boxes.filter(box => box.scrollWidth > box.clientWidth).map(box => box.textContent)"
-
-
-def ask(broker, path):
-    return request(broker.data / "admin.sock", f"/api/v1/{path}").json()
 
 
 def values_of(row):

@@ -20,11 +20,6 @@ TOKEN = "a-token-of-24-characters"
 
 
 @pytest.fixture(scope="module")
-def http_port() -> int:
-    return free_port()
-
-
-@pytest.fixture(scope="module")
 def broker(tmp_path_factory: pytest.TempPathFactory, http_port: int) -> Iterator[BrokerProcess]:
     folder = tmp_path_factory.mktemp("token")
     secret = folder / "http-token"

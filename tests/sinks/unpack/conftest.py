@@ -8,7 +8,7 @@ import pytest
 from tests.bridge.conftest import QUICK
 from tests.harness.access import SiteBroker
 from tests.harness.broker_process import wait_until
-from tests.harness.http import request
+from tests.harness.http import ask, request
 from tests.harness.raw_client import close_all
 
 ENTRIES = [{"topic": "in/#", "log": "in"}, {"topic": "out/#", "log": "out"}]
@@ -22,10 +22,6 @@ def sinks(topics=("in/#",), start="latest", **unpack):
 
 def tags(**values):
     return json.dumps({"vals": [{"id": name, "val": value} for name, value in values.items()]}).encode()
-
-
-def ask(broker, path):
-    return request(broker.data / "admin.sock", f"/api/v1/{path}").json()
 
 
 def publish(broker, topic, *payloads, **options):

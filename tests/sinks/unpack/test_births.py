@@ -8,8 +8,9 @@ import pytest
 from highway.sinks.unpack.births import Births, encode_declarations
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
+from tests.harness.http import ask
 from tests.harness.sparkplug import INT16, metric, payload
-from tests.sinks.unpack.conftest import ENTRIES, ask, publish, sinks, stored, unpacked
+from tests.sinks.unpack.conftest import ENTRIES, publish, sinks, stored, unpacked
 
 SINKS = sinks(["in/spBv1.0/#"], format="sparkplug", to="out/{node}/{device}")
 

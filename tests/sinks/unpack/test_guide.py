@@ -16,10 +16,11 @@ from tests.harness import sparkplug
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.commands import highway
 from tests.harness.guides import ROOT, blocks, section
+from tests.harness.http import ask
 from tests.harness.raw_client import RawClient, close_all
 from tests.server.health.conftest import site  # noqa: F401  a fixture
 from tests.sinks.mail_server import IGNORE_PGPY
-from tests.sinks.unpack.conftest import ask, publish, stored
+from tests.sinks.unpack.conftest import publish, stored
 from tests.sinks.unpack.guide_devices import DEVICES, TAGS_TOPIC
 
 # ruff: noqa: F811  the fixture

@@ -8,11 +8,12 @@ import pytest
 
 from tests.fuzz.decoders import SparkplugReader
 from tests.harness.broker_process import wait_until
+from tests.harness.http import ask
 from tests.harness.raw_client import RawClient
 from tests.harness.sparkplug import INT16, TEMPLATE, field, metric, payload
 from tests.server.health.conftest import site  # noqa: F401  a fixture
 from tests.sinks.mail_server import IGNORE_PGPY
-from tests.sinks.unpack.conftest import ask, stored, unpacked
+from tests.sinks.unpack.conftest import stored, unpacked
 from tests.sinks.unpack.edge_node import PLANT, EdgeNode
 
 HISTORICAL = field(5, 1)

@@ -12,9 +12,10 @@ from highway.server.health.kinds import Kind
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
 from tests.harness.depth import seeds
+from tests.harness.http import ask
 from tests.server.health.conftest import site  # noqa: F401  a fixture
 from tests.sinks.mail_server import IGNORE_PGPY
-from tests.sinks.unpack.conftest import ask, stored, unpacked
+from tests.sinks.unpack.conftest import stored, unpacked
 from tests.sinks.unpack.edge_node import PLANT, EdgeNode, states
 
 # ruff: noqa: F811  the fixture

@@ -8,8 +8,9 @@ import pytest
 from tests.bridge.conftest import QUICK
 from tests.harness.broker_process import wait_until
 from tests.harness.depth import seeds
+from tests.harness.http import ask
 from tests.harness.publisher import publish_all
-from tests.sinks.unpack.conftest import ENTRIES, ask, sinks, tags, unpacked, values
+from tests.sinks.unpack.conftest import ENTRIES, sinks, tags, unpacked, values
 
 SENSORS = "abc"
 LOGS = ("out", "x", "y")

@@ -6,9 +6,10 @@ import pytest
 
 from highway.clock import SystemClock
 from tests.harness.broker_process import wait_until
+from tests.harness.http import ask
 from tests.server.health.conftest import site  # noqa: F401  a fixture
 from tests.sinks.mail_server import IGNORE_PGPY
-from tests.sinks.unpack.conftest import ENTRIES, ask, publish, sinks, stored, tags, unpacked, values
+from tests.sinks.unpack.conftest import ENTRIES, publish, sinks, stored, tags, unpacked, values
 
 # ruff: noqa: F811  the fixture
 pytestmark = IGNORE_PGPY

@@ -5,8 +5,9 @@ import time
 
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
+from tests.harness.http import ask
 from tests.harness.raw_client5 import RawClient5
-from tests.sinks.unpack.conftest import ENTRIES, ask, publish, sinks, tags, unpacked, values
+from tests.sinks.unpack.conftest import ENTRIES, publish, sinks, tags, unpacked, values
 
 
 def last_heard(broker):
