@@ -5,8 +5,7 @@ and tests also run without an event loop. These coroutines instead resume direct
 
     batch = await answer_to(partial(log.load, offset))
 
-`run` drives such a coroutine. The broker has two more drivers: `Inbox.run` pauses a connection while the coroutine
-waits, and `Lookups` alternates between the coroutines of different clients.
+`run` drives such a coroutine. docs/architecture.md compares it with the other drivers.
 """
 
 from collections.abc import Callable, Collection, Coroutine, Generator

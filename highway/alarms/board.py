@@ -11,10 +11,10 @@ from itertools import chain
 from highway.broker import Broker
 from highway.broker.access.authorisation import ALARMS
 from highway.mqtt.topics import has_wildcard
+from highway.turns import in_steps
 
 from .acknowledgements import Acknowledgements
 from .alarm import Alarm, selects
-from .duty import in_steps
 from .gateways import GatewayAlarms
 from .mutes import Mutes
 from .silence.raised import SilenceAlarms

@@ -1,17 +1,14 @@
-"""Helpers for value and silence alarms: choose the cluster node that sends them, and split work into short steps."""
+"""Helpers for value and silence alarms: choose the cluster node that sends them, and time their work."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
 from math import inf, isinf
-from typing import TypeVar
 
 from highway.broker.core import Core
-
-T = TypeVar("T")
+from highway.turns import STEP_ITEMS
 
 _TASK = "=alarms"  # the name of the cluster claim; no bridge or sink can have this name
-STEP_ALARMS = 200  # alarms handled per turn of the event loop, at about 20 us each
+STEP_ALARMS = STEP_ITEMS  # alarms handled per turn of the event loop
 _AFTER_CRASH_S = 2.0
 
 
@@ -36,11 +33,3 @@ async def sleep_until(event: asyncio.Event, *, at_most_s: float) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(None if isinf(at_most_s) else at_most_s):
             await event.wait()
-
-
-async def in_steps(items: Iterable[T]) -> AsyncIterator[T]:
-    """Yield the items, and let other tasks run after every `STEP_ALARMS`. Don't modify `items` meanwhile."""
-    for number, item in enumerate(items, 1):
-        yield item
-        if not number % STEP_ALARMS:
-            await asyncio.sleep(0)

@@ -28,9 +28,10 @@ from highway.errors import StorageError
 from highway.mqtt.topics import matches
 from highway.storage import Record
 from highway.stored_keys import GATEWAY_ALARMS
+from highway.turns import in_steps
 
 from .alarm import Alarm, Latest, Subject, selects, sensor_of
-from .duty import STEP_ALARMS, in_steps, is_in_charge, sleep_until
+from .duty import STEP_ALARMS, is_in_charge, sleep_until
 from .kinds import SILENT
 from .log_signal import waking
 from .messages import AlarmMessage, Order, alarm_records, message_of

@@ -16,9 +16,9 @@ from highway.broker.logs.feed import Feed
 from highway.callbacks import time_at
 from highway.mqtt.topics import has_wildcard, matches
 from highway.storage import Record
+from highway.turns import in_steps
 
 from .alarm import Alarm, Latest, Subject, selects, sensor_of
-from .duty import in_steps
 from .messages import AlarmMessage, alarm_records, message_of
 
 MAX_MESSAGES = 250_000  # per request; enough for 100,000 alarms that fire and clear together

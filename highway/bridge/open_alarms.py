@@ -20,7 +20,6 @@ from functools import partial
 from itertools import islice
 
 from highway.alarms.alarm import Alarm, Subject, encode_alarm, parse_alarm, sensor_of
-from highway.alarms.duty import in_steps
 from highway.alarms.kinds import MISSING
 from highway.alarms.messages import alarm_records
 from highway.alarms.monitor import Monitor
@@ -34,6 +33,7 @@ from highway.errors import StorageError
 from highway.forwarding.positions import Positions
 from highway.mqtt.topics import intersection
 from highway.storage import Durability
+from highway.turns import in_steps
 
 from .local_client import client_prefix
 

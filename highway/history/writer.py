@@ -25,9 +25,9 @@ from highway.readings.coverage import Coverage
 from highway.readings.marks import MARK_TOPIC, Mark, Span, Summary, time_keys_of
 from highway.storage import CORRUPTION, SAFE, LogSettings, skip_gaps
 from highway.stored_keys import HISTORY_MARK
+from highway.turns import GentleTurns
 
 from .ends import read_end
-from .pace import Pace
 from .progress import listed_spans, lost_between, with_cancelled
 from .refill import span_to_refill
 from .running import coverage_after, last_mark
@@ -354,18 +354,18 @@ class Writer:
             what = "history of log %s: %s lost before their readings were written"
             logger.warning(what, self.log.name, counted(lost, "message"))
 
-    def _new_pace(self, lag: int) -> Pace:
+    def _new_pace(self, lag: int) -> GentleTurns:
         """Return the pace for a span.
 
         The writer stops pausing once the log has grown by a quarter of the span's size, or if a caller waits for the
         span (`wanted_end`).
         """
         crowded_end = self.log.log_end_offset + min(lag, messages_in_full_span(self._topic_count)) // 4
-        return Pace(
+        return GentleTurns(
             self._core.counters, lambda: self.log.log_end_offset > crowded_end or self.wanted_end > self.position
         )
 
-    async def _gather(self, messages: SpanMessages, start: int, pace: Pace) -> tuple[range, int]:
+    async def _gather(self, messages: SpanMessages, start: int, pace: GentleTurns) -> tuple[range, int]:
         """Read one span from the log into `messages`, beginning at the offset `start`.
 
         Return the span's offset range, and the number of messages lost between `start` and the end of that range.
@@ -390,7 +390,7 @@ class Writer:
         # An erasure may have left offsets without messages at the end.
         return range(first, max(position, end)), lost + lost_between(log, position, end)
 
-    async def _append_blocks(self, blocks: Iterator[tuple[bytes, bytes] | None], pace: Pace) -> int:
+    async def _append_blocks(self, blocks: Iterator[tuple[bytes, bytes] | None], pace: GentleTurns) -> int:
         """Append the blocks of a span. Return the number of readings that are too large for the log."""
         topics: list[bytes] = []
         payloads: list[bytes] = []

@@ -7,8 +7,9 @@ from collections import defaultdict
 
 import pytest
 
+from highway import turns
 from highway.alarms.board import Board
-from highway.alarms.values import check, checkpoints, rule_edit, steps
+from highway.alarms.values import check, checkpoints, rule_edit
 from highway.broker.extensions.bridge_properties import IS_WILL
 from highway.broker.operations import broker_uptime
 from highway.callbacks import result_of
@@ -329,7 +330,7 @@ def site(tmp_path, monkeypatch):
         check: {"STEP_ALARMS": 3, "_STEP_RECORDS": 4, "_ROUND_RECORDS": 8},
         checkpoints: {"_STORE_RECORDS": 20, "_STORE_RECORDS_PER_TOPIC": 0, "_ROUND_TOPICS": 1},
         rule_edit: {"_ROUND_S": 0},
-        steps: {"STEP_ALARMS": 3, "TURN_S": 0},
+        turns: {"STEP_ITEMS": 3, "_GROWING_MIN_S": 0},
         broker_uptime: {"BREAK_S": NEVER},  # a step of the manual clock is no outage
     }
     for module, constants in sizes.items():

@@ -2,7 +2,8 @@
 
 import pytest
 
-from highway.history import pace, spans, topic_blocks, writer
+from highway.history import spans, topic_blocks, writer
+from highway.turns import GentleTurns
 
 
 @pytest.fixture(autouse=True)
@@ -18,5 +19,5 @@ def _small_spans(monkeypatch):
     monkeypatch.setattr(writer, "_STEP_MESSAGES", 16)
     monkeypatch.setattr(writer, "_LEAST_MESSAGES", 30)
     monkeypatch.setattr(writer, "_WORTHY_OF_TOPIC", 10)
-    monkeypatch.setattr(pace.Pace, "is_turn_over", True)
+    monkeypatch.setattr(GentleTurns, "is_turn_over", True)
     monkeypatch.setattr("highway.config.history.FRAME_BYTES", 256)

@@ -16,9 +16,9 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import NamedTuple
 
-from highway.alarms.duty import in_steps
 from highway.broker.core import Core
 from highway.broker.topic_tables import TopicCache
+from highway.turns import in_steps
 
 from .rules import Rule
 from .sender import AlarmSender, Evaluation

@@ -18,9 +18,9 @@ from highway.broker.core import Core
 from highway.record_fields import COMMIT_MS
 from highway.storage import RETENTION, Gap, Record
 from highway.stored_keys import VALUE_ALARMS
+from highway.turns import GrowingTurns
 
 from .sensors import Sensors
-from .steps import Steps
 
 _POSITIONS = VALUE_ALARMS + b"p\0"
 _ROUND_TOPICS = 2000  # topics stored per round, before evaluation continues
@@ -40,11 +40,11 @@ class _Checkpoint(NamedTuple):
 class Checkpoints:
     """Tracks and stores the evaluation progress. Its coroutines raise StorageError."""
 
-    def __init__(self, core: Core, sensors: Sensors, steps: Steps, sync_ms: Callable[[], int]) -> None:
+    def __init__(self, core: Core, sensors: Sensors, turns: GrowingTurns, sync_ms: Callable[[], int]) -> None:
         """`sync_ms` returns within which time a checkpoint should be durable."""
         self._core = core
         self._sensors = sensors
-        self._steps = steps
+        self._turns = turns
         self._sync_ms = sync_ms
         self.positions: dict[str, int] = json.loads(core.storage.meta.get(_POSITIONS) or b"{}")  # by log
         self.checked_ms: dict[str, int] = {}  # by log: the commit time of the last evaluated message
@@ -91,7 +91,7 @@ class Checkpoints:
             self._unfinished = self._begin()
         topic_names, positions = self._unfinished
         sync_ms = self._sync_ms()
-        async for names in self._steps.of(topic_names[-_ROUND_TOPICS:]):
+        async for names in self._turns.of(topic_names[-_ROUND_TOPICS:]):
             self._sensors.store(names, sync_ms)
         del topic_names[-_ROUND_TOPICS:]
         if not topic_names:

@@ -22,13 +22,13 @@ from highway.history.held import HeldSearch, parts_of, search_held
 from highway.history.running import feeds_with_history
 from highway.readings.last_values import FieldState, LastValues
 from highway.readings.state import ORIGIN, WILL
+from highway.turns import GrowingTurns
 
 from .checkpoints import Checkpoints
 from .epochs import Epoch
 from .places import Places
 from .rules import EntryRules, Rule
 from .sensors import Sensors
-from .steps import Steps
 
 _ROUND_S = 0.05  # the edit works for this long, then lets new readings be evaluated
 _SEARCHED_TOPICS = 5000  # topics searched per batch; each takes about a kilobyte of memory
@@ -57,7 +57,7 @@ class RuleEdit:
         self._checkpoints = checkpoints
         self._places = places
         self._watch = watch
-        self._steps = Steps(self._core.clock)
+        self._turns = GrowingTurns(self._core.clock)
         self._loaded_ms = self._core.time.wall_ms(self._core.time.now_ms())
         self._retry_at = 0.0
         self._with_history = feeds_with_history(broker)
@@ -96,7 +96,7 @@ class RuleEdit:
         former = {rule.id: rule.field for entry in entries for rule in entry.rules.values()}
         tracked: list[bytes] = []  # needed besides the device list, which omits topics that have only wills
         unwatched: list[bytes] = []
-        async for names in self._steps.of(list(sensors.topics)):
+        async for names in self._turns.of(list(sensors.topics)):
             yield  # if a reload happened meanwhile, `advance` abandons the edit here
             tracked += [name for name in names if sensors.topics[name].tracks]
             entries_of = {name: self._places.entry_of(name) for name in names}
@@ -111,7 +111,7 @@ class RuleEdit:
         # Store a checkpoint first, so that the dropped topics' messages aren't evaluated again after a crash.
         async for _ in self._checkpoints.store_in_steps():
             yield
-        async for names in self._steps.of(unwatched):
+        async for names in self._turns.of(unwatched):
             yield
             sensors.drop_quiet(names)
         async for _ in self._checkpoints.store_in_steps():
@@ -129,7 +129,7 @@ class RuleEdit:
         known = list(dict.fromkeys([*devices.topics, *tracked]))
         for start in range(0, len(known), _SEARCHED_TOPICS):
             searches: dict[bytes, HeldSearch] = {}
-            async for names in self._steps.of(known[start : start + _SEARCHED_TOPICS]):
+            async for names in self._turns.of(known[start : start + _SEARCHED_TOPICS]):
                 yield
                 searches |= {name: search for name in names if (search := self._search_for(name)) is not None}
             async for found in self._search(searches):
@@ -171,7 +171,7 @@ class RuleEdit:
             try:
                 async for found in search_held(Backwards(self._core, lambda: False), searches):
                     yield ()
-                    async for names in self._steps.of(found):
+                    async for names in self._turns.of(found):
                         yield names
             except StorageError as error:
                 self.fault = f"the held values for a new rule can't be read: {error}"

@@ -21,10 +21,11 @@ from operator import attrgetter
 
 from highway.alarms.alarm import Alarm, Subject
 from highway.alarms.board import Board
-from highway.alarms.duty import STEP_ALARMS, in_steps
+from highway.alarms.duty import STEP_ALARMS
 from highway.alarms.mutes import Mute, MutedSensors
 from highway.broker.core import Core
 from highway.config.sinks import NotifySection
+from highway.turns import in_steps
 
 from .pace import Pace, Repeats
 from .summaries import MAX_COUNTED, MAX_LISTED, Summary
