@@ -5,6 +5,9 @@ Each figure needs its own broker. With `--output`, the results are written to AB
 connections  memory of one of 5,000 idle connections over TCP, WebSocket and TLS
 sessions     memory of one of 20,000 offline sessions
 link         bytes that a bridge needs for a reading, to Highway and to mosquitto
+retained     peak memory of 50,000 small retained messages, and of 32 large ones
+commands     peak memory of a backup and of a query, with a million readings
+passwords    peak memory of argon2id logins, with the threads of a machine with four cores
 idle         memory and processor time with 10,000 idle connections and 10,000 idle logs
 topics       memory with 100,000 topics and a subscription to each
 disk         bytes on the disk for each of a million readings, before and after small frames were joined
@@ -24,7 +27,7 @@ from pathlib import Path
 from typing import Any
 
 from highway.cli.disk_benchmark import measure_disk
-from tests.benchmarks import footprints
+from tests.benchmarks import footprints, peaks
 from tests.benchmarks.curve_load import Bench, Work, subscribe_all, topic_windows
 from tests.benchmarks.curves import LOGS, ONE_LOG, allow_descriptors
 from tests.benchmarks.replay import cpu_seconds, say
@@ -148,6 +151,9 @@ FIGURES: dict[str, Callable[[Path], dict[str, float]]] = {
     "connections": footprints.connections,
     "sessions": footprints.sessions,
     "link": footprints.link,
+    "retained": peaks.retained,
+    "commands": peaks.commands,
+    "passwords": peaks.passwords,
     "idle": idle,
     "topics": topics,
     "disk": disk,
