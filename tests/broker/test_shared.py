@@ -131,6 +131,25 @@ def test_qos_1_messages_return_to_the_group_also_if_they_were_stored_with_their_
     assert harness.connect("retired", clean=False).numbers() == [3]
 
 
+@pytest.mark.parametrize("expiry_ms", [None, 86_400_000])
+def test_the_time_for_a_member_to_return_adds_up_over_short_runs(harness, expiry_ms):
+    harness.settings = replace(harness.settings, session_expiry_ms=expiry_ms)
+    harness.restart()
+    member(harness, "stays", clean=False, qos=2).drop()
+    member(harness, "retired", clean=False, qos=2)
+    publish(harness, 0, 3)
+    publish(harness, 3, 1, qos=2)  # this stores all messages in flight
+    taken = []
+    for _ in range(3):
+        harness.clock.advance(MEMBERS_RETURN_S / 2)
+        harness.kill()
+        stays = harness.connect("stays", clean=False)
+        for _ in range(10):
+            harness.advance(1)
+        taken.append(take(stays))
+    assert taken == [[], [], [0, 1, 2]]
+
+
 def test_a_message_that_returns_twice_is_delivered_once(harness):
     worker = member(harness, "worker", clean=False)
     publish(harness, 0, 3)
