@@ -30,7 +30,7 @@ class Trait(Flag):
     OF_NEW_BROKER = auto()
 
 
-class Kind(NamedTuple):
+class KeyKind(NamedTuple):
     """One kind of stored key, identified by its prefix."""
 
     prefix: bytes
@@ -38,12 +38,12 @@ class Kind(NamedTuple):
     traits: Trait
 
 
-TABLE: list[Kind] = []
+TABLE: list[KeyKind] = []
 
 
 def _add(prefix: bytes, words: str, traits: Trait = Trait.NONE) -> bytes:
     """Register a kind of key, and return its prefix as plain bytes, which are as fast to use as a literal."""
-    TABLE.append(Kind(prefix, words, traits))
+    TABLE.append(KeyKind(prefix, words, traits))
     return prefix
 
 
@@ -141,7 +141,7 @@ def prefixes_with(trait: Trait) -> tuple[bytes, ...]:
     return tuple(kind.prefix for kind in TABLE if trait in kind.traits)
 
 
-def kind_of(key: bytes) -> Kind | None:
+def kind_of(key: bytes) -> KeyKind | None:
     """Return the kind of a key, or None if the table lacks its prefix."""
     return next((kind for kind in TABLE if key.startswith(kind.prefix)), None)
 

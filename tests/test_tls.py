@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from highway.bridge.connection import ConnectionFailedError, connect
 from highway.cli.exits import CommandError
-from highway.cli.mqtt_client import Client, Connection
+from highway.cli.mqtt_client import CommandClient, ConnectOptions
 from highway.config import Source
 from highway.config.bridges import BridgeSection
 from highway.config.certificates import _shake_hands, make_context
@@ -93,7 +93,7 @@ def command_error(context, host, cafile):
     with serving(context) as port, ExitStack() as sockets, pytest.raises(CommandError) as caught:  # noqa: PT012
         # paho leaves its socket open if the handshake fails.
         own.wrap_socket = lambda *given, **options: sockets.enter_context(wrap(*given, **options))
-        Client(Connection(host, port, None, None, None, own))
+        CommandClient(ConnectOptions(host, port, None, None, None, own))
     return str(caught.value).lower()
 
 

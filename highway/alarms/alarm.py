@@ -10,7 +10,7 @@ from pydantic_core import from_json
 from highway.broker.access.authorisation import ALARMS
 from highway.mqtt.topics import matches
 
-from .kinds import CLEARED, KINDS, MISSING, OK, UNWATCHED, Kind, condition_of, kind_of
+from .kinds import CLEARED, KINDS, MISSING, OK, UNWATCHED, AlarmKind, condition_of, kind_of
 
 # Size limits for parsing, because any client may have published on a gateway's alarm topics. Real alarms are far
 # smaller.
@@ -59,7 +59,7 @@ class Alarm(NamedTuple):
         return self.state not in CLEARED
 
     @property
-    def kind(self) -> Kind:
+    def kind(self) -> AlarmKind:
         """The kind of an open alarm."""
         return kind_of(self.state, self.field)
 

@@ -3,7 +3,7 @@
 One node reads those messages and stores the resulting state, so an alarm stays open after its message is deleted.
 
     W/f NUL <topic filter>         a filter that matches gateway alarms; without such a key, no log is read
-    W/o NUL <topic> NUL <field>    JSON: the `Order` of the last message, and the subject's `Latest`
+    W/o NUL <topic> NUL <field>    JSON: the `AlarmOrder` of the last message, and the subject's `Latest`
     W/e NUL <topic> NUL <field>    the same once nothing is open, so that a late message opens nothing
     W/p NUL <log>                  JSON: the number of topic filters, and the offset up to which they were read
 
@@ -34,7 +34,7 @@ from .alarm import Alarm, Latest, Subject, selects, sensor_of
 from .duty import STEP_ALARMS, is_in_charge, sleep_until
 from .kinds import SILENT
 from .log_signal import waking
-from .messages import AlarmMessage, Order, alarm_records, message_of
+from .messages import AlarmMessage, AlarmOrder, alarm_records, message_of
 
 logger = logging.getLogger("highway.server")
 
@@ -50,13 +50,13 @@ _UNSTORED_OFFSETS = 100_000
 class _Known(NamedTuple):
     """The stored alarm state of one topic and field."""
 
-    order: Order
+    order: AlarmOrder
     latest: Latest
 
     @classmethod
     def decode(cls, stored: bytes) -> "_Known":
         order, latest = from_json(stored)
-        return cls(Order(*order), Latest.from_stored(latest))
+        return cls(AlarmOrder(*order), Latest.from_stored(latest))
 
     def after(self, message: AlarmMessage) -> "_Known":
         alarm = message.alarm
@@ -138,7 +138,7 @@ class GatewayAlarms:
             if selects(topic_filter, sensor_of(topic_name)) and (stored := self._meta.get(key)) is not None:
                 yield (topic_name, field.decode()), _Known.decode(stored)
 
-    def is_outdated(self, subject: Subject, order: Order) -> bool:
+    def is_outdated(self, subject: Subject, order: AlarmOrder) -> bool:
         """Return whether a newer message about the same topic and field arrived before this one."""
         known = self._known(subject)
         return known is not None and known.order.origin_ms > order.origin_ms and known.order.offset < order.offset
@@ -292,4 +292,4 @@ class GatewayAlarms:
             logger.warning("an alarm of a gateway is not listed: %d topics and fields have one", MAX_SUBJECTS)
             return None
         self._subjects += 1
-        return _Known(Order(-1, -1), Latest())
+        return _Known(AlarmOrder(-1, -1), Latest())

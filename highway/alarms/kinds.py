@@ -19,7 +19,7 @@ UNWATCHED = "unwatched"  # the sensor was silent, and is forgotten or has lost i
 CLEARED = (OK, UNWATCHED)
 
 
-class Kind(NamedTuple):
+class AlarmKind(NamedTuple):
     """One kind of alarm.
 
     Both sentences may use {sensor}, {field}, {value}, {limit}, {time} and {since}. Values and limits include the unit.
@@ -37,32 +37,34 @@ _NO_VALUE = "{sensor}: {field} is missing, with no valid value since {since}."
 _NO_MESSAGE = "{sensor} is silent: its last message was at {since}."
 
 KINDS = {
-    ABOVE: Kind(
+    ABOVE: AlarmKind(
         label="above a limit",
         condition="above {limit}",
         sentence="{sensor}: {field} is {value}, above the limit of {limit} ({time}).",
         reminder="{sensor}: {field} has been above the limit of {limit} since {since}.",
     ),
-    BELOW: Kind(
+    BELOW: AlarmKind(
         label="below a limit",
         condition="below {limit}",
         sentence="{sensor}: {field} is {value}, below the limit of {limit} ({time}).",
         reminder="{sensor}: {field} has been below the limit of {limit} since {since}.",
     ),
-    EQUALS: Kind(
+    EQUALS: AlarmKind(
         label="at an alarm value",
         condition="equals {limit}",
         sentence="{sensor}: {field} is {value}, which raises an alarm ({time}).",
         reminder="{sensor}: {field} has been {value} since {since}.",
     ),
-    MISSING: Kind(label="without a value", condition="missing", sentence=_NO_VALUE, reminder=_NO_VALUE, no_data=True),
-    SILENT: Kind(
+    MISSING: AlarmKind(
+        label="without a value", condition="missing", sentence=_NO_VALUE, reminder=_NO_VALUE, no_data=True
+    ),
+    SILENT: AlarmKind(
         label="silent", condition="silent", sentence=_NO_MESSAGE, reminder=_NO_MESSAGE, has_field=False, no_data=True
     ),
 }
 
 # Generic wording for unknown kinds of alarms, which a gateway with a newer release may send.
-_UNKNOWN_ON_FIELD = Kind(
+_UNKNOWN_ON_FIELD = AlarmKind(
     label="of another kind",
     condition="{state} {limit}",
     sentence='{sensor}: {field} has the alarm "{state}" ({time}).',
@@ -75,7 +77,7 @@ _UNKNOWN_ON_TOPIC = _UNKNOWN_ON_FIELD._replace(
 )
 
 
-def kind_of(state: str, field: str | None) -> Kind:
+def kind_of(state: str, field: str | None) -> AlarmKind:
     """Return the kind of an open alarm; a generic one if this release doesn't know the state."""
     return KINDS.get(state, _UNKNOWN_ON_FIELD if field else _UNKNOWN_ON_TOPIC)
 

@@ -16,7 +16,7 @@ from .alarm import Alarm, parse_alarm
 from .duty import STEP_ALARMS
 
 
-class Order(NamedTuple):
+class AlarmOrder(NamedTuple):
     """The sort key of an alarm message. Offsets aren't enough: with `live_first`, a gateway sends old messages last."""
 
     origin_ms: int  # when a gateway stored it; 0 for this broker's own alarms
@@ -26,7 +26,7 @@ class Order(NamedTuple):
 class AlarmMessage(NamedTuple):
     """A stored alarm."""
 
-    order: Order
+    order: AlarmOrder
     alarm: Alarm
 
 
@@ -37,11 +37,11 @@ def message_of(core: Core, record: Record) -> AlarmMessage | None:
     if alarm is None:
         return None
     if topic_name.startswith(ALARMS):
-        return AlarmMessage(Order(0, offset), alarm)
+        return AlarmMessage(AlarmOrder(0, offset), alarm)
     stored_ms = core.storage.time.wall_ms(commit_ms)
     # Cap the time at the arrival. Otherwise a message dated in the future would make all later ones look outdated.
     origin_ms = min(original_time_ms(flags, properties) or stored_ms, stored_ms)
-    return AlarmMessage(Order(origin_ms, offset), alarm)
+    return AlarmMessage(AlarmOrder(origin_ms, offset), alarm)
 
 
 async def alarm_records(

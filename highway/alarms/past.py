@@ -33,7 +33,7 @@ class PastAlarm(NamedTuple):
     until_ms: int
 
 
-class Question(NamedTuple):
+class PastQuery(NamedTuple):
     """A query for the newest `limit` cleared alarms of the matching sensors that were open during a time range."""
 
     topic_filter: bytes
@@ -50,7 +50,7 @@ class _Pairs(NamedTuple):
 
 
 async def past_alarms(
-    broker: Broker, gateway_filters: frozenset[bytes], question: Question
+    broker: Broker, gateway_filters: frozenset[bytes], question: PastQuery
 ) -> tuple[list[PastAlarm], bool]:
     """Return the cleared alarms, newest start first, and whether the list is complete. Raises StorageError."""
     topic_filters = _filters_for(question.topic_filter, gateway_filters)
@@ -76,7 +76,7 @@ def _filters_for(topic_filter: bytes, gateway_filters: frozenset[bytes]) -> froz
 
 
 async def _read_back(
-    broker: Broker, feed: Feed, topic_filters: frozenset[bytes], question: Question, most: int
+    broker: Broker, feed: Feed, topic_filters: frozenset[bytes], question: PastQuery, most: int
 ) -> tuple[list[AlarmMessage], bool]:
     """Read a log backwards for up to `most` alarm messages.
 
@@ -107,7 +107,7 @@ async def _read_back(
     return messages, True
 
 
-async def _pair(messages: Sequence[AlarmMessage], question: Question) -> _Pairs:
+async def _pair(messages: Sequence[AlarmMessage], question: PastQuery) -> _Pairs:
     """Pair each message that fired an alarm with the message that cleared or replaced that alarm."""
     states: dict[Subject, Latest] = {}
     past: list[PastAlarm] = []

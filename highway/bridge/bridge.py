@@ -48,10 +48,10 @@ from highway.storage import Record
 from highway.tasks import stop_tasks
 
 from .bookmarks import Bookmarks
-from .connection import Connection, ConnectionFailedError, open_tcp
+from .connection import BridgeConnection, ConnectionFailedError, open_tcp
 from .dead_letters import DeadLetters
 from .dead_links import Watchdog
-from .handshake import Handshake, Peer
+from .handshake import BridgeHandshake, Peer
 from .inbound import Inbound
 from .local_client import client_prefix
 from .messages import Encoder, Identities
@@ -60,8 +60,8 @@ from .outbound import STATE_PACKET_ID, Outbound
 from .queues import OwnValues, RetainedQueue
 from .remote_values import RemoteValues
 from .retained_refresh import RetainedRefresh
-from .send_rate import Pace
-from .subscriptions import Subscriptions
+from .send_rate import SendPace
+from .subscriptions import BridgeSubscriptions
 from .suspect_messages import RefusalDetector
 from .upgrades import LeftOver, UnrecordedValues
 from .value_records import ValueRecords
@@ -99,15 +99,15 @@ class Bridge(Forwarder):
         self._alarms: AlarmComparison | None = None  # replaced at each connect
         self._takeovers = 0
         self._has_packet_limit = False  # whether the last CONNACK set a Maximum Packet Size
-        self._handshake = Handshake(section)
+        self._handshake = BridgeHandshake(section)
         self._refusal_detector = RefusalDetector(section.connect_timeout / 2000)
         self._watchdog = Watchdog(section.ack_timeout / 1000)
-        self._pace = Pace(section.max_inflight, section.ack_timeout / 1000)
+        self._pace = SendPace(section.max_inflight, section.ack_timeout / 1000)
         self._inbound_rules = [rule for rule in section.rules() if rule.inbound]
         self._bookmarks = Bookmarks(broker.core, name)
         self._dead_letters = DeadLetters(broker, name, self.positions, self.counters)
         refresh = RetainedRefresh(broker.core, name, section)
-        self._subscriptions = Subscriptions(section, self.positions, self._bookmarks, refresh)
+        self._subscriptions = BridgeSubscriptions(section, self.positions, self._bookmarks, refresh)
         self._lacks_ages = False  # `max_age` can't apply to the messages of the other broker
         self._left_over = LeftOver(broker, name, self.positions)
         self._own_values = OwnValues(broker, self._outbound_rules, self.positions)
@@ -244,13 +244,13 @@ class Bridge(Forwarder):
             self._trim_queues()
             positions.store()
 
-    def _new_outbound(self, connection: Connection, peer: Peer) -> Outbound:
+    def _new_outbound(self, connection: BridgeConnection, peer: Peer) -> Outbound:
         core, section = self._broker.core, self.section
         encoder = Encoder(core, section, peer, client_prefix(self.name))
         lasting = self._identities, self._values, self._pace
         return Outbound(core.storage, section, self.positions, self.counters, connection, peer, encoder, *lasting)
 
-    def _new_inbound(self, connection: Connection, peer: Peer) -> Inbound:
+    def _new_inbound(self, connection: BridgeConnection, peer: Peer) -> Inbound:
         lasting = self._dead_letters, self._is_sent_out, self._is_overtaken, self._values.has, self._value_records
         return Inbound(self._broker, self.name, self.section, connection, self.counters, peer, *lasting)
 
@@ -288,7 +288,7 @@ class Bridge(Forwarder):
                 packet.properties.session_expiry_interval = NEVER_EXPIRES
         return packet
 
-    async def _begin(self, connection: Connection, peer: Peer, inbound: Inbound | None = None) -> None:
+    async def _begin(self, connection: BridgeConnection, peer: Peer, inbound: Inbound | None = None) -> None:
         """Set up a new connection: subscribe, prepare what to send, and publish the connected state."""
         positions = self.positions
         self._subscriptions.begin(connection, peer, inbound, is_known=self.address in positions.memory.peers)
@@ -328,11 +328,11 @@ class Bridge(Forwarder):
             return bool(memory.peers) or not memory.upgraded_ms
         return bool(peer.highway) or not peer.has_session
 
-    async def _send(self, connection: Connection, outbound: Outbound) -> None:
+    async def _send(self, connection: BridgeConnection, outbound: Outbound) -> None:
         suspect = await self._refusal_detector.check(connection)
         await outbound.run(first=suspect)
 
-    async def _receive(self, connection: Connection, outbound: Outbound, inbound: Inbound | None) -> None:
+    async def _receive(self, connection: BridgeConnection, outbound: Outbound, inbound: Inbound | None) -> None:
         """Handle the packets of the other broker. Raises ConnectionFailedError when the connection ends."""
         handled = 0
         async for packet in connection.packets:
@@ -358,7 +358,7 @@ class Bridge(Forwarder):
                 await asyncio.sleep(0)  # reading yields to the event loop only when the receive buffer is empty
 
     async def _watch(
-        self, tasks: list[asyncio.Task[None]], connection: Connection, outbound: Outbound, inbound: Inbound | None
+        self, tasks: list[asyncio.Task[None]], connection: BridgeConnection, outbound: Outbound, inbound: Inbound | None
     ) -> None:
         """Return when the connection is no longer wanted. Raises the error of a task, or StoppedError."""
         loop = asyncio.get_running_loop()
@@ -418,7 +418,7 @@ class Bridge(Forwarder):
     def _remote_state_topic(self) -> bytes:
         return _state_topic(self.client_id) if self.section.state_topic is None else self.section.state_topic.encode()
 
-    def _publish_state(self, connection: Connection, peer: Peer, payload: bytes, inflight: int = 0) -> None:
+    def _publish_state(self, connection: BridgeConnection, peer: Peer, payload: bytes, inflight: int = 0) -> None:
         """Publish the connection state (1 or 0) on the brokers that `notifications` selects, bypassing the backlog."""
         if self.section.notifications == "both":
             # With `local_state_topic`, prefer QoS 1. Some brokers don't queue QoS 0 for offline subscribers, who would

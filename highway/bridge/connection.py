@@ -55,7 +55,7 @@ def _new_websocket(address: str) -> "WebSocket":
     return WebSocket(address)
 
 
-class Connection:
+class BridgeConnection:
     """An MQTT connection to another broker."""
 
     def __init__(
@@ -247,7 +247,7 @@ async def _open(
 
 async def connect(
     address: str, section: BridgeSection, packet: ConnectPacket, timeout_s: float | None = None
-) -> tuple[Connection, ConnackPacket]:
+) -> tuple[BridgeConnection, ConnackPacket]:
     """Connect to `address` (HOST:PORT) and log in. TCP, TLS and the login may each take `timeout_s`.
 
     Raises ConnectionFailedError, or CertificateError if a certificate or key file can't be used.
@@ -256,7 +256,7 @@ async def connect(
     try:
         streams = await _open(address, section, timeout_s)
         websocket = _new_websocket(address) if section.transport == "websocket" else None
-        connection = Connection(packet.protocol_version, *streams, websocket)
+        connection = BridgeConnection(packet.protocol_version, *streams, websocket)
         try:
             connection.write(packet.encode())
             asked_at = connection.sent_at

@@ -21,7 +21,7 @@ from highway.broker import Broker
 from highway.broker.extensions.bridge_properties import RESTORING, identity
 from highway.config.bridges import TopicRule, rule_for
 from highway.errors import ProtocolError
-from highway.forwarding.forwarder import Counters
+from highway.forwarding.forwarder import ForwarderCounters
 from highway.forwarding.policy import MQTT_ACCEPTED
 from highway.forwarding.positions import Positions
 from highway.log_lines import about
@@ -76,7 +76,7 @@ def _new_identity() -> bytes:
 class DeadLetters:
     """The incoming dead letters of one bridge."""
 
-    def __init__(self, broker: Broker, bridge: str, positions: Positions, counters: Counters) -> None:
+    def __init__(self, broker: Broker, bridge: str, positions: Positions, counters: ForwarderCounters) -> None:
         self._broker = broker
         self._core = broker.core
         self._bridge = bridge

@@ -9,7 +9,7 @@ Owner: the event loop.
 
 from dataclasses import dataclass
 
-from .connection import Connection
+from .connection import BridgeConnection
 from .outbound import Flight, Outbound
 
 # An acknowledgement counts as lost after this many answered pings, sent `Watchdog.limit_s` apart. The first PINGRESP
@@ -48,7 +48,7 @@ class Watchdog:
         self._delivered = self._received = 0
         self._acknowledgement = self._ping = None
 
-    def check(self, connection: Connection, outbound: Outbound, now: float) -> None:
+    def check(self, connection: BridgeConnection, outbound: Outbound, now: float) -> None:
         """Abort the connection if an answer is overdue. Call this about once a second."""
         if connection.is_paused:  # no answer can arrive while the bridge isn't reading
             self._began_at = now
@@ -63,7 +63,7 @@ class Watchdog:
         elif now - self._began_at > self.limit_s and self._is_overdue_done():
             self.limit_s, self.overdue = self._least_s, None
 
-    def _follow(self, connection: Connection, outbound: Outbound, now: float) -> None:
+    def _follow(self, connection: BridgeConnection, outbound: Outbound, now: float) -> None:
         """Start or end the waits for a PUBACK and a PINGRESP, and record the progress in each direction."""
         traffic = connection.traffic
         if not outbound.inflight:
@@ -85,7 +85,7 @@ class Watchdog:
     def _is_silent(self, wait: _Wait, now: float) -> bool:
         return now - max(wait.sent_at, self._received_at) > self.limit_s
 
-    def _is_lost(self, wait: _Wait, connection: Connection, now: float) -> bool:
+    def _is_lost(self, wait: _Wait, connection: BridgeConnection, now: float) -> bool:
         """Return whether an acknowledgement is lost.
 
         While other data still arrives, this sends pings to test whether the acknowledgement is only delayed.
@@ -104,6 +104,6 @@ class Watchdog:
     def _is_overdue_done(self) -> bool:
         return self.overdue is None or self.overdue.reader.position > self.overdue.offsets[0]
 
-    def _give_up(self, connection: Connection, what: str) -> None:
+    def _give_up(self, connection: BridgeConnection, what: str) -> None:
         connection.abort(f"{what} for {self.limit_s:.4g} s")
         self.limit_s *= 2

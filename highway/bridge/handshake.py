@@ -9,7 +9,7 @@ from highway.broker.extensions.bridge_properties import VERSION, has_version_3, 
 from highway.config.bridges import BridgeSection
 from highway.mqtt import MAX_PACKET_BYTES, V5, ConnackPacket, ConnectPacket, Properties, PropertyId, ReasonCode
 
-from .connection import Connection, ConnectionFailedError, InvalidAnswerError, NoAnswerError, connect
+from .connection import BridgeConnection, ConnectionFailedError, InvalidAnswerError, NoAnswerError, connect
 
 logger = logging.getLogger("highway.bridge")
 
@@ -104,7 +104,7 @@ def _may_concern_will(error: ConnectionFailedError, *, was_highway: bool) -> boo
     return _may_be_silent_refusal(error, was_highway=was_highway)
 
 
-class Handshake:
+class BridgeHandshake:
     """Opens the connections of one bridge."""
 
     def __init__(self, section: BridgeSection) -> None:
@@ -115,7 +115,7 @@ class Handshake:
 
     async def connect(
         self, address: str, packet: ConnectPacket, *, was_highway: bool = False
-    ) -> tuple[Connection, Peer]:
+    ) -> tuple[BridgeConnection, Peer]:
         """Reread the password file, connect and log in. Raises HighwayError.
 
         `was_highway` tells whether the last connection to this address reached a Highway.
@@ -133,7 +133,9 @@ class Handshake:
                 )
             raise
 
-    async def _negotiate(self, address: str, packet: ConnectPacket, *, was_highway: bool) -> tuple[Connection, Peer]:
+    async def _negotiate(
+        self, address: str, packet: ConnectPacket, *, was_highway: bool
+    ) -> tuple[BridgeConnection, Peer]:
         """Log in as a bridge, or as a plain client if the other broker accepts only that."""
         plain = _plain(packet)
         if address in self._plain:
@@ -179,7 +181,7 @@ class Handshake:
         self._abandoned -= was_abandoned
         return was_abandoned
 
-    async def _log_in(self, address: str, packet: ConnectPacket) -> tuple[Connection, Peer]:
+    async def _log_in(self, address: str, packet: ConnectPacket) -> tuple[BridgeConnection, Peer]:
         """Connect, with a will that the other broker supports: 5.0 [MQTT-3.2.2-12], [MQTT-3.2.2-13]."""
         while True:
             try:

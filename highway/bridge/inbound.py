@@ -33,7 +33,7 @@ from highway.broker.logs.losses import counts_as_lost
 from highway.broker.message import remaining
 from highway.config.bridges import BridgeSection, rule_for
 from highway.errors import ProtocolError, StorageError
-from highway.forwarding.forwarder import Counters
+from highway.forwarding.forwarder import ForwarderCounters
 from highway.forwarding.policy import MQTT_ACCEPTED
 from highway.log_lines import about
 from highway.mqtt import PropertyId, PubackPacket, PublishPacket, encode_properties, publish_properties
@@ -41,7 +41,7 @@ from highway.mqtt.reason_codes import PacketType
 from highway.mqtt.topics import matches
 from highway.storage import Durability
 
-from .connection import Connection, words
+from .connection import BridgeConnection, words
 from .dead_letters import DeadLetters
 from .fetched_values import FetchedValues
 from .handshake import Peer
@@ -59,7 +59,7 @@ def _digest(name: bytes) -> str:
     return blake2b(name, digest_size=8).hexdigest()
 
 
-class Origin(NamedTuple):
+class RemoteOrigin(NamedTuple):
     """Where and when another Highway has stored a message."""
 
     generation: str
@@ -91,7 +91,7 @@ def split_qos(packet: PublishPacket, peer: Peer) -> int:
     return 0
 
 
-def split_origin(packet: PublishPacket, peer: Peer) -> tuple[bytes, Origin | None, Age | None]:
+def split_origin(packet: PublishPacket, peer: Peer) -> tuple[bytes, RemoteOrigin | None, Age | None]:
     """Split off the user properties that another Highway appended to a message.
 
     Returns the remaining properties, the origin and the age. The last two are None if unknown.
@@ -109,11 +109,11 @@ def split_origin(packet: PublishPacket, peer: Peer) -> tuple[bytes, Origin | Non
         age_ms, _, clock_ms = pairs.pop()[1].partition(" ")
         age = Age(number_in(age_ms), number_in(clock_ms))
     names = [name for name, _ in pairs[-2:]]
-    if names[-1:] == [ORIGIN] and pairs[-1][1].count(" ") == len(Origin._fields) - 1:
+    if names[-1:] == [ORIGIN] and pairs[-1][1].count(" ") == len(RemoteOrigin._fields) - 1:
         generation, sequence, time_ms, is_copy = pairs.pop()[1].split(" ")
-        origin = Origin(generation, number_in(sequence), number_in(time_ms), is_copy == "1")
+        origin = RemoteOrigin(generation, number_in(sequence), number_in(time_ms), is_copy == "1")
     elif names == ["offset", "timestamp"] and not peer.is_current:
-        origin = Origin(peer.highway, number_in(pairs[-2][1]), number_in(pairs[-1][1]))
+        origin = RemoteOrigin(peer.highway, number_in(pairs[-2][1]), number_in(pairs[-1][1]))
         del pairs[-2:]
     elif age is None:
         return packet.properties, None, None  # a retained message that a SUBSCRIBE has returned has no origin
@@ -141,8 +141,8 @@ class Inbound:
         broker: Broker,
         name: str,
         section: BridgeSection,
-        connection: Connection,
-        counters: Counters,
+        connection: BridgeConnection,
+        counters: ForwarderCounters,
         remote: Peer,
         dead_letters: DeadLetters,
         is_sent_out: Callable[[bytes], bool],
@@ -259,7 +259,7 @@ class Inbound:
             packet.topic_name, topic_name, block, own_identity, packet.payload, qos, retain, age_ms, has_qos_0
         )
 
-    def _is_copy(self, packet: PublishPacket, origin: Origin | None) -> bool:
+    def _is_copy(self, packet: PublishPacket, origin: RemoteOrigin | None) -> bool:
         """Return whether a message is a copy: a retained message that was sent in response to a SUBSCRIBE."""
         if self._remote.has_bookmarks:
             return packet.retain and origin is None
@@ -286,7 +286,7 @@ class Inbound:
             what = "messages of the other broker skipped: they match no filter; does a copy have the same `client_id`?"
             logger.warning(what, extra=about(topic=topic_name))
 
-    def _extend(self, trail: Trail, origin: Origin | None, remote_name: bytes, topic_name: bytes) -> Trail | None:
+    def _extend(self, trail: Trail, origin: RemoteOrigin | None, remote_name: bytes, topic_name: bytes) -> Trail | None:
         """Add this bridge to a message's hop count. Return None if it has already crossed `max_hops` bridges."""
         if origin is not None and origin.has_copied_trail:
             trail = NO_TRAIL
@@ -303,7 +303,7 @@ class Inbound:
         stored_ms = self._broker.core.clock.now_ms() if origin is None else origin.time_ms
         return Trail(trail.hops + 1, trail.original_ms or stored_ms, max_hops)
 
-    def _age_ms(self, origin: Origin | None, age: Age | None) -> int:
+    def _age_ms(self, origin: RemoteOrigin | None, age: Age | None) -> int:
         """Return the age of a message that arrives now; 0 if that is unknown."""
         if age is not None:
             return age.age_ms + max(0, self._remote_clock_ms() - age.clock_ms)
@@ -311,7 +311,7 @@ class Inbound:
             return max(0, self._broker.core.clock.now_ms() - origin.time_ms)
         return 0
 
-    def _identify(self, packet: PublishPacket, topic_name: bytes, origin: Origin | None) -> bytes | None:
+    def _identify(self, packet: PublishPacket, topic_name: bytes, origin: RemoteOrigin | None) -> bytes | None:
         """Return the properties by which this broker deduplicates a message; None for a known duplicate."""
         if origin is not None:
             if was_stored_before_upgrade(

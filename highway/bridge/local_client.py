@@ -43,7 +43,7 @@ class Command(NamedTuple):
     has_qos_0: bool = False  # store the message with QoS 0, even if it crossed the link with QoS 1
 
 
-class Source(Protocol):
+class InboundConnection(Protocol):
     """The connection to the other broker, which `LocalClient` can pause, resume and abort."""
 
     def pause_reading(self) -> None: ...
@@ -60,7 +60,7 @@ class LocalClient:
     opened_at = 0.0
     ssl_object: Any = None
 
-    def __init__(self, broker: Broker, bridge: str, source: Source | None = None) -> None:
+    def __init__(self, broker: Broker, bridge: str, source: InboundConnection | None = None) -> None:
         self.is_open = True
         self._broker = broker
         self._source = source

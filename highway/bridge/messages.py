@@ -28,7 +28,7 @@ from highway.broker.message import Message, expires, remaining, split_publisher
 from highway.broker.publishing.requests import MAX_PRODUCER_BYTES, WINDOW, block_producer
 from highway.config.bridges import BridgeSection, TopicRule, rule_for
 from highway.forwarding.positions import Positions
-from highway.forwarding.readers import RangeReader, Reader
+from highway.forwarding.readers import RangeReader, SourceReader
 from highway.forwarding.sources import LogSource
 from highway.mqtt import FIXED_HEADERS, V5, encode_publish, property_block, publish_first_byte
 from highway.mqtt.topics import MAX_TOPIC_BYTES
@@ -67,7 +67,7 @@ class Identities:
         self._client_ids = positions.memory.client_ids
         self._upgraded_ms = positions.memory.upgraded_ms
 
-    def first_of(self, reader: Reader, records: Sequence[Record]) -> tuple[Producer, int]:
+    def first_of(self, reader: SourceReader, records: Sequence[Record]) -> tuple[Producer, int]:
         """Return the producer of the first record, and the number of leading records that share this producer."""
         source = reader.track.source
         if not isinstance(source, LogSource):
@@ -90,7 +90,7 @@ class Identities:
         return producer, bisect_left(records, end_ms, lo=1, hi=in_block, key=itemgetter(COMMIT_MS))
 
 
-class Route:
+class BridgeRoute:
     """How to forward one topic: its rule (None if no rule matches), its QoS, and its name on the other broker."""
 
     def __init__(self, rule: TopicRule | None, local_name: bytes, max_qos: int) -> None:
@@ -106,7 +106,7 @@ class Route:
 
 
 @dataclass(slots=True, eq=False)
-class Head:
+class MessageHead:
     """The outgoing form of a stored message's flags, commit time and properties. Many messages can share one head."""
 
     commit_ms: int
@@ -121,7 +121,7 @@ class Head:
 
 
 # A message for the other broker: (offset, route, head, payload). A plain tuple is faster to create than a named one.
-Outgoing: TypeAlias = tuple[int, Route, Head, bytes]
+Outgoing: TypeAlias = tuple[int, BridgeRoute, MessageHead, bytes]
 
 
 def retained_now(core: Core, topic_name: bytes) -> Message | None:
@@ -138,7 +138,7 @@ class Encoder:
     def __init__(self, core: Core, section: BridgeSection, peer: Peer, inbound_prefix: str) -> None:
         """Messages that this bridge has brought here have a publisher whose client id begins with `inbound_prefix`."""
         rules = [rule for rule in section.rules() if not rule.inbound]
-        self.route = lru_cache(MAX_ROUTES)(lambda name: Route(rule_for(rules, name), name, peer.max_qos))
+        self.route = lru_cache(MAX_ROUTES)(lambda name: BridgeRoute(rule_for(rules, name), name, peer.max_qos))
         self._core = core
         self._section = section
         self._peer = peer
@@ -147,7 +147,7 @@ class Encoder:
         self._has_properties = section.protocol == 5
         self._has_retain = peer.has_retain and section.retain == "keep"
 
-    def head(self, flags: int, commit_ms: int, stored: bytes) -> Head:
+    def head(self, flags: int, commit_ms: int, stored: bytes) -> MessageHead:
         """Return the head of a message that is sent now."""
         time = self._core.storage.time
         publisher, properties = split_publisher(flags, stored)
@@ -160,7 +160,7 @@ class Encoder:
         unexpired = remaining(properties, commit_ms, time.age_ms)  # 5.0 [MQTT-3.3.2-5], [MQTT-3.3.2-6]
         original_ms = trail.original_ms or time.original_ms(commit_ms)
         longer = Trail(trail.hops + 1, original_ms, is_reversed=not self._peer.highway)
-        return Head(
+        return MessageHead(
             commit_ms,
             (unexpired or b"") + longer.encode() if self._has_properties else b"",
             longer,

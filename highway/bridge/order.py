@@ -13,9 +13,9 @@ import asyncio
 from collections.abc import Sequence
 
 from highway.broker.logs.feed import Feed, FormerLog, FormerLogs
-from highway.forwarding.policy import Failure
+from highway.forwarding.policy import SendFailure
 from highway.forwarding.positions import Positions
-from highway.forwarding.readers import NO_END, RangeReader, Reader, SourceTrack
+from highway.forwarding.readers import NO_END, RangeReader, SourceReader, SourceTrack
 from highway.forwarding.sources import LogSource
 from highway.record_fields import OFFSET, TOPIC
 from highway.storage import Record
@@ -28,9 +28,9 @@ class Order:
         self._positions = positions
         # The stopped readers, keyed by the former log, then by the offset that they wait for and whether they read live
         # messages.
-        self._stopped: dict[Feed, dict[tuple[int, bool], set[Reader]]] = {}
+        self._stopped: dict[Feed, dict[tuple[int, bool], set[SourceReader]]] = {}
 
-    async def read(self, reader: Reader, most: int) -> Sequence[Record]:
+    async def read(self, reader: SourceReader, most: int) -> Sequence[Record]:
         """Return the next messages of a reader in `Positions.ready` that may be sent now. Raises StorageError."""
         source = reader.track.source
         if not isinstance(source, LogSource):
@@ -67,7 +67,7 @@ class Order:
         if by_end:
             self._stopped[feed] = by_end
 
-    def _without_overtaking(self, reader: Reader, records: Sequence[Record], formers: FormerLogs) -> list[Record]:
+    def _without_overtaking(self, reader: SourceReader, records: Sequence[Record], formers: FormerLogs) -> list[Record]:
         is_live = _is_live(reader)
         chosen: list[Record] = []
         for record in records:
@@ -82,19 +82,19 @@ class Order:
                 return chosen
             else:
                 reason = f"older messages of the topic wait in log {former.feed.log.name}"
-                reader.track.refusals.refuse(offset, topic_name, Failure.CORRECTABLE, reason)
+                reader.track.refusals.refuse(offset, topic_name, SendFailure.CORRECTABLE, reason)
         if not chosen:  # if there are messages, `Outbound` marks the reader as ready after sending them
             self._positions.notify(reader)
         return chosen
 
-    def _is_unfinished(self, former: FormerLog, reader: Reader) -> bool:
+    def _is_unfinished(self, former: FormerLog, reader: SourceReader) -> bool:
         """Return whether a former log has unsent, unacknowledged or refused messages, on any topic."""
         track = self._positions.logs.get(former.feed)
         if track is None:
             return False
         return _has_waiting(track, former.end) or bool(_unsent(track, former.end, is_live=_is_live(reader)))
 
-    def _may_have(self, former: FormerLog, topic_name: bytes, reader: Reader) -> bool:
+    def _may_have(self, former: FormerLog, topic_name: bytes, reader: SourceReader) -> bool:
         """Return whether a former log may have unsent, unacknowledged or refused messages on this topic."""
         track = self._positions.logs[former.feed]
         if track.refusals.blocked.get(topic_name, NO_END) < former.end or _is_retrying(track, former.end):
@@ -109,7 +109,7 @@ class Order:
         return _is_retrying(track, end) or any(reader.lag for reader in _unsent(track, end, is_live=is_live))
 
 
-def _is_live(reader: Reader) -> bool:
+def _is_live(reader: SourceReader) -> bool:
     return reader.end == NO_END
 
 

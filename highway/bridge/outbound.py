@@ -21,21 +21,21 @@ from highway.broker.extensions.bridge_properties import RESTORING
 from highway.broker.extensions.bundle import MAX_BUNDLE_BYTES
 from highway.broker.publishing.requests import WINDOW
 from highway.config.bridges import BridgeSection
-from highway.forwarding.forwarder import Counters
-from highway.forwarding.policy import MQTT_ACCEPTED, MQTT_FAILURES, Action, Failure, action_after
+from highway.forwarding.forwarder import ForwarderCounters
+from highway.forwarding.policy import MQTT_ACCEPTED, MQTT_FAILURES, Action, SendFailure, action_after
 from highway.forwarding.positions import Positions
-from highway.forwarding.readers import NO_END, Reader
+from highway.forwarding.readers import NO_END, SourceReader
 from highway.forwarding.sources import LogSource
 from highway.mqtt import PubackPacket, ReasonCode
 from highway.record_fields import OFFSET
 from highway.storage import FLAG_RETAIN, Engine, Record
 
-from .connection import Connection, ConnectionFailedError, words
+from .connection import BridgeConnection, ConnectionFailedError, words
 from .handshake import Peer
-from .messages import Encoder, Identities, Outgoing, Producer, Route
+from .messages import BridgeRoute, Encoder, Identities, Outgoing, Producer
 from .order import Order
 from .remote_values import RemoteValues
-from .send_rate import Pace
+from .send_rate import SendPace
 
 MAX_BUNDLED_BYTES = 8 * 1024  # larger messages are sent alone
 MAX_UNBUNDLED = 16  # a larger batch is always bundled, which saves CPU time on the other broker
@@ -57,9 +57,9 @@ _HEADER_BYTES = 9  # the combined overhead of a small PUBLISH and its PUBACK
 class Flight(NamedTuple):
     """One PUBLISH that isn't acknowledged yet, and its messages."""
 
-    reader: Reader
+    reader: SourceReader
     offsets: Sequence[int]
-    routes: Sequence[Route]
+    routes: Sequence[BridgeRoute]
     producer: Producer
     size: int  # bytes
 
@@ -79,13 +79,13 @@ class Outbound:
         storage: Engine,
         section: BridgeSection,
         positions: Positions,
-        counters: Counters,
-        connection: Connection,
+        counters: ForwarderCounters,
+        connection: BridgeConnection,
         peer: Peer,
         encoder: Encoder,
         identities: Identities,
         values: RemoteValues,
-        pace: Pace,
+        pace: SendPace,
     ) -> None:
         self.inflight: dict[int, Flight] = {}  # by packet id, the oldest first
         self.packets_sent = 0
@@ -142,7 +142,7 @@ class Outbound:
 
     # Sending.
 
-    async def run(self, first: Reader | None = None) -> None:
+    async def run(self, first: SourceReader | None = None) -> None:
         """Send until the bridge must stop, starting with `first`, the reader of a suspect message if there is one."""
         self._tests_suspect = first is not None
         ready = self._positions.ready
@@ -192,7 +192,7 @@ class Outbound:
         self._probe = self.progress_at, connection.answered_pings + connection.unanswered_pings + 1
         connection.ping()
 
-    def _next_reader(self) -> Reader:
+    def _next_reader(self) -> SourceReader:
         """Return the reader whose turn it is. With `live_first`, the newest ranges of the logs come first."""
         ready, first = self._positions.ready, self._positions.first
         if first is not None and first in ready:
@@ -207,7 +207,7 @@ class Outbound:
         await asyncio.sleep(0 if self._bucket is None else self._bucket.take(0, self._now()))
         await self._connection.drain()
 
-    def _send(self, reader: Reader, records: Sequence[Record]) -> None:
+    def _send(self, reader: SourceReader, records: Sequence[Record]) -> None:
         """Send as many leading records as the limits allow, and return the rest to the reader."""
         reader.hold(self, records[0][OFFSET])  # so that an unexpected error skips no message
         if not self.inflight:
@@ -226,7 +226,7 @@ class Outbound:
             if self._bucket is not None:
                 self._bucket.take(len(data), self._now())
 
-    def _encode(self, reader: Reader, records: Sequence[Record], producer: Producer) -> tuple[list[bytes], int]:
+    def _encode(self, reader: SourceReader, records: Sequence[Record], producer: Producer) -> tuple[list[bytes], int]:
         """Encode records up to the chunk size. Return the packets, and the number of records consumed."""
         route_of = self._encoder.route
         head_of = cache(self._encoder.head)  # most messages share their flags, commit time and properties
@@ -253,7 +253,9 @@ class Outbound:
             if not is_wanted:
                 reader.track.refusals.done(offset, topic_name)
             elif not route.field:
-                self.refuse(reader, offset, route, Failure.UNFIT, f"its topic would have {len(route.topic_name)} bytes")
+                self.refuse(
+                    reader, offset, route, SendFailure.UNFIT, f"its topic would have {len(route.topic_name)} bytes"
+                )
             elif message_size <= most_bundled and route.fits_bundle and head.fits_bundle:
                 bundled.append(message)
             else:
@@ -275,14 +277,14 @@ class Outbound:
         """
         return not producer.is_exact and bool(self._positions.memory.sought_ms)
 
-    def _is_outdated(self, reader: Reader, commit_ms: int, topic_name: bytes, payload: bytes) -> bool:
+    def _is_outdated(self, reader: SourceReader, commit_ms: int, topic_name: bytes, payload: bytes) -> bool:
         """Return whether a message with RETAIN could replace a newer value on the other broker."""
         is_in_order = reader.end == NO_END and commit_ms > self._positions.memory.sought_ms
         if is_in_order and reader.track.source.name != RESTORING:
             return False
         return not self._encoder.is_retained_now(topic_name, payload)
 
-    def _note_retained(self, reader: Reader, message: Outgoing, *, is_sent: bool) -> None:
+    def _note_retained(self, reader: SourceReader, message: Outgoing, *, is_sent: bool) -> None:
         """Keep track of what the other broker retains."""
         offset, route, head, payload = message
         if is_sent and head.retain:
@@ -310,14 +312,14 @@ class Outbound:
             return True
         return False
 
-    def _single(self, reader: Reader, message: Outgoing, producer: Producer) -> bytes:
+    def _single(self, reader: SourceReader, message: Outgoing, producer: Producer) -> bytes:
         """Return the PUBLISH of one message; b"" if it is too large."""
         offset, route, _, _ = message
         packet_id = self._free_id()
         packet = self._encoder.single(message, producer, packet_id, is_resent=offset < reader.highest)
         if len(packet) > self._peer.max_packet_bytes:
             why = f"{len(packet)} bytes, and the other broker accepts {self._peer.max_packet_bytes}"
-            self.refuse(reader, offset, route, Failure.UNFIT, why)
+            self.refuse(reader, offset, route, SendFailure.UNFIT, why)
             return b""
         self.packets_sent += 1
         if route.qos:
@@ -330,7 +332,7 @@ class Outbound:
             self._values.accepted(route.local_name, reader.track, offset)
         return packet
 
-    def _shortest(self, reader: Reader, messages: Sequence[Outgoing], producer: Producer) -> list[bytes]:
+    def _shortest(self, reader: SourceReader, messages: Sequence[Outgoing], producer: Producer) -> list[bytes]:
         """Encode messages as one bundle. A few messages are encoded singly, with stamps, if that is smaller."""
         packet_id = self._free_id()
         packet = self._encoder.bundle(messages, producer, packet_id)
@@ -373,7 +375,7 @@ class Outbound:
         code = run.reason_code
         # Another Highway uses this code for a sequence that is older than its deduplication window.
         is_old = bool(self._peer.highway) and code == ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR
-        failure = None if code in MQTT_ACCEPTED or is_old else MQTT_FAILURES.get(code, Failure.UNAVAILABLE)
+        failure = None if code in MQTT_ACCEPTED or is_old else MQTT_FAILURES.get(code, SendFailure.UNAVAILABLE)
         if failure is not None and action_after(failure) is Action.RECONNECT:
             self._connection.abort(f"the other broker can't take messages now: {words(code)}")
             return
@@ -384,7 +386,7 @@ class Outbound:
             self._answered += len(self.inflight[packet_id].offsets)
             if is_old and self._may_be_skipped(self.inflight[packet_id].producer):
                 self.refuse_packet(
-                    packet_id, Failure.UNFIT, "the other broker has forgotten whether it has the message"
+                    packet_id, SendFailure.UNFIT, "the other broker has forgotten whether it has the message"
                 )
             elif failure is None:
                 self._accept(packet_id)
@@ -418,7 +420,7 @@ class Outbound:
             for offset, route in zip(flight.offsets, flight.routes, strict=True):
                 self._values.accepted(route.local_name, flight.reader.track, offset)
 
-    def refuse_packet(self, packet_id: int, failure: Failure, reason: str, sequences: str | None = None) -> None:
+    def refuse_packet(self, packet_id: int, failure: SendFailure, reason: str, sequences: str | None = None) -> None:
         """Handle the refusal of a packet.
 
         For a bundle, `sequences` may list the refused sequences, separated by commas. The rest count as accepted.
@@ -437,7 +439,7 @@ class Outbound:
         if self.stopped is None:
             self._finish(packet_id)
 
-    def refuse(self, reader: Reader, offset: int, route: Route, failure: Failure, reason: str) -> None:
+    def refuse(self, reader: SourceReader, offset: int, route: BridgeRoute, failure: SendFailure, reason: str) -> None:
         """Keep a refused message for a retry or as a dead letter, or stop the bridge if `on_refused` says so."""
         refusals = reader.track.refusals
         action = refusals.action_for(offset, route.local_name, failure)

@@ -23,7 +23,7 @@ from highway.forwarding.readers import SourceTrack
 from highway.storage import Durability
 from highway.stored_keys import BRIDGE_SENT_VALUES
 
-from .messages import Head
+from .messages import MessageHead
 from .value_records import ValueRecords
 
 _UNKNOWN = b"?"
@@ -36,7 +36,7 @@ class _Sent(NamedTuple):
     track: SourceTrack
     offset: int
     payload: bytes
-    head: Head
+    head: MessageHead
 
 
 class RemoteValues:
@@ -102,7 +102,7 @@ class RemoteValues:
         """Record that the other broker's retained value on a topic is unknown."""
         self._set(topic_name, _UNKNOWN)
 
-    def sent(self, topic_name: bytes, track: SourceTrack, offset: int, payload: bytes, head: Head) -> None:
+    def sent(self, topic_name: bytes, track: SourceTrack, offset: int, payload: bytes, head: MessageHead) -> None:
         """Record a message with RETAIN that is about to be sent."""
         self.doubt(topic_name)
         self.on_their_way[topic_name] = _Sent(track, offset, payload, head)

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from highway.mqtt import PublishPacket
 from highway.mqtt.topics import matches
 
-from .connection import Connection
+from .connection import BridgeConnection
 
 # With this many unacknowledged messages, the other broker is assumed to have a backlog. It is mosquitto's default
 # window, and a broker with a larger window and a backlog usually exceeds it.
@@ -27,7 +27,7 @@ OPEN_WINDOW_ROUNDS = 10
 MAX_ROUNDS = 1000
 
 
-class Patience(NamedTuple):
+class PingPatience(NamedTuple):
     """How long to keep pinging before the other broker's queue counts as empty."""
 
     # The pause between pings, needed because a broker may answer a ping while it reads messages from disk.
@@ -36,15 +36,15 @@ class Patience(NamedTuple):
 
 
 # Assuming too early that the backlog has ended could lose a reading. For retained copies, it only causes a duplicate.
-FOR_BACKLOG = Patience(pause_s=0.1, quiet_rounds=4)
+FOR_BACKLOG = PingPatience(pause_s=0.1, quiet_rounds=4)
 # A busy Highway may answer the first ping before it sends the copies, in the next turn of its event loop.
-FOR_COPIES = Patience(pause_s=0, quiet_rounds=2)
+FOR_COPIES = PingPatience(pause_s=0, quiet_rounds=2)
 
 
 @dataclass(slots=True)
 class _Wait:
     then: Callable[[bool], None]
-    patience: Patience
+    patience: PingPatience
     received: int  # `RemoteQueue.received` at the end of the last round trip
     rounds: int = 0
     quiet_rounds: int = 0
@@ -59,7 +59,7 @@ class RemoteQueue:
     On a slow link, Highway paces its copies without filling the window, so a round trip with a copy proves nothing.
     """
 
-    def __init__(self, connection: Connection, when_acknowledged: Callable[[Callable[[], None]], None]) -> None:
+    def __init__(self, connection: BridgeConnection, when_acknowledged: Callable[[Callable[[], None]], None]) -> None:
         """`when_acknowledged` calls back once all messages so far are acknowledged."""
         self.received = 0  # counts the messages of any QoS
         self._last_copy = 0  # the value of `received` at the last `note_copy`
@@ -80,7 +80,7 @@ class RemoteQueue:
     def note_acknowledgement(self) -> None:
         self._acknowledged += 1
 
-    def when_empty(self, patience: Patience, then: Callable[[bool], None]) -> None:
+    def when_empty(self, patience: PingPatience, then: Callable[[bool], None]) -> None:
         """Call `then` with True once the queue is empty, or False after MAX_ROUNDS; never if the connection ends."""
         self._ping(_Wait(then, patience, self.received))
 

@@ -17,7 +17,7 @@ MAX_CAUTION = 16  # the ramp back to the throttled rate takes at most this many 
 MAX_DOUBLINGS = 20  # the rate limit is lifted after the rate has doubled this many times
 
 
-class Pace:
+class SendPace:
     """The window and the rate of one bridge, over several connections. Times are those of the event loop."""
 
     def __init__(self, max_inflight: int, timeout_s: float) -> None:

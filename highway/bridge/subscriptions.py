@@ -33,7 +33,7 @@ from highway.mqtt import (
 from highway.mqtt.topics import has_wildcard, intersection, matches
 
 from .bookmarks import Bookmarks
-from .connection import Connection, words
+from .connection import BridgeConnection, words
 from .handshake import Peer
 from .inbound import Inbound
 from .outbound import STATE_PACKET_ID
@@ -57,7 +57,7 @@ def _overlap(one: str, other: str) -> bool:
     return intersection(one.encode(), other.encode()) is not None
 
 
-class Subscriptions:
+class BridgeSubscriptions:
     """The subscriptions of one bridge, over all of its connections.
 
     Each filter has a packet of its own, because brokers limit the size of a packet and the number of its filters.
@@ -95,7 +95,7 @@ class Subscriptions:
         interval_s = min(IDLE_RENEWAL_S, self._section.keepalive / 1000)
         return TokenBucket(Rate(1, max(1, int(interval_s))), time.monotonic(), QUICK_RENEWALS)
 
-    def begin(self, connection: Connection, peer: Peer, inbound: Inbound | None, *, is_known: bool) -> None:
+    def begin(self, connection: BridgeConnection, peer: Peer, inbound: Inbound | None, *, is_known: bool) -> None:
         """Subscribe on a new connection. `is_known` tells whether the bridge has connected to this address before."""
         self._peer, self._unanswered, self._moved = peer, {}, set()
         self._fetching = set()
@@ -125,7 +125,7 @@ class Subscriptions:
             if topic_filter not in self._confirmed and self._closings.get(topic_filter, 0) < MAX_CLOSED:
                 self._subscribe_first(connection, topic_filter, inbound)
 
-    def _subscribe_first(self, connection: Connection, topic_filter: str, inbound: Inbound | None) -> None:
+    def _subscribe_first(self, connection: BridgeConnection, topic_filter: str, inbound: Inbound | None) -> None:
         """Subscribe to a filter for the first time on this connection."""
         subscribe = partial(self._subscribe, connection, topic_filter)
         is_in_session = self._peer.has_session and topic_filter in self._positions.memory.subscriptions
@@ -145,7 +145,7 @@ class Subscriptions:
         fetched = self._confirmed if self._section.resubscribe else self._positions.memory.subscriptions
         return topic_filter in fetched
 
-    def _brings_unmarked_copies(self, connection: Connection, topic_filter: str) -> bool:
+    def _brings_unmarked_copies(self, connection: BridgeConnection, topic_filter: str) -> bool:
         """Return whether a SUBSCRIBE would bring retained messages that look like new ones."""
         if self._peer.highway:
             return False
@@ -208,7 +208,7 @@ class Subscriptions:
                 start = end + 1
         return count + max(0, last + 1 - start)
 
-    def tick(self, connection: Connection) -> None:
+    def tick(self, connection: BridgeConnection) -> None:
         """Retry refused subscriptions, refresh retained values, renew bookmarks and drop obsolete filters, if due."""
         if not self.refused:
             self._retries.reset()
@@ -221,7 +221,7 @@ class Subscriptions:
             self._renew_bookmarks(connection)
         self._end_obsolete(connection)
 
-    def _refresh_retained(self, connection: Connection) -> None:
+    def _refresh_retained(self, connection: BridgeConnection) -> None:
         """Ask for the retained messages again after a gap."""
         outdated = self._refresh.outdated & self._confirmed
         self._moved |= outdated  # only a new bookmark shows that retained messages were sent
@@ -234,7 +234,7 @@ class Subscriptions:
         for topic_filter in self._refresh.round:
             self._subscribe(connection, topic_filter, wants_retained=True)
 
-    def _renew_bookmarks(self, connection: Connection) -> None:
+    def _renew_bookmarks(self, connection: BridgeConnection) -> None:
         """Request new bookmarks where they are due, by repeating the SUBSCRIBE. The subscriptions don't change."""
         now = time.monotonic()
         if now - self._renewed_at > IDLE_RENEWAL_S:
@@ -247,7 +247,7 @@ class Subscriptions:
             for topic_filter in due:
                 self._subscribe(connection, topic_filter)
 
-    def _end_obsolete(self, connection: Connection) -> None:
+    def _end_obsolete(self, connection: BridgeConnection) -> None:
         has_taken_over = partial(self._has_taken_over, connection)
         for topic_filter in [one for one in self._obsolete if all(map(has_taken_over, self._heirs(one)))]:
             self._obsolete.remove(topic_filter)
@@ -255,7 +255,7 @@ class Subscriptions:
             packet = UnsubscribePacket(self._ask(topic_filter), [topic_filter.encode()])
             connection.write(packet.encode(connection.version))
 
-    def _has_taken_over(self, connection: Connection, topic_filter: str) -> bool:
+    def _has_taken_over(self, connection: BridgeConnection, topic_filter: str) -> bool:
         """Return whether a configured filter no longer depends on the obsolete filters that overlap it."""
         if topic_filter not in self._confirmed:
             return False
@@ -266,7 +266,7 @@ class Subscriptions:
         # transit. Third-party brokers keep the session's queue, and need no wait.
         return not self._peer.highway or connection.packet_at - self._received_at > self._section.ack_timeout / 1000
 
-    def _subscribe(self, connection: Connection, topic_filter: str, *, wants_retained: bool = False) -> None:
+    def _subscribe(self, connection: BridgeConnection, topic_filter: str, *, wants_retained: bool = False) -> None:
         name, peer = topic_filter.encode(), self._peer
         if has_wildcard(name) and not peer.has_wildcards:
             self._refuse(topic_filter, words(ReasonCode.WILDCARD_SUBSCRIPTIONS_NOT_SUPPORTED))

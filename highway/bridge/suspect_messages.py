@@ -12,11 +12,11 @@ the message can still cross a link that carries little more than its size.
 
 import time
 
-from highway.forwarding.policy import MQTT_FAILURES, Failure
-from highway.forwarding.readers import Reader
+from highway.forwarding.policy import MQTT_FAILURES, SendFailure
+from highway.forwarding.readers import SourceReader
 from highway.mqtt import PINGREQ
 
-from .connection import Connection, ConnectionFailedError
+from .connection import BridgeConnection, ConnectionFailedError
 from .outbound import Flight, Outbound
 
 MAX_STRIKES = 6  # a suspect message counts as refused after it has ended this many consecutive connections
@@ -36,7 +36,7 @@ class RefusalDetector:
         # The monotonic deadline for a disconnect to count as a refusal; None if the link's speed wasn't measured.
         self._prompt_until: float | None = None
 
-    async def check(self, connection: Connection) -> Reader | None:
+    async def check(self, connection: BridgeConnection) -> SourceReader | None:
         """Test a new connection with pings if a message is suspect, and return that message's reader."""
         if self._suspect is None:
             return None
@@ -77,7 +77,7 @@ class RefusalDetector:
             return strikes > 0  # the first strike says nothing about the link
         self._suspect = None
         reason = "the other broker closes the connection" if failure is None else str(error)
-        outbound.refuse_packet(packet_id, failure or Failure.UNFIT, reason)
-        if failure in (None, Failure.UNFIT) and outbound.stopped is None:
+        outbound.refuse_packet(packet_id, failure or SendFailure.UNFIT, reason)
+        if failure in (None, SendFailure.UNFIT) and outbound.stopped is None:
             flight.reader.track.refusals.note_closed(flight.offsets[0], flight.routes[0].local_name, reason)
         return True

@@ -10,7 +10,7 @@ import click
 
 from highway.cli.admin_socket import check_topic_filter, check_topic_name, warn_of_filter
 from highway.cli.config_search import config_option, find_data_directory
-from highway.cli.disk_benchmark import Disk, measure_disk
+from highway.cli.disk_benchmark import DiskSpeed, measure_disk
 from highway.cli.load_generator import (
     Ingest,
     Measured,
@@ -20,7 +20,7 @@ from highway.cli.load_generator import (
     replay as measure_replay,
     version_for,
 )
-from highway.cli.mqtt_client import Connection, connection_options, explained
+from highway.cli.mqtt_client import ConnectOptions, connection_options, explained
 from highway.cli.nouns import Noun
 from highway.cli.output import json_option, print_object
 from highway.cli.positions import POSITION
@@ -81,7 +81,7 @@ def _print(fields: dict[str, Any], verdict: str) -> None:
 @click.option("-q", "--qos", type=click.IntRange(0, 2), default=1, help="QoS to publish at.")
 @click.option("--seconds", type=click.FloatRange(0.1, 3600), default=10.0, help="Stop after this time.")
 @json_option
-def publish(connection: Connection, load: Ingest, qos: int, seconds: float) -> None:
+def publish(connection: ConnectOptions, load: Ingest, qos: int, seconds: float) -> None:
     """Publish to a running broker as fast as it acknowledges.
 
     The broker stores these messages like any others, in the logs of TOPIC/0, TOPIC/1, ...
@@ -128,7 +128,7 @@ def _publish_verdict(load: Ingest, done: Measured) -> str:
 @click.option("--subscribers", type=click.IntRange(1, 10_000), default=10, help="Number of subscribers.")
 @click.option("-q", "--qos", type=click.IntRange(0, 1), default=0, help="QoS to subscribe at.")
 @json_option
-def fanout(connection: Connection, load: Ingest, subscribers: int, qos: int) -> None:
+def fanout(connection: ConnectOptions, load: Ingest, subscribers: int, qos: int) -> None:
     """Publish to a running broker with many subscribers, until each has received every message."""
     with explained(connection):
         done = measure_fanout(connection, load, subscribers, qos=qos, version=version_for(connection, qos))
@@ -156,7 +156,7 @@ def fanout(connection: Connection, load: Ingest, subscribers: int, qos: int) -> 
 @click.option("-n", "--messages", type=click.IntRange(min=1), default=1_000_000, help="Stop after this many messages.")
 @click.option("--seconds", type=click.FloatRange(0.1, 3600), default=10.0, help="Stop after this time.")
 @json_option
-def replay(connection: Connection, topic: str, start: str, messages: int, seconds: float) -> None:
+def replay(connection: ConnectOptions, topic: str, start: str, messages: int, seconds: float) -> None:
     """Replay stored messages from a running broker, as fast as it sends them."""
     check_topic_filter(topic)
     warn_of_filter(topic)
@@ -217,7 +217,7 @@ def disk(directory: Path | None, config_file: Path | None, seconds: float) -> No
     _print(fields, _disk_verdict(found))
 
 
-def _disk_verdict(found: Disk) -> str:
+def _disk_verdict(found: DiskSpeed) -> str:
     verdict = (
         f"this disk syncs in {_ms(found.p50_ms)}: with SAFE, one publisher gets {found.acks_per_second(1):,.0f} "
         f"acknowledgements a second, 100 publishers {found.acks_per_second(100):,.0f}."

@@ -21,7 +21,7 @@ _MAX_ACKS_PER_SECOND = 100_000  # the broker's limit on any disk, with one messa
 
 
 @dataclass(frozen=True, slots=True)
-class Disk:
+class DiskSpeed:
     """The result of a disk benchmark. `sync_ms` has the sorted durations of 4 KiB writes with fdatasync."""
 
     sync_ms: list[float]
@@ -41,7 +41,7 @@ class Disk:
         return min(publishers * 1000 / self.p50_ms, _MAX_ACKS_PER_SECOND)
 
 
-def measure_disk(directory: Path, seconds: float) -> Disk:
+def measure_disk(directory: Path, seconds: float) -> DiskSpeed:
     """Measure for `seconds` in a temporary file of 64 MiB. Raises OSError if it can't be written."""
     with tempfile.NamedTemporaryFile(prefix=".highway-bench-", dir=directory) as file:
         fd = file.fileno()
@@ -49,7 +49,7 @@ def measure_disk(directory: Path, seconds: float) -> Disk:
         started = time.perf_counter()
         _fill(fd)
         stream_rate = _FILE_BYTES / (time.perf_counter() - started)
-        return Disk(_sync_times(fd, seconds), stream_rate, _file_system_of(directory.resolve()))
+        return DiskSpeed(_sync_times(fd, seconds), stream_rate, _file_system_of(directory.resolve()))
 
 
 def _file_system_of(directory: Path) -> str:

@@ -36,8 +36,8 @@ from highway.descriptions import UNDESCRIBED, Description, entry_of
 from highway.errors import HighwayError
 from highway.exporting.export import (
     Export,
+    ExportProgress,
     Output,
-    Progress,
     TextOutput,
     csv_header,
     encode_csv,
@@ -261,7 +261,9 @@ def export_records(
     return _print_result(log, view.layout.directory, target, state, time.monotonic() - started, decoder)
 
 
-def _range(log: RecoveredLog, start: str, until: str | None, topic: str | None, time_field: str | None) -> Progress:
+def _range(
+    log: RecoveredLog, start: str, until: str | None, topic: str | None, time_field: str | None
+) -> ExportProgress:
     """Return the initial progress of a new export. Its offset range excludes records that arrive during the export."""
     first, last = parse_position(start), parse_position("latest" if until is None else until)
     warn_of_missing_offsets([log.end], first, last)
@@ -270,7 +272,7 @@ def _range(log: RecoveredLog, start: str, until: str | None, topic: str | None, 
     # `--from -n` selects by count, so its offset range isn't widened to search for timestamps.
     if period != Period() and first.kind is not FromKind.LAST:
         search = offsets_between(DirectoryLog(log), *searched(first, last, time_field), topic)
-    return Progress(
+    return ExportProgress(
         committed.start,
         committed.stop,
         search.start,
@@ -292,7 +294,7 @@ def _unknown_fields(decoder: Decoder, records: int) -> list[str]:
 
 
 def _print_result(
-    log: str, data_dir: Path, target: Path | None, done: Progress, seconds: float, decoder: Decoder
+    log: str, data_dir: Path, target: Path | None, done: ExportProgress, seconds: float, decoder: Decoder
 ) -> int:
     """Print what was exported and what couldn't be read; return the exit code."""
     unknown = _unknown_fields(decoder, done.records)

@@ -7,7 +7,7 @@ import click
 from highway.cli.admin_socket import check_topic_name
 from highway.cli.config_search import config_option
 from highway.cli.exits import CommandError, Exit
-from highway.cli.mqtt_client import Client, Connection, connection_options
+from highway.cli.mqtt_client import CommandClient, ConnectOptions, connection_options
 from highway.cli.output import json_option, wants_json
 from highway.cli.terminal import print_data, say
 
@@ -26,14 +26,14 @@ from highway.cli.terminal import print_data, say
     help="Response timeout.",
 )
 @json_option
-def fetch(connection: Connection, topic: str, offset: int, timeout: float) -> None:
+def fetch(connection: ConnectOptions, topic: str, offset: int, timeout: float) -> None:
     """Print the payload of the message at OFFSET in the log of TOPIC, byte for byte.
 
     Exit code 3 when there is no such message: it never existed, retention deleted it, or it has another topic. The
     error message shows the log's offset range.
     """
     check_topic_name(topic)
-    with Client(connection, timeout_s=timeout) as client:
+    with CommandClient(connection, timeout_s=timeout) as client:
         client.request(f"$fetch/{offset}/{topic}", qos=1, invalid=Exit.NOT_FOUND)
         message = next(client.messages(timeout), None)
     if message is None:

@@ -9,10 +9,10 @@ from typing import Any
 from highway.cli.admin_socket import listed
 from highway.cli.output import Row, table
 from highway.descriptions import Description
-from highway.importing.readings.checked_file import CheckedFile, Layout, Sensor
+from highway.importing.readings.checked_file import CheckedFile, ImportedSensor, RowLayout
 from highway.importing.readings.fields import Field
 from highway.importing.readings.options import Options
-from highway.importing.readings.plan import Plan
+from highway.importing.readings.plan import ImportPlan
 from highway.importing.readings.removal import Removal
 from highway.importing.readings.spool import Spool
 from highway.importing.readings.table import quoted
@@ -26,7 +26,7 @@ _CELL_CHARS = 40
 _ONLY_HISTORY = "Charts and queries read imported readings. Alarms, last values, subscribers, bridges and sinks don't."
 
 
-def preview_of(file: CheckedFile, plan: Plan, spool: Spool) -> Row:
+def preview_of(file: CheckedFile, plan: ImportPlan, spool: Spool) -> Row:
     """Return the import preview in the form that --json prints."""
     layouts = file.layouts.values()
     first_rows = spool.first_rows(_FIRST_ROWS)
@@ -131,18 +131,18 @@ def _cells(row: Row, names: list[str]) -> dict[str, str]:
     return {"TIME": row["time"], "TOPIC": row["topic"], **values}
 
 
-def _with_values(layout: Layout) -> list[Field]:
+def _with_values(layout: RowLayout) -> list[Field]:
     return [field for field in layout.fields.by_column.values() if field and (field.charted or field.uncharted)]
 
 
-def _how_times_are_read(layout: Layout) -> str:
+def _how_times_are_read(layout: RowLayout) -> str:
     parts = [f"column {' and '.join(map(quoted, layout.time_columns))}", layout.timestamps.order]
     if layout.file_zone.is_used:
         parts.append(f"in {layout.file_zone.zone} (change it with --time-zone)")
     return ", ".join(filter(None, parts))
 
 
-def _row_of(sensor: Sensor, time_ms: int, content: Any) -> Row:
+def _row_of(sensor: ImportedSensor, time_ms: int, content: Any) -> Row:
     return _as_charted(sensor.topic, sensor.layout.target.description, sensor.layout.file_zone.zone, time_ms, content)
 
 
@@ -157,7 +157,7 @@ def _as_charted(topic: str, description: Description, zone: tzinfo, time_ms: int
     }
 
 
-def _notes_on_fields(layout: Layout) -> Iterator[str]:
+def _notes_on_fields(layout: RowLayout) -> Iterator[str]:
     fields = _with_values(layout)
     names = {field.name for field in fields}
     yield from _notes_on_texts(layout)
@@ -176,7 +176,7 @@ def _notes_on_fields(layout: Layout) -> Iterator[str]:
             yield f"{what}; it is stored, but charts leave it out"
 
 
-def _notes_on_texts(layout: Layout) -> Iterator[str]:
+def _notes_on_texts(layout: RowLayout) -> Iterator[str]:
     texts = layout.fields.text_columns()
     for column, first in texts.items():
         yield f"column {quoted(column)} has {first}"
@@ -184,7 +184,7 @@ def _notes_on_texts(layout: Layout) -> Iterator[str]:
         yield "if such values tell sensors apart, import each into its own topic with --where COLUMN=VALUE"
 
 
-def _notes_on_rows(file: CheckedFile, plan: Plan) -> Iterator[str]:
+def _notes_on_rows(file: CheckedFile, plan: ImportPlan) -> Iterator[str]:
     if plan.simultaneous:
         what = f"{counted(plan.simultaneous, 'row')} share a time but differ in their values"
         hint = "check --time-column, or select one sensor's rows with --where COLUMN=VALUE"
@@ -202,7 +202,7 @@ def _notes_on_rows(file: CheckedFile, plan: Plan) -> Iterator[str]:
         yield f"the clocks repeated the hour of line {min(lines)}, but the file has it once; it is read as summer time"
 
 
-def _notes_on_stored(file: CheckedFile, plan: Plan) -> Iterator[str]:
+def _notes_on_stored(file: CheckedFile, plan: ImportPlan) -> Iterator[str]:
     replaces = file.options.replaces
     lost = listed(plan.lost_by_replace)
     if plan.from_same_file > file.readings - plan.new and not replaces:
@@ -226,7 +226,7 @@ def _notes_on_stored(file: CheckedFile, plan: Plan) -> Iterator[str]:
         yield f"{what}; if these are wrong too, remove them by widening it with --from and --until"
 
 
-def _notes_on_published(plan: Plan) -> Iterator[str]:
+def _notes_on_published(plan: ImportPlan) -> Iterator[str]:
     untils_ms = {topic: overlap.until_ms for topic, overlap in plan.overlaps.items() if overlap.until_ms is not None}
     if not untils_ms:
         return

@@ -24,8 +24,8 @@ from highway.config.text_files import is_special_file, why_unreadable
 from highway.descriptions import Description
 from highway.importing.readings.checked_file import CheckedFile, topics_in
 from highway.importing.readings.formats import open_table
-from highway.importing.readings.options import Options, Target
-from highway.importing.readings.plan import Plan, compared_period
+from highway.importing.readings.options import Options, TargetEntry
+from highway.importing.readings.plan import ImportPlan, compared_period
 from highway.importing.readings.removal import Removal
 from highway.importing.readings.spool import Spool
 from highway.importing.readings.table import Advance, UnusableFileError
@@ -51,7 +51,7 @@ def import_readings(path: Path, options: Options, data_dir: Path, *, applies: bo
     """Print a preview of a file's import, and store its readings if `applies` is set. Raises CommandError."""
     with _explained_errors(path, applies=applies), _locked(path, options) as file_id, closing(Spool()) as spool:
         file = _check(path, options, data_dir, spool)
-        plan = Plan(file, file_id, spool)
+        plan = ImportPlan(file, file_id, spool)
         _compare(plan, file, data_dir)
         _check_space(plan, file)
         preview = preview_of(file, plan, spool)
@@ -134,14 +134,14 @@ def _locked(path: Path, options: Options) -> Iterator[bytes]:
         yield digest.digest()[:FILE_ID_BYTES]
 
 
-def _target_of(data_dir: Path, topic: str) -> Target:
+def _target_of(data_dir: Path, topic: str) -> TargetEntry:
     try:
         found = ask(data_dir, "GET", "imports/target", topic=topic)
     except CommandError as error:
         if error.exit_code not in (Exit.NOT_FOUND, Exit.REFUSED):
             raise
         raise UnusableFileError(error.message) from error
-    return Target(found["log"], Description.from_json(found["description"]), found["free_bytes"])
+    return TargetEntry(found["log"], Description.from_json(found["description"]), found["free_bytes"])
 
 
 def _check(path: Path, options: Options, data_dir: Path, spool: Spool) -> CheckedFile:
@@ -155,7 +155,7 @@ def _check(path: Path, options: Options, data_dir: Path, spool: Spool) -> Checke
     return file
 
 
-def _compare(plan: Plan, file: CheckedFile, data_dir: Path) -> None:
+def _compare(plan: ImportPlan, file: CheckedFile, data_dir: Path) -> None:
     topic_filter = _filter_for([sensor.topic for sensor in file.sensors.values()])
     start, until = (From(FromKind.TIME, time_ms) for time_ms in compared_period(file.period))
     with progress("comparing", file.readings) as advance:
@@ -179,7 +179,7 @@ def _filter_for(topics: list[str]) -> str:
     return "/".join([*(names[0] for names in common), "#"])
 
 
-def _check_space(plan: Plan, file: CheckedFile) -> None:
+def _check_space(plan: ImportPlan, file: CheckedFile) -> None:
     """Raise CommandError if the import would exceed a history's size limit.
 
     The limit deletes what was stored first, so the imported old readings would displace recent ones.

@@ -16,7 +16,7 @@ from functools import lru_cache
 from math import inf
 from typing import Any, TypeVar
 
-from highway.cli.mqtt_client import RECEIVE_MAXIMUM, Connection
+from highway.cli.mqtt_client import RECEIVE_MAXIMUM, ConnectOptions
 from highway.errors import HighwayError
 from highway.mqtt import PINGREQ, V5, V311, ConnectPacket, SubscribePacket, Subscription, encode_publish
 
@@ -95,7 +95,7 @@ class PacketCounter:
 class LoadClient:
     """A connected client. Raises LoadError if the broker refuses it, OSError if the connection fails."""
 
-    def __init__(self, where: Connection, client_id: str, *, clean: bool = True, version: int = V311) -> None:
+    def __init__(self, where: ConnectOptions, client_id: str, *, clean: bool = True, version: int = V311) -> None:
         self.client_id = client_id
         self.counter = PacketCounter()
         self._version = version
@@ -271,7 +271,7 @@ class LoadPublisher(LoadClient):
     `times_ms` has the time from sending each window to its last acknowledgement.
     """
 
-    def __init__(self, where: Connection, number: int, load: Ingest) -> None:
+    def __init__(self, where: ConnectOptions, number: int, load: Ingest) -> None:
         super().__init__(where, f"bench-pub-{number}", version=V5 if load.user_property else V311)
         self.sent = 0  # number of windows sent
         self.times_ms: list[float] = []
@@ -366,12 +366,12 @@ class _Subscriber(LoadClient):
         return self.received < self.due
 
 
-def ingest(where: Connection, load: Ingest) -> Measured:
+def ingest(where: ConnectOptions, load: Ingest) -> Measured:
     """Publish, and wait for every acknowledgement."""
     return fanout(where, load, 0)
 
 
-def version_for(where: Connection, qos: int) -> int:
+def version_for(where: ConnectOptions, qos: int) -> int:
     """Return the MQTT version for subscribers. MQTT 5 lets them bypass a listener's small `max_inflight`."""
     if qos:
         with contextlib.suppress(LoadError, ConnectionResetError):  # fall back to 3.1.1 if MQTT 5 is refused
@@ -380,7 +380,7 @@ def version_for(where: Connection, qos: int) -> int:
     return V311
 
 
-def fanout(where: Connection, load: Ingest, subscribers: int, *, qos: int = 0, version: int = V311) -> Measured:
+def fanout(where: ConnectOptions, load: Ingest, subscribers: int, *, qos: int = 0, version: int = V311) -> Measured:
     """Publish `load` to `subscribers`, and count what they get. Raises LoadError if one of them receives too much."""
     with (
         all_connected(
@@ -404,7 +404,7 @@ def fanout(where: Connection, load: Ingest, subscribers: int, *, qos: int = 0, v
 
 
 def replay(
-    where: Connection, topic_filter: str, *, start: str = "earliest", limit: float = inf, max_seconds: float = inf
+    where: ConnectOptions, topic_filter: str, *, start: str = "earliest", limit: float = inf, max_seconds: float = inf
 ) -> Measured:
     """Replay at QoS 0, until `limit` messages, `max_seconds`, or one second without a message."""
     with all_connected(lambda _: LoadClient(where, f"bench-replay-{time.time_ns()}"), 1) as (reader,):

@@ -45,7 +45,7 @@ _PING_CHECK_S = 10.0  # maximum time between calls to paho's network loop, which
 
 
 @dataclass(frozen=True, slots=True)
-class Connection:
+class ConnectOptions:
     """How to reach the broker."""
 
     host: str
@@ -143,7 +143,7 @@ def connection_options(command: Callable[..., Any]) -> Callable[..., Any]:
                 raise click.BadParameter(f"it has more than {_MAX_STRING_BYTES} bytes", param_hint=option)
         tls = None if cafile is None else _tls_context(host, cafile, cert, key)
         password = _ask_password() if ask else None
-        connection = Connection(host, port, username, password, client_id, tls, ask and not sys.stdin.isatty())
+        connection = ConnectOptions(host, port, username, password, client_id, tls, ask and not sys.stdin.isatty())
         return command(*args, connection=connection, **options)
 
     return with_connection
@@ -207,7 +207,7 @@ def _ask_password() -> str:
 
 
 @contextmanager
-def explained(connection: Connection) -> Iterator[None]:
+def explained(connection: ConnectOptions) -> Iterator[None]:
     """Convert network and TLS errors to a CommandError with advice."""
     try:
         yield
@@ -225,7 +225,7 @@ def explained(connection: Connection) -> Iterator[None]:
         raise CommandError(text) from error
 
 
-class Client:
+class CommandClient:
     """A connected client. It uses MQTT 5, so that the broker reports the reasons for refusals.
 
     If `clean_session` is false, the client resumes its session and keeps it after disconnecting. `timeout_s` applies to
@@ -233,7 +233,7 @@ class Client:
     """
 
     def __init__(
-        self, connection: Connection, *, clean_session: bool = True, timeout_s: float = ANSWER_TIMEOUT_S
+        self, connection: ConnectOptions, *, clean_session: bool = True, timeout_s: float = ANSWER_TIMEOUT_S
     ) -> None:
         self.refusal = ""  # why the broker refused a message
         self._name = str(connection)

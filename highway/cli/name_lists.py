@@ -33,7 +33,7 @@ _LONE_HEADING = re.compile(
 )
 
 
-class Row(NamedTuple):
+class CsvRow(NamedTuple):
     """A CSV row: its location as `source:line`, and its cells without surrounding spaces."""
 
     place: str
@@ -103,7 +103,7 @@ def _secrets_in_json(text: str, source: str) -> Iterator[KeptSecret]:
                 raise _error(place, "this must be an object with the texts `name` and `secret`")
 
 
-def _below_headings(rows: list[Row], column: int, *, is_table: bool) -> Iterator[Row]:
+def _below_headings(rows: list[CsvRow], column: int, *, is_table: bool) -> Iterator[CsvRow]:
     """Yield the rows below the header. Raises CommandError if a row is malformed or has no name in `column`."""
     head = rows[0].cells
     for place, cells in rows[1:]:
@@ -115,7 +115,7 @@ def _below_headings(rows: list[Row], column: int, *, is_table: bool) -> Iterator
             raise _error(place, f"no name in the column {head[column]!r}; add one, or remove the line")
         if is_table and _TOTAL.fullmatch(cells[column]):
             raise _error(place, "this looks like a line of totals; remove it, or pass this name as an argument")
-        yield Row(place, cells)
+        yield CsvRow(place, cells)
 
 
 def starts_with_heading(found: NameList, users: Container[str]) -> bool:
@@ -157,7 +157,7 @@ def _may_have_title(found: NameList, users: Container[str]) -> bool:
     return len(found.names) > 1 and found.heading != "user" and found.names[0][1] not in users
 
 
-def _is_title(first: Row, second: Row) -> bool:
+def _is_title(first: CsvRow, second: CsvRow) -> bool:
     """Return whether a row is a title in the plural, such as `Devices`, above a row of headings."""
     titles, headings = ([cell for cell in row.cells if cell] for row in (first, second))
     return len(titles) == 1 < len(headings) and titles[0].lower().endswith("s") and any(map(_is_heading, headings))
@@ -167,7 +167,7 @@ def _is_heading(text: str) -> bool:
     return any(heading.fullmatch(text) for heading in _HEADINGS)
 
 
-def _rows(text: str, source: str) -> Iterator[Row]:
+def _rows(text: str, source: str) -> Iterator[CsvRow]:
     lines = [(number, line) for number, line in numbered_lines(text) if not _COMMENT.match(line)]
     if lines and (declared := _DECLARED.fullmatch(lines[0][1])):
         delimiter, lines = declared[1], lines[1:]
@@ -179,7 +179,7 @@ def _rows(text: str, source: str) -> Iterator[Row]:
     try:
         for cells in reader:
             if any(cell.strip() for cell in cells):
-                yield Row(f"{source}:{lines[start][0]}", [cell.strip() for cell in cells])
+                yield CsvRow(f"{source}:{lines[start][0]}", [cell.strip() for cell in cells])
             start = reader.line_num
     except csv.Error as error:
         raise _error(f"{source}:{lines[start][0]}", f"this is not CSV: {error}") from error
@@ -187,7 +187,7 @@ def _rows(text: str, source: str) -> Iterator[Row]:
         raise _error(source, 'a double quote is not closed; within a cell, write it as ""')
 
 
-def _column_of(head: Row) -> int | None:
+def _column_of(head: CsvRow) -> int | None:
     """Return the index of the user-name column in a header row, or None if no cell is a heading for user names."""
     for heading in _HEADINGS:
         found = [index for index, cell in enumerate(head.cells) if heading.fullmatch(cell)]

@@ -13,7 +13,7 @@ import click
 from highway.cli.admin_socket import check_topic_name
 from highway.cli.config_search import config_option
 from highway.cli.exits import CommandError, Exit
-from highway.cli.mqtt_client import Client, Connection, connection_options
+from highway.cli.mqtt_client import CommandClient, ConnectOptions, connection_options
 from highway.cli.terminal import say
 from highway.mqtt.wire import MAX_REMAINING_LENGTH
 
@@ -36,7 +36,7 @@ _MAX_BYTES = MAX_REMAINING_LENGTH - 5
     "-n", "--null-message", is_flag=True, help="Publish an empty message; with -r, this deletes the retained message."
 )
 def pub(
-    connection: Connection,
+    connection: ConnectOptions,
     topic: str,
     qos: int,
     message: str | None,
@@ -65,7 +65,7 @@ def pub(
             payload = b"".join(islice(iter(partial(source.read, 2**20), b""), 256))
         if len(payload) + len(topic.encode()) > _MAX_BYTES:
             raise click.UsageError(f"{file} is too long for one message: MQTT allows 256 MiB")
-    with Client(connection) as client:
+    with CommandClient(connection) as client:
         for each in read_lines(client, sys.stdin.fileno()) if stdin_line else [payload]:
             client.publish(topic, each, qos, retain=retain)
         client.settle()
@@ -73,7 +73,7 @@ def pub(
         raise CommandError(f"the broker refused to publish to {topic}: {client.refusal}", Exit.REFUSED)
 
 
-def read_lines(client: Client, fd: int) -> Iterator[bytes]:
+def read_lines(client: CommandClient, fd: int) -> Iterator[bytes]:
     """Yield the lines of a pipe, terminal or file that aren't empty, as they arrive.
 
     While there are none, `client` handles what the broker sends. Raises CommandError as soon as a line is longer

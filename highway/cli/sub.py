@@ -12,7 +12,7 @@ from paho.mqtt.client import MQTTMessage
 
 from highway.cli.admin_socket import check_topic_filter, explain_silent_filter, warn_of_filter
 from highway.cli.exits import CommandError, Exit
-from highway.cli.mqtt_client import Client, Connection, connection_options
+from highway.cli.mqtt_client import CommandClient, ConnectOptions, connection_options
 from highway.cli.output import json_option, wants_json
 from highway.cli.positions import POSITION
 from highway.cli.terminal import shown_lines
@@ -46,7 +46,7 @@ class _TwoMeaningsOfC(click.Command):
 @click.option("-v", "--verbose", is_flag=True, help="Print the topic before each message.")
 @json_option
 def sub(
-    connection: Connection,
+    connection: ConnectOptions,
     filters: tuple[str, ...],
     start: str | None,
     qos: int,
@@ -74,7 +74,7 @@ def sub(
     number = 0
     with (
         contextlib.suppress(KeyboardInterrupt),  # Ctrl-C is the normal way to end a subscription
-        Client(connection, clean_session=not disable_clean_session, timeout_s=timeout or inf) as client,
+        CommandClient(connection, clean_session=not disable_clean_session, timeout_s=timeout or inf) as client,
     ):
         client.request(*filters, qos=qos, invalid=Exit.NOT_FOUND if reads_log else Exit.REFUSED)
         try:

@@ -21,13 +21,13 @@ from highway.storage.disk.layout import Layout
 
 from .dead_letters import ErasedDeadLetters
 from .state import erasing_puts
-from .topics import Counts, ErasedTopics
+from .topics import ErasedTopics, StoredCounts
 
 
 class Erasure(NamedTuple):
     """What was erased, or would be, and the files that may still have the topics."""
 
-    topics: Mapping[bytes, Counts]
+    topics: Mapping[bytes, StoredCounts]
     damaged: list[Path]  # damaged segment files, which can't be rewritten
     quarantined: list[Path]
 

@@ -20,7 +20,7 @@ _CACHED_TOPICS = 1 << 18
 
 
 @dataclass(slots=True)
-class Counts:
+class StoredCounts:
     """The amount of stored data of one topic, including expired messages and superseded readings."""
 
     messages: int = 0
@@ -42,7 +42,9 @@ class ErasedTopics:
 
     def __init__(self, topic_filter: bytes) -> None:
         self.has = lru_cache(_CACHED_TOPICS)(partial(_is_meant, topic_filter))
-        self.found: defaultdict[bytes, Counts] = defaultdict(Counts)  # an alarm counts under its sensor's topic
+        self.found: defaultdict[bytes, StoredCounts] = defaultdict(
+            StoredCounts
+        )  # an alarm counts under its sensor's topic
 
     def count_item(self, topic_name: bytes, *, is_retained: bool = False) -> bool:
         """Return whether a stored key or device row with this topic must be erased, and count it if so."""

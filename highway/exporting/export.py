@@ -32,7 +32,7 @@ _CHUNK_BYTES = 16 * 1024 * 1024
 
 
 @dataclass(slots=True)
-class Progress:
+class ExportProgress:
     """The range of an export, as determined at its first start, and how much of it is done."""
 
     from_offset: int
@@ -86,7 +86,7 @@ class Export:
         self._state = None if target is None else target.with_name(target.name + ".partial.state")
         self._options = json.loads(json.dumps(options))  # normalised for comparison with the JSON state file
 
-    def load(self) -> Progress | None:
+    def load(self) -> ExportProgress | None:
         """Return the saved progress, or None for a new export.
 
         Raises HighwayError if the state file is damaged, or was written with different options.
@@ -95,7 +95,7 @@ class Export:
             return None
         try:
             found = json.loads(self._state.read_bytes())
-            options, progress = found["options"], Progress(**found["progress"])
+            options, progress = found["options"], ExportProgress(**found["progress"])
         except (ValueError, TypeError, KeyError) as error:
             raise HighwayError(f"{self._state} can't be decoded: {error}", "start over with --restart") from error
         other = [name for name in self._options if options.get(name) != self._options[name]]
@@ -120,7 +120,7 @@ class Export:
     def run(
         self,
         records: Iterable[Record],
-        progress: Progress,
+        progress: ExportProgress,
         *,
         wanted: Callable[[Record], bool] | None = None,
         on_progress: Callable[[int], None] = lambda _: None,
@@ -141,7 +141,7 @@ class Export:
             self._output.finish(self._target)
             self._state.unlink()
 
-    def _save(self, progress: Progress) -> None:
+    def _save(self, progress: ExportProgress) -> None:
         if self._state is not None:
             state = {"options": self._options, "progress": asdict(progress)}
             replace_file(DISK, self._state, json.dumps(state).encode())

@@ -68,7 +68,7 @@ _IN_BLOCKS = ("topic", "log")  # the other message columns are NULL for readings
 FIXED_NAMES = ("time", *_MESSAGE_COLUMNS)
 
 
-class Source(Protocol):
+class QuerySource(Protocol):
     """The readings that a statement queries."""
 
     descriptions: dict[str, Description]  # keyed by log name
@@ -87,7 +87,7 @@ class Source(Protocol):
 class _Table:
     """Exposes the readings to DuckDB as an Arrow stream. Each scan of the table reads the logs again."""
 
-    def __init__(self, source: Source, found: TableColumns, uses: Uses) -> None:
+    def __init__(self, source: QuerySource, found: TableColumns, uses: Uses) -> None:
         self._source = source
         self._found = found
         self._columns = [column for column in found.columns if uses.may_see(column.name)]
@@ -191,7 +191,7 @@ class Result(NamedTuple):
 
 
 @contextmanager
-def run_query(statement: str, source: Source, chosen: Sequence[Column], memory_bytes: int) -> Iterator[Result]:
+def run_query(statement: str, source: QuerySource, chosen: Sequence[Column], memory_bytes: int) -> Iterator[Result]:
     """Run a statement. `chosen` are the columns of --field. Raises SqlError, even while the result is being read."""
     with tempfile.TemporaryDirectory(prefix="highway-query-") as spill:
         settings: dict[str, Any] = {

@@ -29,7 +29,7 @@ class Selector(NamedTuple):
         return matches(self.topic_filter, topic_name) and not any(matches(one, topic_name) for one in self.exclude)
 
 
-class Period(NamedTuple):
+class FilterPeriod(NamedTuple):
     """The commit times during which a selector was configured. Both ends are inclusive."""
 
     selector: Selector
@@ -37,7 +37,7 @@ class Period(NamedTuple):
     until_ms: int | None = None
 
     @classmethod
-    def from_stored(cls, members: Sequence[Any]) -> "Period":
+    def from_stored(cls, members: Sequence[Any]) -> "FilterPeriod":
         from_ms, until_ms, topic_filter, *exclude = members
         return cls(Selector(topic_filter.encode(), tuple(one.encode() for one in exclude)), from_ms, until_ms)
 
@@ -52,7 +52,7 @@ class Period(NamedTuple):
 class FilterPeriods:
     """The filter periods of one bridge or sink. Instances are immutable: `edited` returns a new instance."""
 
-    def __init__(self, periods: Iterable[Period]) -> None:
+    def __init__(self, periods: Iterable[FilterPeriod]) -> None:
         self.periods = tuple(periods)
         self.current = [period.selector for period in self.periods if period.until_ms is None]
         self.last_added_ms = max((period.from_ms for period in self.periods), default=0)
@@ -61,7 +61,7 @@ class FilterPeriods:
     @classmethod
     def unlimited(cls, selectors: Iterable[Selector]) -> "FilterPeriods":
         """Return periods in which each selector applies at all times, with no start or end."""
-        return cls(map(Period, selectors))
+        return cls(map(FilterPeriod, selectors))
 
     def edited(self, selectors: Sequence[Selector], added_ms: int, now_ms: int) -> "FilterPeriods":
         """Return the periods after a configuration edit: added selectors start at `added_ms`, and removed ones end now."""
@@ -71,8 +71,8 @@ class FilterPeriods:
             is_removed = until_ms is None and selector not in wanted
             # Limit the start to now. After `highway migrate`, commit times come from another clock, so a stored start
             # may be in the future, which would skip new messages.
-            periods.append(Period(selector, min(from_ms, now_ms), now_ms if is_removed else until_ms))
-        periods += [Period(selector, added_ms) for selector in sorted(wanted.difference(self.current))]
+            periods.append(FilterPeriod(selector, min(from_ms, now_ms), now_ms if is_removed else until_ms))
+        periods += [FilterPeriod(selector, added_ms) for selector in sorted(wanted.difference(self.current))]
         return FilterPeriods(periods)
 
     def select(self, records: Sequence[Record], sought_ms: int) -> Sequence[Record]:
@@ -88,5 +88,5 @@ class FilterPeriods:
     def _matched(self, topic_name: bytes, commit_ms: int) -> bool:
         return any(period.includes(commit_ms) for period in self._periods_of(topic_name))
 
-    def _find_periods(self, topic_name: bytes) -> tuple[Period, ...]:
+    def _find_periods(self, topic_name: bytes) -> tuple[FilterPeriod, ...]:
         return tuple(period for period in self.periods if period.selector.selects(topic_name))

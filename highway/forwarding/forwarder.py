@@ -39,7 +39,7 @@ LASTING = ("expired", "skipped")  # these counters survive a restart, because th
 
 
 @dataclass(slots=True)
-class Counters:
+class ForwarderCounters:
     """The message counters of one bridge or sink. Only those in `LASTING` survive a restart."""
 
     acknowledged: int = 0
@@ -79,7 +79,7 @@ class Forwarder(ABC):
         self.address = ""
         self.positions = Positions(broker, name, selectors, from_earliest=section.start == "earliest")
         self.positions.title = self.title
-        self.counters = Counters(**self.positions.memory.counts)
+        self.counters = ForwarderCounters(**self.positions.memory.counts)
         self.positions.counts = lambda: {result: getattr(self.counters, result) for result in LASTING}
         self._broker = broker
         self._addresses = addresses

@@ -1,6 +1,6 @@
 """What bridges and sinks do when a target doesn't take a message. docs/bridges.md has the same table.
 
-Each target only maps its response to a `Failure`. `refusals.Refusals` carries out the action.
+Each target only maps its response to a `SendFailure`. `refusals.Refusals` carries out the action.
 """
 
 import enum
@@ -10,7 +10,7 @@ import time
 from highway.mqtt import ReasonCode
 
 
-class Failure(enum.Enum):
+class SendFailure(enum.Enum):
     """Why a target hasn't taken a message."""
 
     UNAVAILABLE = "the link fails, or the target is busy"
@@ -29,31 +29,31 @@ class Action(enum.Enum):
 
 # The action after the first, second and later failures of a message. The last action applies to all further failures.
 POLICY = {
-    Failure.UNAVAILABLE: (Action.RECONNECT,),
-    Failure.CORRECTABLE: (Action.WAIT,),
-    Failure.UNEXPLAINED: (Action.WAIT, Action.WAIT, Action.DEAD_LETTER),
-    Failure.UNFIT: (Action.DEAD_LETTER,),
+    SendFailure.UNAVAILABLE: (Action.RECONNECT,),
+    SendFailure.CORRECTABLE: (Action.WAIT,),
+    SendFailure.UNEXPLAINED: (Action.WAIT, Action.WAIT, Action.DEAD_LETTER),
+    SendFailure.UNFIT: (Action.DEAD_LETTER,),
 }
 
 # The reason codes of PUBACK that mean success.
 MQTT_ACCEPTED = (ReasonCode.SUCCESS, ReasonCode.NO_MATCHING_SUBSCRIBERS)
 # The reason codes of PUBACK and DISCONNECT that refuse a message. Unlisted codes aren't caused by a message.
-MQTT_FAILURES: dict[int, Failure] = {
-    ReasonCode.NOT_AUTHORIZED: Failure.CORRECTABLE,
-    ReasonCode.QUOTA_EXCEEDED: Failure.CORRECTABLE,
-    ReasonCode.RETAIN_NOT_SUPPORTED: Failure.CORRECTABLE,
-    ReasonCode.QOS_NOT_SUPPORTED: Failure.CORRECTABLE,
-    ReasonCode.UNSPECIFIED_ERROR: Failure.UNEXPLAINED,
-    ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR: Failure.UNEXPLAINED,
-    ReasonCode.MALFORMED_PACKET: Failure.UNFIT,
-    ReasonCode.PROTOCOL_ERROR: Failure.UNFIT,
-    ReasonCode.TOPIC_NAME_INVALID: Failure.UNFIT,
-    ReasonCode.PACKET_TOO_LARGE: Failure.UNFIT,
-    ReasonCode.PAYLOAD_FORMAT_INVALID: Failure.UNFIT,
+MQTT_FAILURES: dict[int, SendFailure] = {
+    ReasonCode.NOT_AUTHORIZED: SendFailure.CORRECTABLE,
+    ReasonCode.QUOTA_EXCEEDED: SendFailure.CORRECTABLE,
+    ReasonCode.RETAIN_NOT_SUPPORTED: SendFailure.CORRECTABLE,
+    ReasonCode.QOS_NOT_SUPPORTED: SendFailure.CORRECTABLE,
+    ReasonCode.UNSPECIFIED_ERROR: SendFailure.UNEXPLAINED,
+    ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR: SendFailure.UNEXPLAINED,
+    ReasonCode.MALFORMED_PACKET: SendFailure.UNFIT,
+    ReasonCode.PROTOCOL_ERROR: SendFailure.UNFIT,
+    ReasonCode.TOPIC_NAME_INVALID: SendFailure.UNFIT,
+    ReasonCode.PACKET_TOO_LARGE: SendFailure.UNFIT,
+    ReasonCode.PAYLOAD_FORMAT_INVALID: SendFailure.UNFIT,
 }
 
 
-def action_after(failure: Failure, earlier_attempts: int = 0) -> Action:
+def action_after(failure: SendFailure, earlier_attempts: int = 0) -> Action:
     """Return the action for a failed message that has already failed `earlier_attempts` times in the same way."""
     actions = POLICY[failure]
     return actions[min(earlier_attempts, len(actions) - 1)]

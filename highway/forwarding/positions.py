@@ -34,9 +34,9 @@ from highway.errors import StorageError
 from highway.storage import Durability, KeyValues, Record
 from highway.stored_keys import FORWARDING_POSITION, FORWARDING_REFUSALS
 
-from .filter_periods import FilterPeriods, Period, Selector
+from .filter_periods import FilterPeriod, FilterPeriods, Selector
 from .offsets import OffsetSet
-from .readers import NO_END, RangeReader, Reader, SourceTrack
+from .readers import NO_END, RangeReader, SourceReader, SourceTrack
 from .sources import LogSource, QueueSource, SelectedLogSource
 
 MAX_RANGES = 8  # `live_first` splits a log into at most this many ranges
@@ -66,7 +66,9 @@ class Memory:
     peers: dict[str, str] = field(default_factory=dict)
     # Remote addresses that still lacked retained messages when release 0.2.0 last ran; see `bridge/upgrades.py`.
     owes_retained: list[str] = field(default_factory=list)
-    filter_periods: list[list[Any]] | None = None  # results of `Period.as_stored`; releases up to 0.5.0 stored none
+    filter_periods: list[list[Any]] | None = (
+        None  # results of `FilterPeriod.as_stored`; releases up to 0.5.0 stored none
+    )
     # The time of each log's last seek, for `FilterPeriods.select`.
     seek_times_ms: dict[str, int] = field(default_factory=dict)
     # The target offset of each log's last seek that left dead letters. The operator has skipped the dead letters below
@@ -87,12 +89,12 @@ class Positions:
         A new forwarder or filter starts at the next message, or at the oldest if `from_earliest`.
         """
         self.logs: dict[Feed, SourceTrack] = {}
-        self.ready: dict[Reader, None] = {}
+        self.ready: dict[SourceReader, None] = {}
         self.wake = asyncio.Event()
         self.selectors = selectors
         self.topic_filters = [selector.topic_filter for selector in selectors]
-        self.unreadable: dict[Reader, str] = {}  # maps each reader whose last read failed to the error
-        self.first: Reader | None = None  # this reader has priority over all others
+        self.unreadable: dict[SourceReader, str] = {}  # maps each reader whose last read failed to the error
+        self.first: SourceReader | None = None  # this reader has priority over all others
         self.counts: Callable[[], dict[str, int]] = lambda: self.memory.counts  # returns the counters to store
         # Called before positions are stored, to store other state that must be at least as recent as the positions.
         self.before_storing: Callable[[], None] = lambda: None
@@ -119,7 +121,7 @@ class Positions:
         if from_earliest or self.memory.filter_periods is None:
             self._previous_filters = FilterPeriods.unlimited(selectors)
         else:
-            self._previous_filters = FilterPeriods(map(Period.from_stored, self.memory.filter_periods))
+            self._previous_filters = FilterPeriods(map(FilterPeriod.from_stored, self.memory.filter_periods))
         self.start_added_filters(storage.time.now_ms())
 
     def _load(self, kind: bytes) -> dict[str, list[tuple[bytes, bytes]]]:
@@ -287,13 +289,13 @@ class Positions:
 
     # Readers.
 
-    def notify(self, reader: Reader) -> None:
+    def notify(self, reader: SourceReader) -> None:
         """Record that a reader may have something to read."""
         if reader.track.ranges:  # a track without ranges belongs to a deleted log
             self.ready[reader] = None
             self.wake.set()
 
-    async def read(self, reader: Reader, most: int) -> Sequence[Record]:
+    async def read(self, reader: SourceReader, most: int) -> Sequence[Record]:
         """Remove `reader` from `ready`, and return up to `most` of its next messages.
 
         If the read fails, the result is empty, and the error is recorded in `unreadable`.
@@ -307,7 +309,7 @@ class Positions:
         self.unreadable.pop(reader, None)
         return records
 
-    def ordered_end(self, reader: Reader) -> int:
+    def ordered_end(self, reader: SourceReader) -> int:
         """Return the offset at which a sink's reader must pause to keep its topics in order, or NO_END.
 
         If topics have moved to the reader's log, their unread messages in the former log must be read first.

@@ -21,7 +21,7 @@ from highway.storage import Gap, Record
 
 from .offsets import OffsetSet
 from .refusals import Refusals
-from .sources import SCAN_RECORDS, Source
+from .sources import SCAN_RECORDS, MessageSource
 
 logger = logging.getLogger("highway.bridge")
 
@@ -35,7 +35,7 @@ class SourceTrack:
     that range and starts another, so that new messages need not wait for the backlog.
     """
 
-    def __init__(self, source: Source, notify: Callable[[Reader], None]) -> None:
+    def __init__(self, source: MessageSource, notify: Callable[[SourceReader], None]) -> None:
         """`notify` is called with a reader that may have something to read."""
         self.source = source
         self.ranges: list[RangeReader] = []  # the oldest first
@@ -119,7 +119,7 @@ class SourceTrack:
         return lost - unwanted
 
 
-class Reader(ABC):
+class SourceReader(ABC):
     """Reads messages of a source in order.
 
     A message counts as done once `read` has returned it, unless the caller holds it:
@@ -173,7 +173,7 @@ class Reader(ABC):
         self.unread(offset)
 
 
-class RangeReader(Reader):
+class RangeReader(SourceReader):
     """Reads a range of offsets, except messages that wait for a retry.
 
     All messages below `position` are done or refused.
@@ -316,7 +316,7 @@ class _Pass(enum.Enum):
     UNBLOCKED = enum.auto()  # all waiting messages of the topics that aren't blocked
 
 
-class RetryReader(Reader):
+class RetryReader(SourceReader):
     """Reads the messages that wait for a retry, in passes over the source.
 
     A new pass starts only when no message of the previous pass is still in flight.

@@ -5,7 +5,7 @@ import logging
 from highway.log_lines import about
 
 from .offsets import OffsetSet
-from .policy import Action, Failure, action_after
+from .policy import Action, SendFailure, action_after
 
 logger = logging.getLogger("highway.bridge")
 
@@ -45,12 +45,12 @@ class Refusals:
     def __bool__(self) -> bool:
         return bool(self.waiting or self.dead_letters or self.blocked)
 
-    def action_for(self, offset: int, topic_name: bytes, failure: Failure) -> Action:
+    def action_for(self, offset: int, topic_name: bytes, failure: SendFailure) -> Action:
         """Return the policy's action for a message that has just failed, given its earlier failures."""
         is_first = self.blocked.get(topic_name) == offset
         return action_after(failure, self._unexplained.get(topic_name, 0) if is_first else 0)
 
-    def refuse(self, offset: int, topic_name: bytes, failure: Failure, reason: str) -> bool:
+    def refuse(self, offset: int, topic_name: bytes, failure: SendFailure, reason: str) -> bool:
         """Keep a refused message for a retry, or as a dead letter. Return whether it is a new dead letter."""
         reason = reason[:MAX_REASON_CHARS]
         if self.action_for(offset, topic_name, failure) is Action.DEAD_LETTER:
@@ -59,7 +59,7 @@ class Refusals:
         self.dead_letters.discard(offset)
         self.waiting.add(offset, reason)
         self.block(offset, topic_name, reason)
-        if failure is Failure.UNEXPLAINED and self.blocked.get(topic_name) == offset:
+        if failure is SendFailure.UNEXPLAINED and self.blocked.get(topic_name) == offset:
             self._unexplained[topic_name] = self._unexplained.get(topic_name, 0) + 1
         return False
 

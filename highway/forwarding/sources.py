@@ -17,7 +17,7 @@ from highway.storage import Gap, Record
 SCAN_RECORDS = 512  # the number of records to examine in one turn of the event loop when many may be skipped
 
 
-class Source(ABC):
+class MessageSource(ABC):
     """Messages in the order of their offsets."""
 
     name: str
@@ -52,7 +52,7 @@ class Source(ABC):
         """Return the commit time of the first message from `offset` on; None if there is none, or it can't be read."""
 
 
-class LogSource(Source):
+class LogSource(MessageSource):
     """A log. Messages that match none of the topic filters may be left out."""
 
     def __init__(self, feed: Feed, topic_filters: frozenset[bytes] = frozenset()) -> None:
@@ -116,7 +116,7 @@ class SelectedLogSource(LogSource):
         return selected, following
 
 
-class QueueSource(Source):
+class QueueSource(MessageSource):
     """A queue in memory. Its owner removes finished messages from `records`, and the oldest if there are too many."""
 
     def __init__(self, name: str) -> None:

@@ -34,7 +34,7 @@ _STEP_BYTES = 64 * 1024
 Reading: TypeAlias = tuple[Any, Stamp, int]  # the parsed payload, its stamp, and the reported time
 
 
-class Source(NamedTuple):
+class SearchSource(NamedTuple):
     """The messages of a log, or the blocks of its history."""
 
     feed: Feed
@@ -59,14 +59,14 @@ class Backwards:
         self.turns = Turns()
         self.messages_passed = 0  # the number of records scanned, including those on unwanted topics
 
-    def log_of(self, source: Source) -> Log | None:
+    def log_of(self, source: SearchSource) -> Log | None:
         """Return the source's message log or history log. Return None if the history log doesn't exist."""
         log = source.feed.log
         return self._core.storage.logs.get(history_log_of(log.name)) if source.is_history else log
 
     async def steps(
         self,
-        source: Source,
+        source: SearchSource,
         offsets: range,
         wanted: set[bytes],
         description: Description,

@@ -20,14 +20,14 @@ from highway.descriptions import Description
 from highway.readings.last_values import LastValues
 from highway.readings.state import ORIGIN, WILL
 
-from .backwards import Backwards, Found, Source
+from .backwards import Backwards, Found, SearchSource
 from .recent import ALL_OFFSETS, newest_first
 
 
-class Part(NamedTuple):
+class OffsetPart(NamedTuple):
     """A range of offsets in a log or a history."""
 
-    source: Source
+    source: SearchSource
     offsets: range = ALL_OFFSETS
 
 
@@ -36,7 +36,7 @@ class HeldSearch:
     """The progress of a search for one topic's held values (`only_changes`)."""
 
     last: LastValues
-    parts: list[Part]  # the parts that remain to be searched, the newest first
+    parts: list[OffsetPart]  # the parts that remain to be searched, the newest first
     before: int = NO_LIMIT  # the search continues below this offset in `parts[0]`
     discovery_left: int = 0  # for this many more readings, the search also collects fields that aren't configured
 
@@ -72,7 +72,7 @@ class HeldSearch:
         self.before = NO_LIMIT
 
 
-def parts_of(logs: Logs, topic_name: bytes, with_history: Collection[Feed]) -> list[Part]:
+def parts_of(logs: Logs, topic_name: bytes, with_history: Collection[Feed]) -> list[OffsetPart]:
     """Return the parts to search for a topic, newest first, starting with the topic's current log if it has one.
 
     A topic may have left a log and returned, so the logs themselves can't be sorted by age. But a topic's offsets
@@ -86,11 +86,13 @@ def parts_of(logs: Logs, topic_name: bytes, with_history: Collection[Feed]) -> l
     parts = []
     for stop, start in pairwise(bounds):
         for feed in sorted(feeds, key=lambda feed: ((feed, stop) not in left_at, feed is not present)):
-            parts.append(Part(Source(feed), range(start, stop)))
+            parts.append(OffsetPart(SearchSource(feed), range(start, stop)))
             # A history stands in for the messages that its log has deleted.
             if feed in with_history and start <= max(0, feed.log.log_start_offset - 1) < stop:
-                parts.append(Part(Source(feed, is_history=True)))
-    return parts + [Part(Source(feed, is_history=True)) for feed in newest_first(with_history) if feed not in feeds]
+                parts.append(OffsetPart(SearchSource(feed, is_history=True)))
+    return parts + [
+        OffsetPart(SearchSource(feed, is_history=True)) for feed in newest_first(with_history) if feed not in feeds
+    ]
 
 
 async def search_held(backwards: Backwards, searches: Mapping[bytes, HeldSearch]) -> AsyncGenerator[list[bytes], None]:
@@ -98,7 +100,7 @@ async def search_held(backwards: Backwards, searches: Mapping[bytes, HeldSearch]
     left = dict(searches)
     while left := {topic: search for topic, search in left.items() if not search.is_done}:
         # Group the topics, so that a log is read once for all of its topics.
-        groups: defaultdict[tuple[Part, Description], set[bytes]] = defaultdict(set)
+        groups: defaultdict[tuple[OffsetPart, Description], set[bytes]] = defaultdict(set)
         for topic, search in left.items():
             groups[search.parts[0], search.last.description].add(topic)
         for ((source, whole), description), wanted in groups.items():

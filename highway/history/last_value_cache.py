@@ -21,7 +21,7 @@ from highway.descriptions import Description
 from highway.readings.last_values import MAX_READINGS, RECENT_READINGS, LastValues
 from highway.readings.times import CLOCK_TOLERANCE_MS
 
-from .held import HeldSearch, Part, parts_of, search_held
+from .held import HeldSearch, OffsetPart, parts_of, search_held
 from .recent import Recent, RecentSearch
 
 MAX_ROWS = 2000  # enough for four result pages of the maximum size
@@ -75,7 +75,7 @@ class _RowSearch(RecentSearch):
                 return present
         return recent.description
 
-    def parts_from(self, topic: bytes, recent: Recent) -> list[Part]:
+    def parts_from(self, topic: bytes, recent: Recent) -> list[OffsetPart]:
         """Return the topic's parts (see `parts_of`), starting with the one that has the newest record of `recent`."""
         parts = parts_of(self._broker.logs, topic, self.with_history)
         return list(dropwhile(lambda part: part.source != recent.source or recent.offset not in part.offsets, parts))

@@ -12,7 +12,7 @@ from highway.descriptions import Description
 from highway.readings.default_field import DefaultField
 from highway.readings.last_values import MAX_READINGS, RECENT_READINGS, LastValues
 
-from .backwards import Backwards, Found, Reading, Source
+from .backwards import Backwards, Found, Reading, SearchSource
 from .running import feeds_with_history
 
 ALL_OFFSETS = range(NO_LIMIT)
@@ -21,7 +21,7 @@ ALL_OFFSETS = range(NO_LIMIT)
 class Recent:
     """The newest readings of one topic in one source."""
 
-    def __init__(self, source: Source, newest: Found, description: Description, horizon_ms: int | None) -> None:
+    def __init__(self, source: SearchSource, newest: Found, description: Description, horizon_ms: int | None) -> None:
         """If `horizon_ms` is None, only the default field is determined, and no last values are collected."""
         self.source = source
         self.commit_ms = newest.commit_ms
@@ -97,7 +97,7 @@ class RecentSearch:
             if feed.topic_name and feed.topic_name not in topics:
                 continue
             wanted = {feed.topic_name} if feed.topic_name else set(topics)
-            for topic, recent in (await self._search(Source(feed), offsets[feed], wanted)).items():
+            for topic, recent in (await self._search(SearchSource(feed), offsets[feed], wanted)).items():
                 other = newest.setdefault(topic, recent)
                 if (other.commit_ms, other.offset) < (recent.commit_ms, recent.offset):
                     newest[topic] = recent
@@ -114,9 +114,9 @@ class RecentSearch:
 
     async def in_history(self, feed: Feed, topics: Collection[bytes]) -> dict[bytes, Recent]:
         """Return the readings of those topics that have blocks in the history of a log."""
-        return await self._search(Source(feed, is_history=True), ALL_OFFSETS, set(topics))
+        return await self._search(SearchSource(feed, is_history=True), ALL_OFFSETS, set(topics))
 
-    async def _search(self, source: Source, offsets: range, wanted: set[bytes]) -> dict[bytes, Recent]:
+    async def _search(self, source: SearchSource, offsets: range, wanted: set[bytes]) -> dict[bytes, Recent]:
         description = self._core.description_of(source.feed.log.name)
         if self._horizon_ms is None:  # the search is for a chart, which shows historical values too
             description = description._replace(by_arrival=False)

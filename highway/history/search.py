@@ -23,7 +23,7 @@ from highway.record_fields import OFFSET, PAYLOAD, TOPIC
 from highway.storage import Log, Record, RecordBatch
 from highway.turns import Turns
 
-from .backwards import Found, Source
+from .backwards import Found, SearchSource
 from .margins import Margins
 from .recent import Recent, RecentSearch
 from .running import feeds_with_history, read_coverage
@@ -293,7 +293,7 @@ class RunSearch:
     async def _newest_imported(self, topic: bytes) -> Recent:
         """Determine a topic's default field from its newest imported block, because `RecentSearch` skips imports."""
         last_ms, offset, history, imports = self._newest_imports[topic]
-        source = Source(self._broker.logs.feeds[message_log_of(history.log.name)], is_history=True)
+        source = SearchSource(self._broker.logs.feeds[message_log_of(history.log.name)], is_history=True)
         recent = Recent(source, Found(topic, offset, last_ms, []), history.description, None)
         runs = [run async for _, run in self._in_records(history, range(offset, offset + 1), imports.runs_in)]
         for run in reversed(runs):

@@ -1,4 +1,4 @@
-"""Turn an accepted socket into a `Connection`.
+"""Turn an accepted socket into a `ServerConnection`.
 
 Each step is left out where it doesn't apply:
 
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from highway.log_lines import about
 
-from .connection import Connection, Connections
+from .connection import Connections, ServerConnection
 from .handshakes import Handshake, HandshakeThreads, explain_failure
 from .limits import ConnectionSlot
 from .poller import Poller
@@ -32,20 +32,20 @@ logger = logging.getLogger("highway.server")
 
 
 class Listener(Protocol):
-    """What an `Arrival` needs from its listener. A reload may change these values while a socket is being set up."""
+    """What an `AcceptedSocket` needs from its listener. A reload may change these values while a socket is being set up."""
 
     name: str
     tls: tuple[ssl.SSLContext, float] | None
     connections: Connections
     handshakes: HandshakeThreads
-    arrivals: "set[Arrival]"
+    arrivals: "set[AcceptedSocket]"
 
-    def new_connection(self, slot: ConnectionSlot, accepted_at: float) -> "Connection | WebSocketTransport":
-        """Create the object that receives the client's decrypted bytes: a `Connection`, or a WebSocket layer."""
+    def new_connection(self, slot: ConnectionSlot, accepted_at: float) -> "ServerConnection | WebSocketTransport":
+        """Create the object that receives the client's decrypted bytes: a `ServerConnection`, or a WebSocket layer."""
 
 
-class Arrival:
-    """An accepted socket that is still being set up. It receives the socket's data until a `Connection` takes over."""
+class AcceptedSocket:
+    """An accepted socket that is still being set up. It receives the socket's data until a `ServerConnection` takes over."""
 
     __slots__ = ("_accepted_at", "_connections", "_handshake", "_listener", "_slot", "_socket", "_unread")
 

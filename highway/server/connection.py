@@ -1,8 +1,8 @@
 """One TCP connection: its transport, its timers, and when to stop reading from it.
 
-The broker handles the MQTT packets. A `Connection` passes it the received bytes and implements `Link`, through which the
+The broker handles the MQTT packets. A `ServerConnection` passes it the received bytes and implements `Link`, through which the
 broker sends. TCP, TLS and WebSocket all keep the bytes complete and in order, as 3.1.1 [MQTT-7.1.1-1]
-and 5.0 [MQTT-4.2.0-1] require. `Connection` has only callbacks, because a task, a future or an await for each
+and 5.0 [MQTT-4.2.0-1] require. `ServerConnection` has only callbacks, because a task, a future or an await for each
 message would cost more than all other work on it.
 
 Owner: the event loop.
@@ -77,8 +77,8 @@ class Connections:
         self.deadlines = Deadlines(loop)
         self.slots = ConnectionSlots(core)
         self.certificates = ClientCertificates()
-        self.open: set[Connection] = set()
-        self.reads: list[tuple[Connection, bytes]] = []
+        self.open: set[ServerConnection] = set()
+        self.reads: list[tuple[ServerConnection, bytes]] = []
         self.queued_bytes = 0
         # Clients with packets that have not been handled yet. They take turns.
         self.busy = Deliveries(loop, core.clock, self._handle_more)
@@ -106,8 +106,8 @@ class Connections:
                     connection.last_received_at = now
 
     def _handle_more(self, client: Client) -> bool:
-        """Handle a busy client's next packets. Return False, because `Connection.handle` reschedules the client."""
-        connection = cast("Connection", client.link)
+        """Handle a busy client's next packets. Return False, because `ServerConnection.handle` reschedules the client."""
+        connection = cast("ServerConnection", client.link)
         if not connection.is_closing:
             self.reads.append((connection, b""))
             self.handle_reads()
@@ -146,7 +146,7 @@ class Connections:
             self.broker.pause_publishers(connection.client for connection, _ in reads)
 
 
-class Connection:
+class ServerConnection:
     """One network connection: the `Receiver` of its transport, and the broker's `Link` to it."""
 
     __slots__ = (

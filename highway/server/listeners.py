@@ -31,9 +31,9 @@ from highway.log_lines import about
 from highway.mqtt import ReasonCode
 from highway.mqtt.topics import matches
 
-from .accepted_sockets import Arrival
+from .accepted_sockets import AcceptedSocket
 from .access.client_certificates import Doubt, Trust, load_trust
-from .connection import MAX_WAITING_BYTES, Connection, Connections
+from .connection import MAX_WAITING_BYTES, Connections, ServerConnection
 from .handshakes import HandshakeThreads
 from .limits import ConnectionSlot
 from .poller import READABLE, Poller
@@ -79,7 +79,7 @@ class OpenListener:
     def __init__(self, connections: Connections, poller: Poller, handshakes: HandshakeThreads) -> None:
         self.connections = connections
         self.handshakes = handshakes
-        self.arrivals: set[Arrival] = set()
+        self.arrivals: set[AcceptedSocket] = set()
         self._poller = poller
         self._loop = connections.loop
         self._slots = connections.slots
@@ -204,7 +204,7 @@ class OpenListener:
             self._receive(fd, address if self.settings.socket is None else (UNIX_PEER, 0))
 
     def _receive(self, fd: int, address: tuple[Any, ...]) -> None:
-        """Create the `Arrival` that sets up an accepted socket, or close the socket if it is refused."""
+        """Create the `AcceptedSocket` that sets up an accepted socket, or close the socket if it is refused."""
         proxy = self.settings.proxy
         if proxy is not None and not proxy.trusts(address[0]):
             extra = about(peer=format_address(*address[:2]))
@@ -217,7 +217,7 @@ class OpenListener:
             return
         arrival = None
         try:
-            arrival = Arrival(self, self._poller, fd, slot, self._loop.time())
+            arrival = AcceptedSocket(self, self._poller, fd, slot, self._loop.time())
             if proxy is not None and proxy.header == "proxy-protocol":
                 arrival.expect_header()
             else:
@@ -230,9 +230,9 @@ class OpenListener:
             else:
                 arrival.abort()
 
-    def new_connection(self, slot: ConnectionSlot, accepted_at: float) -> "Connection | WebSocketTransport":
+    def new_connection(self, slot: ConnectionSlot, accepted_at: float) -> "ServerConnection | WebSocketTransport":
         """Return the layer that gets the bytes of a client, after TLS."""
-        connection = Connection(self.connections, slot, accepted_at, self.name)
+        connection = ServerConnection(self.connections, slot, accepted_at, self.name)
         if self.settings.websocket is None:
             return connection
         return self._new_websocket(connection, self.connections, self.settings, anonymous=self.anonymous)
@@ -352,7 +352,7 @@ class Listeners:
                 if fault and not connection.is_closing:
                     serve(connection.client, connection.client.end_because, fault, ReasonCode.NOT_AUTHORIZED)
 
-    def _connections_of(self, name: str) -> list[Connection]:
+    def _connections_of(self, name: str) -> list[ServerConnection]:
         return [connection for connection in self._connections.open if connection.listener == name]
 
     def close(self) -> None:

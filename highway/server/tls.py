@@ -1,4 +1,4 @@
-"""TLS after the handshake: a layer between the socket and the `Connection` or its WebSocket layer.
+"""TLS after the handshake: a layer between the socket and the `ServerConnection` or its WebSocket layer.
 
 Owner: the event loop.
 """

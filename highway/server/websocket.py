@@ -1,7 +1,7 @@
-"""MQTT over WebSocket: a layer between the TCP or TLS transport and the `Connection`.
+"""MQTT over WebSocket: a layer between the TCP or TLS transport and the `ServerConnection`.
 
-To the transport it is a `Receiver`; to the `Connection` it is a `Transport` that carries only MQTT bytes. The
-payload of all frames in one read goes to the `Connection` as one read. Each control packet that the `Connection` writes
+To the transport it is a `Receiver`; to the `ServerConnection` it is a `Transport` that carries only MQTT bytes. The
+payload of all frames in one read goes to the `ServerConnection` as one read. Each control packet that the `ServerConnection` writes
 gets a frame of its own: some clients (Paho C, ohmqtt) read one packet from a frame and then wait for the next frame.
 
 The sans-I/O core of the `websockets` library handles the handshake and parses the frames, in 3 microseconds per frame.
@@ -32,7 +32,7 @@ from highway.config.units import is_loopback
 from highway.log_lines import hide_credentials
 from highway.mqtt.packet_groups import group_packets
 
-from .connection import Connection, Connections
+from .connection import Connections, ServerConnection
 from .proxies import ProxyHeaderError, forwarded_client
 from .transport import Transport
 
@@ -53,7 +53,7 @@ class WebSocketTransport:
     """One WebSocket connection: the `Receiver` of the TCP or TLS transport, and the `Transport` of `connection`."""
 
     def __init__(
-        self, connection: Connection, shared: Connections, listener: ListenerSection, *, anonymous: bool = True
+        self, connection: ServerConnection, shared: Connections, listener: ListenerSection, *, anonymous: bool = True
     ) -> None:
         """`anonymous` says whether the listener accepts clients without a user name."""
         self._anonymous = anonymous
@@ -123,7 +123,7 @@ class WebSocketTransport:
         self._websocket.parser_exc = self._websocket.handshake_exc = None
         self._connection.connection_lost(error)
 
-    # Called by the `Connection`.
+    # Called by the `ServerConnection`.
 
     def write(self, data: bytes) -> None:
         """Send control packets."""

@@ -18,14 +18,14 @@ from collections.abc import AsyncIterator, Container, Sequence
 from highway.broker import Broker
 from highway.config.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S
-from highway.forwarding.readers import NO_END, RangeReader, Reader, SourceTrack
+from highway.forwarding.readers import NO_END, RangeReader, SourceReader, SourceTrack
 from highway.forwarding.window import Window
 from highway.record_fields import OFFSET, PAYLOAD, TOPIC
 from highway.storage import Record
 
 from .rows import Portion, Row, by_message
 from .sink import INCOMPLETE, RefusedError, Sink, TargetError
-from .written_offsets import Progress, Target
+from .written_offsets import Target, WriteProgress
 
 logger = logging.getLogger("highway.bridge")
 
@@ -49,7 +49,7 @@ class DatabaseSink(Sink):
         memory.sought_logs = sorted({*memory.sought_logs, *logs})
 
     async def _serve(self) -> None:
-        progress = Progress(self._target, self.client_id, self._generations, self.positions.memory)
+        progress = WriteProgress(self._target, self.client_id, self._generations, self.positions.memory)
         try:
             await self._target.connect()
             await self._find_positions(progress, is_restored=await progress.is_restored())
@@ -75,7 +75,7 @@ class DatabaseSink(Sink):
             self._tracks = {}
             await self._target.close()
 
-    async def _find_positions(self, progress: Progress, *, is_restored: bool = False) -> None:
+    async def _find_positions(self, progress: WriteProgress, *, is_restored: bool = False) -> None:
         """Find the logs that this connection doesn't read yet, and resume each at its position in the database."""
         positions, memory = self.positions, self.positions.memory
         await positions.look_for_logs()
@@ -95,7 +95,7 @@ class DatabaseSink(Sink):
             # Store this now. Otherwise, after a crash the sink would repeat the seek or overlook the restore.
             await positions.store_durably(positions.logs)
 
-    async def _lost_in_removed_logs(self, progress: Progress, existing: Container[str]) -> int:
+    async def _lost_in_removed_logs(self, progress: WriteProgress, existing: Container[str]) -> int:
         since_ms = self.positions.memory.created_ms
         removed = self._broker.logs.removed.since(since_ms)
         wanted = [one for one in removed if one.last_ms >= since_ms and self.sends(one.topic_name)]
@@ -120,13 +120,13 @@ class DatabaseSink(Sink):
             track.refusals.late.move_to(track.refusals.waiting)
             track.retry.send_everything()
 
-    async def _read(self) -> tuple[dict[Reader, list[Record]], int]:
+    async def _read(self) -> tuple[dict[SourceReader, list[Record]], int]:
         """Return the next batch and its weight, which is the message count, scaled up for large payloads."""
         ready, most = self.positions.ready, self._window.size
-        batch: dict[Reader, list[Record]] = defaultdict(list)
+        batch: dict[SourceReader, list[Record]] = defaultdict(list)
         # The offset at which each reader must stop to keep topics in order. It stays fixed for the whole batch, because
         # the batch is written one log at a time.
-        ends: dict[Reader, int] = {}
+        ends: dict[SourceReader, int] = {}
         postponed = []
         count = size = weight = 0
         while weight < most:
@@ -153,7 +153,7 @@ class DatabaseSink(Sink):
             self.positions.notify(reader)
         return batch, weight
 
-    async def _write(self, progress: Progress, batch: dict[Reader, list[Record]]) -> None:
+    async def _write(self, progress: WriteProgress, batch: dict[SourceReader, list[Record]]) -> None:
         waiting: dict[str, list[Record]] = {}
         new: dict[str, list[Record]] = {}
         for reader, records in batch.items():
@@ -199,14 +199,14 @@ class DatabaseSink(Sink):
         await self.positions.store_durably([feed for feed in self.positions.logs if feed.log.name in logs])
 
     @staticmethod
-    def _forget_rowless(batch: dict[Reader, list[Record]], tried: set[tuple[str, int]]) -> None:
+    def _forget_rowless(batch: dict[SourceReader, list[Record]], tried: set[tuple[str, int]]) -> None:
         """Remove messages from the retry queue if they produced no row, as when they are already written."""
         for reader, records in batch.items():
             for record in records if reader is reader.track.retry else ():
                 if (reader.track.source.name, record[OFFSET]) not in tried:
                     reader.track.refusals.done(record[OFFSET], record[TOPIC])
 
-    async def _put(self, progress: Progress, messages: Sequence[list[Row]]) -> None:
+    async def _put(self, progress: WriteProgress, messages: Sequence[list[Row]]) -> None:
         """Write the messages' rows, bisecting the batch to isolate rejected messages.
 
         A message is queued for a retry instead if an earlier rejected message blocks its topic.
@@ -237,7 +237,7 @@ class DatabaseSink(Sink):
             refusals = self._tracks[row.log].refusals
             self._count_rejected(refusals.refuse(row.record[OFFSET], row.record[TOPIC], refusal.failure, str(refusal)))
 
-    def _reject_unfit(self, progress: Progress, refusal: RefusedError) -> Container[tuple[str, int]]:
+    def _reject_unfit(self, progress: WriteProgress, refusal: RefusedError) -> Container[tuple[str, int]]:
         """Turn the messages in `refusal.unfit` into dead letters, log one warning, and return their (log, offset)."""
         unfit = {row.place: row for row in refusal.unfit}
         for (log, offset), row in unfit.items():
@@ -247,7 +247,7 @@ class DatabaseSink(Sink):
         return unfit
 
     @staticmethod
-    async def _try(progress: Progress, rows: Sequence[Row]) -> RefusedError | None:
+    async def _try(progress: WriteProgress, rows: Sequence[Row]) -> RefusedError | None:
         """Write rows; return why the database refuses them, or None."""
         try:
             await progress.write(rows)
@@ -255,7 +255,7 @@ class DatabaseSink(Sink):
             return error.with_traceback(None)  # the traceback would keep the rows alive in a reference cycle
         return None
 
-    def _holds_back(self, progress: Progress, row: Row) -> bool:
+    def _holds_back(self, progress: WriteProgress, row: Row) -> bool:
         """Queue a row for retry if an earlier rejected message blocks its topic. Return whether the row must wait."""
         refusals, offset, topic_name = self._tracks[row.log].refusals, row.record[OFFSET], row.record[TOPIC]
         if offset <= refusals.blocked.get(topic_name, NO_END):

@@ -7,7 +7,7 @@ from http import HTTPStatus
 from typing import Any
 
 from highway.config.sinks import SinkSection
-from highway.forwarding.policy import Failure
+from highway.forwarding.policy import SendFailure
 from highway.log_lines import rfc3339
 
 from .posting import Answer, PostingTarget
@@ -16,10 +16,10 @@ from .sink import RefusedError, TargetError
 
 # The statuses that may be caused by individual rows; any other error applies to the whole batch. 400 is ambiguous,
 # because servers use it both for one bad row and for an unsupported request format.
-_FAILURES: dict[int, Failure] = {
-    HTTPStatus.BAD_REQUEST: Failure.UNEXPLAINED,
-    HTTPStatus.REQUEST_ENTITY_TOO_LARGE: Failure.UNFIT,
-    HTTPStatus.UNPROCESSABLE_ENTITY: Failure.UNFIT,
+_FAILURES: dict[int, SendFailure] = {
+    HTTPStatus.BAD_REQUEST: SendFailure.UNEXPLAINED,
+    HTTPStatus.REQUEST_ENTITY_TOO_LARGE: SendFailure.UNFIT,
+    HTTPStatus.UNPROCESSABLE_ENTITY: SendFailure.UNFIT,
 }
 
 

@@ -16,7 +16,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from highway.config.sinks import SinkSection
-from highway.forwarding.policy import Failure
+from highway.forwarding.policy import SendFailure
 from highway.record_fields import COMMIT_MS
 
 from .posting import Answer, PostingTarget
@@ -70,10 +70,10 @@ class InfluxdbTarget(PostingTarget):
             raise TargetError(f"the answer is {answer.status}, and InfluxDB answers a write with 204", hint)
         reason = _QUOTED.sub("'...'", answer.text)
         if old := too_old(rows, reason):  # the status is 400, 403, 422 or 500, depending on the version
-            raise RefusedError("the points are older than InfluxDB's retention allows", Failure.UNFIT, old)
+            raise RefusedError("the points are older than InfluxDB's retention allows", SendFailure.UNFIT, old)
         text = f"InfluxDB answers {answer.status}: {reason[:_MAX_REASON] or answer.phrase}"
         failure = failure_of(answer.status, reason)
-        raise TargetError(text) if failure is Failure.UNAVAILABLE else RefusedError(text, failure)
+        raise TargetError(text) if failure is SendFailure.UNAVAILABLE else RefusedError(text, failure)
 
 
 def too_old(rows: Sequence[Row], reason: str) -> list[Row]:
@@ -86,16 +86,16 @@ def too_old(rows: Sequence[Row], reason: str) -> list[Row]:
     return []
 
 
-def failure_of(status: int, reason: str) -> Failure:
+def failure_of(status: int, reason: str) -> SendFailure:
     """Classify an InfluxDB error. An error that isn't caused by individual points gives UNAVAILABLE."""
     if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
-        return Failure.UNFIT
+        return SendFailure.UNFIT
     if status not in (HTTPStatus.BAD_REQUEST, HTTPStatus.UNPROCESSABLE_ENTITY):
-        return Failure.UNAVAILABLE
+        return SendFailure.UNAVAILABLE
     if _CORRECTABLE.search(reason):
-        return Failure.CORRECTABLE
+        return SendFailure.CORRECTABLE
     is_about_request = _ABOUT_REQUEST.search(reason) and not _ABOUT_POINTS.search(reason)
-    return Failure.UNAVAILABLE if is_about_request else Failure.UNFIT
+    return SendFailure.UNAVAILABLE if is_about_request else SendFailure.UNFIT
 
 
 def encode_lines(rows: Sequence[Row], section: SinkSection) -> bytes:

@@ -22,7 +22,7 @@ from typing import Any
 from highway.config.sink_urls import MaskedUrl
 from highway.config.sinks import SinkSection
 from highway.extras import install_command
-from highway.forwarding.policy import Failure
+from highway.forwarding.policy import SendFailure
 from highway.log_lines import rfc3339
 from highway.tasks import CLEANUP_S
 
@@ -30,7 +30,7 @@ from .postgresql_connection import open_connection
 from .rows import Row
 from .sink import RefusedError, TargetError
 from .timeouts import Patience
-from .written_offsets import Change, Key
+from .written_offsets import Key, PositionChange
 
 # The timeouts end the session of a broker that has disappeared, so that its transaction releases the position locks.
 _BEGIN = """
@@ -150,7 +150,7 @@ class PostgresqlTarget:
             found = await self._connection.fetch(_READ_POSITIONS.format(self._positions_table), list(sinks), list(logs))
         return {(sink, log): offset for sink, log, offset in found}
 
-    async def write(self, rows: Sequence[Row], changes: Mapping[Key, Change]) -> None:
+    async def write(self, rows: Sequence[Row], changes: Mapping[Key, PositionChange]) -> None:
         data = await asyncio.to_thread(encode_rows, rows, has_payload=self._has_payload)
         async with self._transaction(is_write=bool(rows)):
             if rows:
@@ -162,7 +162,7 @@ class PostgresqlTarget:
             if changes:
                 await self._change(changes)
 
-    async def _change(self, changes: Mapping[Key, Change]) -> None:
+    async def _change(self, changes: Mapping[Key, PositionChange]) -> None:
         sinks, logs, before, after = zip(*((*key, *change) for key, change in changes.items()), strict=True)
         await self._connection.execute(_ADD_POSITIONS.format(self._positions_table), sinks, logs)
         done = await self._connection.execute(_MOVE_POSITIONS.format(self._positions_table), sinks, logs, before, after)
@@ -186,14 +186,14 @@ def _quoted(schema: str | None, table: str) -> str:
     return f'"{schema}"."{table}"' if schema else f'"{table}"'
 
 
-def _failure_of(error: Any) -> Failure:
+def _failure_of(error: Any) -> SendFailure:
     """Classify a PostgreSQL error. An error that isn't caused by individual rows gives UNAVAILABLE."""
     sqlstate = error.sqlstate or ""
     is_about_a_row = getattr(error, "context", None) is not None
     lacks_partition = getattr(error, "server_source_function", None) == "ExecFindPartition"
     if lacks_partition or (sqlstate == _NO_PRIVILEGE and is_about_a_row):
-        return Failure.CORRECTABLE
-    return Failure.UNFIT if sqlstate[:2] in _UNFIT else Failure.UNAVAILABLE
+        return SendFailure.CORRECTABLE
+    return SendFailure.UNFIT if sqlstate[:2] in _UNFIT else SendFailure.UNAVAILABLE
 
 
 @contextmanager
@@ -205,7 +205,7 @@ def _translated() -> Iterator[None]:
         yield
     except asyncpg.PostgresError as error:
         failure = _failure_of(error)
-        if failure is Failure.UNAVAILABLE:
+        if failure is SendFailure.UNAVAILABLE:
             raise TargetError(f"PostgreSQL: {error.args[0]}") from error
         text = str(error.args[0])
         if error.sqlstate[:2] == "22":

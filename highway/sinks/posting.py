@@ -16,7 +16,7 @@ from highway.tls import explain
 from .rows import Row
 from .sink import TargetError
 from .timeouts import Patience
-from .written_offsets import Change, Key
+from .written_offsets import Key, PositionChange
 
 MAX_RETRY_AFTER_S = 3600  # a wrong header must not stop a sink for days
 _MAX_ANSWER_BYTES = 4096
@@ -77,7 +77,7 @@ class PostingTarget(ABC):
     async def marks(self, sinks: Collection[str], logs: Collection[str]) -> dict[Key, int]:  # noqa: ARG002  no marks
         return {}
 
-    async def write(self, rows: Sequence[Row], changes: Mapping[Key, Change]) -> None:  # noqa: ARG002  no marks
+    async def write(self, rows: Sequence[Row], changes: Mapping[Key, PositionChange]) -> None:  # noqa: ARG002  no marks
         if rows:
             await self.post(rows)
 

@@ -9,7 +9,7 @@ from highway.config.sinks import SinkSection
 from highway.errors import HighwayError
 from highway.forwarding.filter_periods import Selector
 from highway.forwarding.forwarder import Forwarder
-from highway.forwarding.policy import Failure
+from highway.forwarding.policy import SendFailure
 from highway.log_lines import about
 
 from .rows import Row, RowMaker
@@ -31,7 +31,7 @@ class RefusedError(HighwayError):
     `unfit` lists the permanently rejected rows, if the database's response identifies them.
     """
 
-    def __init__(self, detail: str, failure: Failure, unfit: Sequence[Row] = ()) -> None:
+    def __init__(self, detail: str, failure: SendFailure, unfit: Sequence[Row] = ()) -> None:
         super().__init__(detail)
         self.failure = failure
         self.unfit = unfit

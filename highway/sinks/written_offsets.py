@@ -8,7 +8,7 @@
 Offsets repeat after a restore of the broker, but not within a generation; see `highway.broker.extensions.generations`.
 The sink resumes at its own position or at the first message that no mark covers, whichever is lower, and skips messages
 that are already written. So either the broker or the database may be restored from a backup. If the database has no
-mark for a log, the sink assumes that it has none of that log's messages (`Progress.open` has the exceptions).
+mark for a log, the sink assumes that it has none of that log's messages (`WriteProgress.open` has the exceptions).
 
 The broker remembers the last receipt. A lower receipt in the database means that the database was restored. The restore
 may also have removed messages below the positions: those that were first rejected, and later written by a retry.
@@ -34,7 +34,7 @@ _REFUSED, _WRITTEN = 0, 1
 _RECEIPT = ""  # the `log` column of the row that counts writes (the receipt)
 
 
-class Change(NamedTuple):
+class PositionChange(NamedTuple):
     """A compare-and-set on a row of `highway_positions`.
 
     The transaction fails unless the current value is `before`. A missing row counts as 0, and None skips the check.
@@ -59,14 +59,14 @@ class Target(Protocol):
     async def marks(self, sinks: Collection[str], logs: Collection[str]) -> dict[Key, int]:
         """Return the stored marks whose key combines one of `sinks` with one of `logs`. Raises TargetError."""
 
-    async def write(self, rows: Sequence[Row], changes: Mapping[Key, Change]) -> None:
+    async def write(self, rows: Sequence[Row], changes: Mapping[Key, PositionChange]) -> None:
         """Write rows and marks durably. Raises TargetError and RefusedError."""
 
     async def close(self) -> None:
         """Disconnect."""
 
 
-class Progress:
+class WriteProgress:
     """Tracks which messages the database has, during one connection. The module docstring explains the marks."""
 
     def __init__(self, target: Target, sink: str, known: generations.Generations, memory: Memory) -> None:
@@ -82,7 +82,7 @@ class Progress:
         self._newest: dict[str, str] = {}  # for each log, the `sink` column of the newest generation with a position
         self._repeated: set[tuple[str, int]] = set()  # (log, offset) of rejected messages that are being retried
         self._dead_letters: set[tuple[str, int]] = set()  # (log, offset) of dead letters that are being read again
-        self._refusals: dict[Key, Change] = {}  # rejection marks to write with the next transaction
+        self._refusals: dict[Key, PositionChange] = {}  # rejection marks to write with the next transaction
 
     async def is_restored(self) -> bool:
         """Return whether the database lacks the last write that the broker remembers."""
@@ -177,7 +177,7 @@ class Progress:
     def refuse(self, row: Row) -> None:
         """Queue a rejection mark for the row's message. The next transaction writes it, along with any new position."""
         if (row.log, row.record[OFFSET]) not in self._repeated:
-            self._refusals[self._key_of(row.log, row.record[OFFSET], row.commit_ms)] = Change(None, _REFUSED)
+            self._refusals[self._key_of(row.log, row.record[OFFSET], row.commit_ms)] = PositionChange(None, _REFUSED)
 
     def note_dead_letters(self, rows: Iterable[Row]) -> None:
         """Note that these rows are dead letters, so that writing them also marks each one as written.
@@ -212,13 +212,13 @@ class Progress:
         return {key: offset for key, offset in moved.items() if offset > self._positions.get(key, 0)}
 
     async def _commit(self, rows: Sequence[Row], positions: dict[Key, int]) -> None:
-        changes = {key: Change(self._positions.get(key, 0), offset) for key, offset in positions.items()}
+        changes = {key: PositionChange(self._positions.get(key, 0), offset) for key, offset in positions.items()}
         late = []
         for row in rows if self._repeated or self._dead_letters else ():
             place = row.log, row.record[OFFSET]
             if place in self._repeated or place in self._dead_letters:
                 before = _REFUSED if place in self._repeated else None
-                changes[self._key_of(*place, row.commit_ms)] = Change(before, _WRITTEN)
+                changes[self._key_of(*place, row.commit_ms)] = PositionChange(before, _WRITTEN)
                 late.append(place)
         receipts = self._next_receipts() if rows else {}
         if rows or changes or self._refusals:
@@ -232,11 +232,11 @@ class Progress:
             for log, offset in late:
                 self._tracks[log].refusals.late.add(offset, "")
 
-    def _next_receipts(self) -> dict[Key, Change]:
+    def _next_receipts(self) -> dict[Key, PositionChange]:
         """Return the changes that increment the write counter. They fail if a restore has rolled the counter back."""
-        unchanged = {key: Change(count, count) for key, count in self._receipts.items()}
+        unchanged = {key: PositionChange(count, count) for key, count in self._receipts.items()}
         count = self._receipts.get((self._current, _RECEIPT), 0)
-        return unchanged | {(self._current, _RECEIPT): Change(count, count + 1)}
+        return unchanged | {(self._current, _RECEIPT): PositionChange(count, count + 1)}
 
     def _remember(self, positions: dict[Key, int]) -> None:
         self._positions |= positions

@@ -3,11 +3,11 @@
 import json
 
 from highway.alarms.board import Board
-from highway.alarms.past import Question, past_alarms
+from highway.alarms.past import PastQuery, past_alarms
 from highway.broker.extensions.bridge_properties import Trail
 from tests.alarms.cold_store import Site
 
-EVERYTHING = Question(b"#", 0, 1 << 62, 1000)
+EVERYTHING = PastQuery(b"#", 0, 1 << 62, 1000)
 
 
 class Centre(Site):

@@ -256,8 +256,8 @@ def test_a_fleet_that_goes_silent_takes_many_turns(site, monkeypatch):
 
 
 def test_a_sensor_is_evaluated_at_its_deadline_and_not_at_each_check(site, monkeypatch):
-    evaluated, change_of = [], alarms.Evaluation.change_of
-    monkeypatch.setattr(alarms.Evaluation, "change_of", lambda *given: evaluated.append(1) or change_of(*given))
+    evaluated, change_of = [], alarms.SilenceEvaluation.change_of
+    monkeypatch.setattr(alarms.SilenceEvaluation, "change_of", lambda *given: evaluated.append(1) or change_of(*given))
     site.reload("100s")
     site.send("road/dead")
     for _ in range(25):

@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 from highway.cli.load_generator import LoadClient, LoadError, PacketCounter, ready
-from highway.cli.mqtt_client import Connection
+from highway.cli.mqtt_client import ConnectOptions
 from tests.benchmarks.replay import MIB, cpu_seconds
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess
@@ -54,7 +54,7 @@ class Point(NamedTuple):
 class Sender(LoadClient):
     """Sends windows of packets. Each waits until the previous one was answered with the expected number of bytes."""
 
-    def __init__(self, where: Connection, client_id: str) -> None:
+    def __init__(self, where: ConnectOptions, client_id: str) -> None:
         super().__init__(where, client_id)
         self._windows: Iterator[tuple[bytes, int]] = iter(())
         self._due = 0
@@ -140,8 +140,8 @@ class Bench:
         )
 
     @property
-    def where(self) -> Connection:
-        return Connection("127.0.0.1", self.broker.port, None, None, None)
+    def where(self) -> ConnectOptions:
+        return ConnectOptions("127.0.0.1", self.broker.port, None, None, None)
 
     def hold(self, client_id: str, *, clean: bool = True) -> LoadClient:
         """Connect a client that stays connected until the end."""

@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import Self
 
 from highway.cli.load_generator import LoadClient
-from highway.cli.mqtt_client import Connection
+from highway.cli.mqtt_client import ConnectOptions
 from tests.harness import packets
 from tests.harness.broker_process import ROOT
 
@@ -44,7 +44,7 @@ def payload(number: int) -> bytes:
 
 def connect(port: int, client_id: str, *, clean: bool = True) -> LoadClient:
     """Return a client that has logged in."""
-    return LoadClient(Connection("127.0.0.1", port, None, None, None), client_id, clean=clean)
+    return LoadClient(ConnectOptions("127.0.0.1", port, None, None, None), client_id, clean=clean)
 
 
 class Feeder:

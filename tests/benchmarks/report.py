@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from highway.cli.disk_benchmark import Disk
+from highway.cli.disk_benchmark import DiskSpeed
 from tests.benchmarks.charts import bar_chart
 from tests.benchmarks.peers import Peer
 from tests.benchmarks.samples import Sample
@@ -118,7 +118,7 @@ class Results:
         )
 
 
-def machine(disk: Disk) -> list[str]:
+def machine(disk: DiskSpeed) -> list[str]:
     """Describe the machine in lines of Markdown."""
     model = platform.processor() or platform.machine()
     try:

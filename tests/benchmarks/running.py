@@ -15,7 +15,7 @@ from typing import Self
 import psutil
 
 from highway.cli.load_generator import LoadClient, LoadError
-from highway.cli.mqtt_client import Connection
+from highway.cli.mqtt_client import ConnectOptions
 from tests.benchmarks.peers import Peer
 from tests.harness.broker_process import ROOT, free_port, wait_until
 from tests.harness.certificates import Authority
@@ -59,9 +59,9 @@ class Running:
             (folder / name).write_text(text)
 
     @property
-    def where(self) -> Connection:
+    def where(self) -> ConnectOptions:
         """The address of the broker."""
-        return Connection("127.0.0.1", self.port, None, None, None, self.tls)
+        return ConnectOptions("127.0.0.1", self.port, None, None, None, self.tls)
 
     def start(self, *, prepare: bool = True) -> Self:
         """Start the broker and wait until it accepts a client."""

@@ -21,7 +21,7 @@ import uvloop
 
 from highway.broker import Broker, BrokerSettings, TopicEntry
 from highway.clock import SystemClock
-from highway.server.connection import Connection, Connections
+from highway.server.connection import Connections, ServerConnection
 from highway.storage import Durability, LogSettings, Storage
 from tests.harness import packets
 from tests.harness.authenticator import EveryoneAuthenticator
@@ -76,12 +76,12 @@ class Stages:
         self.shared = Connections(self.broker, loop)
         self.found: dict[str, float] = {}
 
-    def connect(self, count: int) -> list[Connection]:
+    def connect(self, count: int) -> list[ServerConnection]:
         found = []
         for number in range(count):
             slot = self.shared.slots.acquire(("peer", number))
             assert slot is not None
-            connection = Connection(self.shared, slot, self.shared.loop.time(), "local")
+            connection = ServerConnection(self.shared, slot, self.shared.loop.time(), "local")
             connection.connection_made(CountingTransport())  # type: ignore[arg-type]
             connection.data_received(packets.connect(f"c{number}"))
             found.append(connection)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.delivery.packets import first_bytes_for
-from highway.server.connection import Connection, Connections
+from highway.server.connection import Connections, ServerConnection
 from highway.server.poller import Poller
 from highway.server.transport import SocketTransport
 from highway.storage import Durability
@@ -56,7 +56,7 @@ class Sensor:
         self._site, self._splitter = site, packets.PacketSplitter()
         self._socket, other_end = socket.socketpair()
         shared = site.connections
-        connection = Connection(shared, shared.slots.acquire(("127.0.0.1", 1)), site.loop.time(), "")
+        connection = ServerConnection(shared, shared.slots.acquire(("127.0.0.1", 1)), site.loop.time(), "")
         connection.connection_made(SocketTransport(site.poller, shared.deadlines, other_end.detach(), connection))
         self.send(packets.connect(name, clean=False))
 

@@ -14,7 +14,7 @@ from highway.bridge.dead_letters import DeadLetters
 from highway.bridge.handshake import Peer, _peer_of
 from highway.bridge.inbound import Inbound
 from highway.config.bridges import BridgeSection
-from highway.forwarding.forwarder import Counters
+from highway.forwarding.forwarder import ForwarderCounters
 from highway.forwarding.positions import Positions
 from highway.mqtt import V5, V311, PubackPacket
 from highway.mqtt.client import ClientProtocol
@@ -98,7 +98,13 @@ async def forward(gateway: BrokerHarness, bridge: Bridge, centre: Centre, peer: 
 
 
 def new_inbound(
-    gateway: BrokerHarness, name: str, section: BridgeSection, link: Any, counters: Counters, peer: Peer, *more: Any
+    gateway: BrokerHarness,
+    name: str,
+    section: BridgeSection,
+    link: Any,
+    counters: ForwarderCounters,
+    peer: Peer,
+    *more: Any,
 ) -> Inbound:
     positions = Positions(gateway.broker, name, [], from_earliest=False)
     dead_letters = DeadLetters(gateway.broker, name, positions, counters)

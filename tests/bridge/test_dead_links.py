@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 import uvloop
 
-from highway.bridge.connection import Connection, ConnectionFailedError
+from highway.bridge.connection import BridgeConnection, ConnectionFailedError
 from highway.bridge.dead_links import Watchdog
-from highway.bridge.handshake import Handshake
+from highway.bridge.handshake import BridgeHandshake
 from highway.bridge.traffic import Traffic
 from highway.config.bridges import BridgeSection
 from highway.mqtt import PINGREQ, V5, ConnectPacket
@@ -130,7 +130,7 @@ def test_a_closed_socket_is_a_lost_connection_and_no_internal_error(is_closed_ea
             reader, writer = await asyncio.open_connection(*server.getsockname())
             if is_closed_early:
                 await close(writer)
-            connection = Connection(V5, reader, writer, None)
+            connection = BridgeConnection(V5, reader, writer, None)
             await close(writer)
             connection.ping()
             Watchdog(TIMEOUT_S).check(connection, SimpleNamespace(inflight={}, progress_at=0), 0)
@@ -151,7 +151,7 @@ def test_each_attempt_to_connect_that_timed_out_gives_the_next_one_more_time():
     async def run():
         async with await asyncio.start_server(answer_late, "127.0.0.1", 0) as server:
             address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-            handshake = Handshake(BridgeSection(addresses=[address], topics=["a out 1"], connect_timeout="100ms"))
+            handshake = BridgeHandshake(BridgeSection(addresses=[address], topics=["a out 1"], connect_timeout="100ms"))
             errors = []
             while True:
                 try:
@@ -169,7 +169,7 @@ def test_each_attempt_to_connect_that_timed_out_gives_the_next_one_more_time():
 def test_an_idle_connection_has_one_ping_for_each_keepalive():
     async def run():
         near, far = socket.socketpair()
-        connection = Connection(V5, *await asyncio.open_connection(sock=near), None)
+        connection = BridgeConnection(V5, *await asyncio.open_connection(sock=near), None)
         connection.received_at = connection.sent_at = 1000
         for second in range(1000, 1601):
             sent_at = connection.sent_at

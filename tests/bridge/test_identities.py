@@ -7,12 +7,12 @@ from highway.bridge.handshake import Peer
 from highway.bridge.messages import Encoder, Identities
 from highway.bridge.outbound import Outbound
 from highway.bridge.remote_values import RemoteValues
-from highway.bridge.send_rate import Pace
+from highway.bridge.send_rate import SendPace
 from highway.broker.extensions.generations import Generations
 from highway.broker.extensions.replay_requests import user_property
 from highway.config.bridges import BridgeSection
 from highway.forwarding.filter_periods import Selector
-from highway.forwarding.forwarder import Counters
+from highway.forwarding.forwarder import ForwarderCounters
 from highway.forwarding.positions import Positions
 from highway.mqtt import V5, PubackPacket, PublishPacket, publish_first_byte
 from tests.bridge.in_process import new_inbound
@@ -31,7 +31,7 @@ def test_two_bridges_store_the_same_command_under_each_of_their_names(tmp_path):
     origin = user_property("highway-origin", "first 7 1 0")
     for name, prefix in (("a", "east/"), ("b", "west/"), ("c", "west/")):
         section = BridgeSection(addresses=["central:1883"], topics=[f'stop in 1 {prefix} ""'])
-        inbound = new_inbound(harness, name, section, other, Counters(), CENTRE, lambda _: False)
+        inbound = new_inbound(harness, name, section, other, ForwarderCounters(), CENTRE, lambda _: False)
         inbound.publish(PublishPacket(b"stop", publish_first_byte(1), b"", packet_id=1, properties=origin))
         harness.settle()
     assert [message.topic for message in device.messages()] == ["east/stop", "west/stop"]
@@ -54,13 +54,13 @@ async def forward(gateway, positions, link):
         gateway.storage,
         section,
         positions,
-        Counters(),
+        ForwarderCounters(),
         connection,
         CENTRE,
         encoder,
         identities,
         RemoteValues(positions, "up", []),
-        Pace(2000, 30),
+        SendPace(2000, 30),
     )
     await asyncio.wait_for(outbound.run(), PATIENCE_S)
 

@@ -6,7 +6,7 @@ import ssl
 
 import pytest
 
-from highway.bridge.connection import Connection
+from highway.bridge.connection import BridgeConnection
 from highway.mqtt import PINGREQ, V5, encode_publish
 from tests.bridge.device import publish
 from tests.bridge.messages import numbers
@@ -154,7 +154,7 @@ def test_the_bridge_pings_as_often_as_the_other_broker_demands(new_gateway):
 def test_the_bridge_pings_while_it_only_receives_and_while_it_does_not_read(is_paused):
     async def run():
         near, far = socket.socketpair()
-        connection = Connection(V5, *await asyncio.open_connection(sock=near), None)
+        connection = BridgeConnection(V5, *await asyncio.open_connection(sock=near), None)
         reader, writer = await asyncio.open_connection(sock=far)
         if is_paused:
             connection.pause_reading()

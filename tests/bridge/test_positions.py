@@ -15,15 +15,15 @@ from highway.bridge.handshake import Peer
 from highway.bridge.messages import Encoder, Identities, Producer
 from highway.bridge.outbound import Outbound
 from highway.bridge.remote_values import RemoteValues
-from highway.bridge.send_rate import Pace
+from highway.bridge.send_rate import SendPace
 from highway.broker.extensions.generations import Generations
 from highway.config.bridges import BridgeSection
 from highway.errors import DiskFailedError, OutOfResourcesError
 from highway.forwarding.filter_periods import Selector
-from highway.forwarding.forwarder import Counters
-from highway.forwarding.policy import Failure
+from highway.forwarding.forwarder import ForwarderCounters
+from highway.forwarding.policy import SendFailure
 from highway.forwarding.positions import Positions
-from highway.forwarding.readers import NO_END, RangeReader, Reader, SourceTrack
+from highway.forwarding.readers import NO_END, RangeReader, SourceReader, SourceTrack
 from highway.forwarding.sources import LogSource
 from highway.mqtt import V5
 from highway.storage import Durability
@@ -50,7 +50,7 @@ def open_positions(harness: BrokerHarness) -> tuple[Positions, SourceTrack]:
     return positions, positions.logs[harness.broker.logs.feeds["a"]]
 
 
-async def read_all(reader: Reader) -> list[int]:
+async def read_all(reader: SourceReader) -> list[int]:
     offsets = []
     while records := await reader.read():
         offsets += [record[0] for record in records]
@@ -141,13 +141,13 @@ async def new_outbound(harness: BrokerHarness, connection: Any) -> Outbound:
         harness.storage,
         section,
         positions,
-        Counters(),
+        ForwarderCounters(),
         connection,
         Peer(),
         encoder,
         identities,
         RemoteValues(positions, "up", []),
-        Pace(2000, 30),
+        SendPace(2000, 30),
     )
 
 
@@ -182,7 +182,7 @@ def test_a_refused_message_that_can_not_be_read_now_is_not_done(
     harness: BrokerHarness, monkeypatch: pytest.MonkeyPatch
 ):
     positions, track = open_positions(harness)
-    track.refusals.refuse(1, b"t", Failure.CORRECTABLE, "not authorized")
+    track.refusals.refuse(1, b"t", SendFailure.CORRECTABLE, "not authorized")
     track.retry.probe()
 
     def fail(*_: object) -> None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.forwarding.policy import Failure
+from highway.forwarding.policy import SendFailure
 from tests.bridge.in_process import CENTRE, Centre, delete_everything, forward, new_bridge, publish, settled
 from tests.broker.harness import BrokerHarness
 
@@ -61,8 +61,8 @@ def test_refused_messages_of_a_log_that_was_removed_while_the_bridge_was_away_ar
         positions = (await new_bridge(gateway)).positions
         track = positions.tracks[0]
         track.source.name = "plant/gone"
-        track.refusals.refuse(0, b"gone", Failure.UNFIT, "too large")
-        track.refusals.refuse(1, b"gone", Failure.CORRECTABLE, "denied")
+        track.refusals.refuse(0, b"gone", SendFailure.UNFIT, "too large")
+        track.refusals.refuse(1, b"gone", SendFailure.CORRECTABLE, "denied")
         positions.close()
         for _ in range(2):
             gateway.restart()

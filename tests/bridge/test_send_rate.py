@@ -7,7 +7,7 @@ import pytest
 
 from highway.bridge.connection import ConnectionFailedError
 from highway.bridge.handshake import Peer
-from highway.bridge.send_rate import Pace
+from highway.bridge.send_rate import SendPace
 from highway.mqtt import V5, PubackPacket, ReasonCode
 from tests.bridge.in_process import new_bridge, publish, settled
 from tests.broker.harness import BrokerHarness
@@ -103,7 +103,7 @@ def test_a_dead_link_halves_the_window_and_leaves_the_rate(tmp_path):
 
 
 def test_rate_and_window_grow_again_and_more_slowly_after_each_throttling():
-    pace = Pace(2000, TIMEOUT_S)
+    pace = SendPace(2000, TIMEOUT_S)
 
     def rates(*seconds):
         pace.answered(100, 0)

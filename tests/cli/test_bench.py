@@ -10,10 +10,10 @@ import pytest
 
 from highway.cli import load_generator as load
 from highway.cli.bench import _disk_verdict
-from highway.cli.disk_benchmark import Disk
+from highway.cli.disk_benchmark import DiskSpeed
 from highway.cli.exits import Exit
 from highway.cli.load_generator import Ingest, LoadError, PacketCounter, fanout, ingest, quantile, readings
-from highway.cli.mqtt_client import Connection
+from highway.cli.mqtt_client import ConnectOptions
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port
 from tests.harness.certificates import Authority
@@ -42,7 +42,7 @@ def broker(tmp_path_factory):
 
 @pytest.fixture
 def where(broker):
-    return Connection("127.0.0.1", broker.port, None, None, None)
+    return ConnectOptions("127.0.0.1", broker.port, None, None, None)
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
@@ -129,7 +129,7 @@ def bad_server(monkeypatch):
 
             thread = threading.Thread(target=run)
             thread.start()
-            return Connection("127.0.0.1", listening.getsockname()[1], None, None, None), thread
+            return ConnectOptions("127.0.0.1", listening.getsockname()[1], None, None, None), thread
 
         yield serve
 
@@ -188,11 +188,11 @@ def test_the_benchmark_of_the_disk_leaves_no_files(highway, tmp_path):
     ("disk", "text"),
     [
         (
-            Disk([4.0] * 100),
+            DiskSpeed([4.0] * 100),
             "this disk syncs in 4 ms: with SAFE, one publisher gets 250 acknowledgements a second, 100 publishers 25,000.",
         ),
-        (Disk([0.01] * 100), "this is memory, or a cache"),
-        (Disk([1.0] * 98 + [50.0] * 2), "One sync in a hundred takes at least 50 ms"),
+        (DiskSpeed([0.01] * 100), "this is memory, or a cache"),
+        (DiskSpeed([1.0] * 98 + [50.0] * 2), "One sync in a hundred takes at least 50 ms"),
     ],
 )
 def test_the_disk_is_rated(disk, text):

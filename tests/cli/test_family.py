@@ -405,7 +405,7 @@ def test_clients_use_the_listener_of_the_configuration_unless_the_usual_port_ans
         return used.value.args[0]
 
     ran_with(tmp_path / "highway.yaml", "listeners: {local: {port: 5}}")
-    monkeypatch.setattr("highway.cli.sub.Client", connect)
+    monkeypatch.setattr("highway.cli.sub.CommandClient", connect)
     with socket.socket() as usual:
         usual.bind(("127.0.0.1", 0))
         monkeypatch.setattr(mqtt_client, "_PORT", usual.getsockname()[1])

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from highway.cli.load_generator import LoadClient, version_for
-from highway.cli.mqtt_client import Client, Connection
+from highway.cli.mqtt_client import CommandClient, ConnectOptions
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.certificates import Authority
@@ -154,9 +154,9 @@ def test_an_operator_sees_and_frees_a_device_whose_buffer_is_too_small(broker):
 
 
 def test_the_clients_of_highways_commands_keep_the_large_window(broker):
-    where = Connection("127.0.0.1", broker.port, None, None, "sub")
+    where = ConnectOptions("127.0.0.1", broker.port, None, None, "sub")
     bench = LoadClient(where, "bench", version=version_for(where, qos=1))
-    with Client(where):
+    with CommandClient(where):
         for name in "sub", "bench":
             assert json.loads(command(broker, "sessions", "show", name, "--json"))["max_inflight"] == 1000
     bench.close()

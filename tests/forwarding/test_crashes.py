@@ -7,7 +7,7 @@ from collections import deque
 import pytest
 
 from highway.forwarding.filter_periods import Selector
-from highway.forwarding.policy import Failure
+from highway.forwarding.policy import SendFailure
 from highway.forwarding.positions import Positions
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
@@ -46,7 +46,7 @@ class Link:
     def answer(self):
         reader, offset, topic = self.in_flight.popleft()
         if topic.decode() in self.denied:
-            self.track.refusals.refuse(offset, topic, Failure.CORRECTABLE, "denied")
+            self.track.refusals.refuse(offset, topic, SendFailure.CORRECTABLE, "denied")
         else:
             self.track.refusals.accepted(offset, topic)
             self.arrived[offset] = topic.decode()

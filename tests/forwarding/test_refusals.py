@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from highway.forwarding.offsets import PAGE, OffsetSet
-from highway.forwarding.policy import POLICY, Failure
+from highway.forwarding.policy import POLICY, SendFailure
 from highway.forwarding.readers import RangeReader, SourceTrack
 from highway.forwarding.sources import QueueSource
 from tests.harness.broker_process import ROOT
@@ -53,7 +53,7 @@ def test_each_topic_arrives_once_and_in_order_while_rules_change_and_the_link_fa
                 reader.unread(offset)
                 break
             if topic in denied:
-                track.refusals.refuse(offset, topic, Failure.CORRECTABLE, "denied")
+                track.refusals.refuse(offset, topic, SendFailure.CORRECTABLE, "denied")
             else:
                 track.refusals.accepted(offset, topic)
                 arrived.append((topic, offset))
@@ -84,8 +84,8 @@ def test_deleted_messages_are_counted_once_while_nothing_is_read():
         track.source.append(0, 0, b"t", b"", b"")
     (reader,) = track.ranges
     asyncio.run(reader.read(4))
-    track.refusals.refuse(0, b"t", Failure.UNFIT, "too large")
-    track.refusals.refuse(1, b"t", Failure.CORRECTABLE, "denied")
+    track.refusals.refuse(0, b"t", SendFailure.UNFIT, "too large")
+    track.refusals.refuse(1, b"t", SendFailure.CORRECTABLE, "denied")
     reader.hold("on its way", 3)
     for offset in range(7):
         del track.source.records[offset]
@@ -118,7 +118,7 @@ def test_more_refused_topics_than_the_table_has_capacity_for_hold_up_no_other_an
                     track.refusals.accepted(offset, topic)
                     arrived.append(offset)
                 else:
-                    track.refusals.refuse(offset, topic, Failure.CORRECTABLE, "denied")
+                    track.refusals.refuse(offset, topic, SendFailure.CORRECTABLE, "denied")
                 assert len(track.refusals.blocked) <= 2
 
     for topic in (b"a", b"b", b"c", b"d", b"e", b"d"):

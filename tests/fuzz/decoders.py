@@ -18,10 +18,10 @@ from urllib.parse import unquote
 from highway.config.unpack import UnpackSection
 from highway.mqtt import validate_topic_name
 from highway.readings.quality import mark_fields
-from highway.sinks.unpack.births import Progress
+from highway.sinks.unpack.births import BirthProgress
 from highway.sinks.unpack.json_format import JsonFormat
 from highway.sinks.unpack.line_protocol import InfluxFormat
-from highway.sinks.unpack.readings import MAX_READINGS, Arrival, Message
+from highway.sinks.unpack.readings import MAX_READINGS, ArrivalTime, PackedMessage
 from highway.sinks.unpack.sparkplug import SparkplugFormat
 from tests.harness import sparkplug
 
@@ -40,23 +40,25 @@ class SparkplugReader:
         )
         section = UnpackSection(format="sparkplug", to="out/{node}/{device}")
         self.format, self.offset = SparkplugFormat(section, core, "up", ["spBv1.0/#"]), 0
-        self.format._births.progress["log"] = Progress([])
+        self.format._births.progress["log"] = BirthProgress([])
 
     def unpack(self, topic, payload, after_ms=0, *, is_retried=False):
         self.offset += 1
         topic_name = f"spBv1.0/g/{topic}".encode()
-        message = Message("log", self.offset, topic_name, payload, NOW_MS + after_ms, is_retried)
-        self.format._note(message, Arrival(after_ms), is_skipped=False)
+        message = PackedMessage("log", self.offset, topic_name, payload, NOW_MS + after_ms, is_retried)
+        self.format._note(message, ArrivalTime(after_ms), is_skipped=False)
         return self.format.unpack(message, MAX_PACKET)
 
 
 def unpack_lines(payload, to="out/{measurement}/{id}"):
     decoder = InfluxFormat(UnpackSection(format="influx", to=to))
-    return decoder.unpack(Message("log", 0, b"in/a", payload, NOW_MS), MAX_PACKET)
+    return decoder.unpack(PackedMessage("log", 0, b"in/a", payload, NOW_MS), MAX_PACKET)
 
 
 def unpack_json(payload, to="out/{id}", each="vals"):
-    return JsonFormat(UnpackSection(to=to, each=each)).unpack(Message("log", 0, b"in/a", payload, NOW_MS), MAX_PACKET)
+    return JsonFormat(UnpackSection(to=to, each=each)).unpack(
+        PackedMessage("log", 0, b"in/a", payload, NOW_MS), MAX_PACKET
+    )
 
 
 def refuse_constant(name):

@@ -13,7 +13,7 @@ from collections.abc import Callable
 import pytest
 
 from highway.cli.exits import Exit
-from highway.cli.mqtt_client import Client
+from highway.cli.mqtt_client import CommandClient
 from tests.harness import commands
 from tests.harness.broker_process import ROOT, BrokerProcess, wait_until
 from tests.harness.timing import PATIENCE_S
@@ -60,7 +60,8 @@ def subscriber(broker, tmp_path):
 def _patient_login(monkeypatch):
     """Keep a short `sub -W` from ending the wait for CONNACK and SUBACK. It still ends the wait for messages."""
     monkeypatch.setattr(
-        "highway.cli.sub.Client", lambda where, **options: Client(where, **options | {"timeout_s": PATIENCE_S})
+        "highway.cli.sub.CommandClient",
+        lambda where, **options: CommandClient(where, **options | {"timeout_s": PATIENCE_S}),
     )
 
 

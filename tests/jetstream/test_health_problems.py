@@ -4,7 +4,7 @@ import json
 from contextlib import ExitStack
 
 from highway import Broker
-from highway.server.health.kinds import Kind
+from highway.server.health.kinds import ProblemKind
 from tests.harness import packets
 from tests.harness.broker_process import wait_until
 from tests.harness.raw_client import RawClient
@@ -19,7 +19,7 @@ pytestmark = IGNORE_PGPY
 def test_each_node_tells_of_an_outage_and_its_end_although_only_one_runs_the_sink(server, tmp_path, monkeypatch):
     monkeypatch.setattr("highway.server.health.watch.LOOK_S", 0.05)
     monkeypatch.setattr("highway.server.health.problems.CALM_S", (0.2,))
-    monkeypatch.setattr(Kind.OUTAGE.row, "notify_after_s", 0)
+    monkeypatch.setattr(ProblemKind.OUTAGE.row, "notify_after_s", 0)
 
     def senders_of(words):
         texts = [json.loads(request.body)["message"] for request in web.taken]

@@ -3,7 +3,7 @@
 import pytest
 
 from highway.server.cluster.roster import Seat, seated
-from highway.server.health.kinds import Kind
+from highway.server.health.kinds import ProblemKind
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.server.health import examples
 from tests.server.health.running_site import Site
@@ -58,7 +58,7 @@ def test_only_a_killed_node_that_stays_away_is_lost_and_for_a_day_at_most(site, 
     with site.other_node("retired"):
         wait_for_roster(site, 2)
     wait_for_roster(site, 1)
-    assert not site.found(Kind.LOST_NODE)
+    assert not site.found(ProblemKind.LOST_NODE)
 
     (tmp_path / "second").mkdir()
     second = BrokerProcess(tmp_path / "second", topics=site.config["topics"], storage=site.config["storage"]).start()
@@ -70,31 +70,31 @@ def test_only_a_killed_node_that_stays_away_is_lost_and_for_a_day_at_most(site, 
         wait_until(lambda: first_run not in site.health._roster._seats())
         expire_lease(site, first_run)
         wait_for_roster(site, 2)
-        assert not site.found(Kind.LOST_NODE)
+        assert not site.found(ProblemKind.LOST_NODE)
         (second_run,) = site.core.storage.cluster.others()  # once it is killed, it may be expelled at any time
     finally:
         second.kill()
     expire_lease(site, second_run)
     wait_for_roster(site, 1)
-    (finding,) = site.found(Kind.LOST_NODE)
+    (finding,) = site.found(ProblemKind.LOST_NODE)
     assert str(second.data) in finding.text
     monkeypatch.setattr("highway.server.cluster.roster.KEEP_MS", 0)
-    assert not site.found(Kind.LOST_NODE)
+    assert not site.found(ProblemKind.LOST_NODE)
 
 
 def test_the_restart_of_another_node_neither_clears_a_loss_nor_repeats_it(site, monkeypatch):
-    monkeypatch.setattr(Kind.LOST_NODE.row, "notify_after_s", 0)
+    monkeypatch.setattr(ProblemKind.LOST_NODE.row, "notify_after_s", 0)
     monkeypatch.setattr("highway.server.health.problems.CALM_S", (600,))
     with examples.lost_node(site) as words:
         wait_until(lambda: site.settled_mails(words))
         site.restart()
         wait_for_roster(site, 1)
-        assert site.found(Kind.LOST_NODE)
+        assert site.found(ProblemKind.LOST_NODE)
         assert len(site.settled_mails(words)) == 1
 
 
 def test_one_node_notifies_of_a_silent_server_and_the_next_leader_gives_the_all_clear(site, monkeypatch):
-    monkeypatch.setattr(Kind.SILENT_SERVER.row, "notify_after_s", 0)
+    monkeypatch.setattr(ProblemKind.SILENT_SERVER.row, "notify_after_s", 0)
     with examples.silent_server(site) as words:
         wait_until(lambda: site.settled_mails(words))
         site.enter_context(site.other_node("second"))
@@ -110,6 +110,6 @@ def test_a_dead_server_is_found_without_monitors(site, monkeypatch):
     servers = [site.new_nats_server(cluster_port=port, cluster_ports=ports) for port in ports]
     site.start(storage={"engine": "jetstream", "servers": [server.url for server in servers], "replicas": 3})
     servers[2].stop()
-    wait_until(lambda: [one.subject for one in site.found(Kind.SILENT_SERVER)] == [servers[2].name], every=0.2)
+    wait_until(lambda: [one.subject for one in site.found(ProblemKind.SILENT_SERVER)] == [servers[2].name], every=0.2)
     servers[2].start()
-    wait_until(lambda: not site.found(Kind.SILENT_SERVER), every=0.2)
+    wait_until(lambda: not site.found(ProblemKind.SILENT_SERVER), every=0.2)

@@ -1,4 +1,4 @@
-"""`Connection`, with a fake transport that records its calls."""
+"""`ServerConnection`, with a fake transport that records its calls."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from highway.broker.access.token_bucket import Rate
 from highway.mqtt import ReasonCode, ServerProtocol
-from highway.server.connection import MAX_QUEUED_BYTES, Connection, Connections
+from highway.server.connection import MAX_QUEUED_BYTES, Connections, ServerConnection
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5
 from tests.server.manual_loop import Loop
@@ -47,11 +47,11 @@ class SlowTransport:
         self.reading = True
 
 
-def accepted(shared: Connections) -> Connection:
+def accepted(shared: Connections) -> ServerConnection:
     """A connection that a listener has accepted, before its transport is there."""
     slot = shared.slots.acquire(("peer", 1))
     assert slot is not None
-    return Connection(shared, slot, shared.loop.time(), "local")
+    return ServerConnection(shared, slot, shared.loop.time(), "local")
 
 
 def test_nothing_is_written_after_the_disconnect(tmp_path: Path) -> None:
@@ -81,7 +81,7 @@ def test_an_error_after_connect_is_answered_after_connack(tmp_path: Path) -> Non
     assert disconnect == (0xE0, b"\x81")
 
 
-def connected(harness: BrokerHarness, keep_alive: int = 60) -> tuple[Connection, SlowTransport, Loop]:
+def connected(harness: BrokerHarness, keep_alive: int = 60) -> tuple[ServerConnection, SlowTransport, Loop]:
     loop = Loop(harness.clock)
     shared = Connections(harness.broker, loop)  # type: ignore[arg-type]
     loop.after_reads = shared.handle_reads
@@ -246,7 +246,7 @@ def test_the_keep_alive_does_not_count_while_reading_is_paused(tmp_path: Path) -
 
 def connections(
     harness: BrokerHarness, count: int, speak: Any = packets
-) -> tuple[Connections, list[tuple[Connection, SlowTransport]]]:
+) -> tuple[Connections, list[tuple[ServerConnection, SlowTransport]]]:
     """Connected clients of one loop."""
     shared = Connections(harness.broker, Loop(harness.clock))  # type: ignore[arg-type]
     found = []

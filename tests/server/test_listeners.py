@@ -183,13 +183,13 @@ def test_a_connection_that_is_made_while_its_listener_closes_is_not_left_behind(
 ) -> None:
     async def test() -> None:
         async with serving(tmp_path, listener("local", "127.0.0.1", 0)) as ([opened], connections, listeners):
-            made = connection.Connection.connection_made
+            made = connection.ServerConnection.connection_made
 
-            def connection_made(self: connection.Connection, below: transport.Transport) -> None:
+            def connection_made(self: connection.ServerConnection, below: transport.Transport) -> None:
                 made(self, below)
                 listeners.close()
 
-            monkeypatch.setattr(connection.Connection, "connection_made", connection_made)
+            monkeypatch.setattr(connection.ServerConnection, "connection_made", connection_made)
             client = RawClient(opened.port)
             assert await in_thread(client.expect_closed) == []
             await until(lambda: not connections.open and not len(connections.slots._open))

@@ -1,4 +1,4 @@
-"""Backlogs over a simulated link, through the real `Connection` and broker."""
+"""Backlogs over a simulated link, through the real `ServerConnection` and broker."""
 
 import socket
 import sys
@@ -6,7 +6,7 @@ from collections import deque
 
 import pytest
 
-from highway.server.connection import Connection, Connections
+from highway.server.connection import Connections, ServerConnection
 from highway.server.pacing import LinkWindow
 from highway.server.tcp_progress import TcpProgress, read_tcp_progress
 from tests.broker.harness import BrokerHarness
@@ -30,7 +30,7 @@ class Sensor:
         self.loop = Loop(harness.clock)
         shared = Connections(harness.broker, self.loop)
         self.loop.after_reads = shared.handle_reads
-        self.connection = Connection(shared, shared.slots.acquire(("peer", 1)), self.loop.time(), "")
+        self.connection = ServerConnection(shared, shared.slots.acquire(("peer", 1)), self.loop.time(), "")
         self.connection.connection_made(self)
         self.connection.data_received(first_packets)
         harness.settle()

@@ -14,7 +14,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from highway.config.sinks import SinkSection
-from highway.forwarding.policy import Failure
+from highway.forwarding.policy import SendFailure
 from highway.sinks.influxdb import InfluxdbTarget, failure_of, too_old
 from highway.sinks.rows import Row
 from highway.sinks.sink import TargetError
@@ -129,11 +129,11 @@ def test_only_204_is_a_success(status):
 @pytest.mark.parametrize(
     ("status", "reason", "expected"),
     [
-        (422, "failure writing points to database: partial write: points beyond retention policy", Failure.UNFIT),
-        (422, "failure writing points to database: partial write: field type conflict", Failure.CORRECTABLE),
-        (400, "Please provide either orgID or org", Failure.UNAVAILABLE),
-        (413, "", Failure.UNFIT),
-        *((status, "", Failure.UNAVAILABLE) for status in (401, 403, 404, 429, 503)),
+        (422, "failure writing points to database: partial write: points beyond retention policy", SendFailure.UNFIT),
+        (422, "failure writing points to database: partial write: field type conflict", SendFailure.CORRECTABLE),
+        (400, "Please provide either orgID or org", SendFailure.UNAVAILABLE),
+        (413, "", SendFailure.UNFIT),
+        *((status, "", SendFailure.UNAVAILABLE) for status in (401, 403, 404, 429, 503)),
     ],
 )
 def test_an_error_is_about_the_points_or_about_the_request(status, reason, expected):

@@ -7,9 +7,9 @@ import time
 import pytest
 
 from highway.alarms.alarm import parse_alarm
-from highway.sinks.notify.pace import Pace
+from highway.sinks.notify.pace import NotificationPace
 from highway.sinks.notify.sentences import lasting_sentence, line_of, sentence_of
-from highway.sinks.notify.summaries import MAX_LISTED, MAX_OPEN_LINES, Summary
+from highway.sinks.notify.summaries import MAX_LISTED, MAX_OPEN_LINES, NotificationSummary
 
 TOPIC = b"$highway/alarms/cold/box"
 TIMES = {"time_ms": 1797570180000, "last_ms": 1797570000000}
@@ -85,7 +85,7 @@ COLD_AGAIN = alarm(**TEMP, state="ok", value=-20)
 
 
 def test_a_summary_counts_all_and_lists_a_rare_kind_in_each_form_with_two_lines():
-    summary = Summary()
+    summary = NotificationSummary()
     for number in range(500):
         summary.add_begun(alarm(TOPIC + b"%d" % number, **TIMES, state="silent"))
     summary.add_begun(WARM)
@@ -98,7 +98,7 @@ def test_a_summary_counts_all_and_lists_a_rare_kind_in_each_form_with_two_lines(
 
 
 def test_what_is_open_comes_first_and_goes_last():
-    summary, urgent = Summary(), WARM._replace(topic_name=TOPIC + b"2", urgent=True)
+    summary, urgent = NotificationSummary(), WARM._replace(topic_name=TOPIC + b"2", urgent=True)
     summary.add_messages(1, ["bell: ring"])
     for _ in range(25):
         summary.add_ended(COLD_AGAIN, WARM)
@@ -128,8 +128,11 @@ def test_what_is_open_comes_first_and_goes_last():
     ],
 )
 def test_a_single_change_is_its_sentence_and_says_what_else_is_open(others_open, begun, ended):
-    for add, change, form in (Summary.add_begun, WARM, begun), (Summary.add_ended, COLD_AGAIN, ended):
-        summary = Summary()
+    for add, change, form in (
+        (NotificationSummary.add_begun, WARM, begun),
+        (NotificationSummary.add_ended, COLD_AGAIN, ended),
+    ):
+        summary = NotificationSummary()
         summary.others_open = others_open
         add(summary, change)
         assert summary.texts()[0] == form.format(sentence_of(change))
@@ -137,7 +140,7 @@ def test_a_single_change_is_its_sentence_and_says_what_else_is_open(others_open,
 
 def notifications(arrivals):
     """Return when the default pauses let a URL be notified of messages that come at these seconds."""
-    pace, sent, unsent, coming = Pace(10_000, 300_000), [], [], sorted(arrivals, reverse=True)
+    pace, sent, unsent, coming = NotificationPace(10_000, 300_000), [], [], sorted(arrivals, reverse=True)
     now = 0
     while coming or unsent:
         while coming and coming[-1] <= now:

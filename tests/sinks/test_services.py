@@ -11,7 +11,7 @@ import pytest
 
 from highway.alarms.alarm import Alarm
 from highway.sinks.notify.services import Service
-from highway.sinks.notify.summaries import Summary
+from highway.sinks.notify.summaries import NotificationSummary
 from highway.sinks.sink import TargetError
 from tests.harness.broker_process import free_port
 from tests.sinks.mail_server import IGNORE_PGPY, MailServer
@@ -79,7 +79,7 @@ def test_chat_services_show_no_markup_and_mention_nobody(web):
 
 
 def texts_about(count, sensor):
-    summary = Summary()
+    summary = NotificationSummary()
     for number in range(count):
         summary.add_begun(Alarm(f"$highway/alarms/{number}/{sensor}".encode(), "", "silent", 0, 0))
     return summary.texts()

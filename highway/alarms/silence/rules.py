@@ -10,7 +10,7 @@ from highway.broker.topic_tables import TopicCache, TopicMap
 from highway.config.schema import TopicSection
 
 
-class Rule(NamedTuple):
+class SilenceRule(NamedTuple):
     """The silence settings of a topic entry."""
 
     place: int  # the entry's index in the configuration; the first match applies
@@ -19,20 +19,20 @@ class Rule(NamedTuple):
     urgent: bool = False  # silence is urgent if any value alarm of the entry is
 
 
-NO_RULE = Rule(0, "", None)
+NO_RULE = SilenceRule(0, "", None)
 
 
-def rules_of(entries: Sequence[TopicSection]) -> TopicCache[Rule] | None:
+def rules_of(entries: Sequence[TopicSection]) -> TopicCache[SilenceRule] | None:
     """Return the rule of each topic; None if no entry has `silent_after`."""
     if not any(entry.silent_after for entry in entries):
         return None
-    by_filter: TopicMap[Rule] = TopicMap()
+    by_filter: TopicMap[SilenceRule] = TopicMap()
     for place, entry in reversed(list(enumerate(entries))):
         urgent = any(alarm.urgent for alarm in entry.alarms().values())
-        by_filter.set(entry.topic.encode(), Rule(place, entry.log, entry.silent_after, urgent))
+        by_filter.set(entry.topic.encode(), SilenceRule(place, entry.log, entry.silent_after, urgent))
     return TopicCache(2 * MAX_TOPICS, partial(_find_rule, by_filter))
 
 
-def _find_rule(by_filter: TopicMap[Rule], topic_name: bytes) -> Rule:
+def _find_rule(by_filter: TopicMap[SilenceRule], topic_name: bytes) -> SilenceRule:
     # An entry for a gateway's sensors also matches its alarm topics, for which silence is normal.
     return NO_RULE if is_alarm(topic_name) else min(by_filter.match(topic_name), default=NO_RULE)

@@ -20,8 +20,8 @@ from highway.broker.core import Core
 from highway.broker.topic_tables import TopicCache
 from highway.turns import in_steps
 
-from .rules import Rule
-from .sender import AlarmSender, Evaluation
+from .rules import SilenceRule
+from .sender import AlarmSender, SilenceEvaluation
 
 _SLOT_MS = 1000
 _CLOCK_STEP_MS = 500  # a larger jump of the clock resets all deadlines; a smaller one delays no alarm noticeably
@@ -88,7 +88,7 @@ class Schedule:
         # Topics to evaluate; kept here so that cancelling `update` loses none.
         self._unevaluated: dict[bytes, None] = {}
         self._updating = asyncio.Lock()
-        self._rules: TopicCache[Rule] | None = None
+        self._rules: TopicCache[SilenceRule] | None = None
         self._clock_offset_ms = 0
         sender.alarms.follow_other_nodes(lambda name: self._add([name]))
 
@@ -102,7 +102,7 @@ class Schedule:
         next_ms = self._deadlines.next_ms
         return float("inf") if next_ms is None else (next_ms - self._time.now_ms()) / 1000
 
-    async def update(self, rules: TopicCache[Rule] | None) -> Due:
+    async def update(self, rules: TopicCache[SilenceRule] | None) -> Due:
         """Evaluate the topics whose state may have changed, a few in each turn of the event loop."""
         async with self._updating:
             due = Due([], {})
@@ -128,7 +128,7 @@ class Schedule:
         self._silent.clear()
         self.counts.clear()
 
-    async def _collect(self, rules: TopicCache[Rule]) -> None:
+    async def _collect(self, rules: TopicCache[SilenceRule]) -> None:
         topics = self._devices.topics
         now_ms = self._time.now_ms()
         clock_offset_ms = now_ms - round(self._clock.monotonic() * 1000)
@@ -143,7 +143,7 @@ class Schedule:
             if device is None or device.last_ms != silent.last_ms:
                 self._unevaluated[name] = None
 
-    def _evaluate(self, name: bytes, rule: Rule, evaluation: Evaluation, due: Due) -> None:
+    def _evaluate(self, name: bytes, rule: SilenceRule, evaluation: SilenceEvaluation, due: Due) -> None:
         self._deadlines.discard(name)
         if (before := self._silent.pop(name, None)) is not None:
             self.counts[before.log] -= 1

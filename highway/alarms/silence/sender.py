@@ -20,7 +20,7 @@ from highway.storage import Durability
 from .raised import SilenceAlarms
 
 
-class Evaluation:
+class SilenceEvaluation:
     """Evaluates sensors for silence as of its creation. In its methods, `limit_ms` is the sensor's `silent_after`."""
 
     def __init__(self, core: Core, alarms: SilenceAlarms, uptime: Uptime) -> None:
@@ -59,9 +59,9 @@ class AlarmSender:
         self.alarms = SilenceAlarms(broker.core, broker.dispatcher)
         self._uptime = uptime
 
-    def evaluation(self) -> Evaluation:
-        """Return an `Evaluation` that checks sensors for silence as of now."""
-        return Evaluation(self._core, self.alarms, self._uptime)
+    def evaluation(self) -> SilenceEvaluation:
+        """Return a `SilenceEvaluation` that checks sensors for silence as of now."""
+        return SilenceEvaluation(self._core, self.alarms, self._uptime)
 
     async def send(self, names: Sequence[bytes], change_of: Callable[[bytes], Alarm | None]) -> None:
         """Publish the alarm that `change_of` returns for each topic, if any.

@@ -37,7 +37,7 @@ class _Checkpoint(NamedTuple):
     positions: bytes
 
 
-class Checkpoints:
+class AlarmCheckpoints:
     """Tracks and stores the evaluation progress. Its coroutines raise StorageError."""
 
     def __init__(self, core: Core, sensors: Sensors, turns: GrowingTurns, sync_ms: Callable[[], int]) -> None:

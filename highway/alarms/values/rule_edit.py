@@ -24,7 +24,7 @@ from highway.readings.last_values import FieldState, LastValues
 from highway.readings.state import ORIGIN, WILL
 from highway.turns import GrowingTurns
 
-from .checkpoints import Checkpoints
+from .checkpoints import AlarmCheckpoints
 from .epochs import Epoch
 from .places import Places
 from .rules import EntryRules, Rule
@@ -44,7 +44,7 @@ class RuleEdit:
         broker: Broker,
         epochs: Sequence[Epoch],
         sensors: Sensors,
-        checkpoints: Checkpoints,
+        checkpoints: AlarmCheckpoints,
         places: Places,
         watch: DeviceWatch | None,
     ) -> None:

@@ -40,7 +40,7 @@ MAX_EPOCHS = 32
 MAX_RULES = 10_000  # limit for all epochs together, which are stored as one value; the last two epochs are always kept
 
 
-class Kind(enum.IntEnum):
+class RuleKind(enum.IntEnum):
     """Where the topics of a rule go."""
 
     LOG = 0  # the topics go to the rule's log
@@ -54,7 +54,7 @@ class RoutingRule(NamedTuple):
 
     topic_filter: bytes
     log: str
-    kind: Kind
+    kind: RuleKind
 
 
 @dataclass(frozen=True)
@@ -84,17 +84,17 @@ class RoutingEpoch:
         may_have_own_log = not has_wildcard(topic_filter) and len(topic_filter) <= MAX_NAME_BYTES
         for number in sorted(chain.from_iterable(self._numbers.match(topic_filter))):
             rule = self.rules[number]
-            if rule.kind in (Kind.LOG, Kind.EARLIER):
+            if rule.kind in (RuleKind.LOG, RuleKind.EARLIER):
                 found.setdefault(rule.log, is_passed_on)
-            is_passed_on |= rule.kind is Kind.FULL and may_have_own_log
-            takes_all = rule.kind is Kind.LOG or (rule.kind is Kind.TOPIC_LOGS and may_have_own_log)
+            is_passed_on |= rule.kind is RuleKind.FULL and may_have_own_log
+            takes_all = rule.kind is RuleKind.LOG or (rule.kind is RuleKind.TOPIC_LOGS and may_have_own_log)
             if takes_all and levels_cover(split_levels(rule.topic_filter), levels):
                 break
         return found
 
     @property
     def entries(self) -> tuple[RoutingRule, ...]:
-        return tuple(rule for rule in self.rules if rule.kind is not Kind.EARLIER)
+        return tuple(rule for rule in self.rules if rule.kind is not RuleKind.EARLIER)
 
 
 # For each epoch, the logs of a filter: (log, its end when the epoch began, whether a full entry passes topics on to it).
@@ -104,7 +104,9 @@ _Uses = list[tuple[RoutingEpoch, list[tuple[str, int, bool]]]]
 def stored_epochs(meta: KeyValues) -> list[RoutingEpoch]:
     """Return the epochs in the stored state, the oldest first."""
     return [
-        RoutingEpoch(since_ms, tuple(RoutingRule(name.encode(), log, Kind(kind)) for name, log, kind in rules), *ends)
+        RoutingEpoch(
+            since_ms, tuple(RoutingRule(name.encode(), log, RuleKind(kind)) for name, log, kind in rules), *ends
+        )
         for since_ms, rules, *ends in json.loads(meta.get(KEY) or b"[]")
     ]
 
@@ -126,7 +128,7 @@ class RoutingEpochs:
     @property
     def passes_on(self) -> bool:
         """Return whether any epoch has a `per_topic` entry that reached `max_logs`."""
-        return any(rule.kind is Kind.FULL for epoch in self._epochs for rule in epoch.rules)
+        return any(rule.kind is RuleKind.FULL for epoch in self._epochs for rule in epoch.rules)
 
     def starts(self, topic_filter: bytes, begun_ms: int, own_origin: Callable[[bytes], int]) -> dict[str, int]:
         """Return the logs that a filter's topics have gone to since `begun_ms`, each with its offset at the first use.
@@ -205,7 +207,7 @@ class RoutingEpochs:
 
 def _merged(older: RoutingEpoch, newer: RoutingEpoch, former_logs: Iterable[FormerLog]) -> RoutingEpoch:
     """Merge the two oldest epochs. The routing of `older` is kept only for logs that still hold its messages."""
-    used = {rule.log for rule in older.rules if rule.kind in (Kind.LOG, Kind.EARLIER)}
+    used = {rule.log for rule in older.rules if rule.kind in (RuleKind.LOG, RuleKind.EARLIER)}
     earlier = [
         (topic_filter, feed.log.name)
         for feed, topic_filter, _ in former_logs
@@ -216,5 +218,5 @@ def _merged(older: RoutingEpoch, newer: RoutingEpoch, former_logs: Iterable[Form
 
 def without_history(since_ms: int, rules: Iterable[RoutingRule], earlier: Iterable[tuple[bytes, str]]) -> RoutingEpoch:
     """Return an epoch that also summarises all earlier routing, given in `earlier` as (filter, log) pairs."""
-    first = [RoutingRule(topic_filter, log, Kind.EARLIER) for topic_filter, log in sorted(set(earlier))]
+    first = [RoutingRule(topic_filter, log, RuleKind.EARLIER) for topic_filter, log in sorted(set(earlier))]
     return RoutingEpoch(since_ms, (*first, *rules), {})

@@ -37,7 +37,7 @@ from .filter_cache import FilterCache
 from .former_logs import AllFormerLogs
 from .message_copies import MessageCopies
 from .removed_logs import RemovedLogs
-from .routing_epochs import Kind, RoutingEpoch, RoutingEpochs, RoutingRule, without_history
+from .routing_epochs import RoutingEpoch, RoutingEpochs, RoutingRule, RuleKind, without_history
 from .subscription import Subscription
 from .upgrades import passed_on_topics
 
@@ -143,9 +143,11 @@ class Logs:
         A `per_topic` entry is marked as FULL if it has reached `max_logs` and its log name is in `passing`.
         """
         full = {name for name in passing if name in self._topic_logs and self._topic_logs[name].is_full}
-        kinds = {one.log: Kind.FULL if one.log in full else Kind.TOPIC_LOGS for one in self.entries if one.per_topic}
+        kinds = {
+            one.log: RuleKind.FULL if one.log in full else RuleKind.TOPIC_LOGS for one in self.entries if one.per_topic
+        }
         return [
-            RoutingRule(one.topic_filter, one.log, kinds[one.log] if one.per_topic else Kind.LOG)
+            RoutingRule(one.topic_filter, one.log, kinds[one.log] if one.per_topic else RuleKind.LOG)
             for one in self.entries
         ]
 
@@ -153,13 +155,13 @@ class Logs:
         """Begin a new routing epoch if the rules differ from the current epoch's; return the changes to store."""
         current = self._epochs.current
         assert current is not None
-        rules = tuple(self._rules({*passing, *(rule.log for rule in current.rules if rule.kind is Kind.FULL)}))
+        rules = tuple(self._rules({*passing, *(rule.log for rule in current.rules if rule.kind is RuleKind.FULL)}))
         if rules == current.entries:
             return []
         self._note_change()
         end_of = self._core.peers.end_before_change
-        ends = {rule.log: end_of(self.feeds[rule.log].log) for rule in rules if rule.kind is Kind.LOG}
-        left = {rule.log for rule in current.rules if rule.kind is Kind.LOG} & self.feeds.keys()
+        ends = {rule.log: end_of(self.feeds[rule.log].log) for rule in rules if rule.kind is RuleKind.LOG}
+        left = {rule.log for rule in current.rules if rule.kind is RuleKind.LOG} & self.feeds.keys()
         left_at = {name: self.feeds[name].log.log_end_offset for name in sorted(left)}
         return self._epochs.add(RoutingEpoch(self._core.time.now_ms(), rules, ends, left_at), self._former_logs)
 

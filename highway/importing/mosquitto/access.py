@@ -14,7 +14,7 @@ from highway.config.text_files import TextFileError, decode_text, numbered_lines
 from highway.importing.mosquitto.draft import Commented, Draft, unique_name
 from highway.importing.mosquitto.dynamic_security import DynamicSecurity, read_dynamic_security
 from highway.importing.mosquitto.lines import Line
-from highway.importing.mosquitto.plugins import Kind, Plugin
+from highway.importing.mosquitto.plugins import Plugin, PluginKind
 from highway.importing.mosquitto.roles import RoleRules
 from highway.matching import DOLLAR_TOPICS
 
@@ -42,7 +42,7 @@ _ROLE_DIFFERENCES = (
 
 
 @dataclass(slots=True)
-class Access:
+class MosquittoAccess:
     """The users and access rules that apply to one or more listeners."""
 
     password_file: Commented | None = None
@@ -53,19 +53,19 @@ class Access:
     needs_wide_subscriptions: bool = False
 
 
-def translate_access(draft: Draft, chain: list[Plugin], *, with_anonymous: bool) -> Access:
+def translate_access(draft: Draft, chain: list[Plugin], *, with_anonymous: bool) -> MosquittoAccess:
     """Return the users and rules that `chain` defines.
 
     `chain` lists the plugins and files in the order in which mosquitto consults them.
     """
     report = draft.conf.report
-    logins = _asked(draft, chain, Kind.PASSWORD_FILE)
-    permissions = _asked(draft, chain, Kind.ACL_FILE)
-    roles = next((plugin for plugin in logins + permissions if plugin.kind is Kind.DYNAMIC_SECURITY), None)
+    logins = _asked(draft, chain, PluginKind.PASSWORD_FILE)
+    permissions = _asked(draft, chain, PluginKind.ACL_FILE)
+    roles = next((plugin for plugin in logins + permissions if plugin.kind is PluginKind.DYNAMIC_SECURITY), None)
     security = DynamicSecurity() if roles is None else _read_roles(draft, roles)
     if roles is not None:
         report.ask(roles.file, _NO_CONTROL)
-    access = Access()
+    access = MosquittoAccess()
     if logins:
         access.password_file, access.users = _passwords(draft, logins, security)
     for later in permissions[1:]:
@@ -86,16 +86,16 @@ def translate_access(draft: Draft, chain: list[Plugin], *, with_anonymous: bool)
     return access
 
 
-def _asked(draft: Draft, chain: list[Plugin], last: Kind) -> list[Plugin]:
+def _asked(draft: Draft, chain: list[Plugin], last: PluginKind) -> list[Plugin]:
     """Return the sources that mosquitto consults: the first file of kind `last`, and any dynamic security before it."""
     found: list[Plugin] = []
     for plugin in chain:
-        if plugin.kind not in (last, Kind.DYNAMIC_SECURITY) or plugin in found:
+        if plugin.kind not in (last, PluginKind.DYNAMIC_SECURITY) or plugin in found:
             continue
         if found and found[-1].kind is last:
-            what = "passwords" if last is Kind.PASSWORD_FILE else "rules"
+            what = "passwords" if last is PluginKind.PASSWORD_FILE else "rules"
             draft.conf.report.note(plugin.file, f"its {what} are left out where {found[-1].line} decides first")
-        elif found and plugin.kind is Kind.DYNAMIC_SECURITY:
+        elif found and plugin.kind is PluginKind.DYNAMIC_SECURITY:
             draft.conf.report.error(plugin.line, f"is loaded twice; the first is {found[0].line}")
         else:
             found.append(plugin)
@@ -120,9 +120,9 @@ def _passwords(draft: Draft, logins: list[Plugin], security: DynamicSecurity) ->
     """Add a password file to the draft, and return its name and its user names. An identical earlier copy is reused."""
     last = logins[-1]
     original = str(draft.conf.resolve(last.file.value))
-    content = draft.read(last.file, _MAX_PASSWORD_BYTES) if last.kind is Kind.PASSWORD_FILE else b""
+    content = draft.read(last.file, _MAX_PASSWORD_BYTES) if last.kind is PluginKind.PASSWORD_FILE else b""
     lines = [text for _, text in numbered_lines(decode_text(content, original, errors="replace"))]
-    if logins[0].kind is Kind.DYNAMIC_SECURITY:
+    if logins[0].kind is PluginKind.DYNAMIC_SECURITY:
         # Dynamic security overrides users of the same name. Blank their lines instead of removing them, so that error
         # messages keep the original line numbers.
         lines = ["" if text.partition(":")[0].strip() in security.users else text for text in lines]
@@ -134,7 +134,7 @@ def _passwords(draft: Draft, logins: list[Plugin], security: DynamicSecurity) ->
     if name is None:
         name = unique_name("passwd", draft.files)
         draft.files[name], draft.originals[name] = content, original
-    if last.kind is Kind.PASSWORD_FILE:
+    if last.kind is PluginKind.PASSWORD_FILE:
         what = f"the passwords are copied to `{name}` beside highway.yaml, so changes to {original} have no effect"
         draft.conf.report.ask(last.file, f"{what}; use `highway users` from now on")
     users = frozenset(text.partition(":")[0] for text in lines if ":" in text and not text.startswith("#"))

@@ -11,7 +11,7 @@ from typing import Any
 from highway.broker.access.authorisation import is_reserved
 from highway.config.bridges import TopicRule, read_topic_line
 from highway.config.units import format_address
-from highway.importing.mosquitto.conf_file import Block
+from highway.importing.mosquitto.conf_file import ConfBlock
 from highway.importing.mosquitto.database import StoredSession
 from highway.importing.mosquitto.draft import Commented, Draft, unique_name
 from highway.importing.mosquitto.lines import Line
@@ -68,7 +68,7 @@ def _default_id(name: str, client_ids: Collection[str]) -> str:
     return here if here in stored or not stored else stored[-1]
 
 
-def _state(block: Block, remote_id: str) -> dict[str, Any]:
+def _state(block: ConfBlock, remote_id: str) -> dict[str, Any]:
     """Return the keys for the bridge's state topics.
 
     mosquitto uses the same topic on the local and the remote broker.
@@ -86,7 +86,7 @@ def _state(block: Block, remote_id: str) -> dict[str, Any]:
     return {"local_state_topic": topic} | ({"notifications": "local"} if is_local else {"state_topic": topic})
 
 
-def _connection(draft: Draft, block: Block, name: str) -> dict[str, Any]:
+def _connection(draft: Draft, block: ConfBlock, name: str) -> dict[str, Any]:
     """Return a bridge's connection settings: addresses, credentials, timing, protocol and TLS."""
     section: dict[str, Any] = {}
     if line := block.take("address"):
@@ -120,7 +120,7 @@ def _address(word: str) -> str:
     return f"[{host}]:{port}" if ":" in host and "@" not in host and not host.startswith("[") else word
 
 
-def _tls(draft: Draft, block: Block, name: str) -> dict[str, Any] | None:
+def _tls(draft: Draft, block: ConfBlock, name: str) -> dict[str, Any] | None:
     cafile, capath = block.take("bridge_cafile"), block.take("bridge_capath")
     of_system = block.peek("bridge_tls_use_os_certs")
     trusts_system = block.switch("bridge_tls_use_os_certs")
@@ -144,7 +144,7 @@ def _tls(draft: Draft, block: Block, name: str) -> dict[str, Any] | None:
     return tls
 
 
-def _forwarding(block: Block, queued: int, *, is_v5: bool, queues_qos_0: bool) -> dict[str, Any]:
+def _forwarding(block: ConfBlock, queued: int, *, is_v5: bool, queues_qos_0: bool) -> dict[str, Any]:
     """Return a bridge's forwarding and session settings. `queued` is the number of messages in its queue."""
     assert block.head is not None
     lines = block.take_all("topic")
@@ -182,7 +182,7 @@ def _forwarding(block: Block, queued: int, *, is_v5: bool, queues_qos_0: bool) -
     return section
 
 
-def _keeps_session(block: Block) -> bool:
+def _keeps_session(block: ConfBlock) -> bool:
     """Return whether an MQTT 5 bridge asks the remote broker to keep its session after a disconnect."""
     line = block.take("bridge_session_expiry_interval")
     seconds = 0 if line is None else block.number(line)

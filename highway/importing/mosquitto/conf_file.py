@@ -14,7 +14,7 @@ from highway.config import mosquitto_keywords as keywords
 from highway.config.text_files import TextFileError, numbered_lines, read_text
 from highway.errors import ConfigError
 from highway.importing.mosquitto.lines import Line, Report
-from highway.importing.mosquitto.plugins import Kind, Plugin
+from highway.importing.mosquitto.plugins import Plugin, PluginKind
 
 _MAX_FILE_BYTES = 4 * 1024 * 1024
 _KEYWORD = re.compile(r"[a-z][a-z0-9_.]{0,63}")
@@ -27,7 +27,7 @@ _LOGGING_AND_AUTOSAVE = (
 
 
 @dataclass(slots=True)
-class Block:
+class ConfBlock:
     """The untranslated lines of the broker, a listener or a bridge, by keyword."""
 
     report: Report
@@ -85,10 +85,10 @@ class ConfFile:
         """Read the file and its includes, and add any errors to `report`."""
         self.path = path
         self.report = report
-        self.broker = Block(report)
-        self.default_listener = Block(report)  # has the lines above the first `listener` of each file
-        self.listeners: list[Block] = []
-        self.bridges: list[Block] = []
+        self.broker = ConfBlock(report)
+        self.default_listener = ConfBlock(report)  # has the lines above the first `listener` of each file
+        self.listeners: list[ConfBlock] = []
+        self.bridges: list[ConfBlock] = []
         self.is_per_listener = False
         self.pid_file: Path | None = None
         self.keywords: set[str] = set()  # every keyword that occurs in the files
@@ -102,10 +102,10 @@ class ConfFile:
     @property
     def is_2_1(self) -> bool:
         """Whether the configuration uses a keyword or plugin that was introduced in mosquitto 2.1."""
-        has_new_plugin = any(plugin.kind not in (None, Kind.DYNAMIC_SECURITY) for plugin in self.plugins)
+        has_new_plugin = any(plugin.kind not in (None, PluginKind.DYNAMIC_SECURITY) for plugin in self.plugins)
         return has_new_plugin or not self.keywords.isdisjoint(keywords.SINCE_2_1)
 
-    def plugin(self, kind: Kind) -> Plugin | None:
+    def plugin(self, kind: PluginKind) -> Plugin | None:
         """Return the first plugin of a kind that the broker or a listener uses."""
         blocks = (self.broker, self.default_listener, *self.listeners)
         return next((plugin for block in blocks for plugin in block.plugins if plugin.kind is kind), None)
@@ -166,10 +166,10 @@ class ConfFile:
             elif keyword == "include_dir":
                 self._include(line)
             elif keyword == "listener":
-                listener = Block(self.report, line)
+                listener = ConfBlock(self.report, line)
                 self.listeners.append(listener)
             elif keyword == "connection":
-                bridge = Block(self.report, line)
+                bridge = ConfBlock(self.report, line)
                 self.bridges.append(bridge)
             elif keyword in keywords.OF_LISTENER or (keyword in keywords.OF_ACCESS and self.is_per_listener):
                 listener.add(line)
@@ -180,7 +180,7 @@ class ConfFile:
             else:
                 bridge.add(line)
 
-    def _add_to_plugins(self, keyword: str, line: Line, listener: Block) -> None:
+    def _add_to_plugins(self, keyword: str, line: Line, listener: ConfBlock) -> None:
         if option := _OPTION.fullmatch(keyword):
             if self.plugins:
                 self.plugins[-1].add_option(option[1], line)

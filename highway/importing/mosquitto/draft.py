@@ -11,7 +11,7 @@ from typing import Any
 from highway.config.text_files import TextFileError, read_bytes
 from highway.config.variables import escape
 from highway.config.yaml_loader import resolve_plain
-from highway.importing.mosquitto.conf_file import Block, ConfFile
+from highway.importing.mosquitto.conf_file import ConfBlock, ConfFile
 from highway.importing.mosquitto.lines import Line
 from highway.log_lines import printable
 
@@ -70,7 +70,7 @@ class Draft:
         self.conf.report.note(capath, f"its certificates are copied to {name}-ca.pem; add later ones there")
         return Commented(f"{name}-ca.pem", capath)
 
-    def issuers(self, name: str, certfile: Line, block: Block) -> Commented | None:
+    def issuers(self, name: str, certfile: Line, block: ConfBlock) -> Commented | None:
         """Return a listener's `chainfile`, if it needs one.
 
         When `certfile` holds a single certificate, mosquitto builds the chain from `cafile` and `capath`.

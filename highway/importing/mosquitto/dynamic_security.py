@@ -24,7 +24,7 @@ _MAX_PRIORITY = 100_000  # the plugin clamps priorities to this value
 _KINDS = {str: "a text", bool: "true or false", int: "a whole number", list: "a list", dict: "an object"}
 
 
-class Entry(NamedTuple):
+class RoleEntry(NamedTuple):
     """What a role allows or denies for a topic filter."""
 
     kind: str
@@ -37,7 +37,7 @@ class Role:
     """A role with its entries, the highest priority first."""
 
     name: str
-    entries: tuple[Entry, ...]
+    entries: tuple[RoleEntry, ...]
     allows_wildcards: bool = True  # whether subscriptions may contain wildcards
 
 
@@ -140,7 +140,7 @@ def _first_of_each_key(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _role(name: str, item: _Object) -> Role:
-    ranked: dict[tuple[str, str], tuple[int, Entry]] = {}
+    ranked: dict[tuple[str, str], tuple[int, RoleEntry]] = {}
     for acl in item.objects("acls"):
         kind, topic = acl.name("acltype").lower(), acl.name("topic")
         if kind in _UNSUBSCRIBE:
@@ -153,7 +153,7 @@ def _role(name: str, item: _Object) -> Role:
             )  # in `$share/+/a`, the name of the group may be a wildcard
         except ValueError:
             raise ValueError(f"{acl.place_of('topic')}: {topic!r} is not a valid topic filter") from None
-        ranked.setdefault((kind, topic), (acl.rank(0), Entry(kind, topic, bool(acl.get("allow", bool)))))
+        ranked.setdefault((kind, topic), (acl.rank(0), RoleEntry(kind, topic, bool(acl.get("allow", bool)))))
     entries = tuple(entry for _, entry in sorted(ranked.values(), key=lambda pair: pair[0]))
     return Role(name, entries, item.get("allowwildcardsubs", bool) is not False)
 

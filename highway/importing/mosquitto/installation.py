@@ -23,7 +23,7 @@ from highway.importing.mosquitto.database import Database
 from highway.importing.mosquitto.defaults import GUIDE
 from highway.importing.mosquitto.draft import Draft, yaml_lines
 from highway.importing.mosquitto.lines import DECISIONS_HEADING, Line, Report
-from highway.importing.mosquitto.plugins import Kind
+from highway.importing.mosquitto.plugins import PluginKind
 from highway.importing.mosquitto.sqlite_database import read_sqlite_database
 from highway.importing.mosquitto.translation import translate
 from highway.log_lines import counted, printable
@@ -78,7 +78,7 @@ def _as_comments(report: Report) -> str:
 
 def _read_database(conf: ConfFile) -> tuple[Path | None, Database]:
     """Return the path of the database and its content. Without a database, the path is None."""
-    broker, report, sqlite = conf.broker, conf.report, conf.plugin(Kind.SQLITE)
+    broker, report, sqlite = conf.broker, conf.report, conf.plugin(PluginKind.SQLITE)
     line = broker.peek("persistence")
     is_on = broker.switch("persistence")
     if sqlite is not None:

@@ -7,24 +7,24 @@ from typing import Any, NamedTuple
 
 from highway.config.mosquitto_acl import MOSQUITTO_OPTIONS, Rule
 from highway.config.units import is_loopback
-from highway.importing.mosquitto.access import Access, translate_access
-from highway.importing.mosquitto.conf_file import Block
+from highway.importing.mosquitto.access import MosquittoAccess, translate_access
+from highway.importing.mosquitto.conf_file import ConfBlock
 from highway.importing.mosquitto.database import StoredSession
 from highway.importing.mosquitto.draft import Commented, Draft, unique_name, yaml_lines
 from highway.importing.mosquitto.lines import Line
-from highway.importing.mosquitto.plugins import Kind, Plugin
+from highway.importing.mosquitto.plugins import Plugin, PluginKind
 
 # Rules beyond this number go into files in conf.d, so that no file exceeds the size limit.
 _RULES_IN_A_FILE = 10_000
 _LOOPBACK_INTERFACES = ("lo", "lo0")
-_FILES = {"password_file": Kind.PASSWORD_FILE, "acl_file": Kind.ACL_FILE}
+_FILES = {"password_file": PluginKind.PASSWORD_FILE, "acl_file": PluginKind.ACL_FILE}
 
 
 class _Login(NamedTuple):
     """How clients log in at one listener."""
 
     port: int
-    access: Access
+    access: MosquittoAccess
     is_anonymous: bool
     needs_certificate: bool
     by_certificate: bool  # True if the client certificate supplies the user name
@@ -38,7 +38,7 @@ class _Login(NamedTuple):
         return self.is_anonymous and not self.needs_certificate and self.access.rules_line is None
 
 
-class Listeners:
+class ListenerTranslator:
     """Adds `listeners`, `auth` and `insecure` to a draft.
 
     After `translate`, `owner` assigns stored sessions to users.
@@ -116,18 +116,18 @@ class Listeners:
             if access.rules_line is not None:
                 self._report.note(access.rules_line, "clients whose user name nothing checks get the anonymous rules")
 
-    def _allows_anonymous(self, block: Block, chain: list[Plugin]) -> Commented:
+    def _allows_anonymous(self, block: ConfBlock, chain: list[Plugin]) -> Commented:
         said = block.peek("allow_anonymous")
-        logins = [plugin for plugin in chain if plugin.kind in (Kind.PASSWORD_FILE, Kind.DYNAMIC_SECURITY)]
+        logins = [plugin for plugin in chain if plugin.kind in (PluginKind.PASSWORD_FILE, PluginKind.DYNAMIC_SECURITY)]
         if self._is_local_only and logins and said is None:
             self._report.ask(logins[0].line, "clients need a password now, also on this machine; see `anonymous`")
         return Commented(block.switch("allow_anonymous", default=self._is_local_only and not logins), said)
 
-    def _add_rules(self, access: Access, condition: Rule) -> None:
+    def _add_rules(self, access: MosquittoAccess, condition: Rule) -> None:
         for number, rule in enumerate(access.rules):
             self._rules.append(Commented(rule | condition, None if number else access.rules_line))
 
-    def _add_listener(self, block: Block, common: Access | None) -> None:
+    def _add_listener(self, block: ConfBlock, common: MosquittoAccess | None) -> None:
         head = block.head or block.peek("port") or block.peek("bind_address")
         place = head or self._conf.path
         protocol = block.choice("protocol", "mqtt", "websockets", "http_api")
@@ -180,12 +180,12 @@ class Listeners:
         advice = "; for mosquitto 1 without passwords or a plugin for them, see the key `anonymous`" * may_be_1
         self._report.ask(place, f"admits no client, as in mosquitto 2{advice}")
 
-    def _refuse_if_on(self, block: Block, keyword: str, remedy: str) -> None:
+    def _refuse_if_on(self, block: ConfBlock, keyword: str, remedy: str) -> None:
         line = block.peek(keyword)
         if line is not None and block.switch(keyword):
             self._report.refuse(line, remedy)
 
-    def _addresses(self, block: Block) -> tuple[int, dict[str, dict[str, Any]]]:
+    def _addresses(self, block: ConfBlock) -> tuple[int, dict[str, dict[str, Any]]]:
         """Return the port, and the address keys by proposed listener name. IPv4 and IPv6 need separate listeners."""
         line, bind_address = block.head or block.take("port"), block.take("bind_address")
         port = 1883 if line is None else block.number(line)
@@ -210,7 +210,7 @@ class Listeners:
                 hosts.append(ipv6)
         return port, {f"port-{port}{'-ipv6' if ':' in host else ''}": {"bind": host, "port": port} for host in hosts}
 
-    def _tls(self, block: Block, name: str) -> dict[str, Any] | None:
+    def _tls(self, block: ConfBlock, name: str) -> dict[str, Any] | None:
         certfile, keyfile, required = block.take("certfile"), block.take("keyfile"), block.peek("require_certificate")
         needs_certificate = block.switch("require_certificate")
         if certfile is None or keyfile is None:
@@ -243,13 +243,13 @@ class Listeners:
         }
 
 
-def _chain_of(block: Block) -> list[Plugin]:
+def _chain_of(block: ConfBlock) -> list[Plugin]:
     """Return a block's plugins and access files in the order mosquitto consults them. Consumes the files' lines."""
     files = [(block.take(keyword), kind) for keyword, kind in _FILES.items()]
     return [*block.plugins, *(Plugin(line, kind) for line, kind in files if line is not None)]
 
 
-def _opens_default_listener(block: Block) -> bool:
+def _opens_default_listener(block: ConfBlock) -> bool:
     """Return whether the lines outside any `listener` make mosquitto open its default listener (usually port 1883)."""
     if block.lines.keys() & {"port", "bind_address", "certfile", "password_file"}:
         return True

@@ -7,7 +7,7 @@ from pathlib import PureWindowsPath
 from highway.importing.mosquitto.lines import Line, Report
 
 
-class Kind(enum.Enum):
+class PluginKind(enum.Enum):
     """What a plugin does. The value is the name of its file, without the extension."""
 
     PASSWORD_FILE = "mosquitto_password_file"  # noqa: S105  this is a file name
@@ -18,10 +18,10 @@ class Kind(enum.Enum):
 
 
 _FILE_OPTIONS = {
-    Kind.PASSWORD_FILE: "password_file",
-    Kind.ACL_FILE: "acl_file",
-    Kind.DYNAMIC_SECURITY: "config_file",
-    Kind.SQLITE: "db_file",
+    PluginKind.PASSWORD_FILE: "password_file",
+    PluginKind.ACL_FILE: "acl_file",
+    PluginKind.DYNAMIC_SECURITY: "config_file",
+    PluginKind.SQLITE: "db_file",
 }
 _REMEDY = "if it checks clients, move its users and rules to a password_file and an acl_file; then remove it"
 
@@ -31,14 +31,14 @@ class Plugin:
     """A plugin, or a `password_file` or `acl_file` line treated as a plugin. `kind` is None for an unknown plugin."""
 
     line: Line
-    kind: Kind | None
+    kind: PluginKind | None
     options: list[Line] = field(default_factory=list)
     named_file: Line | None = None
 
     @classmethod
     def at(cls, line: Line, path: str) -> "Plugin":
         name = PureWindowsPath(path.strip()).stem  # PureWindowsPath accepts both slashes and backslashes
-        return cls(line, next((kind for kind in Kind if kind.value == name), None))
+        return cls(line, next((kind for kind in PluginKind if kind.value == name), None))
 
     @property
     def file(self) -> Line:
@@ -58,7 +58,7 @@ class Plugin:
             return False
         for line in self.options:
             report.note(line, "left out: Highway doesn't need this option of the plugin")
-        if self.named_file is None and self.kind not in (Kind.SQLITE, Kind.SPARKPLUG):
+        if self.named_file is None and self.kind not in (PluginKind.SQLITE, PluginKind.SPARKPLUG):
             report.error(self.line, f"needs a line `plugin_opt_{_FILE_OPTIONS[self.kind]} FILE` below it")
             return False
         return True

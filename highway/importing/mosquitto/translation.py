@@ -10,13 +10,13 @@ from highway.config.topic_entries import OTHER_FILTER, OTHER_LOG
 from highway.config.units import UNLIMITED, format_duration, format_size
 from highway.errors import HighwayError
 from highway.importing.mosquitto.bridges import translate_bridges
-from highway.importing.mosquitto.conf_file import Block, ConfFile
+from highway.importing.mosquitto.conf_file import ConfBlock, ConfFile
 from highway.importing.mosquitto.database import Database, StoredMessage
 from highway.importing.mosquitto.defaults import note_qos_0
 from highway.importing.mosquitto.draft import Commented, Draft
 from highway.importing.mosquitto.lines import Line, Report
-from highway.importing.mosquitto.listeners import Listeners
-from highway.importing.mosquitto.plugins import Kind
+from highway.importing.mosquitto.listeners import ListenerTranslator
+from highway.importing.mosquitto.plugins import PluginKind
 from highway.storage.settings import DAY_MS, MIB
 
 DATA_DIR = "highway-data"  # commands find this directory even without -c
@@ -41,10 +41,10 @@ class Translation(NamedTuple):
 def translate(conf: ConfFile, database: Database) -> Translation:
     """Return the translation. Notes and errors go to the report of `conf`."""
     draft = Draft(conf, {"data_dir": DATA_DIR})
-    if sparkplug := conf.plugin(Kind.SPARKPLUG):
+    if sparkplug := conf.plugin(PluginKind.SPARKPLUG):
         draft.tree["sparkplug_certificates"] = Commented(True, sparkplug.line)
     draft.tree["topics"] = _topics(database)
-    listeners = Listeners(draft)
+    listeners = ListenerTranslator(draft)
     listeners.translate()
     bridge_ids = translate_bridges(draft, database.sessions)
     limits = _limits_for(database) | _connection_limit(conf.broker, listeners.max_connections)
@@ -62,7 +62,7 @@ def admits_everyone(conf_path: Path) -> bool:
     """Return whether a mosquitto.conf lets anyone on the network use all topics; False if it can't be understood."""
     report = Report()
     try:
-        listeners = Listeners(Draft(ConfFile(conf_path, report), {}))
+        listeners = ListenerTranslator(Draft(ConfFile(conf_path, report), {}))
         listeners.translate()
     except (HighwayError, OSError):
         return False
@@ -107,7 +107,7 @@ def _limits_for(database: Database) -> dict[str, Any]:
     }
 
 
-def _connection_limit(broker: Block, of_listeners: list[tuple[int, Line | None]]) -> dict[str, Any]:
+def _connection_limit(broker: ConfBlock, of_listeners: list[tuple[int, Line | None]]) -> dict[str, Any]:
     limited = [(count, line) for count, line in of_listeners if line is not None and count > 0]
     for _, line in limited if len(of_listeners) > 1 else ():
         broker.report.note(line, "`limits.max_connections` is for all listeners together")
@@ -119,7 +119,7 @@ def _connection_limit(broker: Block, of_listeners: list[tuple[int, Line | None]]
     return {"max_connections": min(limits, key=lambda limit: limit.value)} if limits else {}
 
 
-def _limits(broker: Block) -> dict[str, Any]:
+def _limits(broker: ConfBlock) -> dict[str, Any]:
     limits = {
         "max_inflight": Commented(20, "the default of mosquitto; with 1000, clients catch up faster"),
         "session_expiry": Commented(UNLIMITED, "the default of mosquitto"),

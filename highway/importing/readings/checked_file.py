@@ -9,7 +9,7 @@ from highway.log_lines import rfc3339
 from highway.readings.selection import Period
 
 from .fields import Fields, message_columns
-from .options import Options, Target
+from .options import Options, TargetEntry
 from .repeated_hour import RepeatedHours
 from .row_filter import RowFilter
 from .spool import Spool
@@ -39,10 +39,10 @@ def _with_topics(table: Table, rows: Iterator[tuple[int, Cells]], options: Optio
         yield line, str(table.value(column, cells.get(column), is_text=True) or ""), cells
 
 
-class Layout:
+class RowLayout:
     """How the rows for one topic entry are read."""
 
-    def __init__(self, table: Table, first_row: Cells, target: Target, options: Options, now_ms: int) -> None:
+    def __init__(self, table: Table, first_row: Cells, target: TargetEntry, options: Options, now_ms: int) -> None:
         description = target.description
         preferred = ["time"] if message_columns(first_row) else time_names_of(description)
         self.target = target
@@ -65,12 +65,12 @@ class Layout:
 
 
 @dataclass
-class Sensor:
+class ImportedSensor:
     """One topic of a file."""
 
     number: int  # identifies the sensor in the spool
     topic: str
-    layout: Layout
+    layout: RowLayout
     hours: RepeatedHours = field(default_factory=RepeatedHours)
     rows: int = 0
     period: Period = field(default_factory=Period)  # the time span of the sensor's rows
@@ -79,16 +79,16 @@ class Sensor:
 class CheckedFile:
     """Validates a file's rows, and summarises them by sensor. The attributes are complete after `read`."""
 
-    def __init__(self, table: Table, options: Options, target_of: Callable[[str], Target], now_ms: int) -> None:
+    def __init__(self, table: Table, options: Options, target_of: Callable[[str], TargetEntry], now_ms: int) -> None:
         """`target_of` raises UnusableFileError for a topic that can't have imports."""
         self.table = table
         self.options = options
         self.row_filter = RowFilter(table, options.conditions)
         self._target_of = target_of
         self._now_ms = now_ms
-        self._by_cell: dict[str, Sensor] = {}  # keyed by the text in the column `topic`
-        self.layouts: dict[str, Layout] = {}  # keyed by log name
-        self.sensors: dict[int, Sensor] = {}  # the sensors that have readings, keyed by `Sensor.number`
+        self._by_cell: dict[str, ImportedSensor] = {}  # keyed by the text in the column `topic`
+        self.layouts: dict[str, RowLayout] = {}  # keyed by log name
+        self.sensors: dict[int, ImportedSensor] = {}  # the sensors that have readings, keyed by `ImportedSensor.number`
         self.without_values = 0  # the number of rows with a time but no value
         self.outside_period = 0
 
@@ -132,7 +132,7 @@ class CheckedFile:
             else:
                 yield line, sensor.number, time_ms, content
 
-    def _add_sensor(self, cell: str, cells: Cells) -> Sensor:
+    def _add_sensor(self, cell: str, cells: Cells) -> ImportedSensor:
         if self.options.topic and self._by_cell:
             what = f"the file has several topics, {quoted(next(iter(self._by_cell)))} and {quoted(cell)}"
             raise UnusableFileError(
@@ -143,11 +143,11 @@ class CheckedFile:
             raise UnusableFileError("the row has no topic", "add it, or delete the row")
         target = self._target_of(topic)
         if target.log not in self.layouts:
-            self.layouts[target.log] = Layout(self.table, cells, target, self.options, self._now_ms)
-        self._by_cell[cell] = Sensor(len(self._by_cell), topic, self.layouts[target.log])
+            self.layouts[target.log] = RowLayout(self.table, cells, target, self.options, self._now_ms)
+        self._by_cell[cell] = ImportedSensor(len(self._by_cell), topic, self.layouts[target.log])
         return self._by_cell[cell]
 
-    def _time_of(self, sensor: Sensor, line: int, cells: Cells) -> int:
+    def _time_of(self, sensor: ImportedSensor, line: int, cells: Cells) -> int:
         text = sensor.layout.time_text(cells)
         moment, abbreviation = sensor.layout.timestamps.read(text)
         time_ms, second_ms = sensor.layout.file_zone.meanings_ms(moment, abbreviation)

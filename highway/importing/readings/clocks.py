@@ -27,7 +27,7 @@ _MAX_CANDIDATES = 8  # limits the work for a long cell that is no timestamp
 _CACHED = 4096
 
 
-class Clock(NamedTuple):
+class TimeOfDay(NamedTuple):
     """A time of day from 00:00 to 24:00, with its zone or zone abbreviation if the text has one."""
 
     since_midnight: timedelta
@@ -39,7 +39,7 @@ class Clock(NamedTuple):
 
 
 @lru_cache(_CACHED)
-def read_clock(text: str) -> Clock:
+def read_clock(text: str) -> TimeOfDay:
     """Parse a text that matches `CLOCK`. Raises ValueError."""
     found = CLOCK.fullmatch(text)
     assert found is not None
@@ -47,7 +47,7 @@ def read_clock(text: str) -> Clock:
     return _clock(int(found["hour"]), int(found["minute"]), second, found["half"] or "", found["zone"])
 
 
-def _clock(hour: int, minute: int, second: float, half: str, zone: str) -> Clock:
+def _clock(hour: int, minute: int, second: float, half: str, zone: str) -> TimeOfDay:
     """Combine the parts of a time of day. `half` is a spelling of AM or PM, or empty. Raises ValueError."""
     is_pm = half.lower().startswith("p")
     if half and hour <= 12:
@@ -57,7 +57,7 @@ def _clock(hour: int, minute: int, second: float, half: str, zone: str) -> Clock
     since_midnight = timedelta(hours=hour, minutes=minute, seconds=second)
     if minute >= 60 or second >= 60 or since_midnight > timedelta(days=1):  # meters end a day with 24:00
         raise ValueError("the time of day is out of range")
-    return Clock(since_midnight, *zone_or_abbreviation(zone))
+    return TimeOfDay(since_midnight, *zone_or_abbreviation(zone))
 
 
 def read_iso(text: str) -> Timestamp:
@@ -104,4 +104,4 @@ def _with_literals(pattern: str, hour: str, half: str, zone: str) -> str:
 def _completed(moment: datetime, hour: int, half: str = "", zone: str = "") -> Timestamp:
     """Add the parts that the standard library didn't parse to `moment`. An offset in `moment` wins over `zone`."""
     clock = _clock(hour, moment.minute, moment.second + moment.microsecond / 1e6, half, "" if moment.tzinfo else zone)
-    return Clock(clock.since_midnight, moment.tzinfo or clock.zone, clock.abbreviation).on(moment.date())
+    return TimeOfDay(clock.since_midnight, moment.tzinfo or clock.zone, clock.abbreviation).on(moment.date())

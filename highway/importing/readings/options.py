@@ -23,7 +23,7 @@ class Options(NamedTuple):
     replaces: bool = False
 
 
-class Target(NamedTuple):
+class TargetEntry(NamedTuple):
     """The topic entry whose history gets the readings of a topic."""
 
     log: str

@@ -21,7 +21,7 @@ from highway.readings.runs import BlockPart, Run
 from highway.readings.selection import NO_END, Part, Period
 from highway.readings.values import to_level, to_text
 
-from .checked_file import CheckedFile, Sensor
+from .checked_file import CheckedFile, ImportedSensor
 from .fields import described_name, field_names, keys_of
 from .overlap import MAX_SKEW_MS, Overlap
 from .spool import Moment, Spool
@@ -37,7 +37,7 @@ class _Row(NamedTuple):
     content: Any
 
 
-class Plan:
+class ImportPlan:
     """What an import changes. Call `compare_with`, then `make_records`; the spool then has the records."""
 
     def __init__(self, file: CheckedFile, file_id: bytes, spool: Spool) -> None:
@@ -108,7 +108,7 @@ class Plan:
             if run.times:
                 yield from ((sensor.number, *reading) for reading in zip(run.times, run.contents(), strict=True))
 
-    def _remaining(self, part: BlockPart, sensor: Sensor) -> list[Run]:
+    def _remaining(self, part: BlockPart, sensor: ImportedSensor) -> list[Run]:
         """Return the runs of a block that remain after the import, and count its superseded and remaining readings."""
         runs = [part.run]
         if part.file_id is None:
@@ -123,7 +123,7 @@ class Plan:
             self._replaced_in.add((part.log, sensor.number))
         return runs
 
-    def _note_replaceable(self, part: BlockPart, sensor: Sensor) -> None:
+    def _note_replaceable(self, part: BlockPart, sensor: ImportedSensor) -> None:
         """Record what --replace does to an imported block, or would do if it were given."""
         is_same_file = part.file_id == self._file_id
         run = part.run if is_same_file else part.run.within(*self._replacement(sensor).period)
@@ -137,7 +137,7 @@ class Plan:
                 self.replaceable += count
                 self.from_same_file += count if is_same_file else 0
 
-    def _replacement(self, sensor: Sensor) -> Replacement:
+    def _replacement(self, sensor: ImportedSensor) -> Replacement:
         chosen = self._file.options.period
         until_ms = sensor.period.until_ms if chosen.until_ms == NO_END else chosen.until_ms
         return Replacement(self._file_id, Period(chosen.from_ms or sensor.period.from_ms, until_ms))
@@ -153,13 +153,13 @@ class Plan:
         for number, rows in groupby(self._new_rows(advance), key=attrgetter("sensor")):
             self._add_blocks(self._file.sensors[number], rows)
 
-    def _add_blocks(self, sensor: Sensor, rows: Iterator[_Row]) -> None:
+    def _add_blocks(self, sensor: ImportedSensor, rows: Iterator[_Row]) -> None:
         while some := list(islice(rows, MAX_READINGS)):
             self.new += len(some)
             for block in _blocks_of(some):
                 self._add_record(sensor.layout.target.log, sensor, imported_block(self._file_id, block))
 
-    def _add_record(self, log: str, sensor: Sensor, payload: bytes) -> None:
+    def _add_record(self, log: str, sensor: ImportedSensor, payload: bytes) -> None:
         self._spool.add_record(log, sensor.topic, payload)
         self.bytes_by_log[log] += len(sensor.topic) + len(payload)
 

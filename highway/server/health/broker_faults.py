@@ -8,8 +8,8 @@ from highway.broker.sessions.stored_format import warning
 from highway.errors import DiskFailedError
 from highway.log_lines import printable
 
-from .finding import MAX_NAMED, Finding
-from .kinds import Kind
+from .finding import MAX_NAMED, HealthFinding
+from .kinds import ProblemKind
 
 # How long a read error is reported; readers retry every second, so a minute without errors means that the disk works
 # again.
@@ -20,7 +20,7 @@ _MAX_ERROR_CHARS = 200  # a failed task's error is truncated to this length; the
 _LOST = "corruption"
 
 
-def findings(core: Core) -> Iterator[Finding]:
+def findings(core: Core) -> Iterator[HealthFinding]:
     """Yield what is wrong with the broker itself."""
     yield from _refusal_of_messages(core)
     yield from _damage(core)
@@ -29,29 +29,31 @@ def findings(core: Core) -> Iterator[Finding]:
     for text in core.storage.warnings:
         # `redundancy.py` reports unresponsive NATS servers.
         if cluster is None or text not in cluster.silent_servers().values():
-            yield Finding(Kind.STORAGE_SETTINGS, text)
+            yield HealthFinding(ProblemKind.STORAGE_SETTINGS, text)
     if doubt := core.time.doubt:
-        yield Finding(Kind.DOUBTED_CLOCK, f"The clock is doubted: {doubt}")
+        yield HealthFinding(ProblemKind.DOUBTED_CLOCK, f"The clock is doubted: {doubt}")
 
 
-def _refusal_of_messages(core: Core) -> Iterator[Finding]:
+def _refusal_of_messages(core: Core) -> Iterator[HealthFinding]:
     if (fault := core.storage.fault) is not None:
         state = "has to stop" if isinstance(fault, DiskFailedError) else "is read-only"
         text_to_tell = f"The broker {state}, so it accepts no messages and raises no alarms: {fault}"
-        yield Finding(Kind.READ_ONLY, f"The broker accepts no messages: {fault}", text_to_tell=text_to_tell)
+        yield HealthFinding(
+            ProblemKind.READ_ONLY, f"The broker accepts no messages: {fault}", text_to_tell=text_to_tell
+        )
     if outage := core.storage.outage:
-        yield Finding(Kind.OUTAGE, f"No message is acknowledged: {outage}")
+        yield HealthFinding(ProblemKind.OUTAGE, f"No message is acknowledged: {outage}")
 
 
-def _damage(core: Core) -> Iterator[Finding]:
+def _damage(core: Core) -> Iterator[HealthFinding]:
     if lost := warning(core.storage.report.lost_state, shown=MAX_NAMED):
-        yield Finding(Kind.DAMAGED_STATE, lost)
+        yield HealthFinding(ProblemKind.DAMAGED_STATE, lost)
     for log in core.storage.logs.values():
         if log.fault is not None:
-            yield _of_log(Kind.STOPPED_LOG, f"The {log.fault}", log.name)
+            yield _of_log(ProblemKind.STOPPED_LOG, f"The {log.fault}", log.name)
         if log.read_error is not None and core.time.age_ms(log.read_error_ms) < _READ_ERROR_MS:
             text = f"Log {log.name} can't be read: {log.read_error}"
-            yield _of_log(Kind.UNREADABLE_LOG, text, log.name, core.time.wall_ms(log.read_error_ms))
+            yield _of_log(ProblemKind.UNREADABLE_LOG, text, log.name, core.time.wall_ms(log.read_error_ms))
         for gap in log.gaps:
             if gap.reason == _LOST:
                 count = gap.to_offset - gap.from_offset
@@ -59,21 +61,21 @@ def _damage(core: Core) -> Iterator[Finding]:
                 if is_history_log(log.name):
                     lost = f"{count:,} blocks of readings are" if count > 1 else "1 block of readings is"
                 text = f"Log {log.name}: {lost} damaged, offsets {gap.from_offset} to {gap.to_offset - 1}"
-                yield _of_log(Kind.DAMAGED_LOG, text, log.name, gap.when_ms)
+                yield _of_log(ProblemKind.DAMAGED_LOG, text, log.name, gap.when_ms)
 
 
-def _of_log(kind: Kind, text: str, log: str, when_ms: int | None = None) -> Finding:
+def _of_log(kind: ProblemKind, text: str, log: str, when_ms: int | None = None) -> HealthFinding:
     entry = log.partition("/")[0]  # the thousands of logs of a `per_topic` entry are one problem
-    return Finding(kind, text, entry, log, when_ms)
+    return HealthFinding(kind, text, entry, log, when_ms)
 
 
-def _tasks(core: Core) -> Iterator[Finding]:
+def _tasks(core: Core) -> Iterator[HealthFinding]:
     for failure in core.tasks.failing():
         task = f"The task '{failure.name}'"
         times = "" if failure.in_a_row == 1 else f" {failure.in_a_row:,} times"
         error = printable(f"{failure.error_type}: {failure.error_text}"[:_MAX_ERROR_CHARS])
-        yield Finding(
-            Kind.FAILED_TASK,
+        yield HealthFinding(
+            ProblemKind.FAILED_TASK,
             f"{task} has failed{times}: {error}",
             subject=task,
             when_ms=failure.since_ms,

@@ -5,31 +5,31 @@ from collections.abc import Iterator
 from highway.log_lines import printable
 from highway.server.reloader import Reloader
 
-from .finding import Finding, as_sentence
-from .kinds import Kind
+from .finding import HealthFinding, as_sentence
+from .kinds import ProblemKind
 
 
-def findings(reloader: Reloader) -> Iterator[Finding]:
+def findings(reloader: Reloader) -> Iterator[HealthFinding]:
     """Yield what is wrong with the configuration."""
     yield from _certificates(reloader)
     if (failure := reloader.failure) is not None:
         text = f"The last reload failed, and the old configuration is still in force: {failure.error}"
-        yield Finding(Kind.FAILED_RELOAD, text, when_ms=failure.when_ms)
+        yield HealthFinding(ProblemKind.FAILED_RELOAD, text, when_ms=failure.when_ms)
     if reloader.shared_topics is not None and (text := reloader.shared_topics.warning):
-        yield Finding(Kind.OTHER_TOPICS, as_sentence(text))
+        yield HealthFinding(ProblemKind.OTHER_TOPICS, as_sentence(text))
     for log, text in reloader.holds.warnings().items():
         # With the edit in the subject, a second edit is notified as a new problem.
         subject = f"{log} ({reloader.holds.held_edit(log)})"
-        yield Finding(Kind.HISTORY_ON_HOLD, as_sentence(text), subject, log=log)
+        yield HealthFinding(ProblemKind.HISTORY_ON_HOLD, as_sentence(text), subject, log=log)
     if text := reloader.hidden_users.warning():
-        yield Finding(Kind.HIDDEN_USERS, as_sentence(text))
+        yield HealthFinding(ProblemKind.HIDDEN_USERS, as_sentence(text))
 
 
-def _certificates(reloader: Reloader) -> Iterator[Finding]:
+def _certificates(reloader: Reloader) -> Iterator[HealthFinding]:
     now_s = reloader.broker.core.clock.now_ms() / 1000
     for file in reloader.expiring_files():
         for expiry in file.due(now_s):
             owner = f" of {file.owner}"
-            kind = Kind.CERTIFICATE_EXPIRED if expiry.end < now_s else Kind.CERTIFICATE_EXPIRES
+            kind = ProblemKind.CERTIFICATE_EXPIRED if expiry.end < now_s else ProblemKind.CERTIFICATE_EXPIRES
             text = as_sentence(printable(expiry.describe(now_s, owner)))
-            yield Finding(kind, text, subject=as_sentence(printable(expiry.what + owner)))
+            yield HealthFinding(kind, text, subject=as_sentence(printable(expiry.what + owner)))

@@ -12,8 +12,8 @@ from highway.log_lines import counted
 from highway.storage import LogTotals
 
 from .backups import backup_space_advice, overdue_backup
-from .finding import Finding
-from .kinds import Kind
+from .finding import HealthFinding
+from .kinds import ProblemKind
 
 WARNING_DAYS = 3.0
 _MEASUREMENTS = 360  # the trend covers one hour, at one measurement every 10 s
@@ -67,15 +67,15 @@ class Disk:
         max_bytes = self._core.storage.max_bytes
         return max_bytes is not None and max_bytes <= stored + self.free_bytes
 
-    def findings(self, settings: Settings) -> Iterator[Finding]:
+    def findings(self, settings: Settings) -> Iterator[HealthFinding]:
         is_short = self._is_full
         if (days := self.days_left) is not None and days < WARNING_DAYS and not self._limit_fits:
             is_short = True
-            yield Finding(Kind.DISK_FILLS, f"At this rate, the disk is full in {_time_left(days)}")
+            yield HealthFinding(ProblemKind.DISK_FILLS, f"At this rate, the disk is full in {_time_left(days)}")
         if is_short and (text := backup_space_advice(settings)):
-            yield Finding(Kind.BACKUPS_TAKE_SPACE, text)
+            yield HealthFinding(ProblemKind.BACKUPS_TAKE_SPACE, text)
         if text := overdue_backup(settings, self._core.clock.now_ms() / 1000):
-            yield Finding(Kind.BACKUP_OVERDUE, text)
+            yield HealthFinding(ProblemKind.BACKUP_OVERDUE, text)
 
 
 def _time_left(days: float) -> str:

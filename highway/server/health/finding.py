@@ -1,19 +1,19 @@
-"""`Finding`, the description of one health problem, and helpers to format its text."""
+"""`HealthFinding`, the description of one health problem, and helpers to format its text."""
 
 from typing import Any, NamedTuple
 
 from highway.log_lines import printable
 
-from .kinds import Kind
+from .kinds import ProblemKind
 
 MAX_NAMED = 3  # at most this many clients or topics are named per problem; the rest share one finding
 _MAX_NAME_CHARS = 60
 
 
-class Finding(NamedTuple):
+class HealthFinding(NamedTuple):
     """A health problem that a check has just found."""
 
-    kind: Kind
+    kind: ProblemKind
     text: str
     # What is affected, such as a log name; it appears in the all-clear, and stays the same while `text` changes.
     subject: str = ""

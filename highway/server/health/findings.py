@@ -13,10 +13,10 @@ from highway.tasks import Regular
 
 from . import broker_faults, configuration, forwarders, losses, redundancy, sensors, sparkplug, subscribers
 from .disk import Disk
-from .finding import Finding
+from .finding import HealthFinding
 from .hidden_rules import HiddenRules
-from .kinds import Kind
-from .timestamps import Timestamps
+from .kinds import ProblemKind
+from .timestamps import TimestampCheck
 
 MEASURE_S = 10.0
 _MEASURING = "measure the disk"
@@ -30,26 +30,28 @@ class Health:
         self.disk = Disk(reloader.broker.core)
         self._reloader = reloader
         self._broker = reloader.broker
-        self.backlogs = subscribers.Backlogs(reloader.broker)
-        self._timestamps = Timestamps(reloader.broker)
+        self.backlogs = subscribers.SubscriberBacklogs(reloader.broker)
+        self._timestamps = TimestampCheck(reloader.broker)
         self._hidden_rules = HiddenRules(reloader)
         self._roster: Roster | None = None
         self._timer: Regular | None = None
         # These checks scan all clients or sensors. Each yields one kind of finding, and runs only when that kind is
         # needed.
-        self._scans: dict[Kind, Callable[[], Iterator[Finding]]] = {
-            Kind.STUCK_CLIENT: lambda: subscribers.stuck(self._broker),
-            Kind.SUBSCRIBER_BEHIND: self.backlogs.findings,
-            Kind.OPEN_ALARM: lambda: sensors.open_alarms(monitor),
+        self._scans: dict[ProblemKind, Callable[[], Iterator[HealthFinding]]] = {
+            ProblemKind.STUCK_CLIENT: lambda: subscribers.stuck(self._broker),
+            ProblemKind.SUBSCRIBER_BEHIND: self.backlogs.findings,
+            ProblemKind.OPEN_ALARM: lambda: sensors.open_alarms(monitor),
             # The urgent kind comes first, because a sink is notified of only the first matching finding for each
             # gateway.
-            Kind.GATEWAY_ABSENT_URGENT: lambda: sensors.absent_gateways(monitor, Kind.GATEWAY_ABSENT_URGENT),
-            Kind.GATEWAY_ABSENT: lambda: sensors.absent_gateways(monitor, Kind.GATEWAY_ABSENT),
-            Kind.UNCHECKED: self._unchecked,
-            Kind.REBIRTH_NEEDED: lambda: sparkplug.needed_rebirths(reloader),
-            Kind.STOPPED_CLOCK: lambda: sparkplug.stopped_clocks(reloader),
-            Kind.UNDATED: self._timestamps.findings,
-            Kind.SILENT_TOPIC: lambda: sensors.silent(monitor),
+            ProblemKind.GATEWAY_ABSENT_URGENT: lambda: sensors.absent_gateways(
+                monitor, ProblemKind.GATEWAY_ABSENT_URGENT
+            ),
+            ProblemKind.GATEWAY_ABSENT: lambda: sensors.absent_gateways(monitor, ProblemKind.GATEWAY_ABSENT),
+            ProblemKind.UNCHECKED: self._unchecked,
+            ProblemKind.REBIRTH_NEEDED: lambda: sparkplug.needed_rebirths(reloader),
+            ProblemKind.STOPPED_CLOCK: lambda: sparkplug.stopped_clocks(reloader),
+            ProblemKind.UNDATED: self._timestamps.findings,
+            ProblemKind.SILENT_TOPIC: lambda: sensors.silent(monitor),
         }
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -74,17 +76,17 @@ class Health:
         feeds = list(self._broker.logs.feeds.values())
         self._broker.core.tasks.watch(_MEASURING, loop.run_in_executor(None, self.disk.measure, feeds))
 
-    def findings(self, readers: list[dict[str, Any]] | None = None) -> list[Finding]:
+    def findings(self, readers: list[dict[str, Any]] | None = None) -> list[HealthFinding]:
         """Return all current findings, errors first.
 
         If the caller already has the result of `administration.positions`, passing it as `readers` saves a scan of the
         sessions.
         """
-        scans = self._scans | {Kind.SUBSCRIBER_BEHIND: lambda: self.backlogs.findings(readers)}
+        scans = self._scans | {ProblemKind.SUBSCRIBER_BEHIND: lambda: self.backlogs.findings(readers)}
         found = chain(self._quick_findings(), *(scan() for scan in scans.values()))
         return sorted(found, key=lambda finding: finding.kind.row.level != "error")
 
-    def to_notify(self) -> list[Finding]:
+    def to_notify(self) -> list[HealthFinding]:
         """Return the findings of the kinds that people are notified of."""
         scans = (scan() for kind, scan in self._scans.items() if kind.is_notified)
         return [finding for finding in chain(self._quick_findings(), *scans) if finding.kind.is_notified]
@@ -93,11 +95,11 @@ class Health:
         """Return all current findings in the format of the API's `attention` list."""
         return [finding.as_json() for finding in self.findings(readers)]
 
-    def _unchecked(self) -> Iterator[Finding]:
+    def _unchecked(self) -> Iterator[HealthFinding]:
         yield from sensors.unchecked(self.monitor, sparkplug.logs_awaiting_rebirth(self._reloader))
         yield from self._hidden_rules.findings()
 
-    def _quick_findings(self) -> Iterator[Finding]:
+    def _quick_findings(self) -> Iterator[HealthFinding]:
         """Yield the findings of the checks that are cheap enough to run every few seconds, even in a large fleet."""
         reloader = self._reloader
         yield from broker_faults.findings(self._broker.core)
@@ -106,7 +108,7 @@ class Health:
         yield from losses.findings(self._broker.core)
         yield from self.disk.findings(reloader.settings)
         for log, text in reloader.histories.problems():
-            yield Finding(Kind.HISTORY_FAILS, text, subject=log, log=log)
+            yield HealthFinding(ProblemKind.HISTORY_FAILS, text, subject=log, log=log)
         if self._roster is not None:
             yield from redundancy.findings(self._broker.core, self._roster)
         yield from subscribers.missed(self._broker)

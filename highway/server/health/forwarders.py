@@ -8,8 +8,8 @@ from highway.log_lines import counted
 from highway.server.bridges import Bridges
 from highway.sinks.sink import Sink
 
-from .finding import Finding, as_sentence
-from .kinds import Kind
+from .finding import HealthFinding, as_sentence
+from .kinds import ProblemKind
 
 # A sink must reject this many messages in a row, so that one stray message isn't reported as a failing sink.
 MIN_REJECTED = 5
@@ -17,14 +17,14 @@ REJECTED_FOR_MS = 600_000  # the rejections must span this long, so that one bur
 _DAY_MS = 86_400_000
 
 
-def findings(broker: Broker, bridges: Bridges) -> Iterator[Finding]:
+def findings(broker: Broker, bridges: Bridges) -> Iterator[HealthFinding]:
     """Yield what is wrong with the notification URLs, and with this node's bridges and sinks."""
     with_failing_urls = set()
     for name, urls in bridges.urls.items():
         for url in urls.failing:
             with_failing_urls.add(name)
             text = f"Sink {name}: {url.description}"
-            yield Finding(Kind.FORWARDER_FAILS, text, f"Sink {name}: {url.name}", when_ms=url.since_ms)
+            yield HealthFinding(ProblemKind.FORWARDER_FAILS, text, f"Sink {name}: {url.name}", when_ms=url.since_ms)
     for name, forwarder in bridges.by_name.items():
         yield from _progress(forwarder, has_failing_urls=name in with_failing_urls)
         yield from _rejections(broker, forwarder)
@@ -32,7 +32,7 @@ def findings(broker: Broker, bridges: Bridges) -> Iterator[Finding]:
             yield from _lack_of_values(broker, forwarder)
 
 
-def _progress(forwarder: Forwarder, *, has_failing_urls: bool) -> Iterator[Finding]:
+def _progress(forwarder: Forwarder, *, has_failing_urls: bool) -> Iterator[HealthFinding]:
     """Yield the main reason why a bridge or sink doesn't keep up."""
     title = as_sentence(forwarder.title)
     is_connected = forwarder.state == "connected"
@@ -41,27 +41,29 @@ def _progress(forwarder: Forwarder, *, has_failing_urls: bool) -> Iterator[Findi
         behind = f"{forwarder.lag_records:,} messages ({forwarder.lag_seconds:.0f} s) behind"
 
     if forwarder.state == "stopped":
-        yield Finding(Kind.FORWARDER_STOPPED, f"{title} has stopped: {forwarder.error}", title)
+        yield HealthFinding(ProblemKind.FORWARDER_STOPPED, f"{title} has stopped: {forwarder.error}", title)
     elif forwarder.is_failing:
         backlog = f"{behind}, and " if behind else ""
-        yield Finding(Kind.FORWARDER_FAILS, f"{title} is {backlog}not connected: {forwarder.error}", title)
+        yield HealthFinding(ProblemKind.FORWARDER_FAILS, f"{title} is {backlog}not connected: {forwarder.error}", title)
     elif is_connected and (refusal := forwarder.refusal()):
         if not has_failing_urls:  # each failing URL already has its own finding
-            yield Finding(Kind.FORWARDER_FAILS, f"{title}: {refusal}", title)
+            yield HealthFinding(ProblemKind.FORWARDER_FAILS, f"{title}: {refusal}", title)
     elif behind:
         state = "" if is_connected else f", and not connected: {forwarder.state}"
-        yield Finding(Kind.FORWARDER_BEHIND, f"{title} is {behind}{state}")
+        yield HealthFinding(ProblemKind.FORWARDER_BEHIND, f"{title} is {behind}{state}")
 
 
-def _rejections(broker: Broker, forwarder: Forwarder) -> Iterator[Finding]:
+def _rejections(broker: Broker, forwarder: Forwarder) -> Iterator[HealthFinding]:
     title = as_sentence(forwarder.title)
     advice = f"see: highway {forwarder.kind} show {forwarder.name}"
     if isinstance(forwarder, Sink) and _rejects_all(broker, forwarder):
         rejections = forwarder.rejections
         text = f"{title} has rejected all of its last {rejections.messages:,} messages; {advice}"
-        yield Finding(Kind.SINK_REJECTS_ALL, text, title, when_ms=broker.core.time.wall_ms(rejections.first_ms))
+        yield HealthFinding(
+            ProblemKind.SINK_REJECTS_ALL, text, title, when_ms=broker.core.time.wall_ms(rejections.first_ms)
+        )
     elif (count := forwarder.dead_letter_count) and not _are_foreign(forwarder):
-        yield Finding(Kind.DEAD_LETTERS, f"{title} has set {counted(count, 'message')} aside; {advice}")
+        yield HealthFinding(ProblemKind.DEAD_LETTERS, f"{title} has set {counted(count, 'message')} aside; {advice}")
 
 
 def _rejects_all(broker: Broker, sink: Sink) -> bool:
@@ -73,7 +75,7 @@ def _rejects_all(broker: Broker, sink: Sink) -> bool:
     return last_ms - first_ms >= REJECTED_FOR_MS
 
 
-def _lack_of_values(broker: Broker, sink: Sink) -> Iterator[Finding]:
+def _lack_of_values(broker: Broker, sink: Sink) -> Iterator[HealthFinding]:
     """Yield a finding if a sink's recent messages have no value for any column, as after a typo in `columns`."""
     messages, first_ms, last_ms, has_written = sink.valueless
     if messages < MIN_REJECTED or broker.core.time.age_ms(last_ms) >= _DAY_MS:
@@ -83,7 +85,7 @@ def _lack_of_values(broker: Broker, sink: Sink) -> Iterator[Finding]:
             f"Sink {sink.name} has found no value for any column in its last {messages:,} messages; "
             "compare `columns` with the payloads"
         )
-        yield Finding(Kind.SINK_WITHOUT_VALUES, text, when_ms=broker.core.time.wall_ms(first_ms))
+        yield HealthFinding(ProblemKind.SINK_WITHOUT_VALUES, text, when_ms=broker.core.time.wall_ms(first_ms))
 
 
 def _are_foreign(forwarder: Forwarder) -> bool:

@@ -19,8 +19,8 @@ from highway.log_lines import printable
 from highway.mqtt.topics import intersection
 from highway.server.reloader import Reloader
 
-from .finding import MAX_NAMED, Finding, short_name
-from .kinds import Kind
+from .finding import MAX_NAMED, HealthFinding, short_name
+from .kinds import ProblemKind
 
 
 class _Entry(NamedTuple):
@@ -49,7 +49,7 @@ class HiddenRules:
         self._has_overlaps = False
         self._pairs = TopicCache(2 * MAX_TOPICS, self._find_pair)
 
-    def findings(self) -> Iterator[Finding]:
+    def findings(self) -> Iterator[HealthFinding]:
         """Yield a finding with an example topic for each shadowing pair of entries, up to `MAX_NAMED`."""
         if self._settings is not self._reloader.settings:
             self._use(self._reloader.settings)
@@ -63,7 +63,7 @@ class HiddenRules:
                 f"Topic {short_name(topic_name.decode())} raises no alarms: the entry {first} has no rules, and comes "
                 f"before {hidden}. Move the entry with the rules to a file that is read earlier"
             )
-            yield Finding(Kind.UNCHECKED, text)
+            yield HealthFinding(ProblemKind.UNCHECKED, text)
 
     def _use(self, settings: Settings) -> None:
         self._settings = settings

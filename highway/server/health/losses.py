@@ -7,17 +7,17 @@ from highway.broker.recent_losses import Loss, Part, recent_losses
 from highway.history.histories import cut_text
 from highway.log_lines import counted
 
-from .finding import Finding, as_sentence
-from .kinds import Kind
+from .finding import HealthFinding, as_sentence
+from .kinds import ProblemKind
 
 
-def findings(core: Core) -> Iterator[Finding]:
+def findings(core: Core) -> Iterator[HealthFinding]:
     """Yield one finding for each component that has recently lost data, with the time of its latest loss."""
     for loss in recent_losses(core):
         yield _finding_of(loss)._replace(when_ms=core.time.wall_ms(loss.last_ms))
 
 
-def _finding_of(loss: Loss) -> Finding:
+def _finding_of(loss: Loss) -> HealthFinding:
     name = loss.name
     messages = counted(loss.messages, "message")
     if loss.is_upper_bound:
@@ -26,12 +26,12 @@ def _finding_of(loss: Loss) -> Finding:
         case Part.FORWARDER:
             title = as_sentence(name)
             text = f"{title} has lost {messages}, deleted or damaged before delivery"
-            return Finding(Kind.FORWARDER_LOSS, text, subject=title)
+            return HealthFinding(ProblemKind.FORWARDER_LOSS, text, subject=title)
         case Part.ALARM_CHECK:
             text = f"The alarm check of log {name} has lost {messages}, deleted or damaged before evaluation"
-            return Finding(Kind.ALARM_CHECK_LOSS, text, subject=name, log=name)
+            return HealthFinding(ProblemKind.ALARM_CHECK_LOSS, text, subject=name, log=name)
         case Part.HISTORY:
             text = f"The history of log {name} lacks {messages}, deleted or damaged before it had them"
-            return Finding(Kind.HISTORY_LOSS, text, subject=name, log=name)
+            return HealthFinding(ProblemKind.HISTORY_LOSS, text, subject=name, log=name)
         case Part.HISTORY_SIZE:
-            return Finding(Kind.HISTORY_CUT, as_sentence(cut_text(name)), subject=name, log=name)
+            return HealthFinding(ProblemKind.HISTORY_CUT, as_sentence(cut_text(name)), subject=name, log=name)

@@ -18,7 +18,7 @@ from typing import Protocol, TypeAlias
 
 from highway.config.units import format_duration
 
-from .finding import Finding
+from .finding import HealthFinding
 
 # How long a problem must be gone before its all-clear: the first time, the second time, and from then on.
 CALM_S = (10.0, 600.0, 3600.0)
@@ -26,7 +26,7 @@ FORGET_S = 6 * 3600.0  # a problem that returns after this long counts as new
 MIN_REMIND_S = 86_400.0  # minimum reminder interval for problems that aren't urgent
 
 
-class Listener(Protocol):
+class AlertListener(Protocol):
     """A recipient of health alerts: the notification URLs of one sink."""
 
     name: str
@@ -37,14 +37,14 @@ class Listener(Protocol):
     def tell(self, sentence: str, *, urgent: bool, on_sent: Callable[[], None] = ...) -> None: ...
 
 
-Listeners: TypeAlias = Mapping[Hashable, Listener]
+Listeners: TypeAlias = Mapping[Hashable, AlertListener]
 
 
 @dataclass(eq=False)
 class HealthProblem:
     """The state of one health problem, from its first finding until its all-clear. Times are monotonic seconds."""
 
-    finding: Finding  # the most recent finding about this problem
+    finding: HealthFinding  # the most recent finding about this problem
     began_at: float
     gone_at: float | None = None  # when a check first found the problem gone
     # (listener key, level, is urgent) -> time of the last notification. Level and urgency are part of the key so that a
@@ -80,7 +80,7 @@ class HealthProblems:
 
     def update(
         self,
-        found: Iterable[Finding],
+        found: Iterable[HealthFinding],
         listeners: Listeners,
         now: float,
         sender: str,
@@ -91,7 +91,7 @@ class HealthProblems:
         A listener with a new key is also alerted to this broker's problems that are already open. `earlier_s` is called
         with the all-clear text of each new problem, and returns how long that problem has lasted in earlier runs.
         """
-        current: dict[str, list[Finding]] = {}
+        current: dict[str, list[HealthFinding]] = {}
         for finding in found:
             current.setdefault(finding.all_clear, []).append(finding)
         for all_clear, (ended_at, _) in list(self._ended.items()):
@@ -122,7 +122,7 @@ class HealthProblems:
         return row.notify_after_s is not None and now - problem.began_at >= row.notify_after_s
 
     def _notify(
-        self, problem: HealthProblem, findings: list[Finding], listeners: Listeners, now: float, sender: str
+        self, problem: HealthProblem, findings: list[HealthFinding], listeners: Listeners, now: float, sender: str
     ) -> None:
         for key, listener in listeners.items():
             finding = next((one for one in findings if _concerns(one, listener)), None)
@@ -179,11 +179,11 @@ class HealthProblems:
             self._store(problem)
 
 
-def _concerns(finding: Finding, listener: Listener) -> bool:
+def _concerns(finding: HealthFinding, listener: AlertListener) -> bool:
     return finding.alarm_topics is None or any(map(listener.subscribes_to, finding.alarm_topics))
 
 
-def _remind_s(listener: Listener, *, is_urgent: bool) -> float:
+def _remind_s(listener: AlertListener, *, is_urgent: bool) -> float:
     if listener.remind_ms is None:
         return math.inf
     remind_s = listener.remind_ms / 1000

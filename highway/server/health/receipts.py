@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from highway.broker.core import Core
 from highway.stored_keys import HEALTH_RECEIPT
 
-from .finding import Finding
-from .kinds import Kind
+from .finding import HealthFinding
+from .kinds import ProblemKind
 from .problems import HealthProblem
 
 _PREFIX = HEALTH_RECEIPT + b"\0"  # with the NUL, a cluster lists the keys without a scan
@@ -30,7 +30,9 @@ class Receipts:
             _, kind, subject = key.decode().split("\0", 2)
             began_ms, delivered_ms = json.loads(value)
             delivered = {sink: self._monotonic(commit_ms) for sink, commit_ms in delivered_ms.items()}
-            yield HealthProblem(Finding(Kind[kind], "", subject), self._monotonic(began_ms), delivered=delivered)
+            yield HealthProblem(
+                HealthFinding(ProblemKind[kind], "", subject), self._monotonic(began_ms), delivered=delivered
+            )
 
     def store(self, problem: HealthProblem) -> None:
         """Store which sinks have delivered the alert for a health problem. If none has, delete the key."""

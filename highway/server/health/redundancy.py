@@ -6,16 +6,16 @@ from highway.broker.core import Core
 from highway.log_lines import printable
 from highway.server.cluster.roster import Roster
 
-from .finding import Finding
-from .kinds import Kind
+from .finding import HealthFinding
+from .kinds import ProblemKind
 
 
-def findings(core: Core, roster: Roster) -> Iterator[Finding]:
+def findings(core: Core, roster: Roster) -> Iterator[HealthFinding]:
     """Yield the NATS servers that don't answer, and the lost nodes."""
     assert core.storage.cluster is not None
     for server, text in core.storage.cluster.silent_servers().items():
-        yield Finding(Kind.SILENT_SERVER, text, server)
+        yield HealthFinding(ProblemKind.SILENT_SERVER, text, server)
     for place, left_ms in roster.lost():
         subject = printable(place)
         text = f"The node on {subject} has left the cluster without a clean stop: start it again, or replace it"
-        yield Finding(Kind.LOST_NODE, text, subject, when_ms=core.time.wall_ms(left_ms))
+        yield HealthFinding(ProblemKind.LOST_NODE, text, subject, when_ms=core.time.wall_ms(left_ms))

@@ -12,42 +12,42 @@ from highway.alarms.values.check import ValueAlarms
 from highway.broker.access.authorisation import ALARMS
 from highway.log_lines import printable, rfc3339
 
-from .finding import MAX_NAMED, Finding, short_name
-from .kinds import Kind
+from .finding import MAX_NAMED, HealthFinding, short_name
+from .kinds import ProblemKind
 
 
-def open_alarms(monitor: Monitor) -> Iterator[Finding]:
+def open_alarms(monitor: Monitor) -> Iterator[HealthFinding]:
     """Yield findings for the first few open alarms, and for their total if there are more."""
     yield from _alarms_on_values(monitor.values)
     yield from _alarms_of_gateways(monitor.board.gateways)
 
 
-def _alarms_on_values(alarms: ValueAlarms) -> Iterator[Finding]:
+def _alarms_on_values(alarms: ValueAlarms) -> Iterator[HealthFinding]:
     every = ((topic, alarm) for topic, of_topic in alarms.open.items() for alarm in of_topic)
     for topic, alarm in islice(every, MAX_NAMED):
         what = printable(describe_alarm(alarm._asdict()))
         text = f"Topic {short_name(topic.decode())} has an alarm since {rfc3339(alarm.since)}: {what}"
-        yield Finding(Kind.OPEN_ALARM, text, when_ms=alarm.since)
+        yield HealthFinding(ProblemKind.OPEN_ALARM, text, when_ms=alarm.since)
     if (total := alarms.open.counts.total()) > MAX_NAMED:
-        yield Finding(Kind.OPEN_ALARM, f"{total:,} alarms on values are open; see: highway devices")
+        yield HealthFinding(ProblemKind.OPEN_ALARM, f"{total:,} alarms on values are open; see: highway devices")
 
 
-def _alarms_of_gateways(gateways: GatewayAlarms) -> Iterator[Finding]:
+def _alarms_of_gateways(gateways: GatewayAlarms) -> Iterator[HealthFinding]:
     sensors = gateways.sensors_with_alarms()
     for sensor in nsmallest(MAX_NAMED, sensors):
         text = f"Topic {short_name(sensor.decode())} has an alarm at its gateway; see: highway alarms"
-        yield Finding(Kind.OPEN_ALARM, text)
+        yield HealthFinding(ProblemKind.OPEN_ALARM, text)
     if len(sensors) > MAX_NAMED:
-        yield Finding(Kind.OPEN_ALARM, f"{len(sensors):,} topics have an alarm at their gateways")
+        yield HealthFinding(ProblemKind.OPEN_ALARM, f"{len(sensors):,} topics have an alarm at their gateways")
 
 
-def unchecked(monitor: Monitor, incomplete_logs: Container[str]) -> Iterator[Finding]:
+def unchecked(monitor: Monitor, incomplete_logs: Container[str]) -> Iterator[HealthFinding]:
     """Yield each reason why some readings aren't evaluated."""
     for text in monitor.values.problems(incomplete_logs):
-        yield Finding(Kind.UNCHECKED, text)
+        yield HealthFinding(ProblemKind.UNCHECKED, text)
 
 
-def absent_gateways(monitor: Monitor, kind: Kind) -> Iterator[Finding]:
+def absent_gateways(monitor: Monitor, kind: ProblemKind) -> Iterator[HealthFinding]:
     """Yield the gateways whose absence keeps an alarm from firing. Each finding has the urgency of that alarm."""
     alarm = "an urgent alarm" if kind.row.is_urgent else "a pending alarm"
     muted = MutedSensors(monitor.board.mutes.current())
@@ -55,14 +55,14 @@ def absent_gateways(monitor: Monitor, kind: Kind) -> Iterator[Finding]:
         name = short_name(gateway)
         text = f"Gateway {name} is not connected, and {alarm} behind it is overdue; see the Sensors page"
         alarm_topics = tuple(ALARMS + topic for topic in topics if not muted.until_ms(topic))
-        yield Finding(kind, text, name, alarm_topics=alarm_topics)
+        yield HealthFinding(kind, text, name, alarm_topics=alarm_topics)
 
 
-def silent(monitor: Monitor) -> Iterator[Finding]:
+def silent(monitor: Monitor) -> Iterator[HealthFinding]:
     """Yield the topics that have had no message for their `silent_after`."""
     watch = monitor.devices
     for topic, last_ms in watch.named:
         text = f"Topic {short_name(topic.decode())} is silent: its last message is from {rfc3339(last_ms)}"
-        yield Finding(Kind.SILENT_TOPIC, text, when_ms=last_ms)
+        yield HealthFinding(ProblemKind.SILENT_TOPIC, text, when_ms=last_ms)
     if (total := watch.silent.total()) > len(watch.named):
-        yield Finding(Kind.SILENT_TOPIC, f"{total:,} topics are silent; see: highway devices --silent")
+        yield HealthFinding(ProblemKind.SILENT_TOPIC, f"{total:,} topics are silent; see: highway devices --silent")

@@ -10,14 +10,14 @@ from highway.server.bridges import Bridges
 from highway.server.reloader import Reloader
 from highway.sinks.unpack.births import nodes_needing_rebirth
 
-from .finding import Finding, short_name
-from .kinds import Kind
+from .finding import HealthFinding, short_name
+from .kinds import ProblemKind
 
 if TYPE_CHECKING:  # a broker without an `unpack` sink saves the memory of these modules
     from highway.sinks.unpack.sink import UnpackSink
 
 
-def needed_rebirths(reloader: Reloader) -> Iterator[Finding]:
+def needed_rebirths(reloader: Reloader) -> Iterator[HealthFinding]:
     """Yield a finding for each sink on this node that has missed the birth message of a connected edge node."""
     for sink in _sinks(reloader.bridges):
         if nodes := nodes_needing_rebirth(reloader.broker.core.storage.meta, sink.name):
@@ -25,7 +25,7 @@ def needed_rebirths(reloader: Reloader) -> Iterator[Finding]:
                 f"Sink {sink.name} needs a rebirth of edge node {_first_of(nodes)} for the values that haven't changed; "
                 "send the command Node Control/Rebirth, or restart the edge node"
             )
-            yield Finding(Kind.REBIRTH_NEEDED, text)
+            yield HealthFinding(ProblemKind.REBIRTH_NEEDED, text)
 
 
 def logs_awaiting_rebirth(reloader: Reloader) -> set[str]:
@@ -38,7 +38,7 @@ def logs_awaiting_rebirth(reloader: Reloader) -> set[str]:
     return {entry_of(feed.log.name) for feed in broker.logs.holding(targets)}
 
 
-def stopped_clocks(reloader: Reloader) -> Iterator[Finding]:
+def stopped_clocks(reloader: Reloader) -> Iterator[HealthFinding]:
     """Yield the sinks with devices whose readings are charted by a timestamp that never changes."""
     broker = reloader.broker
 
@@ -52,7 +52,7 @@ def stopped_clocks(reloader: Reloader) -> Iterator[Finding]:
                 f"Sink {sink.name}: the clock of {_first_of(topics)} stands still, so all values are charted at the "
                 "same time; remove `time_field` from the topic entry"
             )
-            yield Finding(Kind.STOPPED_CLOCK, text)
+            yield HealthFinding(ProblemKind.STOPPED_CLOCK, text)
 
 
 def _sinks(bridges: Bridges) -> list["UnpackSink"]:

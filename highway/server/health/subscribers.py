@@ -13,8 +13,8 @@ from highway.broker.operations import administration
 from highway.broker.sessions.stuck import MAX_LISTED
 from highway.log_lines import counted, printable
 
-from .finding import MAX_NAMED, Finding, short_name
-from .kinds import Kind
+from .finding import MAX_NAMED, HealthFinding, short_name
+from .kinds import ProblemKind
 
 WINDOW_FULL_S = 60.0  # a client that acknowledges nothing for this long is stuck, not slow
 FAR_BEHIND = 10_000  # messages
@@ -23,7 +23,7 @@ _SAMPLES = 6  # the logs' end offsets are kept for one minute, at one sample eve
 _MAX_POSITIONS = 40
 
 
-def missed(broker: Broker) -> Iterator[Finding]:
+def missed(broker: Broker) -> Iterator[HealthFinding]:
     """Yield one finding for all messages that subscribers have missed since the start."""
     if count := broker.core.counters.gap_messages:
         name, log = broker.core.last_missed
@@ -33,16 +33,16 @@ def missed(broker: Broker) -> Iterator[Finding]:
             f"Subscribers missed {counted(count, 'message')}, on any topic, deleted or damaged before they had read "
             f"the log that far. The last subscriber was {reader}, in log {log}{see}"
         )
-        yield Finding(Kind.MISSED_MESSAGES, text, log=log)
+        yield HealthFinding(ProblemKind.MISSED_MESSAGES, text, log=log)
 
 
-def stuck(broker: Broker) -> Iterator[Finding]:
+def stuck(broker: Broker) -> Iterator[HealthFinding]:
     """Yield findings for clients that keep disconnecting without acknowledging, or have stopped acknowledging."""
     yield from _failing_at_each_connection(broker)
     yield from _acknowledging_nothing(broker)
 
 
-def _failing_at_each_connection(broker: Broker) -> Iterator[Finding]:
+def _failing_at_each_connection(broker: Broker) -> Iterator[HealthFinding]:
     listed = broker.sessions.stuck.current()
     for session, found in islice(listed.items(), MAX_NAMED):
         largest = "" if found.largest is None else f"Its largest unacknowledged message is {found.largest}. "
@@ -50,13 +50,15 @@ def _failing_at_each_connection(broker: Broker) -> Iterator[Finding]:
             f"Client {short_name(session.client_id)} is stuck: {session.inflight.failed_connections} connections in a "
             f"row ended without acknowledging {found.oldest}. {largest}{found.remedies(session)}"
         )
-        yield Finding(Kind.STUCK_CLIENT, printable(text), log=found.oldest.log)
+        yield HealthFinding(ProblemKind.STUCK_CLIENT, printable(text), log=found.oldest.log)
     if len(listed) > MAX_NAMED:
         more = f"{'at least ' if len(listed) == MAX_LISTED else ''}{len(listed) - MAX_NAMED}"
-        yield Finding(Kind.STUCK_CLIENT, f"Further stuck clients: {more}; see UNACKED in: highway sessions list")
+        yield HealthFinding(
+            ProblemKind.STUCK_CLIENT, f"Further stuck clients: {more}; see UNACKED in: highway sessions list"
+        )
 
 
-def _acknowledging_nothing(broker: Broker) -> Iterator[Finding]:
+def _acknowledging_nothing(broker: Broker) -> Iterator[HealthFinding]:
     """Yield findings for clients whose window of unacknowledged messages has been full for over a minute."""
     limit = broker.core.storage.time.now_ms() - WINDOW_FULL_S * 1000
     client_ids = [
@@ -66,12 +68,12 @@ def _acknowledging_nothing(broker: Broker) -> Iterator[Finding]:
     ]
     for client_id in client_ids[:MAX_NAMED]:
         text = f"Client {short_name(client_id)} has acknowledged nothing for more than a minute"
-        yield Finding(Kind.STUCK_CLIENT, text)
+        yield HealthFinding(ProblemKind.STUCK_CLIENT, text)
     if len(client_ids) > MAX_NAMED:
-        yield Finding(Kind.STUCK_CLIENT, f"{len(client_ids) - MAX_NAMED} more clients acknowledge nothing")
+        yield HealthFinding(ProblemKind.STUCK_CLIENT, f"{len(client_ids) - MAX_NAMED} more clients acknowledge nothing")
 
 
-class Backlogs:
+class SubscriberBacklogs:
     """Finds subscribers that are at least FAR_BEHIND messages and about a minute behind.
 
     After a restart, a lag is only an estimate: the broker knows how far a log has grown, but not how many of those
@@ -100,16 +102,16 @@ class Backlogs:
                 for ended in list(self._counting.values()):
                     await ended.wait()
 
-    def findings(self, readers: list[dict[str, Any]] | None = None) -> Iterator[Finding]:
+    def findings(self, readers: list[dict[str, Any]] | None = None) -> Iterator[HealthFinding]:
         """Yield findings for lagging subscribers. `readers` is an optional result of `administration.positions`."""
         positions = self._far_behind(readers)
         for position in positions[:MAX_NAMED]:
             away = ", and not connected" if position["state"] == "OFFLINE" else ""
             lag = f"{'up to ' if position['lag_is_upper_bound'] else ''}{position['lag']:,}"
             text = f"Subscriber {short_name(position['reader'])} is {lag} messages behind in log {position['log']}"
-            yield Finding(Kind.SUBSCRIBER_BEHIND, text + away, log=position["log"])
+            yield HealthFinding(ProblemKind.SUBSCRIBER_BEHIND, text + away, log=position["log"])
         if len(positions) > MAX_NAMED:
-            yield Finding(Kind.SUBSCRIBER_BEHIND, "More subscribers are far behind")
+            yield HealthFinding(ProblemKind.SUBSCRIBER_BEHIND, "More subscribers are far behind")
 
     def _far_behind(self, readers: list[dict[str, Any]] | None) -> list[dict[str, Any]]:
         """Return the positions with a confirmed large lag, and start counting the lags that are only estimates."""

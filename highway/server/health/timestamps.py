@@ -22,8 +22,8 @@ from highway.readings.undated import Undated, check_timestamps
 from highway.storage import Columns
 from highway.tasks import Regular, stop_tasks
 
-from .finding import Finding, short_name
-from .kinds import Kind
+from .finding import HealthFinding, short_name
+from .kinds import ProblemKind
 
 LOOK_S = 2.0
 UNUSED_LOOK_S = 5.0  # the check interval while no entry has a `time_field`
@@ -53,7 +53,7 @@ class _Checked:
                     del self.undated[next(iter(self.undated))]
 
 
-class Timestamps:
+class TimestampCheck:
     """Periodically samples the newest messages of the logs, and reports readings without a valid timestamp."""
 
     def __init__(self, broker: Broker) -> None:
@@ -122,7 +122,7 @@ class Timestamps:
     def _is_recent(self, commit_ms: int) -> bool:
         return self._core.clock.now_ms() - self._core.time.wall_ms(commit_ms) < RECENT_MS
 
-    def findings(self) -> Iterator[Finding]:
+    def findings(self) -> Iterator[HealthFinding]:
         """Yield one finding for each topic entry that has recent readings without a valid timestamp."""
         by_entry: defaultdict[tuple[str, str | None], dict[bytes, Undated]] = defaultdict(dict)
         for feed, checked in self._logs.items():
@@ -130,7 +130,7 @@ class Timestamps:
                 if self._is_recent(undated.commit_ms):
                     by_entry[entry_of(feed.log.name), checked.description.time_field][topic] = undated
         for (_, time_field), topics in by_entry.items():
-            yield Finding(Kind.UNDATED, _sentence(time_field, topics))
+            yield HealthFinding(ProblemKind.UNDATED, _sentence(time_field, topics))
 
 
 def _sentence(time_field: str | None, topics: dict[bytes, Undated]) -> str:

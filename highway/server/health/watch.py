@@ -11,7 +11,7 @@ from highway.tasks import Regular
 
 from .findings import Health
 from .pending import PendingProblems
-from .problems import HealthProblems, Listener
+from .problems import AlertListener, HealthProblems
 from .receipts import Receipts
 
 LOOK_S = 5.0  # interval between health checks, each of which scans all logs
@@ -60,7 +60,7 @@ class HealthWatch:
         reloader = self._reloader
         # Include a sink's settings in its key, so that a changed sink counts as a new listener. A reload may have given
         # the sink different recipients.
-        listeners: dict[Hashable, Listener] = {
+        listeners: dict[Hashable, AlertListener] = {
             (name, repr(urls.section)): urls for name, urls in reloader.bridges.urls.items() if urls.notifies_of_alarms
         }
         if not listeners:

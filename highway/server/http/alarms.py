@@ -9,7 +9,7 @@ from aiohttp import web
 
 from highway.alarms.alarm import Alarm
 from highway.alarms.mutes import MAX_MUTE_MS, Mute, MutedSensors, TooManyMutesError
-from highway.alarms.past import Question, past_alarms
+from highway.alarms.past import PastQuery, past_alarms
 from highway.broker.access.authorisation import ALARMS, is_alarm
 from highway.broker.extensions.replay_requests import FromKind, parse_from
 from highway.config.units import format_duration, parse_duration
@@ -81,7 +81,7 @@ async def open_alarms(api: Api, request: web.Request) -> web.Response:
 async def ended_alarms(api: Api, request: web.Request) -> web.Response:
     """List the alarms that have ended, the newest first."""
     from_ms, until_ms = _time_in(api, request, "from", "earliest"), _time_in(api, request, "until", "latest")
-    question = Question(_sensors_in(request, "#"), from_ms, until_ms, _limit_in(request))
+    question = PastQuery(_sensors_in(request, "#"), from_ms, until_ms, _limit_in(request))
     await api.monitor.catch_up()
     async with api.queries:
         found, is_complete = await past_alarms(api.broker, api.monitor.board.gateways.topic_filters, question)

@@ -9,9 +9,9 @@ from operator import itemgetter
 from typing import Any
 
 from highway.errors import StorageError
-from highway.server.health.finding import Finding
+from highway.server.health.finding import HealthFinding
 from highway.server.health.findings import Health
-from highway.server.health.kinds import Kind
+from highway.server.health.kinds import ProblemKind
 from highway.server.reloader import Reloader
 from highway.storage import Cluster
 from highway.tasks import stop_tasks
@@ -106,7 +106,9 @@ class OtherNodes:
         joined = own | {name: sum(node[name] for node in nodes) for name in _SUMMED if name in own}
         joined |= {name: own[name] + self.counted[name] for name in COUNTERS}
         joined["nodes"] = len(nodes)
-        missing = [Finding(Kind.MISSING_FIGURES, f"Figures are missing: {why}").as_json() for why in silent]
+        missing = [
+            HealthFinding(ProblemKind.MISSING_FIGURES, f"Figures are missing: {why}").as_json() for why in silent
+        ]
         joined["attention"] = [*_distinct_problems(nodes), *missing]
         if "readers" in own:
             readers = [reader for node in nodes for reader in node["readers"]]

@@ -1,4 +1,4 @@
-"""Rate limits for notifications: per URL (`Pace`) and per sensor field (`Repeats`). Callers pass in the time."""
+"""Rate limits for notifications: per URL (`NotificationPace`) and per sensor field (`Repeats`). Callers pass in the time."""
 
 from typing import NamedTuple
 
@@ -10,7 +10,7 @@ FREE_CHANGES = 5  # tokens in a full bucket: an alarm may fire and clear twice, 
 REPEAT_MS = 20 * 60_000  # a bucket gains one token per interval
 
 
-class Pace:
+class NotificationPace:
     """Schedules a URL's notifications. The pause between them doubles, up to a limit, while messages keep coming."""
 
     def __init__(self, first_ms: int, longest_ms: int) -> None:

@@ -27,9 +27,9 @@ from highway.broker.core import Core
 from highway.config.sinks import NotifySection
 from highway.turns import in_steps
 
-from .pace import Pace, Repeats
-from .summaries import MAX_COUNTED, MAX_LISTED, Summary
-from .unsent import Change, Remembered, Reminded, Unsent
+from .pace import NotificationPace, Repeats
+from .summaries import MAX_COUNTED, MAX_LISTED, NotificationSummary
+from .unsent import Remembered, Reminded, Unsent, UnsentChange
 from .urls import Url
 
 _NEVER = float("inf")
@@ -43,9 +43,11 @@ class _Draft:
     muted: MutedSensors
     ended_mutes: list[Mute]
     is_reminder: bool
-    summary: Summary = field(default_factory=Summary)
-    sent: dict[Subject, Change] = field(default_factory=dict)
-    held: dict[Subject, Change | None] = field(default_factory=dict)  # changes to hold back; None discards a change
+    summary: NotificationSummary = field(default_factory=NotificationSummary)
+    sent: dict[Subject, UnsentChange] = field(default_factory=dict)
+    held: dict[Subject, UnsentChange | None] = field(
+        default_factory=dict
+    )  # changes to hold back; None discards a change
     review_at_ms: float = _NEVER  # monotonic time at which the first rate-limited change may be sent
     leaves_out_reminders: bool = False  # the notification omits an open alarm that needs reminders
 
@@ -65,7 +67,7 @@ class UrlRecipient:
         self._board = board
         self._wants = wants
         self._remind_ms = notify.remind
-        self._pace = Pace(*notify.pause)
+        self._pace = NotificationPace(*notify.pause)
         self._repeats = Repeats()
         now_ms = self._clock.now_ms()
         ended = [mute.until_ms for mute in board.mutes.all() if mute.until_ms <= now_ms]
@@ -153,7 +155,7 @@ class UrlRecipient:
             await self._add_open_alarms(draft, newly_ended)
         return draft
 
-    def _add_change(self, draft: _Draft, subject: Subject, change: Change) -> None:
+    def _add_change(self, draft: _Draft, subject: Subject, change: UnsentChange) -> None:
         latest, monotonic_ms = change.latest, self._monotonic_ms()
         if draft.muted.until_ms(change.last.sensor):
             # Hold back an open alarm until the mute ends, and discard an all-clear. The board lists open alarms too,
@@ -217,6 +219,6 @@ class UrlRecipient:
         self._remembered.note_reminded(reminded, has_sent=bool(draft.summary))
 
 
-def _is_covered(alarm: Alarm, sent: Change | None) -> bool:
+def _is_covered(alarm: Alarm, sent: UnsentChange | None) -> bool:
     """Return whether the change `sent`, which is in the same notification, supersedes an open alarm from the board."""
     return sent is not None and (sent.latest.main is not None or alarm.state == sent.last.state)

@@ -19,7 +19,7 @@ from highway.alarms.messages import message_of
 from highway.broker import Broker
 from highway.config.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S
-from highway.forwarding.readers import Reader
+from highway.forwarding.readers import SourceReader
 from highway.forwarding.sources import SCAN_RECORDS
 from highway.record_fields import OFFSET, PAYLOAD, TOPIC
 from highway.sinks.sink import Sink
@@ -28,7 +28,7 @@ from highway.stored_keys import FORWARDING_REFUSALS
 
 from .recipients import UrlRecipient
 from .sentences import line_of
-from .unsent import Change, Read, forget_other_urls
+from .unsent import Read, UnsentChange, forget_other_urls
 from .urls import Urls
 
 # The sleep is limited because a clock jump may make a reminder, the end of a mute or a held-back change due.
@@ -121,12 +121,12 @@ class NotifySink(Sink):
         if message is None:
             return None if self._notify.only else Read(record[OFFSET], line_of(record[TOPIC], record[PAYLOAD]), None)
         self._board.gateways.expect(record[TOPIC])
-        return Read(record[OFFSET], "", Change.of(message)) if self._wants(message.alarm) else None
+        return Read(record[OFFSET], "", UnsentChange.of(message)) if self._wants(message.alarm) else None
 
     def _wants(self, alarm: Alarm) -> bool:
         return (alarm.urgent or not self._notify.only) and self.sends(alarm.topic_name)
 
-    def _add(self, reader: Reader, messages: Sequence[Read]) -> None:
+    def _add(self, reader: SourceReader, messages: Sequence[Read]) -> None:
         if messages:
             self._urls.refresh()
         self._uncounted += len(messages)

@@ -18,12 +18,12 @@ MAX_COUNTED = 1000  # beyond this many other open alarms, the headline says "ove
 _HOLDING = " It changes often, so its next changes are held back."
 
 
-class Summary:
+class NotificationSummary:
     """Builds one notification. It counts all alarms and messages, but keeps only a bounded number of lines."""
 
     def __init__(self) -> None:
         self.others_open = 0  # alarms that only the headline counts, up to one more than MAX_COUNTED
-        self._begun: Counter[str] = Counter()  # newly fired alarms, by `Kind.label`
+        self._begun: Counter[str] = Counter()  # newly fired alarms, by `AlarmKind.label`
         self._lasting = self._ended = self._messages = 0
         # Keyed by (not urgent, is reminder), then by kind. The kinds alternate in the output, so a single warm freezer
         # is still listed among 500 silent sensors.

@@ -4,7 +4,7 @@ Undelivered messages keep the sink's position from advancing, so a restart reads
 alarm change may wait for days, so it is stored instead, and the position advances.
 
     H/<sink> NUL <URL's key> NUL                            JSON: `Reminded`
-    H/<sink> NUL <URL's key> NUL <topic> NUL <field>        JSON: a `Change` that is held back
+    H/<sink> NUL <URL's key> NUL <topic> NUL <field>        JSON: an `UnsentChange` that is held back
 
 Owner: the event loop.
 """
@@ -17,9 +17,9 @@ from typing import NamedTuple
 from pydantic_core import from_json, to_json
 
 from highway.alarms.alarm import Alarm, Latest, Subject
-from highway.alarms.messages import AlarmMessage, Order
+from highway.alarms.messages import AlarmMessage, AlarmOrder
 from highway.broker.core import Core, Puts
-from highway.forwarding.readers import Reader
+from highway.forwarding.readers import SourceReader
 from highway.stored_keys import NOTIFICATIONS
 
 from .sentences import sentence_of
@@ -30,22 +30,22 @@ from .summaries import MAX_LISTED
 MAX_SUBJECTS = 500_000
 
 
-class Change(NamedTuple):
+class UnsentChange(NamedTuple):
     """The undelivered alarm messages of one topic and field, merged into their net effect."""
 
-    order: Order  # the sort key of the newest message
+    order: AlarmOrder  # the sort key of the newest message
     latest: Latest
     last_begun: Alarm | None  # the newest message that reported an open alarm
 
     @classmethod
-    def of(cls, message: AlarmMessage) -> "Change":
+    def of(cls, message: AlarmMessage) -> "UnsentChange":
         order, alarm = message
         return cls(order, Latest.of(alarm), alarm if alarm.is_open else None)
 
     @classmethod
-    def decode(cls, stored: bytes) -> "Change":
+    def decode(cls, stored: bytes) -> "UnsentChange":
         order, latest, begun = from_json(stored)
-        return cls(Order(*order), Latest.from_stored(latest), begun and Alarm.from_stored(begun))
+        return cls(AlarmOrder(*order), Latest.from_stored(latest), begun and Alarm.from_stored(begun))
 
     @property
     def last(self) -> Alarm:
@@ -53,12 +53,12 @@ class Change(NamedTuple):
         assert last is not None
         return last
 
-    def joined(self, earlier: "Change | None") -> "Change":
+    def joined(self, earlier: "UnsentChange | None") -> "UnsentChange":
         """Merge this change with one that was read earlier. `order` decides which of them is newer."""
         if earlier is None:
             return self
         first, second = (earlier, self) if earlier.order <= self.order else (self, earlier)
-        return Change(second.order, first.latest.then(second.latest), second.last_begun or first.last_begun)
+        return UnsentChange(second.order, first.latest.then(second.latest), second.last_begun or first.last_begun)
 
 
 class Read(NamedTuple):
@@ -66,7 +66,7 @@ class Read(NamedTuple):
 
     offset: int
     line: str  # "" for an alarm
-    change: Change | None
+    change: UnsentChange | None
 
 
 class Unsent:
@@ -74,13 +74,13 @@ class Unsent:
 
     def __init__(self) -> None:
         self.count = 0
-        self.changes: dict[Subject, Change] = {}
+        self.changes: dict[Subject, UnsentChange] = {}
         self.other_count = 0
         self.other_lines: deque[str] = deque(maxlen=MAX_LISTED)
-        self.offsets: dict[Reader, range] = {}  # from the first to the last message of each reader
+        self.offsets: dict[SourceReader, range] = {}  # from the first to the last message of each reader
         self.first_at = self.last_at = 0.0  # monotonic times at which messages were first and last added
 
-    def add(self, reader: Reader, messages: Sequence[Read]) -> None:
+    def add(self, reader: SourceReader, messages: Sequence[Read]) -> None:
         """Add the next messages of a reader."""
         self._hold(reader, range(messages[0].offset, messages[-1].offset + 1))
         self.count += len(messages)
@@ -95,7 +95,7 @@ class Unsent:
     def _has_capacity_for(self, subject: Subject) -> bool:
         return len(self.changes) < MAX_SUBJECTS or subject in self.changes
 
-    def _hold(self, reader: Reader, offsets: range) -> None:
+    def _hold(self, reader: SourceReader, offsets: range) -> None:
         self.last_at = time.monotonic()
         if not self.offsets:
             self.first_at = self.last_at
@@ -138,7 +138,7 @@ class Remembered:
         stored = dict(core.storage.meta.items(self._key))
         reminded = stored.pop(self._key, None)
         self.reminded = at_first if reminded is None else Reminded(*from_json(reminded))
-        self.held = {change.last.subject: change for change in map(Change.decode, stored.values())}
+        self.held = {change.last.subject: change for change in map(UnsentChange.decode, stored.values())}
         if reminded is None:
             core.store([(self._key, to_json(at_first))])
 
@@ -149,7 +149,7 @@ class Remembered:
         if reminded.mutes_until_ms != before.mutes_until_ms or (has_sent and reminded != before):
             self._core.store([(self._key, to_json(reminded))])
 
-    def hold(self, changes: Mapping[Subject, Change | None]) -> None:
+    def hold(self, changes: Mapping[Subject, UnsentChange | None]) -> None:
         """Store changes that are held back. A value of None deletes the held change of its topic and field."""
         puts: Puts = []
         for subject, change in changes.items():

@@ -9,7 +9,7 @@ Keys in the broker's key-value store:
 
     S/<sink> NUL b<node> NUL <device> NUL <offset>   JSON: the other fields of `Birth`; 0.5.0 stored the first three
     S/<sink> NUL m<digest>                           JSON: the name, alias and type of each metric. Births share it
-    S/<sink> NUL l<log>                              JSON: `Progress`
+    S/<sink> NUL l<log>                              JSON: `BirthProgress`
     S/<sink> NUL r                                   JSON: the nodes from which the sink needs a rebirth
     S/<sink> NUL t...                                see `timeouts`
 
@@ -30,7 +30,7 @@ from highway.broker.devices import MAX_TOPIC_BYTES
 from highway.storage import KeyValues
 from highway.stored_keys import SPARKPLUG_BIRTHS
 
-from .readings import Arrival
+from .readings import ArrivalTime
 
 # Publishers control the size and number of births, so both are limited. Decoded metrics take up to ten times their
 # stored size in memory.
@@ -54,7 +54,7 @@ class Birth(NamedTuple):
     bd_seq: int | None
     digest: str  # hash of the declared metrics; "" for an unreadable birth, which still supersedes the previous one
     end: int | None = None  # DBIRTH only: the offset of the message that ended this birth, see `life_cycle`
-    arrival: Arrival | None = None  # NBIRTH only: the start of its devices' timeout; None means no timeout
+    arrival: ArrivalTime | None = None  # NBIRTH only: the start of its devices' timeout; None means no timeout
 
 
 class Metrics(NamedTuple):
@@ -70,7 +70,7 @@ class Metrics(NamedTuple):
 
 
 @dataclass(slots=True)
-class Progress:
+class BirthProgress:
     """How far a log has been searched for births."""
 
     topic_filters: list[str]
@@ -99,7 +99,7 @@ class Births:
 
     def __init__(self, meta: KeyValues, sink_name: str) -> None:
         """Load the sink's stored births and search progress from `meta`."""
-        self.progress: dict[str, Progress] = {}  # by log
+        self.progress: dict[str, BirthProgress] = {}  # by log
         self.is_full = False  # the last birth was dropped because of `MAX_BYTES`
         self.needing_rebirth: set[str] = set()
         self._has_new_requests = False
@@ -117,7 +117,7 @@ class Births:
 
     def _load(self, kind: str, name: str, value: bytes) -> None:
         if kind == "l":
-            self.progress[name] = Progress(**json.loads(value))
+            self.progress[name] = BirthProgress(**json.loads(value))
         elif kind == "m":
             self._encoded[name] = value
             self._bytes += len(value)
@@ -127,7 +127,7 @@ class Births:
             node, device, offset = name.split("\0")
             birth = Birth(int(offset), *json.loads(value))
             if birth.arrival is not None:
-                birth = birth._replace(arrival=Arrival(*birth.arrival))
+                birth = birth._replace(arrival=ArrivalTime(*birth.arrival))
             self._insert(node, device, birth)
 
     # Finding.
@@ -191,7 +191,7 @@ class Births:
         bd_seq: int | None,
         metrics: bytes,
         *,
-        arrival: Arrival | None = None,
+        arrival: ArrivalTime | None = None,
     ) -> bool:
         """Add a birth, and return whether it was added. A birth that is known or exceeds `MAX_BYTES` isn't added.
 

@@ -7,7 +7,7 @@ from highway.config.unpack import KEY, UnpackSection
 from highway.readings.batched_readings import as_object, fields_beside
 from highway.readings.decoding import parse_payload, path_of, value_at
 
-from .readings import Format, Message, UnfitError, Unpacked, as_json
+from .readings import Format, PackedMessage, UnfitError, Unpacked, as_json
 from .template import MisfitError
 
 _LEAST_FIELD_BYTES = 5  # "":0,
@@ -21,7 +21,7 @@ class JsonFormat(Format):
         self._each = section.each
         self._paths = {name: path_of(name) for name in section.placeholders}
 
-    def _decode(self, message: Message, unpacked: Unpacked) -> None:
+    def _decode(self, message: PackedMessage, unpacked: Unpacked) -> None:
         content = parse_payload(message.payload)
         source_levels = message.topic_name.decode().split("/")
         if self._each is None:

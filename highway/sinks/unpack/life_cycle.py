@@ -14,7 +14,7 @@ Owner: the event loop.
 """
 
 from .births import Births
-from .readings import Arrival
+from .readings import ArrivalTime
 from .timeouts import TIMEOUT_MS
 
 
@@ -24,7 +24,7 @@ class LifeCycle:
     def __init__(self, births: Births) -> None:
         self._births = births
 
-    def end_birth(self, node: str, device: str, offset: int, arrival: Arrival) -> None:
+    def end_birth(self, node: str, device: str, offset: int, arrival: ArrivalTime) -> None:
         """End a device's last birth at the message at `offset`, unless the birth has already ended.
 
         If an NBIRTH in between had timed out before this message arrived, the birth ends at that NBIRTH instead.
@@ -39,7 +39,7 @@ class LifeCycle:
                 break
         self._births.set_end(node, device, birth, end)
 
-    def note_node_death(self, node: str, log: str, offset: int, bd_seq: int | None, arrival: Arrival) -> None:
+    def note_node_death(self, node: str, log: str, offset: int, bd_seq: int | None, arrival: ArrivalTime) -> None:
         births = self._births
         is_late = self.is_late(node, log, offset, bd_seq)
         if not is_late:

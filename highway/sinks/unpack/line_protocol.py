@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeAlias
 from highway.config.unpack import TIME_FIELD
 from highway.readings.times import to_time_ms
 
-from .readings import Format, Message, UnfitError, Unpacked, as_json
+from .readings import Format, PackedMessage, UnfitError, Unpacked, as_json
 from .template import MisfitError
 
 Value: TypeAlias = str | int | float | bool
@@ -109,7 +109,7 @@ def _value(written: str) -> Value | None:
 class InfluxFormat(Format):
     """Makes a reading of each line: its fields, its tags, and its time in milliseconds."""
 
-    def _decode(self, message: Message, unpacked: Unpacked) -> None:
+    def _decode(self, message: PackedMessage, unpacked: Unpacked) -> None:
         source_levels = message.topic_name.decode().split("/")
         text = message.payload.rstrip(b"\0").decode("utf-8-sig", errors="replace")  # NUL ends a string in C
         for count, point in enumerate(points_in(text), 1):

@@ -15,7 +15,7 @@ from highway.descriptions import Description
 from highway.readings.decoding import parse_payloads, timestamps_in
 
 from .origins import Origin
-from .readings import Kind
+from .readings import ReadingKind
 from .writer import Routed
 
 
@@ -46,7 +46,7 @@ def sort_by_timestamp(routed: list[Routed], description_of: Callable[[str], Desc
         return
     rows_by_topic: defaultdict[bytes, list[int]] = defaultdict(list)
     for row, (_, reading) in enumerate(routed):
-        if reading.kind is Kind.VALUES:
+        if reading.kind is ReadingKind.VALUES:
             rows_by_topic[reading.topic_name].append(row)
     for rows in rows_by_topic.values():
         route, _ = routed[rows[0]]

@@ -8,7 +8,7 @@ from highway.broker.extensions.bridge_properties import FLAG_COPIED_TRAIL, FLAG_
 from highway.broker.message import mark_no_publisher, split_publisher
 from highway.storage import FLAG_QOS_MASK
 
-from .readings import Arrival, Kind
+from .readings import ArrivalTime, ReadingKind
 
 _ANY_PAYLOAD = b"?"  # placeholder for `is_sign_of_life`; the sink has already skipped empty messages
 _FRESH_MS = 5000  # for a source message younger than this, the readings' own commit time is accurate enough
@@ -23,19 +23,19 @@ class Origin(NamedTuple):
     heard_ms: int | None  # when the sensor was last heard; None if the source message is no sign of life
     is_forwarded: bool
 
-    def arrival(self, commit_ms: int) -> Arrival:
-        return Arrival(commit_ms, self.time_ms if self.is_forwarded else None)
+    def arrival(self, commit_ms: int) -> ArrivalTime:
+        return ArrivalTime(commit_ms, self.time_ms if self.is_forwarded else None)
 
-    def for_kind(self, kind: Kind) -> "Origin":
+    def for_kind(self, kind: ReadingKind) -> "Origin":
         """Return the origin of one reading.
 
         An online or offline state has no sensor timestamp. It is flagged like a will, which is dated at its arrival and
         never makes other readings late, even if the sensor's clock is wrong.
         """
-        if kind is Kind.VALUES:
+        if kind is ReadingKind.VALUES:
             return self
         state = self._replace(flags=self.flags | FLAG_WILL)
-        return state if kind is Kind.ONLINE else state.without_life()
+        return state if kind is ReadingKind.ONLINE else state.without_life()
 
     def without_life(self) -> "Origin":
         """Return a copy whose readings the silence check doesn't count as a sign of life."""

@@ -27,7 +27,7 @@ from highway.config.sinks import SinkSection
 from highway.errors import ProtocolError
 from highway.forwarding.filter_periods import MAX_CACHED_TOPICS
 from highway.forwarding.forwarder import TICK_S
-from highway.forwarding.readers import Reader, SourceTrack
+from highway.forwarding.readers import SourceReader, SourceTrack
 from highway.forwarding.sources import SCAN_RECORDS, LogSource
 from highway.log_lines import about
 from highway.record_fields import OFFSET, TOPIC
@@ -37,7 +37,7 @@ from highway.storage import Record
 from .formats import format_of
 from .order import LateReadings, sort_by_timestamp
 from .origins import Origin, origin_of
-from .readings import Format, Message, UnfitError, Unpacked
+from .readings import Format, PackedMessage, UnfitError, Unpacked
 from .timeouts import Timeout, Timeouts
 from .topic_limit import TopicLimit
 from .writer import Routed, UnpackWriter
@@ -155,7 +155,7 @@ class UnpackSink(Sink):
     async def _unpack_round(self, decoder: Format) -> None:
         """Unpack the next messages, and move the positions when their readings are stored. Raises StorageError."""
         positions = self.positions
-        holding: set[Reader] = set()
+        holding: set[SourceReader] = set()
         writer = UnpackWriter(self._broker)
         outcomes: list[Outcome] = []
         self._expired.clear()
@@ -203,7 +203,7 @@ class UnpackSink(Sink):
         return f"{self.client_id}/{self._generations.name_at(commit_ms)}/{log}"
 
     async def _unpack(
-        self, decoder: Format, writer: UnpackWriter, reader: Reader, records: Sequence[Record]
+        self, decoder: Format, writer: UnpackWriter, reader: SourceReader, records: Sequence[Record]
     ) -> list[Outcome]:
         """Unpack `records` and append their readings, yielding to the event loop regularly. Return the outcomes."""
         track = reader.track
@@ -221,7 +221,9 @@ class UnpackSink(Sink):
                     track.refusals.done(offset, topic_name)
                 continue
             origin = origin_for(flags, commit_ms, properties)
-            message = Message(track.source.name, offset, topic_name, payload, origin.time_ms, reader is track.retry)
+            message = PackedMessage(
+                track.source.name, offset, topic_name, payload, origin.time_ms, reader is track.retry
+            )
             if self._timeouts.by_node:
                 expired = self._timeouts.expired_before(decoder.node_of(topic_name), offset, origin.arrival(commit_ms))
                 await self._expire(decoder, writer, expired)

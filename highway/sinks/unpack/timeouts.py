@@ -24,7 +24,7 @@ from highway.storage import Durability
 
 from .births import MAX_BIRTHS, TIMEOUT_KEYS, key_prefix
 from .origins import Origin
-from .readings import Arrival, Message
+from .readings import ArrivalTime, PackedMessage
 
 TIMEOUT_MS = 30_000
 _MIN_PAUSE_MS = 1000  # minimum interval between checks, because each check scans all timeouts
@@ -66,7 +66,7 @@ class Timeouts:
             node, offset = key.removeprefix(self._prefix).decode().split("\0")
             self.by_node.setdefault(node, {})[int(offset)] = Timeout(node, int(offset), *json.loads(value))
 
-    def start(self, node: str, message: Message, arrival: Arrival, origin: Origin) -> None:
+    def start(self, node: str, message: PackedMessage, arrival: ArrivalTime, origin: Origin) -> None:
         of_node = self.by_node.setdefault(node, {})
         if message.offset in of_node or len(of_node) >= MAX_BIRTHS:
             return
@@ -99,10 +99,10 @@ class Timeouts:
 
     # Expiry.
 
-    def expired_before(self, node: str, offset: int, arrival: Arrival) -> list[Timeout]:
+    def expired_before(self, node: str, offset: int, arrival: ArrivalTime) -> list[Timeout]:
         """Return the timeouts of `node` that had expired when its message at `offset` arrived."""
         earlier = (one for one in self.by_node.get(node, {}).values() if one.offset < offset)
-        return [one for one in earlier if arrival.ms_after(Arrival(one.commit_ms, one.gateway_ms)) > TIMEOUT_MS]
+        return [one for one in earlier if arrival.ms_after(ArrivalTime(one.commit_ms, one.gateway_ms)) > TIMEOUT_MS]
 
     def next_check_s(self) -> float | None:
         """Return the time until `expired_by_clock` has work; None if no timeout runs."""

@@ -14,13 +14,13 @@ from highway.storage import Record
 
 from .formats import format_of
 from .origins import origin_of
-from .readings import Message, Unpacked
+from .readings import PackedMessage, Unpacked
 
 
 class Trial(NamedTuple):
     """A message, and what it becomes."""
 
-    message: Message
+    message: PackedMessage
     unpacked: Unpacked
 
 
@@ -45,7 +45,7 @@ async def try_unpacking(broker: Broker, name: str, section: SinkSection) -> Tria
     offset, flags, commit_ms, topic_name, properties, payload = newest[feed]
     await decoder.follow(feed, offset + 1, is_skipped=lambda *_: False)
     time_ms = origin_of(core, flags, commit_ms, properties).time_ms
-    message = Message(feed.log.name, offset, topic_name, payload, time_ms)
+    message = PackedMessage(feed.log.name, offset, topic_name, payload, time_ms)
     unpacked = decoder.unpack(message, core.settings.max_packet_bytes)
     readings, unpacked.readings = unpacked.readings, []
     for reading in readings:

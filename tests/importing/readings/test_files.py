@@ -13,7 +13,7 @@ import pytest
 from highway.descriptions import UNDESCRIBED, DescribedField, Description
 from highway.importing.readings.checked_file import CheckedFile
 from highway.importing.readings.formats import open_table
-from highway.importing.readings.options import Options, Target
+from highway.importing.readings.options import Options, TargetEntry
 from highway.importing.readings.spool import Spool
 from highway.importing.readings.table import UnusableFileError
 from highway.importing.readings.zones import zone_written
@@ -34,7 +34,7 @@ def read(tmp_path):
         table = open_table(path, options, options.time_columns)
         steps = []
         with closing(Spool()) as spool:
-            CheckedFile(table, options, lambda _: Target("log", description), NOW_MS).read(spool, steps.append)
+            CheckedFile(table, options, lambda _: TargetEntry("log", description), NOW_MS).read(spool, steps.append)
             rows = spool.first_rows(100)
         assert sum(steps) == table.size
         return [(f"{datetime.fromtimestamp(ms / 1000, UTC):%F %R}", content) for _, ms, content in rows]

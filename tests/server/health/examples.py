@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from highway import Broker, installed
 from highway.config.expiry import ExpiringFile, Expiry
 from highway.errors import StorageError
-from highway.server.health.kinds import Kind
+from highway.server.health.kinds import ProblemKind
 from highway.storage import Gap
 from highway.tasks import Failure
 from tests.harness import packets
@@ -44,7 +44,7 @@ async def fail(*_):
 # The broker and its data.
 
 
-@example(Kind.READ_ONLY)
+@example(ProblemKind.READ_ONLY)
 def full_disk(site):
     site.monkeypatch.setattr("highway.storage.maintenance.full_disk._PROBE_S", 0.05)
     site.start()
@@ -56,7 +56,7 @@ def full_disk(site):
         yield "accepts no messages"
 
 
-@example(Kind.OUTAGE)
+@example(ProblemKind.OUTAGE)
 def outage(site):
     site.start_as_node()
     with RawClient.connected(site.running.port, "sensor") as sensor:
@@ -66,14 +66,14 @@ def outage(site):
         site.nats.start()
 
 
-@example(Kind.DAMAGED_STATE)
+@example(ProblemKind.DAMAGED_STATE)
 def damaged_state(site):
     site.start()
     with site.patched(site.core.storage.report.lost_state, "keys", {b"s/office"}):
         yield "these may be old: session of office"
 
 
-@example(Kind.DAMAGED_LOG)
+@example(ProblemKind.DAMAGED_LOG)
 def damaged_log(site):
     site.start(storage={})
     site.publish(GOOD, GOOD)
@@ -81,14 +81,14 @@ def damaged_log(site):
         yield "Log meter: 1 message is damaged"
 
 
-@example(Kind.STOPPED_LOG)
+@example(ProblemKind.STOPPED_LOG)
 def stopped_log(site):
     site.start()
     with site.patched(site.core.storage.logs["meter"], "fault", StorageError("log meter is stopped")):
         yield "The log meter is stopped"
 
 
-@example(Kind.UNREADABLE_LOG)
+@example(ProblemKind.UNREADABLE_LOG)
 def unreadable_log(site):
     site.start()
     log = site.core.storage.logs["meter"]
@@ -97,21 +97,21 @@ def unreadable_log(site):
     site.pass_time(60)
 
 
-@example(Kind.FAILED_TASK)
+@example(ProblemKind.FAILED_TASK)
 def failed_task(site):
     site.start()
     with site.patched(site.core.tasks, "failing", lambda: [Failure("retention", "KeyError", in_a_row=1)]):
         yield "The task 'retention' has failed"
 
 
-@example(Kind.STORAGE_SETTINGS)
+@example(ProblemKind.STORAGE_SETTINGS)
 def storage_settings(site):
     site.start()
     with site.patched(type(site.core.storage), "warnings", ["storage.max_bytes can't be met"]):
         yield "max_bytes can't be met"
 
 
-@example(Kind.DOUBTED_CLOCK)
+@example(ProblemKind.DOUBTED_CLOCK)
 def doubted_clock(site):
     site.start()
     with site.patched(type(site.core.time), "doubt", "it has jumped"):
@@ -121,21 +121,21 @@ def doubted_clock(site):
 # The disk.
 
 
-@example(Kind.DISK_FILLS)
+@example(ProblemKind.DISK_FILLS)
 def disk_fills(site):
     site.start()
     with site.patched(type(site.health.disk), "days_left", 2.5):
         yield "the disk is full in 2.5 days"
 
 
-@example(Kind.BACKUPS_TAKE_SPACE)
+@example(ProblemKind.BACKUPS_TAKE_SPACE)
 def backups_take_space(site):
     with disk_fills(site):
         (site.data / installed.LAST_BACKUP).write_text("/backups/20260101T000000Z\n")
         yield "keeps its backups in /backups"
 
 
-@example(Kind.BACKUP_OVERDUE)
+@example(ProblemKind.BACKUP_OVERDUE)
 def backup_overdue(site):
     site.monkeypatch.setenv(installed.ROOT, str(site.folder))
     site.start()
@@ -158,19 +158,19 @@ def certificate_ending_in(site, days):
     return site.patched(site.reloader.listeners, "expiring_files", [file])
 
 
-@example(Kind.CERTIFICATE_EXPIRES)
+@example(ProblemKind.CERTIFICATE_EXPIRES)
 def certificate_expires(site):
     with certificate_ending_in(site, days=5):
         yield "expires"
 
 
-@example(Kind.CERTIFICATE_EXPIRED)
+@example(ProblemKind.CERTIFICATE_EXPIRED)
 def certificate_expired(site):
     with certificate_ending_in(site, days=-1):
         yield "expired"
 
 
-@example(Kind.FAILED_RELOAD)
+@example(ProblemKind.FAILED_RELOAD)
 def failed_reload(site):
     site.start()
     site.write(no_such_key=1)
@@ -180,7 +180,7 @@ def failed_reload(site):
     site.command("reload")
 
 
-@example(Kind.OTHER_TOPICS)
+@example(ProblemKind.OTHER_TOPICS)
 def other_topics(site):
     site.start_as_node()
     storage = site.config["storage"]
@@ -192,7 +192,7 @@ def other_topics(site):
     site.start(storage=storage)
 
 
-@example(Kind.HIDDEN_USERS)
+@example(ProblemKind.HIDDEN_USERS)
 def hidden_users(site):
     site.start()
     with site.patched(site.reloader.hidden_users, "_names", {"pump7"}):
@@ -206,7 +206,7 @@ def bridge_to(port, **route):
     return {"up": {"addresses": [f"127.0.0.1:{port}"], "topics": [{"from": "meter/+", **route}], "backoff": "100ms"}}
 
 
-@example(Kind.FORWARDER_STOPPED)
+@example(ProblemKind.FORWARDER_STOPPED)
 def forwarder_stopped(site):
     site.start(sinks={"billing": site.http_sink()})
     site.wait_for_counter("billing", "state", "connected")
@@ -215,7 +215,7 @@ def forwarder_stopped(site):
     site.command("sink", "resume", "billing")
 
 
-@example(Kind.FORWARDER_FAILS)
+@example(ProblemKind.FORWARDER_FAILS)
 def forwarder_fails(site):
     port = free_port()
     site.start(bridges=bridge_to(port))
@@ -229,7 +229,7 @@ def start_with_paused_sink(site):
     site.wait_for_counter("billing", "state", "paused")
 
 
-@example(Kind.FORWARDER_BEHIND)
+@example(ProblemKind.FORWARDER_BEHIND)
 def forwarder_behind(site):
     start_with_paused_sink(site)
     site.publish(GOOD, GOOD)
@@ -238,19 +238,19 @@ def forwarder_behind(site):
     site.command("sink", "resume", "billing")
 
 
-@example(Kind.SINK_REJECTS_ALL)
+@example(ProblemKind.SINK_REJECTS_ALL)
 def sink_rejects_all(site):
     site.start(sinks={"billing": site.http_sink(columns=REQUIRED)})
     site.publish(*[RENAMED] * 5)
     site.wait_for_counter("billing", "skipped", 5)
     site.pass_time(600)
-    assert not site.found(Kind.SINK_REJECTS_ALL), "one burst"
+    assert not site.found(ProblemKind.SINK_REJECTS_ALL), "one burst"
     site.publish(RENAMED)
     yield "Sink billing has rejected all of its last 6 messages"
     site.publish(GOOD)
 
 
-@example(Kind.DEAD_LETTERS)
+@example(ProblemKind.DEAD_LETTERS)
 def dead_letters(site):
     site.answer(rows=422)
     site.start(sinks={"billing": site.http_sink()})
@@ -260,7 +260,7 @@ def dead_letters(site):
     site.command("sink", "retry", "billing")
 
 
-@example(Kind.SINK_WITHOUT_VALUES)
+@example(ProblemKind.SINK_WITHOUT_VALUES)
 def sink_without_values(site):
     site.start(sinks={"billing": site.http_sink(columns={"kwh": {"type": "float"}})})
     site.publish(*[RENAMED] * 5)
@@ -268,7 +268,7 @@ def sink_without_values(site):
     site.publish(GOOD)
 
 
-@example(Kind.REBIRTH_NEEDED)
+@example(ProblemKind.REBIRTH_NEEDED)
 def sink_added_after_the_births(site):
     site.start()
     node = EdgeNode(site)
@@ -279,7 +279,7 @@ def sink_added_after_the_births(site):
     node.birth("pump")
 
 
-@example(Kind.STOPPED_CLOCK)
+@example(ProblemKind.STOPPED_CLOCK)
 def stopped_clock(site):
     site.start(**PLANT)
     node = EdgeNode(site)
@@ -297,7 +297,7 @@ def stopped_clock(site):
 # Histories, and losses.
 
 
-@example(Kind.HISTORY_ON_HOLD)
+@example(ProblemKind.HISTORY_ON_HOLD)
 def history_on_hold(site):
     site.start(topics=[WITH_HISTORY])
     site.publish(GOOD)
@@ -310,7 +310,7 @@ def history_on_hold(site):
     site.command("reload")
 
 
-@example(Kind.HISTORY_FAILS)
+@example(ProblemKind.HISTORY_FAILS)
 def history_fails(site):
     with site.patched("highway.history.writer.Writer.follow", fail):
         site.start(topics=[WITH_HISTORY])
@@ -318,7 +318,7 @@ def history_fails(site):
     site.call(site.reloader.histories.wake)
 
 
-@example(Kind.FORWARDER_LOSS)
+@example(ProblemKind.FORWARDER_LOSS)
 def forwarder_loss(site):
     start_with_paused_sink(site)
     site.publish(GOOD, GOOD, GOOD)
@@ -327,7 +327,7 @@ def forwarder_loss(site):
     site.pass_time(DAY_S)
 
 
-@example(Kind.ALARM_CHECK_LOSS)
+@example(ProblemKind.ALARM_CHECK_LOSS)
 def alarm_check_loss(site):
     with site.patched("highway.alarms.values.check.ValueAlarms._run", do_nothing):
         site.start(topics=[WITH_ALARM])
@@ -338,21 +338,21 @@ def alarm_check_loss(site):
     site.pass_time(DAY_S)
 
 
-@example(Kind.HISTORY_LOSS)
+@example(ProblemKind.HISTORY_LOSS)
 def history_loss(site):
     site.start(topics=[WITH_HISTORY])
     wait_until(lambda: site.core.storage.logs["_history-meter"].high_watermark)
     with site.patched("highway.history.writer.Writer.follow", fail):
         site.publish(GOOD, GOOD, GOOD)
         site.call(site.reloader.histories.wake)
-        wait_until(lambda: site.found(Kind.HISTORY_FAILS))
+        wait_until(lambda: site.found(ProblemKind.HISTORY_FAILS))
         site.expire()
     site.call(site.reloader.histories.wake)
     yield "The history of log meter lacks 3 messages"
     site.pass_time(DAY_S)
 
 
-@example(Kind.HISTORY_CUT)
+@example(ProblemKind.HISTORY_CUT)
 def history_cut(site):
     site.start(topics=[WITH_HISTORY | {"history_bytes": "1MiB"}])
     site.publish(*({"kwh": 1, "noise": os.urandom(50_000).hex()} for _ in range(30)))
@@ -381,7 +381,7 @@ def start_with_absent_subscriber(site):
     site.publish(GOOD, GOOD)
 
 
-@example(Kind.MISSED_MESSAGES)
+@example(ProblemKind.MISSED_MESSAGES)
 def missed_messages(site):
     start_with_absent_subscriber(site)
     site.expire()
@@ -390,7 +390,7 @@ def missed_messages(site):
     site.restart()
 
 
-@example(Kind.STUCK_CLIENT)
+@example(ProblemKind.STUCK_CLIENT)
 def stuck_client(site):
     site.start(limits={"max_inflight": 1})
     with subscriber(site, qos=1):
@@ -399,7 +399,7 @@ def stuck_client(site):
         yield "Client office has acknowledged nothing"
 
 
-@example(Kind.SUBSCRIBER_BEHIND)
+@example(ProblemKind.SUBSCRIBER_BEHIND)
 def subscriber_behind(site):
     site.monkeypatch.setattr("highway.server.health.subscribers.FAR_BEHIND", 2)
     site.monkeypatch.setattr("highway.server.health.findings.MEASURE_S", 0.05)
@@ -411,7 +411,7 @@ def subscriber_behind(site):
 # Sensors.
 
 
-@example(Kind.OPEN_ALARM)
+@example(ProblemKind.OPEN_ALARM)
 def open_alarm(site):
     site.start(topics=[WITH_ALARM])
     site.publish({"kwh": 9})
@@ -419,7 +419,7 @@ def open_alarm(site):
     site.publish(GOOD)
 
 
-@example(Kind.SILENT_TOPIC)
+@example(ProblemKind.SILENT_TOPIC)
 def silent_topic(site):
     site.start(topics=[METERS | {"silent_after": "1s"}])
     site.publish(GOOD)
@@ -428,7 +428,7 @@ def silent_topic(site):
     site.command("reload")
 
 
-@example(Kind.GATEWAY_ABSENT)
+@example(ProblemKind.GATEWAY_ABSENT)
 def gateway_absent(site):
     site.start(topics=[WITH_ALARM])
     with site.patched(
@@ -438,7 +438,7 @@ def gateway_absent(site):
         yield "Gateway site7 is not connected"
 
 
-@example(Kind.GATEWAY_ABSENT_URGENT)
+@example(ProblemKind.GATEWAY_ABSENT_URGENT)
 def gateway_absent_with_urgent_alarm(site):
     site.start(topics=[WITH_ALARM])
     with site.patched(
@@ -448,7 +448,7 @@ def gateway_absent_with_urgent_alarm(site):
         yield "Gateway site7 is not connected, and an urgent alarm"
 
 
-@example(Kind.UNCHECKED)
+@example(ProblemKind.UNCHECKED)
 def unchecked(site):
     site.start(topics=[WITH_ALARM])
     with site.patched("highway.forwarding.sources.LogSource.read", fail):
@@ -456,7 +456,7 @@ def unchecked(site):
         yield "Alarms on values are held up"
 
 
-@example(Kind.UNDATED)
+@example(ProblemKind.UNDATED)
 def undated(site):
     site.start(topics=[METERS | {"time_field": "time"}])
     site.publish(GOOD)
@@ -467,7 +467,7 @@ def undated(site):
 # A cluster.
 
 
-@example(Kind.SILENT_SERVER)
+@example(ProblemKind.SILENT_SERVER)
 def silent_server(site):
     site.monkeypatch.setattr("highway.jetstream.engine._CHECK_S", 0.1)
     site.start_as_node()
@@ -475,7 +475,7 @@ def silent_server(site):
         yield "has not answered for"
 
 
-@example(Kind.LOST_NODE)
+@example(ProblemKind.LOST_NODE)
 def lost_node(site):
     site.start_as_node()
     unrecorded_stop = site.patched("highway.server.cluster.roster.Roster.close", lambda roster: roster._task.cancel())
@@ -485,7 +485,7 @@ def lost_node(site):
     site.enter_context(site.other_node("replacement"))
 
 
-@example(Kind.MISSING_FIGURES)
+@example(ProblemKind.MISSING_FIGURES)
 def missing_figures(site):
     site.start_as_node()
     with site.other_node("second"), site.patched(site.core.storage.cluster, "call", fail):

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from highway.server.health.kinds import Kind
+from highway.server.health.kinds import ProblemKind
 from tests.sinks.mail_server import IGNORE_PGPY
 
 pytestmark = [IGNORE_PGPY, pytest.mark.slow]
@@ -21,7 +21,7 @@ def warnings_with(site, **files):
     for name, entries in files.items():
         (folder / f"{name}.yaml").write_text(json.dumps({"topics": entries}))
     site.command("reload", "--allow-trim")
-    return [one.text for one in site.found(Kind.UNCHECKED)]
+    return [one.text for one in site.found(ProblemKind.UNCHECKED)]
 
 
 def test_only_an_accidental_overlap_with_a_real_topic_is_reported(site):

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from highway.config.units import format_duration
-from highway.server.health.finding import Finding
-from highway.server.health.kinds import Kind
+from highway.server.health.finding import HealthFinding
+from highway.server.health.kinds import ProblemKind
 from highway.server.health.watch import LOOK_S
 from tests.harness.broker_process import wait_until
 from tests.server.health.examples import EXAMPLES
@@ -20,7 +20,7 @@ MANUAL = Path(__file__).parents[3] / "docs/troubleshooting.md"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", Kind)
+@pytest.mark.parametrize("kind", ProblemKind)
 def test_a_finding_is_shown_notified_and_cleared(kind, site, monkeypatch):
     def shown():
         items = site.get("/api/v1/status").json()["attention"]
@@ -33,7 +33,7 @@ def test_a_finding_is_shown_notified_and_cleared(kind, site, monkeypatch):
         wait_until(shown, what=words)
         assert shown() == [(kind.row.word, kind.row.level)]
         assert re.search(f"^attention .*{re.escape(words)}", site.command("status"), re.MULTILINE)
-        assert site.get("/readyz").status == (503 if kind in (Kind.READ_ONLY, Kind.OUTAGE) else 200)
+        assert site.get("/readyz").status == (503 if kind in (ProblemKind.READ_ONLY, ProblemKind.OUTAGE) else 200)
         assert len(site.settled_mails(words)) == kind.is_notified
         found = site.found(kind)
     wait_until(lambda: not shown(), what="the end of the finding")
@@ -42,9 +42,9 @@ def test_a_finding_is_shown_notified_and_cleared(kind, site, monkeypatch):
         wait_until(lambda: site.mails(f"{found[0].all_clear}, after "), what="the all-clear")
 
 
-@pytest.mark.parametrize("kind", [kind for kind in Kind if kind.is_notified])
+@pytest.mark.parametrize("kind", [kind for kind in ProblemKind if kind.is_notified])
 def test_a_notification_waits_as_long_as_its_kind_says(kind):
-    looks, finding = Looks(), Finding(kind, "wrong")
+    looks, finding = Looks(), HealthFinding(kind, "wrong")
     looks.problems.take_charge([], lambda _: None)
     assert looks.during(kind.row.notify_after_s, finding) == []
     assert looks.during(LOOK_S, finding) == ["wrong!" if kind.row.is_urgent else "wrong"]
@@ -59,11 +59,11 @@ def notification_of(row):
 
 def test_the_manual_has_a_row_for_each_kind_in_the_same_order():
     rows = re.findall(r"^\| `([a-z-]+)` \| (error|warning) \| .+ \| (.+) \|$", MANUAL.read_text(), re.MULTILINE)
-    assert rows == [(kind.row.word, kind.row.level, notification_of(kind.row)) for kind in Kind]
+    assert rows == [(kind.row.word, kind.row.level, notification_of(kind.row)) for kind in ProblemKind]
 
 
 def test_a_silent_server_is_a_warning_of_the_engine_and_one_finding(site):
-    with EXAMPLES[Kind.SILENT_SERVER](site) as words:
-        wait_until(lambda: site.found(Kind.SILENT_SERVER))
-        assert [one.kind for one in site.found() if words in one.text] == [Kind.SILENT_SERVER]
+    with EXAMPLES[ProblemKind.SILENT_SERVER](site) as words:
+        wait_until(lambda: site.found(ProblemKind.SILENT_SERVER))
+        assert [one.kind for one in site.found() if words in one.text] == [ProblemKind.SILENT_SERVER]
         assert sum(words in text for text in site.call(lambda: site.core.storage.warnings)) == 1

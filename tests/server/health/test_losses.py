@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from highway.server.health.kinds import Kind
+from highway.server.health.kinds import ProblemKind
 from highway.stored_keys import HEALTH_RECEIPT
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.timing import PATIENCE_S
@@ -17,10 +17,13 @@ pytestmark = IGNORE_PGPY
 
 
 def losses(site):
-    return [one.text.partition(",")[0] for one in site.found(Kind.FORWARDER_LOSS)]
+    return [one.text.partition(",")[0] for one in site.found(ProblemKind.FORWARDER_LOSS)]
 
 
-@pytest.mark.parametrize("kind", [Kind.FORWARDER_LOSS, Kind.ALARM_CHECK_LOSS, Kind.HISTORY_LOSS, Kind.HISTORY_CUT])
+@pytest.mark.parametrize(
+    "kind",
+    [ProblemKind.FORWARDER_LOSS, ProblemKind.ALARM_CHECK_LOSS, ProblemKind.HISTORY_LOSS, ProblemKind.HISTORY_CUT],
+)
 @pytest.mark.slow
 def test_a_loss_outlasts_a_restart_and_a_reload_and_is_notified_once(site, kind):
     with EXAMPLES[kind](site) as words:
@@ -160,7 +163,7 @@ def test_a_parquet_sink_that_writes_one_of_its_logs_does_not_reject_everything(s
         site.wait_for_counter("archive", "skipped", 5 * hour)
         site.wait_for_counter("archive", "acknowledged", hour)
         site.pass_time(600)
-        wait_until(lambda: not site.found(Kind.SINK_REJECTS_ALL))
+        wait_until(lambda: not site.found(ProblemKind.SINK_REJECTS_ALL))
 
 
 def test_messages_without_optional_columns_are_no_loss_but_are_named_if_nothing_else_comes(site):
@@ -176,7 +179,7 @@ def test_messages_without_optional_columns_are_no_loss_but_are_named_if_nothing_
     assert not site.found()
     site.publish(RENAMED)
     site.wait_for_counter("charts", "unconverted", 6)
-    assert [one.kind for one in site.found()] == [Kind.SINK_WITHOUT_VALUES]
+    assert [one.kind for one in site.found()] == [ProblemKind.SINK_WITHOUT_VALUES]
 
     columns["kwh"]["field"] = next(iter(RENAMED))
     site.write(sinks=site.config["sinks"])
@@ -220,13 +223,13 @@ def test_an_unpack_sink_warns_from_the_fifth_message_if_nothing_fits(radio):
     assert not radio.found()
     radio.publish(FOREIGN)
     radio.wait_for_counter("radio", "set_aside", 5)
-    assert [one.kind for one in radio.found()] == [Kind.DEAD_LETTERS]
+    assert [one.kind for one in radio.found()] == [ProblemKind.DEAD_LETTERS]
     radio.restart()
     radio.pass_time(200)
-    assert [one.kind for one in radio.found()] == [Kind.DEAD_LETTERS]
+    assert [one.kind for one in radio.found()] == [ProblemKind.DEAD_LETTERS]
     radio.publish(FOREIGN)
     radio.wait_for_counter("radio", "set_aside", 6)
-    assert [one.kind for one in radio.found()] == [Kind.SINK_REJECTS_ALL]
+    assert [one.kind for one in radio.found()] == [ProblemKind.SINK_REJECTS_ALL]
     radio.expire()
     radio.pass_time(DAY_S)
     wait_until(lambda: not radio.found())

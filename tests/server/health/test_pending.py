@@ -2,8 +2,8 @@
 
 import pytest
 
-from highway.server.health.finding import Finding
-from highway.server.health.kinds import FAILED_FOR_S, FORECAST_FOR_S, Kind
+from highway.server.health.finding import HealthFinding
+from highway.server.health.kinds import FAILED_FOR_S, FORECAST_FOR_S, ProblemKind
 from highway.server.health.pending import RETURN_S, PendingProblems
 from highway.server.health.problems import HealthProblems
 from highway.server.health.receipts import Receipts
@@ -15,8 +15,8 @@ from tests.harness.broker_process import wait_until
 from tests.server.health.notifications import Phone
 from tests.sinks.mail_server import IGNORE_PGPY
 
-DOWN = [Finding(Kind.FORWARDER_FAILS, "down", "Bridge up")]
-FILLS = [Finding(Kind.DISK_FILLS, "fills")]
+DOWN = [HealthFinding(ProblemKind.FORWARDER_FAILS, "down", "Bridge up")]
+FILLS = [HealthFinding(ProblemKind.DISK_FILLS, "fills")]
 
 
 @pytest.fixture
@@ -74,7 +74,7 @@ def test_a_sink_that_fails_in_two_short_runs_is_notified(site):
     site.publish({"kwh": 1})
     for mails in 0, 1:
         site.restart()
-        wait_until(lambda: site.found(Kind.FORWARDER_FAILS))
+        wait_until(lambda: site.found(ProblemKind.FORWARDER_FAILS))
         assert site.settled_mails("Sink rows") == []
         site.pass_time(100)
         assert len(site.settled_mails("Sink rows")) == mails

@@ -9,8 +9,8 @@ import pytest
 
 from highway import Broker
 from highway.errors import DiskFailedError
-from highway.server.health.finding import Finding
-from highway.server.health.kinds import FAILED_FOR_S, Kind
+from highway.server.health.finding import HealthFinding
+from highway.server.health.kinds import FAILED_FOR_S, ProblemKind
 from highway.server.health.problems import CALM_S, FORGET_S, HealthProblems
 from highway.server.health.watch import LOOK_S
 from tests.harness import packets
@@ -25,9 +25,9 @@ from tests.sinks.servers import WebServer
 
 pytestmark = IGNORE_PGPY
 
-FULL = Finding(Kind.READ_ONLY, "full")
+FULL = HealthFinding(ProblemKind.READ_ONLY, "full")
 FREE = "The broker accepts messages again"
-DOWN = Finding(Kind.FORWARDER_FAILS, "down", "Bridge up")
+DOWN = HealthFinding(ProblemKind.FORWARDER_FAILS, "down", "Bridge up")
 
 
 def test_a_health_problem_is_told_at_its_beginning_and_at_its_end():
@@ -45,17 +45,19 @@ def test_a_short_failure_is_not_told_but_one_with_short_breaks_is():
 
 
 def test_a_problem_that_becomes_urgent_is_told_again_and_has_an_urgent_all_clear():
-    looks, absent = Looks(), Finding(Kind.GATEWAY_ABSENT, "door", "site7")
+    looks, absent = Looks(), HealthFinding(ProblemKind.GATEWAY_ABSENT, "door", "site7")
     assert looks.during(60, absent) == ["door"]
-    assert looks.during(60, absent._replace(kind=Kind.GATEWAY_ABSENT_URGENT, text="leak")) == ["leak!"]
+    assert looks.during(60, absent._replace(kind=ProblemKind.GATEWAY_ABSENT_URGENT, text="leak")) == ["leak!"]
     assert looks.during(60, absent) == []
     assert looks.during(60) == ["Gateway site7 no longer holds up an alarm, after 3m!"]
 
 
 def test_a_warning_that_becomes_an_error_is_told_again():
-    looks, ending = Looks(), Finding(Kind.CERTIFICATE_EXPIRES, "expires", "It")
+    looks, ending = Looks(), HealthFinding(ProblemKind.CERTIFICATE_EXPIRES, "expires", "It")
     assert looks.during(60, ending) == ["expires"]
-    assert looks.during(60, ending._replace(kind=Kind.CERTIFICATE_EXPIRED, text="has expired")) == ["has expired"]
+    assert looks.during(60, ending._replace(kind=ProblemKind.CERTIFICATE_EXPIRED, text="has expired")) == [
+        "has expired"
+    ]
     assert looks.during(60) == ["It is renewed, or no longer in use, after 2m"]
 
 
@@ -117,7 +119,7 @@ def test_failures_reach_the_other_urls_and_status_shows_them_without_a_backlog(
     def fail(*_):
         raise RuntimeError("a secret")
 
-    monkeypatch.setattr(Kind.FORWARDER_FAILS.row, "notify_after_s", 0.2)
+    monkeypatch.setattr(ProblemKind.FORWARDER_FAILS.row, "notify_after_s", 0.2)
     monkeypatch.setattr("highway.alarms.silence.watch.DeviceWatch._run", fail)
     web.answer = lambda asked: (503 if asked.path == "/dead" else 200, {})
     sinks = {

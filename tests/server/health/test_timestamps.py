@@ -6,7 +6,7 @@ from highway.broker.extensions.bridge_properties import FLAG_WILL
 from highway.descriptions import DescribedField, Description
 from highway.readings.decoding import as_columns
 from highway.readings.undated import Undated, check_timestamps
-from highway.server.health.kinds import Kind
+from highway.server.health.kinds import ProblemKind
 from tests.harness.broker_process import wait_until
 from tests.harness.raw_client import RawClient
 from tests.jetstream.processes import storage_of
@@ -52,25 +52,25 @@ def test_the_warning_outlasts_a_restart_and_ends_with_the_right_format(engine, s
     site.publish(GERMAN, topic="meter/2")
     for step in lambda: None, site.restart:
         step()
-        wait_until(lambda: any("meter/1 (and 1 more)" in one.text for one in site.found(Kind.UNDATED)))
-    assert "'13.03.2024 12:00' in the field 'time' is not a valid time" in site.found(Kind.UNDATED)[0].text
+        wait_until(lambda: any("meter/1 (and 1 more)" in one.text for one in site.found(ProblemKind.UNDATED)))
+    assert "'13.03.2024 12:00' in the field 'time' is not a valid time" in site.found(ProblemKind.UNDATED)[0].text
 
     site.write(topics=[TIMED | {"time_format": "%d.%m.%Y %H:%M"}], storage=storage)
     site.command("reload")
     site.publish({"kwh": 1}, topic="meter/3")
-    wait_until(lambda: any("topic meter/3 get" in one.text for one in site.found(Kind.UNDATED)))
+    wait_until(lambda: any("topic meter/3 get" in one.text for one in site.found(ProblemKind.UNDATED)))
 
 
 def test_a_node_warns_of_the_readings_of_another(site):
     site.start(topics=[TIMED], storage=storage_of(site.new_nats_server()))
     with site.other_node("other") as other, RawClient.connected(other.port, "sensor") as sensor:
         sensor.publish("meter/1", b'{"kwh": 1}')
-        wait_until(lambda: site.found(Kind.UNDATED))
+        wait_until(lambda: site.found(ProblemKind.UNDATED))
 
 
 def test_the_warning_ends_after_a_day_also_in_the_log_of_one_topic(site):
     site.start(topics=[TIMED | {"per_topic": True}])
     site.publish(GERMAN)
-    wait_until(lambda: site.found(Kind.UNDATED))
+    wait_until(lambda: site.found(ProblemKind.UNDATED))
     site.pass_time(DAY_S + 60)
-    assert site.found(Kind.UNDATED) == []
+    assert site.found(ProblemKind.UNDATED) == []

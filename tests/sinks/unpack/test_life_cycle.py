@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from highway import Broker
-from highway.server.health.kinds import Kind
+from highway.server.health.kinds import ProblemKind
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
 from tests.harness.depth import seeds
@@ -180,7 +180,7 @@ def test_an_added_sink_asks_connected_nodes_for_a_rebirth_and_blames_no_path(sit
     node.data("a", 2)
     wait_until(lambda: site.call(site.health.monitor.values.problems))
     site.restart()
-    (finding,) = site.found(Kind.REBIRTH_NEEDED, Kind.UNCHECKED)
+    (finding,) = site.found(ProblemKind.REBIRTH_NEEDED, ProblemKind.UNCHECKED)
     assert "a rebirth of edge node spBv1.0/g/n for" in finding.text
     node.birth("a")
-    wait_until(lambda: not site.found(Kind.REBIRTH_NEEDED, Kind.UNCHECKED))
+    wait_until(lambda: not site.found(ProblemKind.REBIRTH_NEEDED, ProblemKind.UNCHECKED))

@@ -6,7 +6,7 @@ from highway.broker.extensions.bridge_properties import FLAG_COPIED_TRAIL, ORIGI
 from highway.broker.logs.feed import FormerLog
 from highway.errors import StorageError
 from highway.sinks.unpack.origins import origin_of
-from highway.sinks.unpack.readings import Kind, Reading
+from highway.sinks.unpack.readings import ReadingKind, SensorMessage
 from highway.sinks.unpack.writer import UnpackWriter
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
@@ -24,7 +24,9 @@ def test_a_failed_append_is_made_up_for_also_if_the_other_log_once_had_its_topic
 
     def write():
         writer = UnpackWriter(broker)
-        readings = [(broker.dispatcher.route(topic), Reading(topic, b"1", Kind.VALUES)) for topic in (b"a", b"b")]
+        readings = [
+            (broker.dispatcher.route(topic), SensorMessage(topic, b"1", ReadingKind.VALUES)) for topic in (b"a", b"b")
+        ]
         is_new = writer.add("sink", 5, readings, origin_of(broker.core, 1, broker.core.time.now_ms(), b""), "sink")
         writer.flush()
         harness.settle()
@@ -69,7 +71,13 @@ def test_readings_count_as_stored_only_when_they_can_be_read(tmp_path, durabilit
     broker, log, seen = harness.broker, harness.storage.logs["out"], []
     for offset in range(2):  # the first append to a log waits for a sync, whatever its durability
         writer, origin = UnpackWriter(broker), origin_of(broker.core, 1, broker.core.time.now_ms(), b"")
-        writer.add("sink", offset, [(broker.dispatcher.route(b"a"), Reading(b"a", b"1", Kind.VALUES))], origin, "sink")
+        writer.add(
+            "sink",
+            offset,
+            [(broker.dispatcher.route(b"a"), SensorMessage(b"a", b"1", ReadingKind.VALUES))],
+            origin,
+            "sink",
+        )
         writer.flush()
         writer.when_stored(lambda error: seen.append(error or log.high_watermark))
         harness.settle()
