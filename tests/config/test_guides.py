@@ -13,7 +13,7 @@ from tests.harness.broker_process import ROOT
 BLOCKS = {
     page.stem: list(map(dedent, blocks))
     for page in sorted((ROOT / "docs").glob("*.md"))
-    if (blocks := re.findall(r"(?s)```yaml\n(.*?)```", page.read_text("utf-8")))
+    if (blocks := re.findall(r"(?s)```yaml\n(?!services:)(.*?)```", page.read_text("utf-8")))  # except Compose files
 }
 
 
