@@ -42,9 +42,8 @@ class ErasedTopics:
 
     def __init__(self, topic_filter: bytes) -> None:
         self.has = lru_cache(_CACHED_TOPICS)(partial(_is_meant, topic_filter))
-        self.found: defaultdict[bytes, StoredCounts] = defaultdict(
-            StoredCounts
-        )  # an alarm counts under its sensor's topic
+        # An alarm counts under its sensor's topic.
+        self.found: defaultdict[bytes, StoredCounts] = defaultdict(StoredCounts)
 
     def count_item(self, topic_name: bytes, *, is_retained: bool = False) -> bool:
         """Return whether a stored key or device row with this topic must be erased, and count it if so."""

@@ -66,9 +66,8 @@ class Memory:
     peers: dict[str, str] = field(default_factory=dict)
     # Remote addresses that still lacked retained messages when release 0.2.0 last ran; see `bridge/upgrades.py`.
     owes_retained: list[str] = field(default_factory=list)
-    filter_periods: list[list[Any]] | None = (
-        None  # results of `FilterPeriod.as_stored`; releases up to 0.5.0 stored none
-    )
+    # Results of `FilterPeriod.as_stored`; releases up to 0.5.0 stored none.
+    filter_periods: list[list[Any]] | None = None
     # The time of each log's last seek, for `FilterPeriods.select`.
     seek_times_ms: dict[str, int] = field(default_factory=dict)
     # The target offset of each log's last seek that left dead letters. The operator has skipped the dead letters below

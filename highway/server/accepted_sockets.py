@@ -32,7 +32,7 @@ logger = logging.getLogger("highway.server")
 
 
 class Listener(Protocol):
-    """What an `AcceptedSocket` needs from its listener. A reload may change these values while a socket is being set up."""
+    """What an `AcceptedSocket` needs from its listener. A reload may change these values during the setup."""
 
     name: str
     tls: tuple[ssl.SSLContext, float] | None
@@ -45,7 +45,7 @@ class Listener(Protocol):
 
 
 class AcceptedSocket:
-    """An accepted socket that is still being set up. It receives the socket's data until a `ServerConnection` takes over."""
+    """A socket that is still being set up. It receives the socket's data until a `ServerConnection` takes over."""
 
     __slots__ = ("_accepted_at", "_connections", "_handshake", "_listener", "_slot", "_socket", "_unread")
 

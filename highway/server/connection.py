@@ -1,9 +1,9 @@
 """One TCP connection: its transport, its timers, and when to stop reading from it.
 
-The broker handles the MQTT packets. A `ServerConnection` passes it the received bytes and implements `Link`, through which the
-broker sends. TCP, TLS and WebSocket all keep the bytes complete and in order, as 3.1.1 [MQTT-7.1.1-1]
-and 5.0 [MQTT-4.2.0-1] require. `ServerConnection` has only callbacks, because a task, a future or an await for each
-message would cost more than all other work on it.
+The broker handles the MQTT packets. A `ServerConnection` passes it the received bytes and implements `Link`, through
+which the broker sends. TCP, TLS and WebSocket all keep the bytes complete and in order, as 3.1.1 [MQTT-7.1.1-1] and 5.0
+[MQTT-4.2.0-1] require. `ServerConnection` has only callbacks, because a task, a future or an await for each message
+would cost more than all other work on it.
 
 Owner: the event loop.
 """
@@ -106,7 +106,7 @@ class Connections:
                     connection.last_received_at = now
 
     def _handle_more(self, client: Client) -> bool:
-        """Handle a busy client's next packets. Return False, because `ServerConnection.handle` reschedules the client."""
+        """Handle a busy client's next packets. Return False, because `ServerConnection.handle` reschedules it."""
         connection = cast("ServerConnection", client.link)
         if not connection.is_closing:
             self.reads.append((connection, b""))

@@ -1,8 +1,9 @@
 """MQTT over WebSocket: a layer between the TCP or TLS transport and the `ServerConnection`.
 
 To the transport it is a `Receiver`; to the `ServerConnection` it is a `Transport` that carries only MQTT bytes. The
-payload of all frames in one read goes to the `ServerConnection` as one read. Each control packet that the `ServerConnection` writes
-gets a frame of its own: some clients (Paho C, ohmqtt) read one packet from a frame and then wait for the next frame.
+payload of all frames in one read goes to the `ServerConnection` as one read. Each control packet that the
+`ServerConnection` writes gets a frame of its own: some clients (Paho C, ohmqtt) read one packet from a frame and then
+wait for the next frame.
 
 The sans-I/O core of the `websockets` library handles the handshake and parses the frames, in 3 microseconds per frame.
 A web framework would instead need a task for each connection and an await for each frame.

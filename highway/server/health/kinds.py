@@ -33,8 +33,8 @@ class ProblemTraits:
     notify_after_s: float | None  # how long the problem must last before people are notified; None means never
     all_clear: str = ""  # the text sent when the problem is over; the finding's subject replaces the braces
     is_urgent: bool = False
-    # True for a site-wide problem, which is notified only once across restarts and nodes. The name of such a `ProblemKind`
-    # member is stored, so don't rename the member.
+    # True for a site-wide problem, which is notified only once across restarts and nodes. The name of such a
+    # `ProblemKind` member is stored, so don't rename the member.
     is_of_site: bool = False
 
 

@@ -1,4 +1,4 @@
-"""Rate limits for notifications: per URL (`NotificationPace`) and per sensor field (`Repeats`). Callers pass in the time."""
+"""Rate limits per URL (`NotificationPace`) and per sensor field (`Repeats`). Callers pass in the time."""
 
 from typing import NamedTuple
 

@@ -45,9 +45,8 @@ class _Draft:
     is_reminder: bool
     summary: NotificationSummary = field(default_factory=NotificationSummary)
     sent: dict[Subject, UnsentChange] = field(default_factory=dict)
-    held: dict[Subject, UnsentChange | None] = field(
-        default_factory=dict
-    )  # changes to hold back; None discards a change
+    # Changes to hold back; None discards a change.
+    held: dict[Subject, UnsentChange | None] = field(default_factory=dict)
     review_at_ms: float = _NEVER  # monotonic time at which the first rate-limited change may be sent
     leaves_out_reminders: bool = False  # the notification omits an open alarm that needs reminders
 
