@@ -13,7 +13,7 @@ from highway.config.expiry import ExpiringFile, Expiry
 from highway.errors import StorageError
 from highway.server.health.kinds import ProblemKind
 from highway.storage import Gap
-from highway.tasks import Failure
+from highway.tasks import Failure, stop_tasks
 from tests.harness import packets
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.commands import highway
@@ -478,7 +478,9 @@ def silent_server(site):
 @example(ProblemKind.LOST_NODE)
 def lost_node(site):
     site.start_as_node()
-    unrecorded_stop = site.patched("highway.server.cluster.roster.Roster.close", lambda roster: roster._task.cancel())
+    unrecorded_stop = site.patched(
+        "highway.server.cluster.roster.Roster.close", lambda roster: stop_tasks(roster._task)
+    )
     with unrecorded_stop, site.other_node("second"):
         wait_until(lambda: len(site.health._roster._seats()) == 2)
     yield "second) has left the cluster without a clean stop"
