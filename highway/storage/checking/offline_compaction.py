@@ -70,6 +70,7 @@ def compact(directory: Path, names: Sequence[str], on_log: Callable[[int], None]
 
 def write_tails(storage: Storage, logs: Iterable[Log]) -> None:
     """Write the records that are only in the journal to segments."""
+    storage.settle()  # the start's checkpoints may be flushing these logs too
     for log in logs:
         log.drainer.flush(log.drainer.synced, everything=True)
         storage.settle()

@@ -153,7 +153,7 @@ def open_quietly(
     sizes = [file_size(filesystem, path) for _, path in list_journal(filesystem, layout.journal)]
     largest = max([_MIN_JOURNAL_BYTES, *sizes])
     settings = settings or StorageSettings(journal_file_bytes=min(largest, StorageSettings().journal_file_bytes))
-    storage = Storage.open(
+    return Storage.open(
         layout.directory,
         (),
         scheduler=_NoTimers(),
@@ -163,8 +163,6 @@ def open_quietly(
         rebuild=rebuild,
         threads=False,
     )
-    storage.settle()  # finish the start's checkpoints, because commands use the logs' writers directly
-    return storage
 
 
 def _keep(finding: Finding, filesystem: FileSystem, quarantine: Quarantine) -> None:
