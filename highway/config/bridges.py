@@ -355,8 +355,11 @@ def rule_for(rules: Iterable[TopicRule], topic_name: bytes) -> TopicRule | None:
     return None
 
 
-def check_bridges(document: Document, bridges: dict[str, BridgeSection]) -> None:
-    """Report the bridges' unusable TLS files to `document`, and warn of settings with surprising effects."""
+def check_bridges(document: Document, bridges: dict[str, BridgeSection], expiring: list[bytes]) -> None:
+    """Report the bridges' unusable TLS files to `document`, and warn of settings with surprising effects.
+
+    `expiring` has the filters of the topic entries with `expires_after`.
+    """
     for name, section in bridges.items():
         path: KeyPath = ("bridges", name)
         if section.tls is not None:
@@ -364,7 +367,8 @@ def check_bridges(document: Document, bridges: dict[str, BridgeSection]) -> None
                 section.tls.context()
             except CertificateError as error:
                 document.add((*path, "tls", error.key), error.detail)
-        for number, text in [*_stale_lines(section), *_echoes(section), *_unknown_ages(section), *_alarms(section)]:
+        stale_lines = _stale_lines(section, expiring)
+        for number, text in [*stale_lines, *_echoes(section), *_unknown_ages(section), *_alarms(section)]:
             document.warn((*path, "topics", number), text)
         for key in _keys_without_effect(section):
             document.warn((*path, key), "has no effect on the topics that come from the other broker")
@@ -395,23 +399,24 @@ def _alarms(section: BridgeSection) -> Iterator[tuple[int, str]]:
             yield number, f'{what}; give them a prefix, such as `to: "site7/%t"`'
 
 
-def _stale_lines(section: BridgeSection) -> Iterator[tuple[int, str]]:
+def _stale_lines(section: BridgeSection, expiring: list[bytes]) -> Iterator[tuple[int, str]]:
     """Yield (topic index, warning) for outgoing mosquitto-style topic lines with QoS 0.
 
     mosquitto drops such messages during an outage, whereas Highway sends them afterwards.
     """
     for number, topic in enumerate(section.topics):
         for rule in read_topic_line(topic) if isinstance(topic, str) and section.start != "latest" else ():
-            if not rule.inbound and not rule.qos and not is_reserved(rule.topic_filter):
+            commands_expire = any(intersection(rule.topic_filter, topic_filter) for topic_filter in expiring)
+            if not (rule.inbound or rule.qos or is_reserved(rule.topic_filter) or commands_expire):
                 what = "unlike with mosquitto, messages with QoS 0 are also sent after an outage, however old they are"
                 yield number, f"{what}; for commands, {_age_limit_advice(rule, is_two_way=len(_rules(topic)) > 1)}"
 
 
 def _age_limit_advice(rule: TopicRule, *, is_two_way: bool) -> str:
     """Return how to limit the age of a topic line's outgoing messages, and keep their names on the other broker."""
-    source = json.dumps(rule.topic_filter.decode(), ensure_ascii=False)
     if not rule.add.endswith(rule.remove):  # `to` can add a prefix, but can't remove one
-        return f"keep this line, and set `expires_after: 10s` in the broker's topic entry for {source}"
+        return "keep this line, and set `expires_after: 10s` in the commands' topic entry"
+    source = json.dumps(rule.topic_filter.decode(), ensure_ascii=False)
     prefix = rule.add.removesuffix(rule.remove).decode()
     renaming = f", to: {json.dumps(prefix + _WHOLE_TOPIC, ensure_ascii=False)}" if prefix else ""
     action = "change `both` to `in`, and add" if is_two_way else "replace this line with"

@@ -110,7 +110,7 @@ def load_document(source: Source) -> tuple[Settings, Document]:
         check_history(document, ("topics", number), entry, model.defaults)
         _check_expiry(document, ("topics", number), entry, model.defaults)
     auth = read_access(document, model.auth)
-    check_bridges(document, model.bridges)
+    check_bridges(document, model.bridges, [entry.topic.encode() for entry in model.topics if entry.expires_after])
     entries = [
         Entry(entry.topic, entry.description(), not entry.effective("per_topic", model.defaults))
         for entry in model.topics

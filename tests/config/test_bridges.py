@@ -77,6 +77,8 @@ def bridge(topics, more=""):
         ('W/# out 0 "" site7/', "", '{from: "W/#", to: "site7/%t", qos: 0, max_age: 10s}'),
         ("# out 0 W/ site7/W/", "", '{from: "W/#", to: "site7/%t", qos: 0, max_age: 10s}'),
         ("# out 0 W/ site7/", "", "keep this line, and set `expires_after: 10s`"),
+        ("# out 0 W/ site7/", "topics: [{topic: W/set/#, log: w, expires_after: 10s}]", None),
+        ("# out 0 W/ site7/", "topics: [{topic: R/#, log: r, expires_after: 10s}]", "keep this line"),
         ("W/# both", "", "change `both` to `in`, and add an entry"),
         ("W/# in 0", "", None),
     ],
