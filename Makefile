@@ -67,8 +67,10 @@ deb-tools: ## As root, install what `make deb` needs
 	apt-get update
 	DEBIAN_FRONTEND=noninteractive apt-get build-dep --yes ./packaging
 
-deb: ## Build the package for this machine's Debian or Ubuntu in dist/; SMALL=1 leaves the extras out
-	SMALL=$(SMALL) packaging/build-deb $(DIST)
+# Only the command line counts, because other tools leave an ARCH of their own in the environment.
+OTHER_SYSTEM := $(findstring command line,$(origin ARCH) $(origin SUITE))
+deb: ## Build the package in dist/, for this machine or, as root, for ARCH=arm64 SUITE=trixie; SMALL=1 leaves the extras out
+	SMALL=$(SMALL) $(if $(OTHER_SYSTEM),packaging/debian-system build .,packaging/build-deb) $(DIST)
 
 ENGINE ?= $(if $(shell command -v docker),docker,podman)
 IMAGE ?= highway
@@ -76,7 +78,7 @@ IMAGE ?= highway
 image: ## Build the container image IMAGE with docker or podman; ARGS="..." goes to their `build`
 	BUILDAH_FORMAT=docker $(ENGINE) build --file examples/docker/Dockerfile --tag $(IMAGE) $(ARGS) .
 
-packages: $(VENV)/.installed-test ## As root, build the package and the image, and run them in a minimal Debian; ARCH=i386 SMALL=1
+packages: $(VENV)/.installed-test ## As root, build the package and the image, and run them in a minimal Debian; ARCH=armhf SMALL=1
 	$(BIN)/python -m pytest --verbose tests/packages/check_*.py $(ARGS)
 
 generated: $(VENV)/.installed-test ## Write the files that are generated from the schema of the configuration and the table of metrics

@@ -50,6 +50,24 @@ jobs:
           path: dist/*.deb
           if-no-files-found: error
 
+  packages-armhf:
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [bookworm, trixie]
+        size: [full, small]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+      - run: sudo apt-get update && sudo apt-get install --yes debootstrap debian-archive-keyring qemu-user-static
+      - run: sudo make deb ARCH=armhf SUITE=${{ matrix.system }} SMALL=${{ matrix.size == 'small' && '1' || '' }}
+      - uses: actions/upload-artifact@v5
+        with:
+          name: package-${{ matrix.system }}-armhf-${{ matrix.size }}
+          path: dist/*.deb
+          if-no-files-found: error
+
   image:
     strategy:
       fail-fast: false

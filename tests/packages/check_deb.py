@@ -17,14 +17,19 @@ from highway import __version__
 from tests.harness.broker_process import ROOT, wait_until
 from tests.harness.certificates import Authority
 from tests.harness.guides import README, blocks, commands_of, prose, section
-from tests.packages.debian import ARCH, SMALL, System, booted, build_package, released_package
+from tests.packages.debian import ARCH, IS_EMULATED, SMALL, System, booted, build_package, released_package
 from tests.releases.programs import LAST_RELEASE, LAST_RELEASE_COMMIT
 
-pytestmark = pytest.mark.timeout(3600)  # the first test waits for debootstrap and the build
+pytestmark = [
+    pytest.mark.timeout(3600),  # the first test waits for debootstrap and the build
+    pytest.mark.skipif(IS_EMULATED, reason="an emulated system isn't booted; see check_emulated.py"),
+]
 
 INSTALL = "install /srv/highway.deb"
 UPGRADE = "install /srv/next.deb"
+SLEEPER = "mosquitto_sub -c -i sleeper -q 1 -t highway/A1/control -W 60"
 CONFIGURATION = "/etc/highway/highway.yaml"
+EARLIER_FORMAT_RELEASE = "0.7.0"  # the guide's example of a rollback with a restore
 
 # The next release has another default configuration, as real ones have.
 BUILD_NEXT = """
@@ -323,6 +328,7 @@ def test_an_upgrade_keeps_data_and_configuration_and_restarts_the_brokers(system
 def follow_guide_to_upgrading(system: System, title: str) -> None:
     """Run the commands of a section as a user with `sudo`, who answers the question of apt with yes."""
     guide = section((ROOT / "docs" / "upgrading.md").read_text("utf-8"), title)
+    guide = guide.replace(EARLIER_FORMAT_RELEASE, LAST_RELEASE)  # a restore works with any release
     for command, _ in commands_of("".join(blocks(guide, "console"))):
         system.run(f"su --login --shell=/bin/bash user --command {shlex.quote(command)} <<< y")
 
@@ -333,33 +339,54 @@ def release_and_messages(system: System) -> tuple[str, list[str]]:
     return version, [json.loads(line)["payload"] for line in lines]
 
 
-@pytest.mark.parametrize("has_failed", [False, True], ids=["running", "at the start limit"])
-def test_the_upgrade_from_the_last_release_and_the_rollback_work_as_printed(
-    system: System, package: Path, last_package: Path, *, has_failed: bool
-) -> None:
+@pytest.fixture
+def upgraded(system: System, package: Path, last_package: Path) -> System:
+    """A system after the printed upgrade from the last release. A session has received one message, and lacks one."""
     system.add_user()
     for file in package, last_package:
         shutil.copy(file, system.root / "home" / "user")
     system.apt(f"install /home/user/{last_package.name}")
-    session = "mosquitto_sub -c -i sleeper -q 1 -t highway/A1/control -W 60"
-    system.run(f"{session} -E")
+    system.run(f"{SLEEPER} -E")
     publish(system)
 
     follow_guide_to_upgrading(system, "Upgrade")
-    assert system.run(f"{session} -C 1") == "stored"
-    system.run("mosquitto_pub -q 1 -t highway/A1/control -m upgraded")
+    assert system.run(f"{SLEEPER} -C 1") == "stored"
+    system.run("mosquitto_pub -q 1 -r -t highway/A1/control -m upgraded")
     assert release_and_messages(system) == (__version__, ["stored", "upgraded"])
-    system.run("mkdir /etc/highway/conf.d; echo 'unknown_to_the_last_release: 1' > /etc/highway/conf.d/new.yaml")
-    if has_failed:
-        system.attempt("for _ in $(seq 11); do systemctl restart highway || true; done")
-        assert "repeated too quickly" in system.run("journalctl --sync; journalctl --unit highway --lines 5")
+    return system
 
-    follow_guide_to_upgrading(system, "Rollback")
-    assert state(system) == "enabled active"
-    assert system.run(f"{session} -C 1") == "stored"
-    system.run("mosquitto_pub -q 1 -t highway/A1/control -m 'rolled back'")
-    assert release_and_messages(system) == (LAST_RELEASE, ["stored", "rolled back"])
-    system.run("systemctl start highway-backup highway-verify")  # beside a backup in the later format
+
+@pytest.mark.parametrize("is_killed", [False, True], ids=["running", "killed"])
+def test_the_rollback_to_the_last_release_keeps_every_message_without_a_restore(
+    upgraded: System, *, is_killed: bool
+) -> None:
+    numbers = [f"n{number}" for number in range(1, 1001)]
+    upgraded.run(f"seq --format n%g {len(numbers)} | mosquitto_pub -q 1 -t highway/A1/control -l")
+    upgraded.run("rm -r /var/backups/highway* /var/lib/highway-backups/*")
+    if is_killed:
+        upgraded.run(f"kill -9 {pid(upgraded)}; systemctl stop highway")
+
+    follow_guide_to_upgrading(upgraded, "Rollback")
+    assert state(upgraded) == "enabled active"
+    assert upgraded.run("mosquitto_sub -t highway/A1/control -C 1 -W 60") == "upgraded"
+    upgraded.run("mosquitto_pub -q 1 -t highway/A1/control -m 'rolled back'")
+    missed = ["upgraded", *numbers, "rolled back"]
+    assert upgraded.run(f"{SLEEPER} -R -C {len(missed)}").splitlines() == missed
+    assert release_and_messages(upgraded) == (LAST_RELEASE, ["stored", *missed])
+    upgraded.run("systemctl start highway-backup highway-verify")
+
+
+def test_the_rollback_with_a_restore_revives_a_service_at_its_start_limit(upgraded: System) -> None:
+    upgraded.run("mkdir /etc/highway/conf.d; echo 'unknown_to_the_last_release: 1' > /etc/highway/conf.d/new.yaml")
+    upgraded.attempt("for _ in $(seq 11); do systemctl restart highway || true; done")
+    assert "repeated too quickly" in upgraded.run("journalctl --sync; journalctl --unit highway --lines 5")
+
+    follow_guide_to_upgrading(upgraded, "Rollback to an earlier format")
+    assert state(upgraded) == "enabled active"
+    assert upgraded.run(f"{SLEEPER} -C 1") == "stored"
+    upgraded.run("mosquitto_pub -q 1 -t highway/A1/control -m 'rolled back'")
+    assert release_and_messages(upgraded) == (LAST_RELEASE, ["stored", "rolled back"])
+    upgraded.run("systemctl start highway-backup highway-verify")  # beside a backup of the later release
 
 
 def test_the_service_waits_for_a_late_address_beyond_its_start_timeout(system: System) -> None:

@@ -1,4 +1,4 @@
-"""Minimal Debian systems from debootstrap, in which the package is built and installed. All of this needs root.
+"""Minimal Debian systems from `packaging/debian-system`, in which the package is built and installed as root.
 
 `python -m tests.packages.debian boot` boots a new system with the package installed, and keeps it until Ctrl+C.
 `python -m tests.packages.debian run COMMAND` runs a shell command in it, as a user who may use `sudo`.
@@ -25,54 +25,36 @@ NATIVE = subprocess.check_output(["dpkg", "--print-architecture"], text=True).st
 ARCH = os.environ.get("ARCH") or NATIVE
 SUITE = os.environ.get("SUITE") or "bookworm"
 SMALL = os.environ.get("SMALL", "")
-FOLDER = Path(os.environ.get("WORK") or ROOT / "build" / "packages").absolute() / f"{SUITE}-{ARCH}"
+WORK = Path(os.environ.get("WORK") or ROOT / "build" / "packages").resolve()
+FOLDER = WORK / f"{SUITE}-{ARCH}"
+IS_EMULATED = ARCH not in (NATIVE, "i386")
 
 NSPAWN = ["systemd-nspawn", "--quiet", "--register=no", "--keep-unit", *(["--personality=x86"] * (ARCH == "i386"))]
 _ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", "DEBIAN_FRONTEND": "noninteractive"}
-_PROXIES = ("http_proxy", "https_proxy", "no_proxy")
-_CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
 APT_INSTALL = "apt-get install --quiet --yes --no-install-recommends"
 
 
-def run_online(root: Path, script: str, *options: str) -> None:
+def _debian_system(*arguments: str | Path) -> None:
+    variables = {"ARCH": ARCH, "SUITE": SUITE, "WORK": str(WORK)}
+    subprocess.run([ROOT / "packaging" / "debian-system", *arguments], env=os.environ | variables, check=True)
+
+
+def run_online(root: Path, script: str) -> None:
     """Run a script in a system that is not booted, with this machine's network, names and proxies."""
-    variables = _ENVIRONMENT | {name: os.environ[name] for name in _PROXIES if name in os.environ}
-    settings = [f"--setenv={name}={value}" for name, value in variables.items()]
-    settings.append(f"--machine={root.name}-{ARCH}")  # so that two processors can be built at once
-    command = [*NSPAWN, "--pipe", "--bind-ro=/etc/hosts", f"--directory={root}", *settings, *options]
-    subprocess.run([*command, "sh", "-ec", script], stdin=subprocess.DEVNULL, check=True)
-
-
-def copy_pip_settings(root: Path) -> None:
-    """Let pip in a system use the index and the authorities that it uses on this machine."""
-    shutil.copyfile(os.environ.get("PIP_CERT", _CERTIFICATES), root / "etc" / "pip-authorities.pem")
-    asked = subprocess.run(
-        [sys.executable, "-m", "pip", "config", "get", "global.index-url"], capture_output=True, text=True, check=False
-    )
-    index = os.environ.get("PIP_INDEX_URL") or asked.stdout.strip()
-    lines = ["[global]", "cert = /etc/pip-authorities.pem", "timeout = 120", f"index-url = {index}" if index else ""]
-    (root / "etc" / "pip.conf").write_text("\n".join(lines))
-
-
-def _copy(source: Path, target: Path) -> None:
-    shutil.rmtree(target, ignore_errors=True)
-    subprocess.run(["cp", "--archive", "--reflink=auto", source, target], check=True)
+    _debian_system("run", root.name, script)
 
 
 def system_with(name: str, packages: str) -> Path:
     """Return the root folder of a minimal system with some packages. Later runs use it again."""
-    base, root, unfinished = FOLDER / "base", FOLDER / name, FOLDER / "unfinished"
-    if not base.exists():
-        shutil.rmtree(unfinished, ignore_errors=True)
-        unfinished.mkdir(parents=True)
-        mirror = os.environ.get("MIRROR", "").split()
-        subprocess.run(["debootstrap", "--variant=minbase", f"--arch={ARCH}", SUITE, unfinished, *mirror], check=True)
-        (unfinished / "etc/dpkg/dpkg.cfg.d/unsafe-io").write_text("force-unsafe-io\n")
-        unfinished.rename(base)
-    if not root.exists():
-        _copy(base, unfinished)
-        unfinished.rename(root)
-    run_online(root, f"apt-get update --quiet; {APT_INSTALL} {packages}")
+    _debian_system("create", name, *packages.split())
+    return FOLDER / name
+
+
+def copy_of(template: Path, name: str) -> Path:
+    """Return the root folder of a new copy of a system."""
+    root = FOLDER / name
+    shutil.rmtree(root, ignore_errors=True)
+    subprocess.run(["cp", "--archive", "--reflink=auto", template, root], check=True)
     return root
 
 
@@ -95,11 +77,7 @@ def released_package(commit: str) -> Path:
 
 
 def _build(clone: Path, dist: Path) -> Path:
-    root = system_with("builder", "make")
-    copy_pip_settings(root)
-    dist.mkdir(exist_ok=True)
-    script = f"apt-get build-dep --quiet --yes --no-install-recommends ./packaging; make deb DIST=/dist SMALL={SMALL}"
-    run_online(root, script, f"--bind-ro={clone}:/clone", f"--bind={dist}:/dist", "--chdir=/clone")
+    _debian_system("build", clone, dist)
     (package,) = dist.glob("highway_*.deb")
     return package
 
@@ -140,11 +118,9 @@ class System:
 def booted(package: Path, name: str) -> Iterator[System]:
     """Boot a new system, in which the package and mosquitto can be installed without a network."""
     template = system_with("system", "systemd systemd-sysv dbus sudo openssl mosquitto-clients curl man-db iproute2")
-    download = f"{APT_INSTALL} --download-only /srv/highway.deb mosquitto"
-    run_online(template, download, f"--bind-ro={package}:/srv/highway.deb")
-    root = FOLDER / name
-    _copy(template, root)
-    shutil.copyfile(package, root / "srv" / "highway.deb")
+    shutil.copyfile(package, template / "srv" / "highway.deb")
+    run_online(template, f"{APT_INSTALL} --download-only /srv/highway.deb mosquitto")
+    root = copy_of(template, name)
     (root / "etc" / "hosts").write_text(f"127.0.0.1 localhost {name}\n")
     (root / "etc" / "hostname").write_text(f"{name}\n")
     # The clock needs no capability to be read, but the filter of systemd-nspawn would forbid it.
