@@ -82,7 +82,7 @@ def test_a_close_leaves_the_records_of_too_many_quiet_logs_in_the_journal(monkey
         harness.power_cut()
         storage = harness.reopen()
         assert (storage.report.clean, storage.report.damaged, storage.report.gaps) == (True, [], [])
-        assert storage.report.records_recovered == 100 * again
+        assert storage.report.records_recovered == 100  # each start moves the earlier ones to segments
         assert storage.meta.get(b"k") == b"v"
         assert {(log.epoch, log.log_end_offset) for log in storage.logs.values()} == {(1, again)}
         for name in NAMES:
