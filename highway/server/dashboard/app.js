@@ -22,6 +22,7 @@ const TICK_MS = 1000;
 const OVERVIEW_POLL_MS = 2000;
 const OTHER_POLL_MS = 5000;
 const RETRY_MS = 1000;
+const SAME_START_MS = 250; // The broker reads its clock and its uptime one after the other.
 
 const page = document.getElementById("page");
 const health = document.getElementById("health");
@@ -32,6 +33,7 @@ const model = { samples: [], latest: [], rates: new Map(), state: null };
 let shown = null;
 let shownPath = null;
 let chartedMs = -Infinity; // when the overview's charts were last brought up to date
+let chartedStartMs = -Infinity; // when the broker started whose counters the charts show
 let ticker;
 const refresher = new Refresher(loadState, pauseMs, LIVE);
 
@@ -82,21 +84,27 @@ async function loadState(signal) {
     if (!signal.aborted) showFailure(error);
     return;
   }
-  if (hasCharts) chartedMs = Date.now();
   updateModel(answer);
+  if (hasCharts && continuesCharts(answer.state)) chartedMs = Date.now();
   // A separate microtask, so that an error in drawing a page doesn't end the polling.
   queueMicrotask(() => showState(answer.state));
 }
 
+const startMs = (state) => state.time_ms - state.uptime_seconds * 1000;
+
+// A load balancer may send each request to another node, and each node counts messages since its own start.
+const continuesCharts = (state) => Math.abs(startMs(state) - chartedStartMs) < SAME_START_MS;
+
 function updateModel({ state, history, rates }) {
   if (history) {
+    chartedStartMs = startMs(state);
     model.samples = history;
     model.latest = history.slice(-1);
     model.rates = new Map(Object.entries(rates));
   } else {
     addRates(model.state, state);
   }
-  addSample([state.time_ms, state.publish_received, state.publish_sent, state.publish_dropped]);
+  if (continuesCharts(state)) addSample([state.time_ms, state.publish_received, state.publish_sent, state.publish_dropped]);
   model.state = state;
 }
 

@@ -119,6 +119,24 @@ def test_the_page_works_behind_a_proxy_that_passes_on_only_whole_answers(broker,
     page.unroute_all(behavior="ignoreErrors")
 
 
+def test_the_overview_never_subtracts_the_counters_of_different_nodes(page):
+    def answer_as_an_older_node(route):
+        answer = route.fetch().json()
+        answer["state"]["uptime_seconds"] += 86_400
+        answer["state"]["publish_dropped"] += 777
+        route.fulfill(json=answer)
+
+    page.goto("/#/")
+    dropped = page.locator(".tile", has_text="Dropped")
+    expect(dropped).to_contain_text("since the start")
+    page.route("**/api/v1/overview", answer_as_an_older_node)
+    expect(dropped).to_contain_text("777")
+    assert "since the start" in dropped.inner_text()
+    with page.expect_request("**/api/v1/overview?history=true"):  # the first node stays away
+        page.clock.fast_forward(12_000)
+    page.unroute_all(behavior="ignoreErrors")
+
+
 def test_a_hidden_tab_asks_nothing_and_catches_up_when_it_is_shown(broker, page):
     page.goto(SENSOR)
     expect(page.locator("#state")).to_have_text("live")
