@@ -64,12 +64,13 @@ wheels: | $(BIN)/pip ## Build wheels in dist/ that other machines with this proc
 	$(PIP) 'cibuildwheel>=4,<5'
 	$(BIN)/python -m cibuildwheel --output-dir $(DIST) $(ARGS)
 
-deb-tools: ## As root, install what `make deb` needs
-	apt-get update
-	DEBIAN_FRONTEND=noninteractive apt-get build-dep --yes ./packaging
-
 # Only the command line counts, because other tools leave an ARCH of their own in the environment.
 OTHER_SYSTEM := $(findstring command line,$(origin ARCH) $(origin SUITE))
+OTHER_TOOLS := debootstrap debian-archive-keyring qemu-user-static
+deb-tools: ## As root, install what `make deb` needs with the same ARCH
+	apt-get update
+	DEBIAN_FRONTEND=noninteractive apt-get $(if $(OTHER_SYSTEM),install --yes $(OTHER_TOOLS),build-dep --yes ./packaging)
+
 deb: ## Build the package in dist/, for this machine or, as root, for ARCH=arm64 SUITE=trixie; SMALL=1 leaves the extras out
 	SMALL=$(SMALL) $(if $(OTHER_SYSTEM),packaging/debian-system build .,packaging/build-deb) $(DIST)
 

@@ -102,6 +102,6 @@ def test_the_workflows_only_call_targets_of_the_makefile():
     commands = [step["run"] for step in steps if "run" in step]
     assert commands
     for command in commands:
-        called = re.fullmatch(r"make (\S+)[^\n;]*", command)
+        called = re.fullmatch(r"(?:sudo )?make (\S+)[^\n;]*", command)
         assert called is not None, command
         assert called[1] in targets

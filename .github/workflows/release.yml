@@ -60,7 +60,7 @@ jobs:
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
-      - run: sudo apt-get update && sudo apt-get install --yes debootstrap debian-archive-keyring qemu-user-static
+      - run: sudo make deb-tools ARCH=armhf
       - run: sudo make deb ARCH=armhf SUITE=${{ matrix.system }} SMALL=${{ matrix.size == 'small' && '1' || '' }}
       - uses: actions/upload-artifact@v5
         with:
