@@ -16,7 +16,7 @@ def group_packets(data: bytes, max_bytes: int, /) -> list[bytes]:
     groups = []
     start = position = 0
     while position < len(data):
-        end = _end_of_packet(data, position)
+        end = end_of_packet(data, position)
         if end - start > max_bytes and position > start:
             groups.append(data[start:position])
             start = position
@@ -37,7 +37,8 @@ def start_of_payload(packet: bytes, *, has_properties: bool) -> int:
     return sum(_read_length(packet, position)) if has_properties else position
 
 
-def _end_of_packet(data: bytes, position: int) -> int:
+def end_of_packet(data: bytes, position: int) -> int:
+    """Return where the packet at `position` ends; the end of `data` if the packet is incomplete."""
     return min(sum(_read_length(data, position + 1)), len(data))
 
 

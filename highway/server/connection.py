@@ -22,7 +22,7 @@ from highway.broker.turns import Deliveries
 from highway.errors import MqttError
 from highway.log_lines import about
 from highway.mqtt import V5, ReasonCode
-from highway.mqtt.packet_groups import group_packets, start_of_payload
+from highway.mqtt.packet_groups import end_of_packet, group_packets, start_of_payload
 
 from .access.client_certificates import ClientCertificates
 from .deadlines import Deadlines
@@ -456,7 +456,9 @@ class ServerConnection:
 
     def _write_long(self, transport: Transport, data: bytes) -> None:
         """Write packets that may need several TLS records, or may include a large message."""
-        if self.ssl_object is not None:
+        if len(data) > LARGE_BYTES and end_of_packet(data, 0) == len(data):
+            groups = [data]  # grouping would copy the packet
+        elif self.ssl_object is not None:
             groups = group_packets(data, TLS_GROUP_BYTES)  # each write starts a new TLS record
         else:
             groups = group_packets(data, LARGE_BYTES) if len(data) > LARGE_BYTES else [data]

@@ -15,6 +15,7 @@ from highway.broker.large_payloads import SharedPayload
 from .tls import RECORD_BYTES
 from .transport import Transport
 
+_PLAIN_PIECE_BYTES = 64 * 1024  # without TLS, smaller pieces would spend most of the time in system calls
 _TURN_PIECES = 16  # a client that reads as fast as the broker writes must let the others have their turns
 
 
@@ -37,6 +38,7 @@ class PiecewiseTransport:
         "_is_closing",
         "_is_scheduled",
         "_loop",
+        "_piece_bytes",
         "_position",
         "_queue",
         "_queued_bytes",
@@ -47,6 +49,7 @@ class PiecewiseTransport:
         self._below = below
         self._connection = connection
         self._queue: deque[bytes | SharedPayload] = deque()
+        self._piece_bytes = _PLAIN_PIECE_BYTES if below.get_extra_info("ssl_object") is None else RECORD_BYTES
         self._position = 0  # the bytes of the first payload in the queue that were passed on
         self._queued_bytes = 0
         self._is_below_full = connection.congested
@@ -98,7 +101,7 @@ class PiecewiseTransport:
     def _pass_piece(self) -> None:
         first = self._queue[0]
         if isinstance(first, SharedPayload):
-            piece = first.data[self._position : self._position + RECORD_BYTES]
+            piece = first.data[self._position : self._position + self._piece_bytes]
             self._position += len(piece)
             if self._position == len(first.data):
                 self._position = 0
