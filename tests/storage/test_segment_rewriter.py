@@ -43,6 +43,7 @@ def always_worth_it():
     """Let every segment be rewritten, however small it is."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(segment_rewriter, "has_small_frames", lambda _: True)
+        patch.setattr(segment_rewriter, "_is_split_by_crashes", lambda _: False)
         patch.setattr(segment_rewriter, "_WORTH_IT", math.inf)
         yield
 
