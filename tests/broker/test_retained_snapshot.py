@@ -205,3 +205,12 @@ def test_live_messages_continue_when_the_subscription_with_retained_messages_end
     assert [message.topic for message in peer.messages()] == ["t/0"]
     peer.unsubscribe("t/#")
     assert [message.topic for message in peer.messages()] == ["live"]
+
+
+def test_a_full_window_holds_back_no_message_that_needs_no_packet_id(harness):
+    retain(harness, 1)
+    retain(harness, 1, prefix="state/")
+    peer = subscribed(harness, 1, receive_maximum=1)
+    peer.subscribe(("state/#", 0))
+    harness.connect("plant").send(packets.publish("state/live", b"1"))
+    assert [message.topic for message in peer.messages()] == ["t/0", "state/0", "state/live"]

@@ -391,7 +391,7 @@ def _send_snapshots(outlet: Outlet) -> bool:
     core, subscriptions, left = recipient.core, recipient.session.subscriptions, TURN_RETAINED
     while (snapshot := subscriptions.next_snapshot()) and _may_send_retained(recipient, snapshot):
         # A retained message with QoS 0 would be lost if the connection ended while it waits behind other packets.
-        if recipient.paused or not recipient.inflight.has_capacity or recipient.has_queued_packets:
+        if recipient.paused or recipient.has_queued_packets:
             return False
         if not recipient.has_credit():
             return False
