@@ -155,5 +155,4 @@ def test_unacknowledged_messages_that_are_in_no_log_are_limited_by_their_size(
     assert record_bytes(harness, "hostile") < 400 * 1024
     peer = harness.connect5("hostile", clean_start=False, session_expiry_interval=100)
     assert {message.payload for message in peer.drain()} == {LARGE}
-    harness.advance(1)  # completed exchanges are stored once a second
     assert record_bytes(harness, "hostile") == 0

@@ -426,6 +426,7 @@ def _send_retained(outlet: Outlet, snapshot: RetainedSnapshot) -> bool:
     if recipient.held_answers:
         recipient.release_answers()  # a retained message follows its SUBACK
     if options.qos >= 0 and not outlet.add_message(message, snapshot.options):
+        recipient.release_answers()  # the client has got all that it can take, and may need a PUBREL to go on
         return False
     snapshot.advance()
     return True
