@@ -7,9 +7,11 @@ from dataclasses import replace
 import pytest
 
 from highway.storage import Durability, LogSettings
+from highway.storage.checkpoint.checkpoint import Checkpoint
 from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.disk.filesystem import DISK
 from highway.storage.journal import scanned_file
+from highway.storage.journal.reader import scan_journal
 from highway.storage.recovery import quarantine
 from highway.storage.settings import KIB, MIB
 from tests.storage.harness import DIRECTORY, SMALL, StorageHarness, files_of
@@ -230,3 +232,20 @@ def test_runs_that_each_scrub_a_part_of_the_data_find_all_damage(segment_bytes):
         assert harness.storage.scrubber.read_bytes < MIB
         found |= harness.gap_offsets("a")
     assert found == set(range(1, 30, 2))
+
+
+def test_frames_that_a_running_broker_writes_between_two_pieces_are_not_taken_for_lost(monkeypatch):
+    harness = site(journal_file_bytes=128 * KIB)
+    harness.store("a", b"before")
+    read = scanned_file.ScannedFile._read_piece
+
+    def read_and_let_the_broker_write(file, start):
+        piece = read(file, start)
+        while harness.log("a").log_end_offset < 10:
+            harness.store("a", b"during")
+        return piece
+
+    monkeypatch.setattr(scanned_file, "_PIECE_BYTES", 16 * KIB)
+    monkeypatch.setattr(scanned_file.ScannedFile, "_read_piece", read_and_let_the_broker_write)
+    scan = scan_journal(harness.filesystem, DIRECTORY / "journal", Checkpoint(journal_frame=-1))
+    assert (len(scan.frames), scan.damaged) == (10, [])

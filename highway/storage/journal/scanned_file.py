@@ -38,16 +38,18 @@ class ScannedFile:
     def frames(self, start: int, salt: int) -> Iterator[tuple[int, FrameHeader]]:
         """Yield (offset, header) of each valid frame from the offset `start` on."""
         end = start  # of the last valid frame
-        reread_from = -1
+        next_sequence = reread_from = -1
         while start < self.size:
             found = list(self._frames_in_piece(start, salt))
-            if found and reread_from < end < start:
-                # A running broker may have written more frames to the previous piece after that piece was read.
+            skips_frames = bool(found) and found[0][1].sequence != next_sequence
+            if skips_frames and reread_from < end < start:
+                # A running broker may have written those frames to the previous piece after that piece was read.
                 start = reread_from = end
                 continue
             for offset, header in found:
                 yield offset, header
                 end = offset + FRAME_HEADER_BYTES + header.length
+                next_sequence = header.sequence + 1
             start = max(end, start + _PIECE_BYTES)
 
     def _frames_in_piece(self, start: int, salt: int) -> Iterator[tuple[int, FrameHeader]]:
