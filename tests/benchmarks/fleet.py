@@ -117,10 +117,13 @@ def returning(running: Running, scale: float, *, sensors: int = RETURNING_SENSOR
         return meter.sample(len(names), deliveries.delays_ms[:missed])
 
 
-def wake(running: Running, scale: float, *, sensors: int = SENSORS, count: int = COUNT, stored: bool = False) -> Sample:
+def wake(
+    running: Running, scale: float, *, sensors: int = SENSORS, count: int = COUNT, rate: int = 0, stored: bool = False
+) -> Sample:
     """Let each sensor connect to its session, subscribe again, publish a reading and leave, `count` times.
 
-    With `stored`, an offline session wants the readings, so that no broker may drop them.
+    With a `rate`, that many sensors wake each second. With `stored`, an offline session wants the readings, so that no
+    broker may drop them.
     """
     delays_ms: list[float] = []
 
@@ -137,8 +140,11 @@ def wake(running: Running, scale: float, *, sensors: int = SENSORS, count: int =
             archive = clients.connect("archive", topic_filter="fleet/+/telemetry", clean=False, user=user)
             archive.on_ready = Client.disconnect
         meter = _begin(clients, running, scale)
-        for _ in range(count):
-            for name in _sensor_names(sensors, scale):
+        names, started = _sensor_names(sensors, scale), time.perf_counter()
+        for done in range(count):
+            for woken, name in enumerate(names, done * len(names)):
+                if rate:
+                    _serve_until_time(clients, started + woken / rate)
                 clients.serve_until(lambda: clients.open < AT_ONCE)
                 sensor = Client(clients, name, topic_filter=_commands_of(name), clean=False)
                 sensor.on_ready, sensor.on_ack = publish, leave
@@ -210,13 +216,17 @@ def _publish_after_each_ack(topics: Mapping[Client, str], count: int) -> None:
         publish(publisher)
 
 
+def _serve_until_time(clients: Clients, due: float) -> None:
+    clients.serve(0)
+    while (wait_s := due - time.perf_counter()) > 0:
+        clients.serve(wait_s)
+
+
 def _publish_at_rate(clients: Clients, topics: Mapping[Client, str], count: int, rate: int, churn: int) -> None:
     """Publish `rate` messages a second, while `churn` other sensors a second connect, subscribe and leave."""
     started = time.perf_counter()
     for sent, (number, publisher) in enumerate(list(enumerate(topics)) * count):
-        clients.serve(0)
-        while (wait_s := started + sent / rate - time.perf_counter()) > 0:
-            clients.serve(wait_s)
+        _serve_until_time(clients, started + sent / rate)
         publisher.publish(topics[publisher], Deliveries.payload(number, publisher.published + 1))
         if churn and sent % (rate // churn) == 0:
             name = f"visitor{sent}"

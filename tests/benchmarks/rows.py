@@ -70,6 +70,7 @@ def _fleet_rows() -> list[Row]:
     return [
         row(RETURN, fleet.returning),
         row(WAKE, fleet.wake),
+        row("wake (200 cycles/s)", partial(fleet.wake, sensors=100, rate=200)),
         replace(row(TLS_WAKE, partial(fleet.wake, count=5)), tls=True, only=lambda peer: peer.has_tls_settings),
         row(PACED, partial(fleet.pairs, rate=1000, count=5)),
         row(CHURN, partial(fleet.pairs, sensors=5000, rate=5000, count=5, churn=20)),
