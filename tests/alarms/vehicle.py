@@ -1,9 +1,20 @@
 """A gateway whose disk stalls, and whose power is cut. A cut discards all unsynced writes of the storage."""
 
+from concurrent.futures import ThreadPoolExecutor, wait
+
 from highway.alarms.silence.watch import DeviceWatch
 from highway.alarms.values.check import ValueAlarms
 from tests.alarms.cold_store import Site
 from tests.storage.simulated_filesystem import Crash, SimulatedFileSystem
+
+
+class WaitingExecutor(ThreadPoolExecutor):
+    """Returns only finished jobs. Otherwise `Site.run` would spin while a thread writes the device list."""
+
+    def submit(self, *job):
+        future = super().submit(*job)
+        wait([future])
+        return future
 
 
 class Vehicle(Site):
@@ -11,6 +22,7 @@ class Vehicle(Site):
 
     def __init__(self, directory, runner):
         (directory / "data").mkdir()  # the device list is always on the real disk
+        runner.get_loop().set_default_executor(WaitingExecutor())
         super().__init__(directory / "data", runner, filesystem=SimulatedFileSystem(directory))
 
     @property
