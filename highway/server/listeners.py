@@ -15,7 +15,7 @@ import socket
 import ssl
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -118,9 +118,9 @@ class OpenListener:
             return f"-h HOST -p {self.port} --cafile CERTIFICATE"
         return f"-h {_CONNECT_TO.get(settings.bind, settings.bind)} -p {self.port}"
 
-    @property
+    @cached_property
     def port(self) -> int:
-        """The actual port, which the system chooses if the configuration has port 0."""
+        """The actual port, which the system chooses if the configuration has port 0. It stays known after `close`."""
         port: int = self._sockets[0].getsockname()[1]
         return port
 

@@ -103,6 +103,15 @@ def serial(client: RawClient) -> str:
 in_thread: Callable[..., Awaitable[Any]] = asyncio.to_thread
 
 
+def test_a_closed_listener_still_has_its_port_for_the_last_http_answers(run, tmp_path):
+    async def test():
+        async with serving(tmp_path, listener("plain", "127.0.0.1", 0)) as ([opened], _, listeners):
+            listeners.close()
+            assert opened.port > 0
+
+    run(test())
+
+
 def test_new_certificates_do_not_affect_open_connections(
     run: Callable[..., None], tmp_path: Path, authority: Authority, trusting: ssl.SSLContext
 ) -> None:
