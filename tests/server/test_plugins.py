@@ -21,6 +21,8 @@ from highway.broker.access.authorisation import Permission, Question
 from highway.clock import SystemClock
 from highway.config.access import AuthSettings, PluginSettings
 from highway.metrics import Histogram
+from highway.mqtt import ReasonCode
+from highway.server.access.authenticator import load_authenticator
 from highway.server.access.plugins import PluginHost
 from highway.tasks import Tasks
 from tests.harness import packets, packets5
@@ -201,6 +203,22 @@ def test_closed_plugins_decide_nothing_and_raise_no_exception(tmp_path: Path) ->
         return await asyncio.wait_for(answer, PATIENCE_S)
 
     assert asyncio.run(ask()) is None
+
+
+def test_a_login_that_a_shutdown_interrupts_is_not_told_that_its_password_is_wrong():
+    plugins = (PluginSettings(PASSWORD_PLUGIN, {"word": "sesame"}, "here"),)
+    settings = AuthSettings(plugins=plugins, plugin_timeout_ms=3000)
+
+    async def log_in():
+        loop = asyncio.get_running_loop()
+        authenticator = await asyncio.to_thread(load_authenticator, settings, loop, Tasks(SystemClock()), Histogram())
+        answer = loop.create_future()
+        authenticator.authenticate(Login("c", "hangs", b"sesame"), answer.set_result)
+        await asyncio.sleep(0)
+        authenticator.close()
+        return await asyncio.wait_for(answer, PATIENCE_S)
+
+    assert asyncio.run(log_in()).reason_code == ReasonCode.SERVER_UNAVAILABLE
 
 
 def test_plugins_are_asked_again_after_plugin_cache(tmp_path: Path) -> None:

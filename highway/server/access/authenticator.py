@@ -243,9 +243,7 @@ class ConfiguredAuthenticator:
         is_correct = await passwords.check(login, user)
         login.end_queueing()
         if passwords.is_closed:
-            # A reload or a shutdown has closed the checker. After a reload, the broker retries with the new
-            # authenticator. At shutdown, avoid answering "wrong password", because some clients never retry after that.
-            return ProtocolError("the broker stops", ReasonCode.SERVER_UNAVAILABLE)
+            return _interrupted()
         if is_correct:
             return self._accept(login, Identity(user, user, by_password=True))
         return _wrong_password(user)
@@ -258,6 +256,8 @@ class ConfiguredAuthenticator:
         verdict = await plugins.check_login(observer, login)
         if verdict or (verdict is None and not must_accept):
             return replace(identity, observer=observer)
+        if plugins.is_closed:
+            return _interrupted()
         return _refusal(f"user {identity.user!r}: refused by the authentication plugins")
 
     def _accept(self, login: Login, identity: Identity) -> Identity:
@@ -268,6 +268,15 @@ class ConfiguredAuthenticator:
 async def _delayed(refusal: ProtocolError) -> Answer:
     """Return a refusal as an awaitable, so that the client gets it only after FAILURE_DELAY_S."""
     return refusal
+
+
+def _interrupted() -> ProtocolError:
+    """Return the answer for a check that a reload or a shutdown has ended.
+
+    After a reload, the broker retries with the new authenticator. At shutdown, the answer must not be "wrong password",
+    because some clients never retry after that.
+    """
+    return ProtocolError("the broker stops", ReasonCode.SERVER_UNAVAILABLE)
 
 
 def _refusal(why: str) -> ProtocolError:

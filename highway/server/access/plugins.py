@@ -185,6 +185,7 @@ class PluginHost:
         self._seconds = seconds  # how long decisions took
         self._plugin_loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="plugins", daemon=True)
+        self.is_closed = False
         self._stopping = False
         self._plugins: list[BasePlugin[Any]] = []
         self._auth_plugins: list[BaseAuthPlugin] = []
@@ -259,6 +260,7 @@ class PluginHost:
         Each of the two steps waits at most `STOP_TIMEOUT_S`. A thread that is still blocked is left running as a
         daemon.
         """
+        self.is_closed = True
         if not self._thread.is_alive():
             return
         ended = asyncio.run_coroutine_threadsafe(self._end(), self._plugin_loop)
