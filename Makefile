@@ -27,7 +27,7 @@ test: test-all
 else
 test: $(VENV)/.installed-test-short speedups ## Install and test every package, in about four minutes; ARGS="..." goes to pytest
 	@echo "testing every package: about four minutes on two cores; 'make test-all' also runs the slow tests" >&2
-	$(BIN)/python -m pytest -n 3 --part=short $(ARGS)
+	$(BIN)/python -m pytest -n 4 --part=short $(ARGS)
 endif
 
 # More workers than cores, because most slow tests wait for timers and other processes.

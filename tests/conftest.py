@@ -14,7 +14,6 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 from xdist.remote import Producer
-from xdist.scheduler import LoadFileScheduling
 
 from highway import installed
 from highway.config.schema import LimitsSection
@@ -23,12 +22,16 @@ from tests.broker.harness import HARNESSES, BrokerHarness
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.depth import DEPTH, FIRST_SEED, scaled
 from tests.harness.fork_server import ForkServer
+from tests.scheduling import FileScheduling
 
 # The failed assertions of these helpers show their values. This has to precede the first import, from any folder.
 pytest.register_assert_rewrite(
     *(f"tests.releases.{name}" for name in ("details", "operations", "partners", "sensors")),
     *(f"tests.storage.{name}" for name in ("crash_workload", "damaged_copies", "faulty_workload")),
 )
+
+# A broker in a test has thousands of objects. With Python's threshold of 700, the collector would scan each many times.
+gc.set_threshold(20_000)
 
 # Where CI is set, pytest shows all differences of two values. For long lists of payloads, that takes minutes.
 os.environ.pop("CI", None)
@@ -56,15 +59,7 @@ def pytest_configure(config: pytest.Config) -> None:
         config.option.hypothesis_seed = FIRST_SEED
 
 
-class FileScheduling(LoadFileScheduling):
-    """Runs each test file in one process, with its brokers. All files of `tests/crash` share a process."""
-
-    def _split_scope(self, nodeid: str) -> str:
-        return "tests/crash" if nodeid.startswith("tests/crash/") else super()._split_scope(nodeid)
-
-
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> FileScheduling:
-    config.option.loadscopereorder = False  # the files with the fewest tests are the slowest, so start them first
     return FileScheduling(config, log)
 
 

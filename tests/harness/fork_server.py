@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import importlib
 import json
 import os
 import select
@@ -27,19 +28,35 @@ __all__ = ["ForkServer", "ForkedProcess"]
 
 _REQUEST_BYTES = 1 << 17
 _ROOT = Path(__file__).parents[2]
+_MODULES = (
+    "argon2",
+    "asyncpg",
+    "uvloop",
+    "highway.cli.serve",
+    "highway.jetstream",
+    "highway.server.access.plugins",
+    "highway.server.daemon",
+    "highway.server.http.application",
+    "highway.sinks.creation",
+    "highway.sinks.notify.sink",
+    "highway.sinks.unpack.sparkplug",
+)
+
+
+def _load_modules() -> None:
+    """Load what many brokers would otherwise load on demand. Brokers that aren't forked still test those imports."""
+    import apprise
+
+    for name in _MODULES:
+        importlib.import_module(name)
+    apprise.Apprise.instantiate("json://127.0.0.1")  # the first URL loads the modules of all services
 
 
 def main(control: socket.socket) -> None:
     """Handle requests until the socket closes: `start` forks a broker, `reap` returns the exit code of one that has ended."""
-    import argon2  # noqa: F401
-    import uvloop  # noqa: F401
-
-    import highway.cli.serve
-    import highway.server.access.plugins
-    import highway.server.daemon
-    import highway.server.http.application  # noqa: F401
     from highway.cli.main import run
 
+    _load_modules()
     gc.collect()
     gc.freeze()  # otherwise, each broker copies the memory of all modules when it collects garbage
     children: set[int] = set()

@@ -18,7 +18,8 @@ from tests.harness.timing import PATIENCE_S
 if TYPE_CHECKING:
     from playwright.sync_api import Page
 
-NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
+# The headless shell is the same engine without a browser's own pages, and needs much less CPU time.
+NAMES = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 WAIT_MS = PATIENCE_S * 1000
 COUNT = 3000
 TOPICS = [
@@ -66,7 +67,7 @@ def tab() -> Iterator[Page]:
 
     path = next(filter(None, map(shutil.which, NAMES)), None)
     if path is None:
-        pytest.skip("no Chromium (Debian: chromium)")
+        pytest.skip("no Chromium (Debian: chromium-headless-shell)")
     sandbox = ["--no-sandbox"] if os.geteuid() == 0 else []
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=path, args=sandbox)
