@@ -206,13 +206,9 @@ class Section(BaseModel):
     @classmethod
     def descriptions(cls) -> dict[str, str]:
         """Return each field's docstring. pydantic can extract these too, but would add 150 ms to every start."""
-        found = {}
+        found: dict[str, str] = {}
         for section in reversed(cls.__mro__[: -len(BaseModel.__mro__)]):
-            (definition,) = ast.parse(inspect.getsource(section)).body
-            assert isinstance(definition, ast.ClassDef)
-            for field, text in pairwise(definition.body):
-                if isinstance(field, ast.AnnAssign) and isinstance(text, ast.Expr):
-                    found[ast.unparse(field.target)] = " ".join(ast.literal_eval(text.value).split())
+            found |= _docstrings_of(section)
         return found
 
     def values_for(self, settings: type[Any]) -> dict[str, Any]:
@@ -222,6 +218,17 @@ class Section(BaseModel):
         """
         names = {field.name for field in fields(settings)}
         return {key + unit: value for key, value in self for unit in ("", "_ms", "_bytes") if key + unit in names}
+
+
+@cache  # finding the source of a class parses its whole module
+def _docstrings_of(section: type) -> dict[str, str]:
+    (definition,) = ast.parse(inspect.getsource(section)).body
+    assert isinstance(definition, ast.ClassDef)
+    return {
+        ast.unparse(field.target): " ".join(ast.literal_eval(text.value).split())
+        for field, text in pairwise(definition.body)
+        if isinstance(field, ast.AnnAssign) and isinstance(text, ast.Expr)
+    }
 
 
 def _section_in(annotation: Any) -> type[Section] | None:
