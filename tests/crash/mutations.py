@@ -31,6 +31,8 @@ ROOT = Path(__file__).parents[2]
 COPIED = ("highway", "tests", "config", "pyproject.toml")
 SECONDS = 300  # `.ci/run` tests the mutations beside all other tests
 AT_ONCE = 2
+# Only the name of the failed test matters, and a detailed report can take longer than the test.
+PYTEST = (sys.executable, "-m", "pytest", "-xq", "--no-header", "-pno:cacheprovider", "--assert=plain", "--tb=native")
 
 BULK = "tests/storage/test_bulk_writes.py"
 CRASHES = "tests/storage/test_crash.py"
@@ -662,7 +664,7 @@ def run_tests(tree: Path, tests: tuple[str, ...]) -> subprocess.CompletedProcess
         if any(test.startswith("tests/crash/") for test in tests):
             stack.enter_context(_alone)
         return subprocess.run(
-            [sys.executable, "-m", "pytest", "-x", "-q", "--no-header", "-p", "no:cacheprovider", *tests],
+            [*PYTEST, *tests],
             check=False,
             cwd=tree,
             capture_output=True,
@@ -676,7 +678,7 @@ def copy_tree(target: Path) -> Path:
     for name in COPIED:
         source = ROOT / name
         if source.is_dir():
-            shutil.copytree(source, target / name, ignore=shutil.ignore_patterns("__pycache__", "node_modules"))
+            shutil.copytree(source, target / name, ignore=shutil.ignore_patterns("node_modules", "python_modules"))
         else:
             shutil.copy(source, target / name)
     return target

@@ -67,11 +67,15 @@ def free_port() -> int:
 def wait_until(
     condition: Callable[[], object], *, timeout: float = PATIENCE_S, every: float = 0.01, what: str = "the condition"
 ) -> None:
-    """Check `condition` every so many seconds until it is true; raise AssertionError after `timeout` seconds."""
-    deadline = time.monotonic() + timeout
+    """Check `condition` every so many seconds until it is true; raise AssertionError after `timeout` seconds.
+
+    During a long wait, the pauses grow, because many conditions ask a broker and cost CPU time.
+    """
+    start = time.monotonic()
     while not condition():
-        assert time.monotonic() < deadline, f"{what} did not come true within {timeout} s"
-        time.sleep(every)
+        waited = time.monotonic() - start
+        assert waited < timeout, f"{what} did not come true within {timeout} s"
+        time.sleep(max(every, min(waited / 10, 10 * every, 0.1)))
 
 
 class BrokerProcess:

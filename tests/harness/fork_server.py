@@ -32,6 +32,7 @@ _MODULES = (
     "argon2",
     "asyncpg",
     "uvloop",
+    "highway.cli.main",
     "highway.cli.serve",
     "highway.jetstream",
     "highway.server.access.plugins",
@@ -54,8 +55,6 @@ def _load_modules() -> None:
 
 def main(control: socket.socket) -> None:
     """Handle requests until the socket closes: `start` forks a broker, `reap` returns the exit code of one that has ended."""
-    from highway.cli.main import run
-
     _load_modules()
     gc.collect()
     gc.freeze()  # otherwise, each broker copies the memory of all modules when it collects garbage
@@ -84,7 +83,7 @@ def main(control: socket.socket) -> None:
                 os.environ.update(request["environment"])
                 if request["stopped"]:
                     os.kill(os.getpid(), signal.SIGSTOP)
-                code = run(request["start"])
+                code = importlib.import_module(request["module"]).run(request["start"])
             except BaseException:  # noqa: BLE001 - the child must never continue as a second fork server
                 traceback.print_exc()
             os._exit(code)
@@ -115,13 +114,20 @@ class ForkServer:
                 )
         return self._control
 
-    def start(self, arguments: list[str], environment: dict[str, str], *, stopped: bool = False) -> ForkedProcess:
-        """Fork a process that runs `highway <arguments>`; with `stopped`, it waits for SIGCONT first."""
+    def start(
+        self,
+        arguments: list[str],
+        environment: dict[str, str],
+        *,
+        stopped: bool = False,
+        module: str = "highway.cli.main",
+    ) -> ForkedProcess:
+        """Fork a process that calls a module's `run(arguments)`; with `stopped`, it waits for SIGCONT first."""
         reader, writer = os.pipe()
-        request = json.dumps({"start": arguments, "environment": environment, "stopped": stopped}).encode()
+        request = {"start": arguments, "module": module, "environment": environment, "stopped": stopped}
         with self._lock:
             control = self._open()
-            socket.send_fds(control, [request], [writer])
+            socket.send_fds(control, [json.dumps(request).encode()], [writer])
             os.close(writer)
             pid = self._answer(control)
         return ForkedProcess(self, pid, reader)

@@ -3,27 +3,32 @@
 python -m tests.harness.killed_command N WORD ...
 """
 
+import io
 import itertools
 import os
 import signal
 import socket
 import subprocess
 import sys
-from pathlib import Path
 
-from highway.cli.main import run
+from highway.cli import main
+from tests.harness.broker_process import ROOT, BrokerProcess
 
 OTHER_USER = 54_321
 
 
 def is_killed_at(step, *words):
     """Run the command in another process. Return False if it succeeded before it reached `step`."""
-    command = [sys.executable, "-m", __name__, str(step), *map(str, words)]
-    ran = subprocess.run(
-        command, cwd=Path(__file__).parents[2], input=b"a password\n", capture_output=True, timeout=120, check=False
-    )
-    assert ran.returncode in (0, -signal.SIGKILL), ran.stderr
-    return ran.returncode != 0
+    arguments = [str(word) for word in (step, *words)]
+    if BrokerProcess.fork_server is None:
+        command = [sys.executable, "-m", __name__, *arguments]
+        process = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
+    else:
+        process = BrokerProcess.fork_server.start(arguments, dict(os.environ), module=__name__)
+    with process.stderr:
+        errors = process.stderr.read()
+    assert process.wait() in (0, -signal.SIGKILL), errors
+    return process.returncode != 0
 
 
 def give_away(directory):
@@ -35,7 +40,8 @@ def files_of_root(directory):
     return [path for path in directory.rglob("*") if 0 in (path.lstat().st_uid, path.lstat().st_gid)]
 
 
-def main(last_step, words):
+def run(arguments):
+    last_step, words = int(arguments[0]), arguments[1:]
     steps = itertools.count(1)
 
     def counted(function, is_step=lambda *_: True):
@@ -50,8 +56,9 @@ def main(last_step, words):
     os.open = counted(os.open, lambda _path, flags, *_: flags & os.O_CREAT)
     os.mkdir, os.rename = counted(os.mkdir), counted(os.rename)
     socket.socket.bind = counted(socket.socket.bind)
-    return run(words)
+    sys.stdin = io.TextIOWrapper(io.BytesIO(b"a password\n"))
+    return main.run(words)
 
 
 if __name__ == "__main__":
-    sys.exit(main(int(sys.argv[1]), sys.argv[2:]))
+    sys.exit(run(sys.argv[1:]))
