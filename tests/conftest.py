@@ -32,7 +32,7 @@ pytest.register_assert_rewrite(
 )
 
 # A broker in a test has thousands of objects. With Python's threshold of 700, the collector would scan each many times.
-gc.set_threshold(20_000)
+gc.set_threshold(100_000)
 
 # Where CI is set, pytest shows all differences of two values. For long lists of payloads, that takes minutes.
 os.environ.pop("CI", None)

@@ -5,7 +5,7 @@ from zlib import crc32
 from xdist.scheduler import LoadFileScheduling
 from xdist.workermanage import WorkerController
 
-# Each of these takes over a minute. If it began late, the other workers would have nothing to do at the end.
+# These take longest, in `make test` or among the slow tests. If one began late, the other workers would be idle.
 LONGEST = (
     "tests/releases/test_releases.py",
     "tests/crash",
@@ -17,7 +17,11 @@ LONGEST = (
     "tests/releases/test_rolling_upgrade.py",
     "tests/storage/test_crash.py",
     "tests/server/health/test_kinds.py",
-    "tests/cli/test_ownership.py",
+    "tests/server/http/test_sensors.py",
+    "tests/server/http/test_dashboard_charts.py",
+    "tests/server/test_plugins.py",
+    "tests/server/test_login.py",
+    "tests/storage/test_backup.py",
     "tests/integration/test_guides.py",
 )
 # It only computes, so it uses the core that the last waiting tests leave free.

@@ -8,7 +8,7 @@ import pytest
 
 from highway import Broker
 from tests.harness import commands
-from tests.harness.broker_process import free_port, wait_until
+from tests.harness.broker_process import SMALL_FILES, free_port, wait_until
 from tests.harness.http import request
 from tests.harness.raw_client import RawClient
 
@@ -18,7 +18,7 @@ def site(tmp_path_factory):
     data, port = tmp_path_factory.mktemp("data"), free_port()
     topics = [{"topic": "cold/+", "durability": "SAFE"}]
     config = {"data_dir": data, "listeners": {"local": {"port": 0}}, "http": {"port": port}, "topics": topics}
-    with Broker(config) as broker:
+    with Broker(config | {"storage": SMALL_FILES}) as broker:
         with RawClient.connected(broker.port, "sensor") as sensor:
             sensor.publish("cold/box", b"5")
         wait_until(lambda: request(port, "/api/v1/devices").json()["complete"])

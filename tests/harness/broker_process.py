@@ -30,6 +30,8 @@ __all__ = ["BrokerProcess", "free_port", "wait_until"]
 
 ROOT = Path(__file__).parents[2]
 PROGRAM = [sys.executable, "-m", "highway"]
+# Keys of `storage`. The tests create many data directories, and each would begin with 192 MiB of files.
+SMALL_FILES = {"journal_file_bytes": "4MiB", "reserve_bytes": "1MiB"}
 
 # Below the range from which the system assigns ports, so that a restarted broker finds its port free.
 _PORTS = range(10_240, 32_768)
@@ -108,8 +110,7 @@ class BrokerProcess:
             **settings,
             # A slow machine fails no login, and a test that expects a closed connection doesn't get it from this limit.
             "limits": {"connect_timeout": "10m", **settings.get("limits", {})},
-            # Small files, because the tests create many data directories.
-            "storage": {"journal_file_bytes": "4MiB", "reserve_bytes": "1MiB", **settings.get("storage", {})},
+            "storage": SMALL_FILES | settings.get("storage", {}),
         }
         self.config.write_text(json.dumps(whole, indent=1))
 

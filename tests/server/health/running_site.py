@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 from highway import Broker
 from highway.clock import SystemClock
 from highway.server.health.watch import HealthWatch
-from tests.harness.broker_process import wait_until
+from tests.harness.broker_process import SMALL_FILES, wait_until
 from tests.harness.commands import highway
 from tests.harness.http import request
 from tests.harness.raw_client import RawClient
@@ -18,7 +18,7 @@ from tests.server.health.notifications import notify, told
 from tests.sinks.servers import WebServer
 
 DAY_S = 86_400
-QUICK = {"reaper_interval": "100ms", "checkpoint_interval": "100ms"}
+QUICK = {"reaper_interval": "100ms", "checkpoint_interval": "100ms", **SMALL_FILES}
 METERS = {"topic": "meter/+", "log": "meter", "retention": "1h"}
 TICKS = (
     "server.health.watch.LOOK_S",

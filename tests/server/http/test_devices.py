@@ -10,7 +10,7 @@ from highway.alarms.silence import watch as watching
 from highway.storage import DISK, LogSettings, StorageSettings
 from tests.harness import packets
 from tests.harness.access import SiteBroker, add_users
-from tests.harness.broker_process import BrokerProcess, free_port, wait_until
+from tests.harness.broker_process import SMALL_FILES, BrokerProcess, free_port, wait_until
 from tests.harness.clock import ManualClock
 from tests.harness.commands import highway
 from tests.harness.http import request
@@ -18,7 +18,6 @@ from tests.harness.raw_client import RawClient
 from tests.storage.harness import StorageHarness
 
 TOPICS = [{"topic": "road/#", "log": "road", "silent_after": "1h"}, {"topic": "farm/#", "log": "farm"}]
-SMALL_FILES = {"journal_file_bytes": "4MiB", "reserve_bytes": "1MiB"}
 
 
 def store_yesterday(data):
