@@ -214,6 +214,7 @@ def test_each_repeated_task_is_shown_and_goes_on_while_the_broker_stays_ready(mo
     )
     for target in REPEATED.values():
         monkeypatch.setattr(target, fail)
+    monkeypatch.setattr("highway.server.lifecycle._REREADING_S", 0.1)  # the failing alarms never catch up
     with Broker(config | {"bridges": bridges}) as broker:
         wait_for_failures(broker, REPEATED, at_least=2)
         items = json.loads(get(broker, "/api/v1/status"))["attention"]

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -42,6 +42,8 @@ from .retention_check import RetentionCheck
 
 logger = logging.getLogger("highway.server")
 
+_REREADING_S = 30.0  # after a start, retention waits at most this long for the alarms
+
 
 def _warn_of_unnamed_logs(storage: Engine, settings: Settings) -> None:
     """Warn of stored logs without a topic entry: the list of topics may be incomplete by mistake."""
@@ -69,8 +71,11 @@ async def _open_checked(
     return storage, name, generation, holds
 
 
-def _begin_retention(storage: Engine) -> None:
+async def _begin_retention(storage: Engine, monitor: Monitor) -> None:
     if isinstance(storage, Storage):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_REREADING_S):
+                await monitor.wait_for_rereading()
         storage.begin_retention()
 
 
@@ -215,7 +220,7 @@ async def serving(
         # Record the run only now, so that the next start repeats the warnings if this start fails earlier.
         await reloader.record_run()
         await http.start(settings.data_dir / ADMIN_SOCKET, settings.file.http)
-        _begin_retention(storage)
+        tasks.start("begin retention", _begin_retention(storage, monitor))
         yield reloader, http
     finally:
         excusing.cancel()
