@@ -119,7 +119,7 @@ def photograph(
     port: int, name: str, *, dark: bool = False, path: str = "", watch_s: float = 4.0, height: int = 1080
 ) -> None:
     """Open a page for some seconds, then take a screenshot."""
-    chromium = shutil.which("chromium") or shutil.which("google-chrome")
+    chromium = shutil.which("chromium") or shutil.which("chromium-headless-shell") or shutil.which("google-chrome")
     sandbox = ["--no-sandbox"] if os.geteuid() == 0 else []
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=chromium, args=sandbox)

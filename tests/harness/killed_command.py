@@ -26,8 +26,10 @@ def is_killed_at(step, *words):
     else:
         process = BrokerProcess.fork_server.start(arguments, dict(os.environ), module=__name__)
     with process.stderr:
-        errors = process.stderr.read()
-    assert process.wait() in (0, -signal.SIGKILL), errors
+        try:
+            assert process.wait(120) in (0, -signal.SIGKILL), process.stderr.read()
+        finally:
+            process.kill()
     return process.returncode != 0
 
 
