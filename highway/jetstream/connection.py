@@ -88,9 +88,16 @@ class _Client(Client):
             await super()._flush_pending(force_flush)
 
     async def _close(self, status: int, do_cbs: bool = True) -> None:  # noqa: FBT001, FBT002  as in nats-py
-        """Drop unsent requests before closing, because writing them to a broken socket would abort the cleanup."""
+        """Close the socket, also if this call is cancelled. nats-py ignores every call after the first one.
+
+        Drop unsent requests first, because writing them to a broken socket would abort the cleanup.
+        """
         self._pending, self._pending_data_size = [], 0
-        await super()._close(status, do_cbs)
+        try:
+            await super()._close(status, do_cbs)
+        finally:
+            if self._transport:
+                self._transport.close()
 
 
 async def _log_error(error: Exception, server: str | None = None) -> None:
