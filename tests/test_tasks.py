@@ -163,8 +163,8 @@ def test_aligned_timers_end_together_whenever_they_start():
 
 # The name of a task, and a function that it calls.
 REPEATED = {
-    "watch the devices": "highway.alarms.silence.watch.DeviceWatch._run",
-    "check the values": "highway.alarms.values.check.ValueAlarms._run",
+    "watch the devices": "highway.alarms.silence.watch.DeviceWatch._keep_watching",
+    "check the values": "highway.alarms.values.check.ValueAlarms._keep_checking",
     "watch the configuration": "highway.server.reloader.Reloader._watch_files",
     "refresh the rights of plugins": "highway.server.reloader.Reloader._refresh_permissions",
     "watch the bridges and sinks": "highway.server.bridges.Bridges._tick",
@@ -214,7 +214,6 @@ def test_each_repeated_task_is_shown_and_goes_on_while_the_broker_stays_ready(mo
     )
     for target in REPEATED.values():
         monkeypatch.setattr(target, fail)
-    monkeypatch.setattr("highway.server.lifecycle._REREADING_S", 0.1)  # the failing alarms never catch up
     with Broker(config | {"bridges": bridges}) as broker:
         wait_for_failures(broker, REPEATED, at_least=2)
         items = json.loads(get(broker, "/api/v1/status"))["attention"]
