@@ -359,9 +359,9 @@ def history_cut(site):
     site.pass_time(3000)
     site.call(site.reloader.histories.wake)
     site.expire()
-    yield "A size limit deletes the readings that were stored first in the history of log meter"
     history = site.core.storage.logs["_history-meter"]
     wait_until(lambda: not history.journal_bytes and history.stored_bytes <= 1 << 20)
+    yield "A size limit deletes the readings that were stored first in the history of log meter"
     site.pass_time(DAY_S)
 
 
