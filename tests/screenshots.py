@@ -10,7 +10,6 @@ import json
 import math
 import os
 import random
-import shutil
 import signal
 import sys
 import tempfile
@@ -24,6 +23,7 @@ from playwright.sync_api import sync_playwright
 from highway.storage import DISK, LogSettings, StorageSettings
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port
+from tests.harness.browser import launch_chromium
 from tests.harness.certificates import Authority
 from tests.harness.clock import ManualClock
 from tests.harness.publisher import publish_all
@@ -119,10 +119,8 @@ def photograph(
     port: int, name: str, *, dark: bool = False, path: str = "", watch_s: float = 4.0, height: int = 1080
 ) -> None:
     """Open a page for some seconds, then take a screenshot."""
-    chromium = shutil.which("chromium") or shutil.which("chromium-headless-shell") or shutil.which("google-chrome")
-    sandbox = ["--no-sandbox"] if os.geteuid() == 0 else []
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=chromium, args=sandbox)
+        browser = launch_chromium(playwright)
         viewport = {"width": 390, "height": height} if name.endswith("phone") else {"width": 1280, "height": height}
         page = browser.new_page(viewport=viewport, color_scheme="dark" if dark else "light")
         page.set_default_timeout(PATIENCE_S * 1000)

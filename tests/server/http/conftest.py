@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import shutil
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -11,6 +9,7 @@ import pytest
 
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port
+from tests.harness.browser import CHROMIUM, launch_chromium
 from tests.harness.http import Response, request
 from tests.harness.publisher import publish_all
 from tests.harness.timing import PATIENCE_S
@@ -18,8 +17,6 @@ from tests.harness.timing import PATIENCE_S
 if TYPE_CHECKING:
     from playwright.sync_api import Page
 
-# The headless shell is the same engine without a browser's own pages, and needs much less CPU time.
-NAMES = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 WAIT_MS = PATIENCE_S * 1000
 COUNT = 3000
 TOPICS = [
@@ -65,12 +62,10 @@ def tab() -> Iterator[Page]:
     """One tab of a browser for all tests, because a new one takes a second of processor time."""
     from playwright.sync_api import expect, sync_playwright  # `make test` doesn't install it
 
-    path = next(filter(None, map(shutil.which, NAMES)), None)
-    if path is None:
+    if CHROMIUM is None:
         pytest.skip("no Chromium (Debian: chromium-headless-shell)")
-    sandbox = ["--no-sandbox"] if os.geteuid() == 0 else []
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=path, args=sandbox)
+        browser = launch_chromium(playwright)
         page = browser.new_page()
         page.set_default_timeout(WAIT_MS)
         expect.set_options(timeout=WAIT_MS)
