@@ -73,3 +73,19 @@ class Cluster:
 
         wait_until(find, what=f"a leader of {stream}")
         return found[0]
+
+    def wait_for_leaders(self):
+        """Wait until all servers name the same leader for each stream. Every stream has its own election."""
+
+        def leaders_at(server):
+            return {
+                one["name"]: one.get("cluster", {}).get("leader")
+                for account in server.state().get("account_details", ())
+                for one in account.get("stream_detail", ())
+            }
+
+        def agree():
+            first, *others = map(leaders_at, self.servers)
+            return first and all(first.values()) and all(other == first for other in others)
+
+        wait_until(agree, every=0.2, what="a leader of every stream")

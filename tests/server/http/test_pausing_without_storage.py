@@ -61,6 +61,7 @@ def test_a_pause_without_a_quorum_warns_at_each_node_and_survives_a_later_failov
             assert ran.err.startswith(WARNING)
         for server in lost:
             server.start()
+        cluster.wait_for_leaders()  # or the owner may fail to leave, and keep the sink until its long lease ends
         wait_until(lambda: request(owner.data / "admin.sock", "/readyz").status == 200, every=0.2)
         owner.stop()
         wait_until(lambda: state_at(other) == "paused", every=0.2)
