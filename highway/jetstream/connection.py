@@ -97,7 +97,7 @@ class _Client(Client):
             await super()._close(status, do_cbs)
         finally:
             if self._transport:
-                self._transport.close()
+                self._transport.close()  # type: ignore[no-untyped-call]
 
 
 async def _log_error(error: Exception, server: str | None = None) -> None:
