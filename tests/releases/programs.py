@@ -8,8 +8,8 @@ import pytest
 
 from tests.harness.broker_process import ROOT
 
-LAST_RELEASE = "0.8.0"
-LAST_RELEASE_COMMIT = "a40a137d"
+LAST_RELEASE = "0.9.0"
+LAST_RELEASE_COMMIT = "744f95ba"
 
 
 def program_of(commit, folder):
