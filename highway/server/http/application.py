@@ -58,7 +58,7 @@ class Application(web.AppRunner):
         app.on_response_prepare.extend([_add_headers, name_ignored_parameters])
         app.add_routes([web.get("/", _dashboard), web.static("/dashboard", DASHBOARD)])
         api = Api(reloader.broker, reloader, sampler, sampler.health.monitor)
-        app.add_routes([web.route(method, path, partial(handler, api)) for method, path, handler in ROUTES])
+        app.add_routes([web.route(method, pattern, partial(handler, api)) for method, pattern, handler in ROUTES])
         # Event streams never end by themselves, so don't wait for them when the broker stops.
         super().__init__(app, shutdown_timeout=0.1)
 

@@ -87,7 +87,8 @@ TOPIC = query("topic", "Topic filter; default `#`")
 LOG_TOPIC = query("topic", "Topic filter; default: all topics of the log")
 
 PATHS: dict[str, dict[str, Schema]] = {}  # the operations of each path, by method
-ROUTES: list[tuple[str, str, Handler]] = []  # method, path and handler
+ROUTES: list[tuple[str, str, Handler]] = []  # method, aiohttp's pattern for the path, and handler
+_PATH_PARAMETER = re.compile(r"{(\w+)}")
 
 
 def operation(
@@ -103,11 +104,16 @@ def operation(
     The function's name becomes the operation id, and the first line of its docstring the summary. `answer` describes a
     successful response by media type; None means 204. `unavailable` describes a 503 response that isn't a problem
     detail, and `body` describes the request body.
+
+    Each `{parameter}` in `path` matches one segment, which is any percent-encoded text. The handler finds the decoded
+    text in `request.match_info`.
     """
     in_path = [
         {"name": name, "in": "path", "required": True, "schema": COUNT if name == "offset" else TEXT}
-        for name in re.findall(r"{(\w+)}", path)
+        for name in _PATH_PARAMETER.findall(path)
     ]
+    # aiohttp's default pattern doesn't match braces, even percent-encoded ones.
+    pattern = _PATH_PARAMETER.sub(r"{\1:[^/]+}", path)
     done: Schema = (
         {"204": {"description": "Done"}} if answer is None else {"200": {"description": "Done", "content": answer}}
     )
@@ -127,7 +133,7 @@ def operation(
             PATHS[path][method]["description"] = details
         if body is not None:
             PATHS[path][method]["requestBody"] = {"content": body}
-        ROUTES.append((method.upper(), path, handler))  # aiohttp adds HEAD only for an upper-case "GET"
+        ROUTES.append((method.upper(), pattern, handler))  # aiohttp adds HEAD only for an upper-case "GET"
         return handler
 
     return add
