@@ -25,7 +25,8 @@ from highway.storage import Record
 
 from .rows import Portion, Row, by_message
 from .sink import INCOMPLETE, RefusedError, Sink, TargetError
-from .written_offsets import Target, WriteProgress
+from .target import MarkedTarget, Target
+from .written_offsets import WriteProgress
 
 logger = logging.getLogger("highway.bridge")
 
@@ -37,7 +38,9 @@ MAX_BYTES = 8 * 1024 * 1024
 class DatabaseSink(Sink):
     """A sink that writes batches of rows to PostgreSQL, InfluxDB or a web server."""
 
-    def __init__(self, broker: Broker, name: str, section: SinkSection, client_id: str, target: Target) -> None:
+    def __init__(
+        self, broker: Broker, name: str, section: SinkSection, client_id: str, target: Target | MarkedTarget
+    ) -> None:
         super().__init__(broker, name, section, client_id, target.address)
         self._target = target
         self._tracks: dict[str, SourceTrack] = {}  # the logs whose positions were matched with the database, by name

@@ -29,8 +29,8 @@ from highway.tasks import CLEANUP_S
 from .postgresql_connection import open_connection
 from .rows import Row
 from .sink import RefusedError, TargetError
+from .target import Key, MarkedTarget, PositionChange
 from .timeouts import Patience
-from .written_offsets import Key, PositionChange
 
 # The timeouts end the session of a broker that has disappeared, so that its transaction releases the position locks.
 _BEGIN = """
@@ -73,10 +73,8 @@ _MOVE_POSITIONS = """
 """
 
 
-class PostgresqlTarget:
+class PostgresqlTarget(MarkedTarget):
     """A connection to PostgreSQL."""
-
-    has_marks = True
 
     def __init__(self, section: SinkSection) -> None:
         assert section.postgresql is not None

@@ -3,8 +3,8 @@
 import asyncio
 import re
 import ssl
-from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from abc import abstractmethod
+from collections.abc import Mapping, Sequence
 from email.utils import mktime_tz, parsedate_tz
 from time import time
 from typing import Any, NamedTuple
@@ -15,8 +15,8 @@ from highway.tls import explain
 
 from .rows import Row
 from .sink import TargetError
+from .target import Target
 from .timeouts import Patience
-from .written_offsets import Key, PositionChange
 
 MAX_RETRY_AFTER_S = 3600  # a wrong header must not stop a sink for days
 _MAX_ANSWER_BYTES = 4096
@@ -31,10 +31,9 @@ class Answer(NamedTuple):
     retry_after_s: float
 
 
-class PostingTarget(ABC):
+class PostingTarget(Target):
     """A server that receives rows in POST requests. It stores no sink positions, so delivery is at least once."""
 
-    has_marks = False
     kind: str  # the target's key in the configuration
     content_type: str
 
@@ -74,14 +73,7 @@ class PostingTarget(ABC):
             timeout=aiohttp.ClientTimeout(total=None),
         )
 
-    async def marks(self, sinks: Collection[str], logs: Collection[str]) -> dict[Key, int]:  # noqa: ARG002  no marks
-        return {}
-
-    async def write(self, rows: Sequence[Row], changes: Mapping[Key, PositionChange]) -> None:  # noqa: ARG002  no marks
-        if rows:
-            await self.post(rows)
-
-    async def post(self, rows: Sequence[Row]) -> None:
+    async def write(self, rows: Sequence[Row]) -> None:
         """Send one request. Raises TargetError and RefusedError."""
         answer = await self._request(await asyncio.to_thread(self._encode, rows))
         try:

@@ -18,7 +18,7 @@ async def _post(section: SinkSection) -> list[tuple[str, str]]:
     target = HttpTarget(section)
     try:
         await target.connect()
-        await target.post([])
+        await target.write([])
     except HighwayError as error:
         return [(target.address, str(error))]
     finally:

@@ -16,7 +16,6 @@ may also have removed messages below the positions: those that were first reject
 
 from collections import ChainMap
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
-from typing import NamedTuple, Protocol, TypeAlias
 
 from highway.broker.extensions import generations
 from highway.broker.logs.removed_logs import Removed
@@ -27,50 +26,20 @@ from highway.storage import Record
 
 from .rows import Row
 from .sink import TargetError
-
-Key: TypeAlias = tuple[str, str]  # identifies a mark by the `sink` and `log` columns of `highway_positions`
+from .target import Key, MarkedTarget, PositionChange, Target
 
 _REFUSED, _WRITTEN = 0, 1
 _RECEIPT = ""  # the `log` column of the row that counts writes (the receipt)
 
 
-class PositionChange(NamedTuple):
-    """A compare-and-set on a row of `highway_positions`.
-
-    The transaction fails unless the current value is `before`. A missing row counts as 0, and None skips the check.
-    """
-
-    before: int | None
-    after: int
-
-
-class Target(Protocol):
-    """A connection to the database at `address`.
-
-    Unless it stores positions (`has_marks`), delivery is at least once.
-    """
-
-    address: str
-    has_marks: bool
-
-    async def connect(self) -> None:
-        """Connect, and check that the database can take the rows. Raises TargetError."""
-
-    async def marks(self, sinks: Collection[str], logs: Collection[str]) -> dict[Key, int]:
-        """Return the stored marks whose key combines one of `sinks` with one of `logs`. Raises TargetError."""
-
-    async def write(self, rows: Sequence[Row], changes: Mapping[Key, PositionChange]) -> None:
-        """Write rows and marks durably. Raises TargetError and RefusedError."""
-
-    async def close(self) -> None:
-        """Disconnect."""
-
-
 class WriteProgress:
     """Tracks which messages the database has, during one connection. The module docstring explains the marks."""
 
-    def __init__(self, target: Target, sink: str, known: generations.Generations, memory: Memory) -> None:
+    def __init__(
+        self, target: Target | MarkedTarget, sink: str, known: generations.Generations, memory: Memory
+    ) -> None:
         self._target = target
+        self._has_marks = isinstance(target, MarkedTarget)
         self._generations = known
         self._memory = memory
         self._sinks = {name: f"{sink}/{name}" for name in known.names}
@@ -87,12 +56,12 @@ class WriteProgress:
     async def is_restored(self) -> bool:
         """Return whether the database lacks the last write that the broker remembers."""
         sink, count = self._memory.receipt
-        self._receipts = await self._target.marks({sink, self._current}, [_RECEIPT])
+        self._receipts = await self._marks({sink, self._current}, [_RECEIPT])
         return self._receipts.get((sink, _RECEIPT), 0) < count
 
     async def check(self) -> None:
         """Raise TargetError if the database was restored. Only an idle sink needs this, because writes check too."""
-        if self._target.has_marks and await self.is_restored():
+        if self._has_marks and await self.is_restored():
             raise TargetError("the database has lost rows, which the sink writes again")
 
     def accept_restore(self) -> None:
@@ -103,7 +72,7 @@ class WriteProgress:
     async def missing_of(self, removed: Sequence[Removed], existing: Container[str]) -> int:
         """Return how many messages of removed logs the database lacks. Call it before `open`."""
         marks: dict[str, int] = {}
-        for (_, log), offset in (await self._target.marks(self._ranks, {one.log for one in removed})).items():
+        for (_, log), offset in (await self._marks(self._ranks, {one.log for one in removed})).items():
             marks[log] = max(offset, marks.get(log, 0))
         # Skip recreated logs that have a mark: their readers already count the messages lost since that mark.
         unread = (one for one in removed if one.log not in marks or one.log not in existing)
@@ -113,11 +82,11 @@ class WriteProgress:
         """Return the offset at which to resume each log. `last_ms` has each log's newest commit time."""
         memory = self._memory
         self._tracks |= {log: reader.track for log, reader in readers.items()}
-        found = await self._target.marks(self._ranks, readers)
+        found = await self._marks(self._ranks, readers)
         self._remember(found)
         # Migration to a cluster changes the name under which marks are stored. Missing marks then don't mean an empty
         # database, so the broker's own positions are used.
-        is_known = self._target.has_marks and (bool(found) or memory.marked_as == self._first)
+        is_known = self._has_marks and (bool(found) or memory.marked_as == self._first)
         sought = set(memory.sought_logs)
         moved = {key: readers[key[1]].position for key in found if key[1] in sought}
         for log, reader in readers.items():
@@ -165,7 +134,7 @@ class WriteProgress:
         if not passed:
             return set()
         keys = {offset: self._key_of(log, offset, commit_ms) for offset, _, commit_ms, *_ in passed}
-        marks = await self._target.marks({sink for sink, _ in keys.values()}, [name for _, name in keys.values()])
+        marks = await self._marks({sink for sink, _ in keys.values()}, [name for _, name in keys.values()])
         unmarked = _REFUSED if were_refused else _WRITTEN
         written = {offset for offset, key in keys.items() if marks.get(key, unmarked) == _WRITTEN}
         self._repeated.update((log, offset) for offset in keys.keys() - written)
@@ -221,16 +190,22 @@ class WriteProgress:
                 changes[self._key_of(*place, row.commit_ms)] = PositionChange(before, _WRITTEN)
                 late.append(place)
         receipts = self._next_receipts() if rows else {}
-        if rows or changes or self._refusals:
+        if isinstance(self._target, Target):
+            if rows:
+                await self._target.write(rows)
+        elif rows or changes or self._refusals:
             await self._target.write(rows, ChainMap(changes, receipts, self._refusals))
         self._refusals = {}
         self._remember(positions)
-        if receipts and self._target.has_marks:
+        if receipts and self._has_marks:
             count = receipts[self._current, _RECEIPT].after
             self._receipts = {(self._current, _RECEIPT): count}
             self._memory.receipt = self._current, count
             for log, offset in late:
                 self._tracks[log].refusals.late.add(offset, "")
+
+    async def _marks(self, sinks: Collection[str], logs: Collection[str]) -> dict[Key, int]:
+        return await self._target.marks(sinks, logs) if isinstance(self._target, MarkedTarget) else {}
 
     def _next_receipts(self) -> dict[Key, PositionChange]:
         """Return the changes that increment the write counter. They fail if a restore has rolled the counter back."""

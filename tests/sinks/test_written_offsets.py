@@ -11,16 +11,16 @@ from highway.config.sinks import SinkSection
 from highway.sinks import database
 from highway.sinks.database import DatabaseSink
 from highway.sinks.sink import TargetError
+from highway.sinks.target import MarkedTarget
 from highway.sinks.timeouts import MAX_FACTOR, Patience
 from tests.bridge.in_process import delete_everything, publish, remove_topic_logs, settled
 from tests.broker.harness import BrokerHarness
 
 
-class Table:
+class Table(MarkedTarget):
     """A database in memory, which fails for batches of more than `most` rows."""
 
     address = "memory"
-    has_marks = True
 
     def __init__(self):
         self.payloads, self.stored, self.batches, self.most = [], {}, [], 10_000
