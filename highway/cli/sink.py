@@ -44,6 +44,7 @@ def test(name: str, config_file: Path | None) -> int:
     fails, 3 when the sink doesn't exist.
     """
     from highway.cli.service_files import load_for_service  # noqa: PLC0415  slow to import
+    from highway.config.sinks import KINDS  # noqa: PLC0415  slow to import
     from highway.sinks.trials import try_sink  # noqa: PLC0415  slow to import
 
     source = find_configuration(config_file)
@@ -52,16 +53,18 @@ def test(name: str, config_file: Path | None) -> int:
     sinks = load_for_service(source).file.sinks
     if name not in sinks:
         raise CommandError(f"there is no sink {name!r}; existing sinks: {listed(list(sinks))}", Exit.NOT_FOUND)
-    if sinks[name].unpack is not None:
-        section = sinks[name].model_dump(include={"topics", "unpack"})
+    if sinks[name].kind.has_preview:
+        section = sinks[name].model_dump(include={"topics", *sinks[name].targets})
         return _show(ask(find_data_directory(config_file), "POST", f"sinks/{in_path(name)}/trial", body=section))
-    if sinks[name].notify is None and sinks[name].http is None:
-        raise click.UsageError(
-            "only `notify`, `http` and `unpack` sinks have a trial; `highway sink list` shows the others' errors"
-        )
-    trials = [{"target": target, "error": error or None} for target, error in try_sink(name, sinks[name])]
-    print_objects(trials, lambda trial: {"TARGET": trial["target"], "RESULT": trial["error"] or "sent"})
-    return Exit.FAILURE if any(trial["error"] for trial in trials) else Exit.SUCCESS
+    if sinks[name].kind.trial is None:
+        *others, last = (f"`{key}`" for key, kind in KINDS.items() if kind.trial or kind.has_preview)
+        remedy = "`highway sink list` shows the others' errors"
+        raise click.UsageError(f"only {', '.join(others)} and {last} sinks have a trial; {remedy}")
+    trials = try_sink(name, sinks[name])
+    results = {trial.target: trial.error or trial.success for trial in trials}
+    objects = [{"target": trial.target, "error": trial.error or None} for trial in trials]
+    print_objects(objects, lambda one: {"TARGET": one["target"], "RESULT": results[one["target"]]})
+    return Exit.FAILURE if any(trial.error for trial in trials) else Exit.SUCCESS
 
 
 def _show(trial: dict[str, Any]) -> int:

@@ -14,7 +14,6 @@ from typing import NamedTuple
 from highway.config.certificate_fields import Certificate, read_certificates
 from highway.config.problems import KeyPath
 from highway.config.schema import ConfigFile, TlsSection
-from highway.config.sinks import PostedSection
 from highway.config.text_files import TextFileError, read_bytes
 from highway.config.yaml_loader import Document
 from highway.errors import CertificateError
@@ -92,7 +91,7 @@ def files_of_clients(model: ConfigFile) -> Iterator[ExpiringFile]:
         if bridge.tls is not None:
             named.append((("bridges", name, "tls"), bridge.tls.cafile, bridge.tls.certfile))
     for name, sink in model.sinks.items():
-        named += [(("sinks", name, kind), one.cafile, None) for kind, one in sink if isinstance(one, PostedSection)]
+        named += [(("sinks", name, key), *target.tls_files()) for key, target in sink.targets.items()]
     for path, cafile, certfile in named:
         for key, found in ("cafile", _own_authorities(cafile)), ("certfile", _chain(certfile)):
             if found:

@@ -15,6 +15,7 @@ from highway.config.postgresql_url import translate_url
 from highway.config.problems import KeyPath
 from highway.config.secret_files import SecretError
 from highway.config.sections import Backoff, FilePath, SecretFileSection, Section, duration, matching, valid_filter
+from highway.config.sink_kinds import SinkKind, TargetSection
 from highway.config.sink_urls import split_url
 from highway.config.topic_entries import Coverage
 from highway.config.unpack import UnpackSection
@@ -27,12 +28,6 @@ from highway.log_lines import HIDDEN
 from highway.mqtt.topics import intersection
 from highway.tls import client_context
 
-TARGETS = ("parquet", "postgresql", "influxdb", "http", "notify", "unpack")
-_LIBRARIES = {
-    "notify": "apprise",
-    "parquet": "pyarrow",
-    "postgresql": "asyncpg",
-}  # the library that each sink type needs; its pip extra is named after the sink type
 # Matches a line with exactly one URL and no trailing comment.
 _ONE_URL = re.compile(r"[a-zA-Z0-9]{1,32}://(?!.*[\s,]\w+://|.*\s#).*")
 _TABLE = rf"{NAME}(\.{NAME})?"
@@ -64,6 +59,12 @@ def _url(example: str, *schemes: str) -> AfterValidator:
     return AfterValidator(check)
 
 
+def _check_not_masked(document: Document, path: KeyPath, url: str) -> None:
+    if HIDDEN in url:
+        remedy = "copy the URL from the original file"
+        document.add(path, f"`highway config show` has replaced a part of this URL with {HIDDEN}: {remedy}")
+
+
 class ColumnSection(Section):
     """A column that is filled from a payload field."""
 
@@ -82,7 +83,7 @@ class ColumnSection(Section):
         return self.type
 
 
-class ParquetSection(Section):
+class ParquetSection(TargetSection):
     """Writes one Parquet file per log every hour or day. A file appears when it is complete."""
 
     directory: FilePath
@@ -91,7 +92,7 @@ class ParquetSection(Section):
     """The UTC period that each file covers."""
 
 
-class PostgresqlSection(Section):
+class PostgresqlSection(TargetSection):
     """Writes each message exactly once to a PostgreSQL or TimescaleDB table."""
 
     url: Annotated[str, _url("postgresql://highway@db.example/plant", "postgresql", "postgres")]
@@ -101,8 +102,17 @@ class PostgresqlSection(Section):
     table: Annotated[str, matching(_TABLE, "is not a valid table name: write TABLE or SCHEMA.TABLE")]
     """TABLE or SCHEMA.TABLE. The sink creates the table if it doesn't exist."""
 
+    def check(self, document: Document, path: KeyPath) -> None:
+        _check_not_masked(document, (*path, "url"), self.url)
+        try:
+            warning = translate_url(self.url).warning
+        except HighwayError as error:  # only warn, so that the broker starts and keeps storing the sink's messages
+            warning = f"{error.detail}, so the sink refuses to connect: {error.hint}"
+        if warning:
+            document.warn((*path, "url"), warning)
 
-class PostedSection(Section):
+
+class PostedSection(TargetSection):
     """A server that gets rows by HTTP."""
 
     url: str
@@ -115,6 +125,20 @@ class PostedSection(Section):
     def tls_context(self) -> ssl.SSLContext | None:
         """Return the TLS context for `url`, or None for plain HTTP. Raises CertificateError."""
         return client_context(self.cafile) if urlsplit(self.url).scheme == "https" else None
+
+    def tls_files(self) -> tuple[str | None, str | None]:
+        return self.cafile, None
+
+    def check(self, document: Document, path: KeyPath) -> None:
+        _check_not_masked(document, (*path, "url"), self.url)
+        if self.cafile is None:
+            return
+        if urlsplit(self.url).scheme != "https":
+            document.add((*path, "cafile"), "this needs a `url` that begins with https://")
+        try:
+            self.tls_context()
+        except CertificateError as error:
+            document.add((*path, "cafile"), str(error))
 
 
 class HttpSinkSection(PostedSection):
@@ -137,8 +161,16 @@ class InfluxdbSection(PostedSection):
     tags: list[str] = Field([])
     """Columns to write as tags. The topic is always a tag."""
 
+    def tag_columns(self) -> Sequence[str]:
+        return self.tags
 
-class NotifySection(Section):
+    def check(self, document: Document, path: KeyPath) -> None:
+        super().check(document, path)
+        if (self.measurement or "").startswith("#"):
+            document.add((*path, "measurement"), "InfluxDB ignores lines that begin with '#': remove it")
+
+
+class NotifySection(TargetSection):
     """Notifications by email, ntfy, Telegram, Slack or any other service that the Apprise library supports."""
 
     urls: SecretFileSection
@@ -167,6 +199,12 @@ class NotifySection(Section):
             raise SecretError(f"{self.urls.file} has no URL")
         return urls
 
+    def check(self, document: Document, path: KeyPath) -> None:
+        try:
+            self.read_urls()
+        except SecretError as error:
+            document.add((*path, "urls"), str(error))
+
 
 class SinkSection(Section):
     """A destination for messages, with exactly one of `parquet`, `postgresql`, `influxdb`, `http`, `notify`, `unpack`."""
@@ -187,23 +225,70 @@ class SinkSection(Section):
     """Initial and maximum delay before a retry."""
     timeout: Annotated[int, duration("100ms", "1h")] = 60_000
     """If a write makes no progress for this long, the sink retries with a smaller batch and twice the timeout."""
-    parquet: ParquetSection | None = None
-    postgresql: PostgresqlSection | None = None
-    influxdb: InfluxdbSection | None = None
-    http: HttpSinkSection | None = None
-    notify: NotifySection | None = None
-    unpack: UnpackSection | None = None
+
+    # The kinds of sinks. `highway/sinks/README.md` shows how to add one.
+    parquet: Annotated[
+        ParquetSection | None,
+        SinkKind("parquet:ParquetSink", library="pyarrow", unused_keys=("timeout",), has_dead_letters=False),
+    ] = None
+    postgresql: Annotated[PostgresqlSection | None, SinkKind("postgresql:PostgresqlTarget", library="asyncpg")] = None
+    influxdb: Annotated[InfluxdbSection | None, SinkKind("influxdb:InfluxdbTarget")] = None
+    http: Annotated[HttpSinkSection | None, SinkKind("http:HttpTarget", trial="http:post_nothing")] = None
+    notify: Annotated[
+        NotifySection | None,
+        SinkKind(
+            "notify.sink:NotifySink",
+            trial="notify.trial:notify_everyone",
+            library="apprise",
+            unused_keys=("columns", "time_field", "payload"),
+            inherits_columns=False,
+            starts_at_latest=True,
+        ),
+    ] = None
+    unpack: Annotated[
+        UnpackSection | None,
+        SinkKind(
+            "unpack.sink:UnpackSink",
+            has_preview=True,
+            unused_keys=("columns", "time_field", "payload", "timeout"),
+            inherits_columns=False,
+            starts_at_latest=True,
+        ),
+    ] = None
 
     @model_validator(mode="before")
     @classmethod
     def _spare_people_old_messages(cls, keys: Any) -> Any:
-        """Default to `start: latest` for `notify` and `unpack` sinks, so that old messages don't alert anyone."""
-        reaches_people = isinstance(keys, dict) and any(keys.get(key) is not None for key in ("notify", "unpack"))
+        """Default to `start: latest` for the kinds of sinks whose old messages could alert someone."""
+        latest = (key for key, kind in KINDS.items() if kind.starts_at_latest)
+        reaches_people = isinstance(keys, dict) and any(keys.get(key) is not None for key in latest)
         return {"start": "latest", **keys} if reaches_people else keys
+
+    @property
+    def targets(self) -> dict[str, TargetSection]:
+        """The sections that select a kind, by key. A valid sink has exactly one."""
+        return {key: target for key, target in self if isinstance(target, TargetSection)}
+
+    @property
+    def target(self) -> TargetSection:
+        return next(iter(self.targets.values()), TargetSection())
+
+    @property
+    def kind(self) -> SinkKind:
+        """The declaration of the sink's kind. A sink without a kind is invalid, but its other keys are checked too."""
+        return next((KINDS[key] for key in self.targets), SinkKind(writer=""))
 
     @property
     def has_payload(self) -> bool:
         return not self.columns if self.payload is None else self.payload
+
+
+KINDS = {
+    key: note
+    for key, field in SinkSection.model_fields.items()
+    for note in field.metadata
+    if isinstance(note, SinkKind)
+}
 
 
 class Entry(NamedTuple):
@@ -225,7 +310,7 @@ def with_described_columns(
     for name, section in sinks.items():
         descriptions = _descriptions_for(section.topics, entries)
         chosen = section.columns
-        if "columns" not in section.model_fields_set and section.notify is None and section.unpack is None:
+        if "columns" not in section.model_fields_set and section.kind.inherits_columns:
             chosen = {field.name: ColumnSection() for one in descriptions for field in one.fields}
         columns = {}
         for column_name, column in chosen.items():
@@ -259,62 +344,29 @@ def check_sinks(document: Document, sinks: dict[str, SinkSection], bridges: Cont
     """Report invalid sink targets, name conflicts and ineffective keys to `document`."""
     for name, section in sinks.items():
         path: KeyPath = ("sinks", name)
-        targets = [target for target in TARGETS if getattr(section, target) is not None]
-        if len(targets) != 1:
-            document.add(
-                path, f"exactly one of {', '.join(TARGETS)} is expected, not {' and '.join(targets) or 'none'}"
-            )
-        for target in targets:
-            _check_target(document, (*path, target), getattr(section, target))
-        if section.influxdb is not None and (section.influxdb.measurement or "").startswith("#"):
-            document.add((*path, "influxdb", "measurement"), "InfluxDB ignores lines that begin with '#': remove it")
-        if section.parquet is not None and "timeout" in section.model_fields_set:
-            document.warn((*path, "timeout"), "this has no effect on Parquet files: remove it")
-        for key in ("columns", "time_field", "payload") if section.notify is not None else ():
-            if getattr(section, key) not in (None, {}):
-                document.warn((*path, key), "this has no effect on `notify`: remove it")
+        if len(section.targets) != 1:
+            found = " and ".join(section.targets) or "none"
+            document.add(path, f"exactly one of {', '.join(KINDS)} is expected, not {found}")
+        for key in section.targets:
+            _check_target(document, path, section, key)
         for number, topic_filter in enumerate(section.topics):
             if is_reserved(topic_filter.encode()):
                 document.warn((*path, "topics", number), "no log stores the broker's own topics, so the sink gets none")
         if name in bridges:
             document.add(path, "a bridge has this name, too: give the sink another one", document.key_mark_of(path))
-        for number, tag in enumerate(section.influxdb.tags if section.influxdb is not None else ()):
-            if tag not in section.columns:
-                document.add((*path, "influxdb", "tags", number), f"{tag!r} is not in `columns`")
 
 
-def _check_target(document: Document, path: KeyPath, target: Section) -> None:
-    """Check the library and the files that a target needs."""
-    kind = str(path[-1])
-    if kind in _LIBRARIES and find_spec(_LIBRARIES[kind]) is None:
+def _check_target(document: Document, path: KeyPath, section: SinkSection, key: str) -> None:
+    """Check the section that `key` selects, its library, and the common keys that depend on it."""
+    kind, target = KINDS[key], section.targets[key]
+    if kind.library is not None and find_spec(kind.library) is None:
         # Only warn: the broker works without the sink, and the messages wait in the log.
-        what = f"the extra `{kind}` is missing, so this sink can't work; install it with: {install_command(kind)}"
-        document.warn(path, what)
-    if isinstance(target, PostgresqlSection | PostedSection) and HIDDEN in target.url:
-        what = (
-            f"`highway config show` has replaced a part of this URL with {HIDDEN}: copy the URL from the original file"
-        )
-        document.add((*path, "url"), what)
-    if isinstance(target, PostgresqlSection):
-        _check_postgresql_url(document, (*path, "url"), target.url)
-    if isinstance(target, NotifySection):
-        try:
-            target.read_urls()
-        except SecretError as error:
-            document.add((*path, "urls"), str(error))
-    if isinstance(target, PostedSection) and target.cafile is not None:
-        if urlsplit(target.url).scheme != "https":
-            document.add((*path, "cafile"), "this needs a `url` that begins with https://")
-        try:
-            target.tls_context()
-        except CertificateError as error:
-            document.add((*path, "cafile"), str(error))
-
-
-def _check_postgresql_url(document: Document, path: KeyPath, url: str) -> None:
-    try:
-        warning = translate_url(url).warning
-    except HighwayError as error:  # only warn, so that the broker starts and keeps storing the sink's messages
-        warning = f"{error.detail}, so the sink refuses to connect: {error.hint}"
-    if warning:
-        document.warn(path, warning)
+        what = f"the extra `{key}` is missing, so this sink can't work; install it with: {install_command(key)}"
+        document.warn((*path, key), what)
+    target.check(document, (*path, key))
+    for unused in kind.unused_keys:
+        if getattr(section, unused) not in ({}, SinkSection.model_fields[unused].default):
+            document.warn((*path, unused), f"this has no effect on `{key}`: remove it")
+    for number, tag in enumerate(target.tag_columns() or ()):
+        if tag not in section.columns:
+            document.add((*path, key, "tags", number), f"{tag!r} is not in `columns`")

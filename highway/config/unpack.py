@@ -7,7 +7,7 @@ from pydantic import AfterValidator, Field
 
 from highway.broker.devices import MAX_TOPIC_BYTES, MAX_TOPICS
 from highway.config.descriptions import PayloadField
-from highway.config.sections import Section
+from highway.config.sink_kinds import TargetSection
 from highway.readings.decoding import FIELD_PATTERN
 
 KEY = "$key"
@@ -51,7 +51,7 @@ def _check_level(level: str) -> None:
         raise ValueError(f"{level} names no field: write it as {{id}} or {{device.id}}")
 
 
-class UnpackSection(Section):
+class UnpackSection(TargetSection):
     """Decodes messages into JSON readings, and republishes the readings on one topic per sensor."""
 
     to: Annotated[str, AfterValidator(_check_template)]

@@ -5,7 +5,6 @@ from importlib.util import find_spec
 
 from highway.config.problems import KeyPath
 from highway.config.schema import ConfigFile, TopicSection
-from highway.config.sinks import SinkSection
 from highway.config.unpack import (
     DEVICE,
     KEY,
@@ -28,9 +27,6 @@ def check_unpacking(document: Document, model: ConfigFile) -> None:
         if sink.unpack is None:
             continue
         path: KeyPath = ("sinks", name)
-        for key in ("columns", "time_field", "payload", "timeout"):
-            if getattr(sink, key) not in ({}, SinkSection.model_fields[key].default):
-                document.warn((*path, key), "this has no effect on `unpack`: remove it")
         _check_placeholders(document, (*path, "unpack"), sink.unpack, sink.topics)
         _check_targets(document, (*path, "unpack", "to"), sink.unpack, model)
         if sink.unpack.format != "sparkplug":

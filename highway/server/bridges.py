@@ -95,12 +95,10 @@ class Bridges:
         if isinstance(section, BridgeSection):
             return Bridge(self._broker, name, section, client_id, self._is_sent_out, self.monitor)
         # Imported lazily, to save memory on a small gateway without sinks.
-        from highway.sinks.creation import new_data_sink  # noqa: PLC0415
-        from highway.sinks.notify.sink import NotifySink  # noqa: PLC0415
+        from highway.sinks.creation import new_sink  # noqa: PLC0415
 
-        if section.notify is not None:
-            return NotifySink(self._broker, name, section, client_id, self.urls[name], self.monitor.board)
-        return new_data_sink(self._broker, name, section, client_id)
+        shared = (self.urls[name], self.monitor.board) if name in self.urls else ()
+        return new_sink(self._broker, name, section, client_id, *shared)
 
     def _is_sent_out(self, topic_name: bytes) -> bool:
         return any(isinstance(bridge, Bridge) and bridge.sends(topic_name) for bridge in self.by_name.values())

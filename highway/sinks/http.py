@@ -7,12 +7,14 @@ from http import HTTPStatus
 from typing import Any
 
 from highway.config.sinks import SinkSection
+from highway.errors import HighwayError
 from highway.forwarding.policy import SendFailure
 from highway.log_lines import rfc3339
 
 from .posting import Answer, PostingTarget
 from .rows import Row
 from .sink import RefusedError, TargetError
+from .trials import Trial
 
 # The statuses that may be caused by individual rows; any other error applies to the whole batch. 400 is ambiguous,
 # because servers use it both for one bad row and for an unsupported request format.
@@ -62,3 +64,16 @@ class HttpTarget(PostingTarget):
         if answer.status in _FAILURES:
             raise RefusedError(text, _FAILURES[answer.status])
         raise TargetError(text)
+
+
+async def post_nothing(_name: str, section: SinkSection) -> list[Trial]:
+    """Test the sink by posting an empty list."""
+    target = HttpTarget(section)
+    try:
+        await target.connect()
+        await target.write([])
+    except HighwayError as error:
+        return [Trial(target.address, str(error))]
+    finally:
+        await target.close()
+    return [Trial(target.address)]

@@ -67,11 +67,13 @@ class RowMaker:
         )
         self._time_field = section.time_field
         self._description_of = description_of
-        self._can_retry = section.parquet is None
+        self._can_retry = section.kind.has_dead_letters
         self._required = [number for number, column in enumerate(section.columns.values()) if column.required]
         # InfluxDB can't store a point without fields.
-        tags = section.influxdb.tags if section.influxdb is not None and not section.has_payload else section.columns
-        self._fields = [number for number, name in enumerate(section.columns) if name not in tags]
+        tags = None if section.has_payload else section.target.tag_columns()
+        self._fields = (
+            [] if tags is None else [number for number, name in enumerate(section.columns) if name not in tags]
+        )
         # Indexes of the columns to check when detecting messages without any value. Empty if the payload is written
         # too.
         self._measured = [

@@ -1,38 +1,22 @@
-"""Send a test message to a sink's target, without a running broker."""
+"""Test a sink's target for `highway sink test`, without a running broker."""
 
 import asyncio
+from pkgutil import resolve_name
+from typing import NamedTuple
 
 from highway.config.sinks import SinkSection
-from highway.errors import HighwayError
-
-from .http import HttpTarget
-from .notify.services import Service
 
 
-def try_sink(name: str, section: SinkSection) -> list[tuple[str, str]]:
-    """Test a `notify` or `http` sink. Return (target, error message or "") for each of its targets."""
-    return asyncio.run(_post(section) if section.http else _notify(name, section))
+class Trial(NamedTuple):
+    """The result of testing one address."""
+
+    target: str
+    error: str = ""
+    success: str = "sent"  # what the command prints if there is no error
 
 
-async def _post(section: SinkSection) -> list[tuple[str, str]]:
-    target = HttpTarget(section)
-    try:
-        await target.connect()
-        await target.write([])
-    except HighwayError as error:
-        return [(target.address, str(error))]
-    finally:
-        await target.close()
-    return [(target.address, "")]
-
-
-async def _notify(name: str, section: SinkSection) -> list[tuple[str, str]]:
-    async def send(service: Service) -> tuple[str, str]:
-        try:
-            return service.name, await service.send([f"This is a trial of the sink {name}."])
-        except HighwayError as error:
-            return service.name, str(error)
-
-    assert section.notify is not None
-    services = [Service(line, url, section.timeout) for url, line in section.notify.read_urls().items()]
-    return await asyncio.gather(*map(send, services))
+def try_sink(name: str, section: SinkSection) -> list[Trial]:
+    """Run the `trial` of the sink's kind, which takes the same arguments as this function."""
+    trial = resolve_name(f"{__package__}.{section.kind.trial}")
+    results: list[Trial] = asyncio.run(trial(name, section))
+    return results

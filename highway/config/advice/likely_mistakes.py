@@ -9,6 +9,7 @@ from highway.broker.publishing import sparkplug_births
 from highway.config.advice.yaml_errors import comment_mistake
 from highway.config.problems import KeyPath, Mark, Problem
 from highway.config.schema import ConfigFile, TopicSection
+from highway.config.sinks import PostedSection
 from highway.config.yaml_loader import Document, Node
 from highway.mqtt.topics import intersection
 from highway.typos import SEPARATOR, character_mistake, filter_mistake, looks_like_names
@@ -137,8 +138,8 @@ def _mistyped_hosts(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
         if host and _MISTYPED_HOST.search(host):
             yield path, f"{host!r} looks like no IP address or host name; write one, such as 127.0.0.1"
     for name, sink in model.sinks.items():
-        for kind, target in ("http", sink.http), ("influxdb", sink.influxdb):
-            if target is not None and _MISTYPED_HOST.search(urlsplit(target.url).hostname or ""):
+        for kind, target in sink.targets.items():
+            if isinstance(target, PostedSection) and _MISTYPED_HOST.search(urlsplit(target.url).hostname or ""):
                 yield ("sinks", name, kind, "url"), "the URL has no valid host; it begins like http://192.0.2.7:8086/"
 
 
