@@ -70,7 +70,7 @@ async def write(url, payload, **settings):
     target = InfluxdbTarget(SinkSection(topics=["#"], influxdb={"url": url, **settings}))
     await target.connect()
     try:
-        await target.write([Row("plant", (0, 1, 1_790_000_000_000, b"a", b"", payload), [])], {})
+        await target.write([Row("plant", (0, 1, 1_790_000_000_000, b"a", b"", payload), [])])
     finally:
         await target.close()
 

@@ -104,7 +104,7 @@ def test_an_answer_that_quotes_the_url_is_reported_without_the_secret(answer, ta
             target = target_class(SinkSection.model_validate({"topics": ["a"], target_class.kind: {"url": url}}))
             await target.connect()
             try:
-                await target.post([])
+                await target.write([])
             finally:
                 await target.close()
 
