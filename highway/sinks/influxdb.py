@@ -9,7 +9,6 @@ same time, each further reading adds `_READING_STEP_NS` to those digits.
 import re
 from base64 import b64encode
 from collections.abc import Sequence
-from datetime import datetime
 from functools import lru_cache
 from http import HTTPStatus
 from typing import Any
@@ -17,27 +16,16 @@ from urllib.parse import urlsplit
 
 from highway.config.sinks import SinkSection
 from highway.forwarding.policy import SendFailure
-from highway.record_fields import COMMIT_MS
 
+from .influxdb_errors import failure_of, reason_of, too_old
 from .posting import Answer, PostingTarget
 from .rows import Row
 from .sink import RefusedError, TargetError
 
-# InfluxDB answers 400 both to bad points and to a bad URL. Only the text tells them apart.
-_ABOUT_POINTS = re.compile("partial write|unable to parse|line protocol|parsing failed|points? ", re.IGNORECASE)
-_ABOUT_REQUEST = re.compile(r"database|bucket|\borg|\bdb\b|precision|header|https|<html", re.IGNORECASE)
-_CORRECTABLE = re.compile("type conflict|schema conflict|invalid column type|limit exceeded|exceed limit")
-# For points that are too old, InfluxDB 1 and 2 report a count, and InfluxDB 3 Cloud reports the oldest accepted time.
-_OLD_COUNT = re.compile(r"(?:beyond retention policy dropped=|dropped (?=\d+ points outside retention policy))(\d+)")
-_OLDEST_TIME = re.compile(
-    r"(?:minimum acceptable timestamp is|Write Window Lower Bound at) (\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d))"
-)
-_MAX_REASON = 200
+_MAX_REASON = 250
 # Separates the readings of one message that have the same millisecond. The step's multiples modulo 1,000,000 are all
 # different, and the first few are far apart, so they don't collide with the points of neighbouring messages.
 _READING_STEP_NS = 618_033
-# Matches the input lines that InfluxDB quotes in its errors. They are removed, because the broker never logs payloads.
-_QUOTED = re.compile(r"""'[^']*'?|(?<="original_line":) *"(\\.|[^"\\])*"?""")
 
 
 class InfluxdbTarget(PostingTarget):
@@ -68,34 +56,13 @@ class InfluxdbTarget(PostingTarget):
         if answer.status < HTTPStatus.BAD_REQUEST:  # any other 2xx or 3xx means that a web page or proxy answered
             hint = "`url` needs the path for writes, such as /api/v2/write, and must not be redirected"
             raise TargetError(f"the answer is {answer.status}, and InfluxDB answers a write with 204", hint)
-        reason = _QUOTED.sub("'...'", answer.text)
+        # Hide the URL's secrets again, because JSON escapes may have disguised them.
+        reason = self._masked_url.hide_in(reason_of(answer.text, is_cut=answer.is_cut))
         if old := too_old(rows, reason):  # the status is 400, 403, 422 or 500, depending on the version
             raise RefusedError("the points are older than InfluxDB's retention allows", SendFailure.UNFIT, old)
         text = f"InfluxDB answers {answer.status}: {reason[:_MAX_REASON] or answer.phrase}"
         failure = failure_of(answer.status, reason)
         raise TargetError(text) if failure is SendFailure.UNAVAILABLE else RefusedError(text, failure)
-
-
-def too_old(rows: Sequence[Row], reason: str) -> list[Row]:
-    """Return the rows that are too old according to InfluxDB's error message `reason`."""
-    if (found := _OLD_COUNT.search(reason)) and (count := int(found[1])):
-        return sorted(rows, key=lambda row: row.record[COMMIT_MS])[:count]
-    if found := _OLDEST_TIME.search(reason):
-        oldest_ms = datetime.fromisoformat(found[1]).timestamp() * 1000
-        return [row for row in rows if row.record[COMMIT_MS] < oldest_ms]
-    return []
-
-
-def failure_of(status: int, reason: str) -> SendFailure:
-    """Classify an InfluxDB error. An error that isn't caused by individual points gives UNAVAILABLE."""
-    if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
-        return SendFailure.UNFIT
-    if status not in (HTTPStatus.BAD_REQUEST, HTTPStatus.UNPROCESSABLE_ENTITY):
-        return SendFailure.UNAVAILABLE
-    if _CORRECTABLE.search(reason):
-        return SendFailure.CORRECTABLE
-    is_about_request = _ABOUT_REQUEST.search(reason) and not _ABOUT_POINTS.search(reason)
-    return SendFailure.UNAVAILABLE if is_about_request else SendFailure.UNFIT
 
 
 def encode_lines(rows: Sequence[Row], section: SinkSection) -> bytes:

@@ -13,20 +13,19 @@ transactions, and all settings use SET LOCAL.
 import asyncio
 import importlib
 import math
-import re
-from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import lru_cache
 from typing import Any
 
 from highway.config.sink_urls import MaskedUrl
 from highway.config.sinks import SinkSection
 from highway.extras import install_command
-from highway.forwarding.policy import SendFailure
 from highway.log_lines import rfc3339
 from highway.tasks import CLEANUP_S
 
 from .postgresql_connection import open_connection
+from .postgresql_errors import translated
 from .rows import Row
 from .sink import RefusedError, TargetError
 from .target import Key, MarkedTarget, PositionChange
@@ -37,9 +36,6 @@ _BEGIN = """
     BEGIN; SET LOCAL synchronous_commit = on;
     SET LOCAL idle_in_transaction_session_timeout = '{0}s'; SET LOCAL tcp_keepalives_idle = {0}
 """
-# Classes of SQLSTATE that concern the data: data exceptions, integrity constraints, program limits, and triggers.
-_UNFIT = ("22", "23", "54", "P0")
-_NO_PRIVILEGE = "42501"
 
 _TYPES = {"float": "double precision", "integer": "bigint", "boolean": "boolean", "text": "text"}
 _INTEGERS = ("bigint", "integer", "smallint")
@@ -113,12 +109,13 @@ class PostgresqlTarget(MarkedTarget):
         """Run statements in a transaction. Raises RefusedError or TargetError; after a TargetError, call `close`."""
         async with self._patience.watch(is_write=is_write):
             try:
-                with _translated():
+                with translated():
                     await self._connection.execute(_BEGIN.format(math.ceil(self._patience.seconds)))
                     yield
+                with translated(has_rows=is_write):  # deferred constraints are checked here
                     await self._connection.execute("COMMIT")
             except RefusedError:
-                with _translated():
+                with translated():
                     await self._connection.execute("ROLLBACK")
                 raise
 
@@ -153,9 +150,10 @@ class PostgresqlTarget(MarkedTarget):
         async with self._transaction(is_write=bool(rows)):
             if rows:
                 pieces = self._patience.pieces(data)
-                await self._connection.copy_to_table(
-                    self._table, schema_name=self._schema, columns=list(self._columns), source=pieces
-                )
+                with translated(has_rows=True):
+                    await self._connection.copy_to_table(
+                        self._table, schema_name=self._schema, columns=list(self._columns), source=pieces
+                    )
             # Update the positions last, so that their rows are locked only briefly.
             if changes:
                 await self._change(changes)
@@ -173,7 +171,7 @@ class PostgresqlTarget(MarkedTarget):
             return
         try:
             # A graceful close cancels a timed-out statement, which would otherwise keep running during the retry.
-            with suppress(TargetError, RefusedError), _translated():
+            with suppress(TargetError), translated():
                 async with asyncio.timeout(CLEANUP_S):
                     await connection.close()
         finally:
@@ -182,37 +180,6 @@ class PostgresqlTarget(MarkedTarget):
 
 def _quoted(schema: str | None, table: str) -> str:
     return f'"{schema}"."{table}"' if schema else f'"{table}"'
-
-
-def _failure_of(error: Any) -> SendFailure:
-    """Classify a PostgreSQL error. An error that isn't caused by individual rows gives UNAVAILABLE."""
-    sqlstate = error.sqlstate or ""
-    is_about_a_row = getattr(error, "context", None) is not None
-    lacks_partition = getattr(error, "server_source_function", None) == "ExecFindPartition"
-    if lacks_partition or (sqlstate == _NO_PRIVILEGE and is_about_a_row):
-        return SendFailure.CORRECTABLE
-    return SendFailure.UNFIT if sqlstate[:2] in _UNFIT else SendFailure.UNAVAILABLE
-
-
-@contextmanager
-def _translated() -> Iterator[None]:
-    """Raise errors of asyncpg as TargetError, or as RefusedError if they concern the data."""
-    import asyncpg  # noqa: PLC0415  optional
-
-    try:
-        yield
-    except asyncpg.PostgresError as error:
-        failure = _failure_of(error)
-        if failure is SendFailure.UNAVAILABLE:
-            raise TargetError(f"PostgreSQL: {error.args[0]}") from error
-        text = str(error.args[0])
-        if error.sqlstate[:2] == "22":
-            # The broker logs no payloads, so leave out the value, which is in quotes. The context names the column.
-            column = (getattr(error, "context", None) or "").partition(", column ")[2].partition(":")[0]
-            text = re.sub(r' ?"[^"]*"', "", text).rstrip(": ") + f" (column {column})"
-        raise RefusedError(text, failure) from error
-    except (asyncpg.InterfaceError, asyncpg.InternalClientError, OSError, TimeoutError) as error:
-        raise TargetError(f"PostgreSQL: {str(error) or 'no answer'}") from error
 
 
 def encode_rows(rows: Sequence[Row], *, has_payload: bool) -> bytes:

@@ -20,6 +20,7 @@ from .timeouts import Patience
 
 MAX_RETRY_AFTER_S = 3600  # a wrong header must not stop a sink for days
 _MAX_ANSWER_BYTES = 4096
+_MAX_ESCAPE_BYTES = 6  # in JSON, one byte may become \u0000
 
 
 class Answer(NamedTuple):
@@ -29,6 +30,7 @@ class Answer(NamedTuple):
     phrase: str  # such as "Not Found"
     text: str  # the start of the body for an error status, otherwise empty
     retry_after_s: float
+    is_cut: bool = False  # whether the body may be longer than `text`
 
 
 class PostingTarget(Target):
@@ -75,30 +77,34 @@ class PostingTarget(Target):
 
     async def write(self, rows: Sequence[Row]) -> None:
         """Send one request. Raises TargetError and RefusedError."""
-        answer = await self._request(await asyncio.to_thread(self._encode, rows))
+        data = await asyncio.to_thread(self._encode, rows)
+        # The answer to a single message decides what happens to it, and may quote all of it before giving the reason.
+        is_single = bool(rows) and rows[0].place == rows[-1].place
+        quoted_bytes = _MAX_ESCAPE_BYTES * len(data) if is_single else 0
+        answer = await self._request(data, _MAX_ANSWER_BYTES + quoted_bytes)
         try:
             self._check(answer, rows)
         except TargetError as error:
             error.retry_after_s = answer.retry_after_s
             raise
 
-    async def _request(self, data: bytes) -> Answer:
+    async def _request(self, data: bytes, max_answer_bytes: int) -> Answer:
         import aiohttp  # noqa: PLC0415  see `connect`
 
         pieces, length = self._patience.pieces(data), {"Content-Length": str(len(data))}
-        body = b""
+        body = bytearray()
         try:
             async with (
                 self._patience.watch(is_write=True),
                 # Don't follow redirects, which could leak the token or lead to a login page that answers 200.
                 self._session.post(self._url, data=pieces, headers=length, allow_redirects=False) as response,
             ):
-                while not response.ok and (part := await response.content.read(_MAX_ANSWER_BYTES - len(body))):
+                while not response.ok and (part := await response.content.read(max_answer_bytes - len(body))):
                     body += part
         except (aiohttp.ClientError, OSError, ValueError) as error:
             raise TargetError(_describe(error)) from error
         phrase, text = map(self._masked_url.hide_in, (response.reason or "", body.decode(errors="replace").strip()))
-        return Answer(response.status, phrase, text, retry_after_s(response.headers))
+        return Answer(response.status, phrase, text, retry_after_s(response.headers), len(body) == max_answer_bytes)
 
     async def close(self) -> None:
         if self._session is not None:

@@ -15,9 +15,9 @@ from aiohttp.test_utils import RawTestServer
 
 from highway.config.sinks import SinkSection
 from highway.forwarding.policy import SendFailure
-from highway.sinks.influxdb import InfluxdbTarget, failure_of, too_old
+from highway.sinks.influxdb import InfluxdbTarget
 from highway.sinks.rows import Row
-from highway.sinks.sink import TargetError
+from highway.sinks.sink import RefusedError, TargetError
 from tests.bridge.campaign import publish_readings
 from tests.harness.databases import Influxdb
 from tests.harness.timing import PATIENCE_S
@@ -66,11 +66,11 @@ def test_a_message_that_is_written_again_is_there_once(
     assert found[1:] == [count, count]
 
 
-async def write(url, payload, **settings):
+async def write(url, payload, time_ms=1_790_000_000_000, **settings):
     target = InfluxdbTarget(SinkSection(topics=["#"], influxdb={"url": url, **settings}))
     await target.connect()
     try:
-        await target.write([Row("plant", (0, 1, 1_790_000_000_000, b"a", b"", payload), [])])
+        await target.write([Row("plant", (0, 1, time_ms, b"a", b"", payload), [])])
     finally:
         await target.close()
 
@@ -78,6 +78,17 @@ async def write(url, payload, **settings):
 def test_a_binary_payload_is_kept_whatever_precision_the_url_names(database, target):
     asyncio.run(write(database.url + "&precision=s", b"\x08\x96\xff"))
     assert [row[1] for row in database.query('SELECT payload_bytes FROM "plant"')] == ["CJb/"]
+
+
+@pytest.mark.parametrize("length", [1, 10_000])
+def test_a_malformed_point_is_explained_without_its_payload(database, target, length):
+    payload = b"it's a 'secret': secret " * length
+    with pytest.raises(RefusedError) as refusal:
+        asyncio.run(write(database.url, payload, time_ms=10**13))  # nanosecond timestamps end in 2262
+    assert refusal.value.failure is SendFailure.UNFIT
+    assert "unable to parse '...': " in str(refusal.value)
+    assert "out of range" in str(refusal.value)
+    assert "secret" not in str(refusal.value)
 
 
 def test_a_url_without_a_database_creates_no_dead_letter(database):
@@ -124,41 +135,6 @@ def test_only_204_is_a_success(status):
 
     with pytest.raises(TargetError, match=f"the answer is {status}"):
         asyncio.run(run())
-
-
-@pytest.mark.parametrize(
-    ("status", "reason", "expected"),
-    [
-        (422, "failure writing points to database: partial write: points beyond retention policy", SendFailure.UNFIT),
-        (422, "failure writing points to database: partial write: field type conflict", SendFailure.CORRECTABLE),
-        (400, "Please provide either orgID or org", SendFailure.UNAVAILABLE),
-        (413, "", SendFailure.UNFIT),
-        *((status, "", SendFailure.UNAVAILABLE) for status in (401, 403, 404, 429, 503)),
-    ],
-)
-def test_an_error_is_about_the_points_or_about_the_request(status, reason, expected):
-    assert failure_of(status, reason) is expected
-
-
-@pytest.mark.parametrize(
-    ("reason", "offsets"),
-    [
-        ("partial write: points beyond retention policy dropped=2", [1, 3]),
-        ("partial write: dropped 1 points outside retention policy of duration 24h0m0s - oldest point m", [1]),
-        (
-            (
-                "dropped 0 points outside retention policy of duration 168h0m0s and 2 points outside write window - oldest "
-                "point m dropped because it violates a Write Window Lower Bound at 1970-01-01T00:00:02.5Z, newest point"
-            ),
-            [1, 3],
-        ),
-        ("minimum acceptable timestamp is 1970-01-01T00:00:02.178479165+00:00, but observed timestamp", [1, 3]),
-        ("partial write: field type conflict: input field is type float dropped=2", []),
-    ],
-)
-def test_each_version_shows_which_points_are_too_old(reason, offsets):
-    rows = [Row("plant", (offset, 1, at, b"a", b"", b""), []) for offset, at in enumerate([4000, 1000, 3000, 2000])]
-    assert [row.place[1] for row in too_old(rows, reason)] == offsets
 
 
 def test_old_points_become_dead_letters_together_and_written_by_a_retry(new_sink, database, target):
