@@ -97,9 +97,10 @@ groups:
           description: New messages may get wrong dates. `highway status` says why. Set the clock, or give the machine NTP.
 
       - alert: HighwayCertificateExpires
+        # The broker starts its warning later than 14 days before the end if the file is short-lived.
         expr: >-
-          highway_tls_file_expiry_timestamp_seconds{key!~".*crlfile"} - time() < 14 * 86400
-          or highway_tls_file_expiry_timestamp_seconds - time() < 3 * 86400
+          highway_tls_file_expiry_timestamp_seconds - time() < 14 * 86400
+          unless highway_tls_file_warning_timestamp_seconds > time()
         for: 1h
         labels: {severity: warn}
         annotations:

@@ -1,4 +1,4 @@
-"""Parses the subject and expiry date of certificates (RFC 5280, 4.1), for expiry warnings only.
+"""Parses the subject and validity period of certificates (RFC 5280, 4.1), for expiry warnings only.
 
 The ssl module exposes these fields only for CAs or after a handshake, and the `cryptography` library would use 7 MiB of
 memory on every gateway with TLS. No trust decision depends on this module.
@@ -20,6 +20,7 @@ class Certificate(NamedTuple):
     """The certificate fields that an expiry warning needs."""
 
     subject: str  # the attribute values, such as "Example Ltd, Plant CA"
+    begin: float  # start of the validity period as Unix time
     end: float  # expiry date as Unix time
 
 
@@ -43,11 +44,11 @@ def _certificate(der: bytes) -> Certificate:
     # Drop the version field, which X.509 v1 omits, so that the other fields have fixed positions.
     fields = [field for field in _elements(signed_part.content) if field.tag != _VERSION]
     _serial_number, _algorithm, _issuer, validity, subject = fields[:5]
-    _begin, end = _elements(validity.content)
+    begin, end = _elements(validity.content)
     attributes = [attribute for part in _elements(subject.content) for attribute in _elements(part.content)]
     values = [_elements(attribute.content)[1] for attribute in attributes]
     texts = [value.content.decode("utf-16-be" if value.tag == _BMP_STRING else "utf-8", "replace") for value in values]
-    return Certificate(", ".join(texts), _seconds(end))
+    return Certificate(", ".join(texts), _seconds(begin), _seconds(end))
 
 
 def _seconds(time: _Element) -> float:

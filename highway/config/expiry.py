@@ -19,9 +19,12 @@ from highway.config.yaml_loader import Document
 from highway.errors import CertificateError
 from highway.log_lines import counted, rfc3339
 
+_HOUR_S = 3600
 _DAY_S = 86_400
 # Two weeks' notice is enough for a manual renewal. Automatic renewal happens earlier (Let's Encrypt: 30 days).
 _WARNING_S = 14 * _DAY_S
+# A short-lived certificate gets this share of its lifetime instead. Automatic renewal is due with a half or a third left.
+_WARNING_SHARE = 1 / 4
 _LEAST_WARNING_S = 3 * _DAY_S  # minimum notice for a revocation list, which is often valid for only a week
 # A file with more CAs than this counts as a public CA bundle and gets no expiry warnings. Some CA in a bundle is always
 # about to expire, and it is rarely the one in use.
@@ -37,12 +40,19 @@ class Expiry(NamedTuple):
     end: float  # Unix time
     warning_s: float = _WARNING_S
 
+    @property
+    def warning_start(self) -> float:
+        """The Unix time from which this expiry is warned of."""
+        return self.end - self.warning_s
+
     def describe(self, now: float, owner: str = "") -> str:
         """Return the expiry warning. `owner`, such as " of listener secure", is inserted after the item's name."""
         day = rfc3339(int(self.end) * 1000).partition("T")[0]
         if self.end < now:
             return f"{self.what}{owner} has expired on {day}; renew it"
-        return f"{self.what}{owner} expires on {day}, in {counted(int(self.end - now) // _DAY_S, 'day')}"
+        left_s = int(self.end - now)
+        left = counted(left_s // _DAY_S, "day") if left_s >= _DAY_S else counted(left_s // _HOUR_S, "hour")
+        return f"{self.what}{owner} expires on {day}, in {left}"
 
 
 class ExpiringFile(NamedTuple):
@@ -59,7 +69,7 @@ class ExpiringFile(NamedTuple):
 
     def due(self, now: float) -> list[Expiry]:
         """Return up to `_MAX_NAMED` items to warn of: first those about to expire, then the most recently expired."""
-        found = [expiry for expiry in self.expiries if expiry.end < now + expiry.warning_s]
+        found = [expiry for expiry in self.expiries if expiry.warning_start < now]
         return sorted(found, key=lambda expiry: (expiry.end < now, abs(expiry.end - now)))[:_MAX_NAMED]
 
 
@@ -100,7 +110,7 @@ def files_of_clients(model: ConfigFile) -> Iterator[ExpiringFile]:
 
 def _chain(certfile: str | None) -> tuple[Expiry, ...]:
     found = _certificates(certfile)
-    return (Expiry("the certificate", found[0].end), *_authorities(found[1:])) if found else ()
+    return (_expiry_of(found[0], "the certificate"), *_authorities(found[1:])) if found else ()
 
 
 def _own_authorities(path: str | None) -> tuple[Expiry, ...]:
@@ -109,7 +119,12 @@ def _own_authorities(path: str | None) -> tuple[Expiry, ...]:
 
 
 def _authorities(certificates: Iterable[Certificate]) -> tuple[Expiry, ...]:
-    return _latest(Expiry(f"the authority {one.subject!r}", one.end) for one in certificates)
+    return _latest(_expiry_of(one, f"the authority {one.subject!r}") for one in certificates)
+
+
+def _expiry_of(certificate: Certificate, what: str) -> Expiry:
+    lifetime_s = max(0, certificate.end - certificate.begin)  # OpenSSL can issue one that ends before it begins
+    return Expiry(what, certificate.end, min(_WARNING_S, lifetime_s * _WARNING_SHARE))
 
 
 def _latest(expiries: Iterable[Expiry]) -> tuple[Expiry, ...]:

@@ -133,6 +133,8 @@ certificate_expiry_timestamp_seconds{listener}: gauge, seconds
 tls_file_expiry_timestamp_seconds{key}: gauge, seconds
     Unix time of the earliest expiry among a file's certificates and CRLs. The label is the file's configuration key,
     such as bridges.central.tls.certfile.
+tls_file_warning_timestamp_seconds{key}: gauge, seconds
+    Unix time from which the broker warns of an expiry in the file.
 plugin_decision_seconds: histogram, seconds
     Time that a plugin took to authenticate a client or authorise topic access. Cached decisions are not measured.
 silent_topics{log}: gauge, topics

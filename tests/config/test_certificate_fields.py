@@ -13,7 +13,11 @@ from highway.config.certificate_fields import read_certificates
 
 def test_public_authorities_are_read_as_openssl_reads_them():
     expected = [
-        (", ".join(value for part in one["subject"] for _, value in part), ssl.cert_time_to_seconds(one["notAfter"]))
+        (
+            ", ".join(value for part in one["subject"] for _, value in part),
+            ssl.cert_time_to_seconds(one["notBefore"]),
+            ssl.cert_time_to_seconds(one["notAfter"]),
+        )
         for one in ssl.create_default_context(cafile=certifi.where()).get_ca_certs()
     ]
     assert len(expected) > 50

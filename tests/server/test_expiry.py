@@ -56,8 +56,11 @@ def test_a_broker_with_expired_files_starts_reloads_and_names_each(tmp_path):
         metrics = request(broker.data / "admin.sock", "/metrics").body.decode()
         (end,) = re.findall(r'tls_file_expiry_timestamp_seconds\{key="bridges.up.tls.certfile"\} (.*)', metrics)
         assert float(end) == pytest.approx(in_days(5.5).timestamp(), abs=600)
-        own.write(authority.issue())  # a bridge needs no reload
+        own.write(authority.issue(not_before=in_days(-1), not_after=in_days(7)))  # a bridge needs no reload
         assert len(announced()) == 2
+        metrics = request(broker.data / "admin.sock", "/metrics").body.decode()
+        (start,) = re.findall(r'tls_file_warning_timestamp_seconds\{key="bridges.up.tls.certfile"\} (.*)', metrics)
+        assert float(start) == pytest.approx(in_days(5).timestamp(), abs=600)
 
         device = ssl.create_default_context(cafile=authority.cafile)
         device.load_cert_chain(authority.client("device").both)
@@ -89,6 +92,28 @@ def test_authorities_are_announced_in_every_file_until_they_are_renewed(tmp_path
     assert sorted(line.partition(": ")[0] for line in found) == [*keys, "sinks.app.http.cafile"]
     ending.write_bytes(issuer.cafile.read_bytes() + ending.read_bytes())
     assert [line.partition(": ")[0] for line in warnings_of(**values)] == ["listeners.secure.tls.certfile"]
+
+
+@pytest.mark.parametrize(
+    ("lifetime_hours", "hours_left", "ending"),
+    [
+        (160, 159, None),
+        (160, 41, None),
+        (160, 39, "in 1 day"),
+        (160, 12.5, "in 12 hours"),
+        (24, 8, None),
+        (90 * 24, 15 * 24, None),
+        (90 * 24, 13.5 * 24, "in 13 days"),
+    ],
+)
+def test_a_certificate_is_announced_for_14_days_or_its_last_quarter(tmp_path, lifetime_hours, hours_left, ending):
+    period = {"not_before": in_days((hours_left - lifetime_hours) / 24), "not_after": in_days(hours_left / 24)}
+    made = Authority(tmp_path).server(**period)
+    found = warnings_of(
+        listeners={"secure": {"tls": {"certfile": made.both}}},
+        bridges={"up": {"addresses": ["127.0.0.1:1"], "topics": ["a out 1"], "tls": {"cafile": made.certfile}}},
+    )
+    assert [line.rpartition(", ")[2] for line in found] == ([ending] * 2 if ending else [])
 
 
 @pytest.mark.parametrize(("days", "count"), [(30, 0), (12, 0), (8, 1), (-1, 1)])

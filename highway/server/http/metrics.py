@@ -132,14 +132,16 @@ def _storage(broker: Broker, free_bytes: int) -> dict[str, Any]:
 
 def _server(reloader: Reloader) -> dict[str, Any]:
     bridges, tasks = reloader.bridges.by_name, reloader.broker.core.tasks
+    expiries = {render_path(file.key): file.expiries for file in reloader.expiring_files()}
     return {
         **_configured_periods(reloader),
         "failing_tasks": len(tasks.failing()),
         "task_failures_total": tasks.totals(),
         "reload_success": int(reloader.failure is None),
         "certificate_expiry_timestamp_seconds": reloader.listeners.expiry_times(),
-        "tls_file_expiry_timestamp_seconds": {
-            render_path(file.key): min(expiry.end for expiry in file.expiries) for file in reloader.expiring_files()
+        "tls_file_expiry_timestamp_seconds": {key: min(one.end for one in found) for key, found in expiries.items()},
+        "tls_file_warning_timestamp_seconds": {
+            key: min(one.warning_start for one in found) for key, found in expiries.items()
         },
         "plugin_decision_seconds": reloader.plugin_seconds,
         "bridge_lag_records": {name: bridge.lag_records for name, bridge in bridges.items()},
