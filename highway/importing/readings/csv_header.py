@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
+from .day_rows import refuse_day_rows
 from .numbers import numbers_in
 from .table import UnusableFileError
 from .time_columns import is_time_name
@@ -66,7 +67,11 @@ def split_rows(
 def find_header(lines: list[str], time_names: Iterable[str]) -> Header:
     """Return the header among the first lines. `time_names` are names of time columns besides the usual ones."""
     names = {name.casefold() for name in time_names}
-    found = [one for separator in SEPARATORS if separator != " " for one in _candidates(lines, separator, names)]
+    found: list[tuple[_Likelihood, Header]] = []
+    for separator in SEPARATORS:
+        if separator != " ":
+            refuse_day_rows(_lenient_rows(lines, separator))
+            found += _candidates(lines, separator, names)
     if not any(likelihood.is_above_dates or likelihood.names_time for likelihood, _ in found):
         found += [one for one in _candidates(lines, " ", names) if one[0].is_above_dates and one[0].names_time]
     if not found:
@@ -75,10 +80,15 @@ def find_header(lines: list[str], time_names: Iterable[str]) -> Header:
     return max(found, key=lambda one: one[0])[1]
 
 
-def _candidates(lines: list[str], separator: str, time_names: set[str]) -> Iterator[tuple[_Likelihood, Header]]:
+def _lenient_rows(lines: list[str], separator: str) -> list[tuple[int, list[str]]]:
     rows: list[tuple[int, list[str]]] = []
     with suppress(UnusableFileError):  # if this separator is chosen, `CsvTable.rows` reports the error later
         rows.extend(split_rows(lines, separator, strict=False))
+    return rows
+
+
+def _candidates(lines: list[str], separator: str, time_names: set[str]) -> Iterator[tuple[_Likelihood, Header]]:
+    rows = _lenient_rows(lines, separator)
     for index, (line, cells) in enumerate(rows):
         if len(cells) < 2 or any(has_date(cell) or is_clock(cell) for cell in cells):
             continue
@@ -87,8 +97,19 @@ def _candidates(lines: list[str], separator: str, time_names: set[str]) -> Itera
             continue
         header = Header(separator, line, cells)
         is_above_dates = _is_above_dates(header, named, rows[index + 1 : index + 2 + ROWS_OF_UNITS])
+        if not named and not is_above_dates and not _is_valid_row(lines[line - 1 :], separator):
+            continue  # the wrong separator cuts a reading such as "01/09/2024";"0,15" into cells that look like names
         width = 0 if is_above_dates and named else sum(map(bool, cells))
         yield _Likelihood(is_above_dates, bool(named), width), header
+
+
+def _is_valid_row(lines: list[str], separator: str) -> bool:
+    """Return whether the first row of `lines` is valid CSV."""
+    try:
+        next(split_rows(lines, separator))
+    except UnusableFileError:
+        return False
+    return True
 
 
 def _is_above_dates(header: Header, time_columns: list[int], below: list[tuple[int, list[str]]]) -> bool:

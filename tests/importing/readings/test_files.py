@@ -103,6 +103,12 @@ def test_usual_encodings_are_detected(read, encoding):
         (b"time,v\n2024-03-13,\x81", 2, "--encoding"),
         ("2024-03-13,1\n2024-03-14,2", None, "no header"),
         ("time,v\n", None, "no readings"),
+        ('"01/09/2024";"0,15";"0,25"\n"13/09/2024";"0,1";"0,4"', None, "no header"),
+        ('Day;00:00-00:15;00:15-00:30\n"01/09/2024";"0,15";"0,25"\n"13/09/2024";"0,1";"0,4"', 1, "a day in each row"),
+        ("Date,0:30,1:00,1:30,Total\n2024-09-01,,2,3,5", 1, "a day in each row"),
+        ("Customer;Smith;;\n\nMeter;Datum;00:00 - 01:00;01:00 - 02:00\n7;01.09.2024;1,5;2", 3, "a day in each row"),
+        ("Date\t12:00 AM\t12:15 AM\n9/13/2024\t1\t2", 1, "a day in each row"),
+        ("Jour;00h00;00h30\n13/09/2024;1;2", 1, "a day in each row"),
         ("\n", None, "empty"),
         ("PK\x03\x04", None, "save the sheet as CSV"),
         ("PAR1 cut off", None, "Parquet file can't be read"),
@@ -224,6 +230,18 @@ def test_the_formats_that_an_ambiguous_date_suggests_work(read, cells):
 )
 def test_dates_with_dots_usually_begin_with_the_day(read, first, second):
     assert read(f"time,v\n{first},1\n{second},2")[1][0].startswith("2024-02-01")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Date;06:00 - 22:00;22:00 - 06:00\n2024-03-13;8;3",
+        "Started,08:00,08:15\nExported,2024-04-01\n\ntime,v\n2024-03-13,1",
+        "date,time,until,v\n2024-03-13,00:00,00:15,1\n2024-03-13,00:15,00:30,2",
+    ],
+)
+def test_other_times_of_day_are_not_taken_for_a_day_in_each_row(read, text):
+    assert read(text)[0][0] == "2024-03-13 00:00"
 
 
 def test_a_time_of_day_replaces_the_midnight_that_a_spreadsheet_adds_to_a_date(read):
