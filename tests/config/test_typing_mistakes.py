@@ -26,6 +26,7 @@ sinks:
     notify: {urls: {file: urls}}
 http: {token: {file: token}}
 """
+PARQUET = "topics: [a], parquet: {directory: d}"
 SIXTEEN = "0123456789abcdef"
 
 
@@ -42,6 +43,12 @@ def load(folder, right="", typed="", ending="\n"):
     ("right", "typed", "words"),
     [
         ("open", "open, ajar", "fields.door.alarm.equals: the alarm fires only for the whole text 'open, ajar'"),
+        ("open", "true", "equals: the alarm fires only for the text 'true', and tools such as Helm"),
+        ("open", "False", "only for the text 'false'"),
+        ("hum:", '"true":', "fields.true: 'true' is an unlikely name"),
+        ("hum:", '"false":', "put the intended name in quotes"),
+        ("sinks:", f"sinks:\n  db: {{{PARQUET}, columns: {{'true': {{type: float}}}}}}", "columns.true: "),
+        ("sinks:", f"  - {{topic: a, fields: ['true']}}\nsinks:\n  db: {{{PARQUET}}}", "fields.true: "),
         ("open", "open or ajar", "give each its own field"),
         ("open", '"!= closed"', "no patterns or operators"),
         ("open", "\u201copen\u201d", "equals: \u201c is not a straight quote"),
@@ -76,6 +83,11 @@ def test_a_valid_but_unlikely_value_gets_one_warning(right, typed, words, tmp_pa
     [
         ("open", "door open"),
         ("open", "n/a"),
+        ("open", "ON"),
+        ("open", '"true"'),
+        ("type: text\n        alarm:\n          equals: open", "type: boolean\n        alarm: {equals: true}"),
+        ("hum:", "y:"),
+        ("hum:", "true_wind:"),
         ("open", '"Error, sensor open"'),
         ("unit: C", "unit: '\"'"),
         ("unit: C", "path: Inputs/Pressure"),

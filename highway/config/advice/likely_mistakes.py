@@ -12,6 +12,7 @@ from highway.config.schema import ConfigFile, TopicSection
 from highway.config.sinks import PostedSection
 from highway.config.yaml_loader import Document, Node
 from highway.mqtt.topics import intersection
+from highway.readings.values import to_text
 from highway.typos import SEPARATOR, character_mistake, filter_mistake, looks_like_names
 
 _CONDITION = re.compile(r"^([=<>^!]|not )|\*", re.IGNORECASE)
@@ -22,6 +23,7 @@ _MONTH_OR_MINUTE = re.compile(r"%[HI]:%m|%d([./-])%M\1%[Yy]|%[Yy]([./-])%M\2%d|%
 _PLACEHOLDER = re.compile(r"[%$&](u|c|user|username|client_?id)%?|[uc]%|\$?\{[a-z_-]+\}|<[a-z_-]+>", re.IGNORECASE)
 _MISTYPED_HOST = re.compile(r"^$|[,; ]|\.\.|^(\d+\.){4,}\d*$|^(\d+\.){1,2}\d+$")
 _BROKER_PREFIXES = {prefix.decode().partition("/")[0] for prefix in (*RESERVED, ALARMS, sparkplug_births.PREFIX)}
+_YAML_1_1 = "tools such as Helm turn an unquoted on, off, yes, no, y or n into true or false"
 _MISTAKEN_ENDINGS = (".yaml", ".yml", ".yaml.txt", ".conf")  # compared ignoring case; Notepad appends .txt
 
 
@@ -46,6 +48,7 @@ def _mistakes(document: Document, model: ConfigFile) -> Iterator[tuple[KeyPath, 
             yield ("auth", "acl", number, key), next(filter(None, mistakes), "")
     for number, entry in enumerate(model.topics):
         yield from _entry_mistakes(document, ("topics", number), entry)
+    yield from _boolean_names(document, model)
     yield from _missed_alarms(model)
     yield from _unknown_prefixes(model)
     yield from _mistyped_hosts(model)
@@ -90,9 +93,13 @@ def _wrong_characters(node: Node, path: KeyPath = ()) -> Iterator[tuple[KeyPath,
 
 def _entry_mistakes(document: Document, path: KeyPath, entry: TopicSection) -> Iterator[tuple[KeyPath, str]]:
     for name, field in (entry.fields or {}).items():
-        if field.alarm is not None and isinstance(field.alarm.equals, str):
-            key = (*path, "fields", name, "alarm", "equals")
-            yield key, _equals_mistake(field.alarm.equals, is_quoted=not document.spelling_of(key))
+        key = (*path, "fields", name, "alarm", "equals")
+        equals = None if field.alarm is None else field.alarm.equals
+        if isinstance(equals, str):
+            yield key, _equals_mistake(equals, is_quoted=not document.spelling_of(key))
+        elif isinstance(equals, bool) and field.type == "text":
+            remedy = "put the device's text in quotes, or write `type: boolean`"
+            yield key, f"the alarm fires only for the text {to_text(equals)!r}, and {_YAML_1_1}; {remedy}"
         if isinstance(field.path, str) and SEPARATOR.search(field.path):
             remedy = "write alternatives as [temperature, t], and a nested field as gps.lat"
             yield (*path, "fields", name, "path"), f"{field.path!r} is one path; {remedy}"
@@ -114,6 +121,19 @@ def _equals_mistake(text: str, *, is_quoted: bool) -> str:
     else:
         return ""
     return f"the alarm fires only for the whole text {text!r}; {remedy}"
+
+
+def _boolean_names(document: Document, model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
+    """Yield (key path, warning) for each field or column named `true` or `false`, which was probably `y` or `on`."""
+    paths: list[KeyPath] = []
+    for number, entry in enumerate(model.topics):
+        paths += [("topics", number, "fields", name) for name in entry.fields or ()]
+    for sink_name, sink in model.sinks.items():
+        paths += [("sinks", sink_name, "columns", name) for name in sink.columns]
+    for path in paths:
+        # A column that isn't in the file comes from a field, which has its own warning.
+        if path[-1] in ("true", "false") and document.node_at(path) is not None:
+            yield path, f"{path[-1]!r} is an unlikely name, and {_YAML_1_1}; put the intended name in quotes"
 
 
 def _unknown_prefixes(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
