@@ -11,6 +11,7 @@ from pathlib import Path
 # Extra -> its requirements in pyproject.toml, separated by spaces.
 REQUIREMENTS = {
     "jetstream": "nats-py>=2.17,<2.18",
+    "jwt": "PyJWT>=2.10 sqlalchemy>=2.0.41",
     "notify": "apprise>=2.4,<2.5",
     "parquet": "pyarrow>=18",
     "postgresql": "asyncpg>=0.30",
@@ -19,15 +20,27 @@ REQUIREMENTS = {
 }
 
 _DEBIAN_PACKAGE = Path("/usr/lib/highway")
+_ADDED_LIBRARIES = "/usr/local/lib/highway"
 
 
 def install_command(extra: str) -> str:
     """Return the shell command that adds the library of an extra to the environment of this process."""
-    environment = Path(sys.prefix)
-    requirements = REQUIREMENTS[extra].split()
     # Pip must not change files that dpkg manages, so suggest the full Debian package, which includes all extras.
-    if environment == _DEBIAN_PACKAGE:
+    if Path(sys.prefix) == _DEBIAN_PACKAGE:
         return "make deb && sudo apt install ./dist/highway_*.deb"
+    return _add_to_environment(REQUIREMENTS[extra].split())
+
+
+def library_advice(requirement: str) -> str:
+    """Return how to install a library that no extra has, such as one that a plugin imports."""
+    if Path(sys.prefix) == _DEBIAN_PACKAGE:
+        command = shlex.join(["sudo", "pip", "install", "--target", _ADDED_LIBRARIES, requirement])
+        return f"{command}, then set PYTHONPATH={_ADDED_LIBRARIES} with `systemctl edit highway`"
+    return _add_to_environment([requirement])
+
+
+def _add_to_environment(requirements: list[str]) -> str:
+    environment = Path(sys.prefix)
     if (environment / "pipx_metadata.json").exists():
         return shlex.join(["pipx", "inject", environment.name, *requirements])
     if find_spec("pip") is None:  # uv creates environments without pip

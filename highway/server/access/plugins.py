@@ -43,6 +43,7 @@ from highway.broker.access.authorisation import Permission, Question, TopicAutho
 from highway.config.access import AuthSettings, PluginSettings, reveal_options
 from highway.errors import HighwayError
 from highway.metrics import Histogram
+from highway.server.access.plugin_libraries import import_advice
 from highway.tasks import Tasks
 
 
@@ -70,7 +71,8 @@ def load_plugin(settings: PluginSettings, loop: asyncio.AbstractEventLoop) -> Ba
                 raise TypeError(f"its {method} is not a coroutine")
     except BaseException as error:  # some modules call sys.exit if a dependency is missing
         where = f"{settings.where}: " if settings.where else ""
-        raise HighwayError(f"{where}auth.plugins.{settings.name} can't be used: {_cause(error)}") from error
+        why = _cause(error, settings.name)
+        raise HighwayError(f"{where}auth.plugins.{settings.name} can't be used: {why}") from error
     return cast("BasePlugin[Any]", plugin)
 
 
@@ -91,11 +93,17 @@ def _convert(options: Mapping[str, Any], config: type[Any]) -> Any:
         raise ValueError(f"its options are wrong: {type(error).__name__}") from None
 
 
-def _cause(error: BaseException) -> str:
-    """Describe the root cause of an exception. amqtt wraps the original error in its own exception."""
+def _cause(error: BaseException, plugin: str = "") -> str:
+    """Describe the root cause of an exception, with the remedy for a missing library.
+
+    amqtt wraps the original error in its own exception.
+    """
     while error.__cause__ is not None:
         error = error.__cause__
-    return f"{type(error).__name__}: {error}"
+    cause = f"{type(error).__name__}: {error}"
+    if isinstance(error, ModuleNotFoundError) and error.name:
+        return f"{cause}; {import_advice(error.name, plugin)}"
+    return cause
 
 
 logger = logging.getLogger("highway.plugins")

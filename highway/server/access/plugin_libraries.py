@@ -1,0 +1,30 @@
+"""Says how to install the library that a plugin failed to import."""
+
+from highway.extras import install_command, library_advice
+
+# The modules that amqtt's plugins import -> their packages on PyPI.
+_PACKAGES = {
+    "aiosqlite": "aiosqlite",
+    "asgiref": "django",
+    "bcrypt": "bcrypt",
+    "django": "django",
+    "greenlet": "greenlet",
+    "jwt": "PyJWT",
+    "ldap": "python-ldap",
+    "mergedeep": "mergedeep",
+    "sqlalchemy": "sqlalchemy[asyncio]",
+}
+_JWT_PLUGINS = "amqtt.contrib.jwt."
+
+
+def import_advice(module: str, plugin: str) -> str:
+    """Return what to do about a missing module. `plugin` is the dotted name of the plugin's class, or "" if unknown."""
+    if plugin.startswith(f"{module}."):
+        return "check the plugin's name, and that its package is installed or on PYTHONPATH"
+    if plugin.startswith(_JWT_PLUGINS):
+        return f"install the extra `jwt` with: {install_command('jwt')}"
+    if module in _PACKAGES:
+        return f"install it with: {library_advice(_PACKAGES[module])}"
+    if "." in module:  # its parent was found, so installing the parent's package again wouldn't help
+        return "install the version of that library that the plugin requires"
+    return f"if the plugin's manual names no other package for it, install it with: {library_advice(module)}"
