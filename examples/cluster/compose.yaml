@@ -25,13 +25,13 @@ services:
   node-1: &node
     build: {context: ../.., dockerfile: examples/docker/Dockerfile}
     image: highway
-    command: serve -c /etc/highway/cluster.yaml --data-dir /var/lib/highway --listen 0.0.0.0:1883 --no-http
+    command: serve -c /etc/highway/highway.yaml --data-dir /var/lib/highway --listen 0.0.0.0:1883 --no-http
     environment:
       HIGHWAY__STORAGE__SERVERS: '["nats://server-1:4222", "nats://server-2:4222", "nats://server-3:4222"]'
       HIGHWAY__STORAGE__MONITORS: '["http://server-1:8222", "http://server-2:8222", "http://server-3:8222"]'
       # Clients need no password, so the port is open to this machine only.
       HIGHWAY__INSECURE: "true"
-    volumes: ["./highway.yaml:/etc/highway/cluster.yaml:ro"]
+    volumes: ["./:/etc/highway:ro"] # the folder, so that a reload sees an edited highway.yaml
     restart: unless-stopped
     ports: ["127.0.0.1:1883:1883"]
   node-2:

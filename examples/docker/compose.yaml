@@ -13,7 +13,9 @@ services:
       - "127.0.0.1:8080:8080"
     volumes:
       - highway-data:/var/lib/highway
-      - ./highway.yaml:/etc/highway/highway.yaml:ro
+      # The whole folder, because editors replace a file when they save it, and a mount of highway.yaml would keep the old one.
+      # After an edit: `docker compose exec highway highway reload`.
+      - ./:/etc/highway:ro
     read_only: true
     tmpfs: [/tmp]
     cap_drop: [ALL]

@@ -86,6 +86,16 @@ def test_compose_publishes_ports_only_on_this_machine() -> None:
     assert (ROOT / service["build"]["dockerfile"]) == DOCKER / "Dockerfile"
 
 
+@pytest.mark.parametrize(("example", "service"), [("docker", "highway"), ("cluster", "node-1")])
+def test_compose_mounts_the_folder_of_the_configuration(example: str, service: str) -> None:
+    """A mount of the file itself would keep showing the old file after an editor has replaced it."""
+    folder = ROOT / "examples" / example
+    volumes = yaml.safe_load((folder / "compose.yaml").read_text(encoding="utf-8"))["services"][service]["volumes"]
+    ((source, target, mode),) = [volume.split(":") for volume in volumes if volume.startswith(".")]
+    assert (folder / source / "highway.yaml").is_file()
+    assert (target, mode) == ("/etc/highway", "ro")
+
+
 class LocalImage:
     """The files and commands of the image, with their absolute paths moved below a folder."""
 
