@@ -27,7 +27,9 @@ resources:
 # A Secret whose files are in /etc/highway-secrets, such as `passwd` and the key of a certificate.
 secretName: null
 
-# highway.yaml. Every key of docs/configuration.md can be set here.
+# The broker's configuration. Prefer to give it as text, with `--set-file config=highway.yaml` or `config: |`. Text reaches the broker
+# unchanged, and replaces all the keys below. Keys that you set as values are merged with these, but Helm reads an unquoted on, off,
+# yes, no, y or n as a boolean, so write `equals: "ON"`.
 config:
   data_dir: /var/lib/highway
   # Every pod of the cluster may connect without a password. To change that, put a password file into the Secret, set this to

@@ -1,7 +1,14 @@
+{{- $config := include "highway.config" . | fromYaml }}
 {{- $several := gt (int .Values.nodes) 1 }}
-{{- if and $several (ne (dig "storage" "engine" "embedded" .Values.config) "jetstream") }}
+{{- if and $several (ne (dig "storage" "engine" "embedded" $config) "jetstream") }}
 {{- fail "nodes above 1 needs config.storage.engine: jetstream; otherwise each pod would be a broker with other messages" }}
 {{- end }}
+{{- $httpPort := include "highway.port" $config.http | default 8080 }}
+{{- /*
+With a full disk, /readyz fails. One of several nodes then leaves the Services to the others. The only pod must stay in them, and be
+able to start, because it still serves subscribers, metrics and the dashboard.
+*/}}
+{{- $ready := ternary "/readyz" "/livez" $several }}
 # One broker is one process with one disk. After a crash of its node, the next pod gets the same disk.
 apiVersion: apps/v1
 kind: StatefulSet
@@ -50,15 +57,15 @@ spec:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
-          # Recovery after a crash is part of the start.
+          # Recovery after a crash is part of the start: the HTTP port opens after it.
           startupProbe:
-            httpGet: {path: /readyz, port: {{ .Values.config.http.port }}}
+            httpGet: {path: {{ $ready }}, port: {{ $httpPort }}}
             failureThreshold: 60
             periodSeconds: 5
           readinessProbe:
-            httpGet: {path: /readyz, port: {{ .Values.config.http.port }}}
+            httpGet: {path: {{ $ready }}, port: {{ $httpPort }}}
           livenessProbe:
-            httpGet: {path: /livez, port: {{ .Values.config.http.port }}}
+            httpGet: {path: /livez, port: {{ $httpPort }}}
             timeoutSeconds: 10
           resources: {{ toJson .Values.resources }}
           volumeMounts:

@@ -1,3 +1,5 @@
+{{- $config := include "highway.config" . | fromYaml }}
+{{- $httpPort := include "highway.port" $config.http | default 8080 }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -12,11 +14,14 @@ spec:
   selector:
     app.kubernetes.io/instance: {{ .Release.Name }}
   ports:
-    {{- range $name, $listener := .Values.config.listeners }}
-    - {name: {{ $name }}, port: {{ $listener.port }}, targetPort: {{ $listener.port }}}
+    {{- range $name, $listener := $config.listeners }}
+    {{- if not $listener.socket }}
+    {{- $port := include "highway.port" $listener | default 1883 }}
+    - {name: {{ $name }}, port: {{ $port }}, targetPort: {{ $port }}}
+    {{- end }}
     {{- end }}
     {{- if eq .Values.service.type "ClusterIP" }}
-    - {name: http, port: {{ .Values.config.http.port }}, targetPort: {{ .Values.config.http.port }}}
+    - {name: http, port: {{ $httpPort }}, targetPort: {{ $httpPort }}}
     {{- end }}
 ---
 # The HTTP port has no TLS, and its token can change the broker, so it stays inside the cluster.
@@ -29,4 +34,4 @@ spec:
   selector:
     app.kubernetes.io/instance: {{ .Release.Name }}
   ports:
-    - {name: http, port: {{ .Values.config.http.port }}, targetPort: {{ .Values.config.http.port }}}
+    - {name: http, port: {{ $httpPort }}, targetPort: {{ $httpPort }}}
