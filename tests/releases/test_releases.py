@@ -5,10 +5,15 @@ Each release has a folder here, which `record.py` has written.
 
 import re
 import shutil
+import subprocess
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
+from highway.config.last_run import LAST_GOOD
+from highway.config.sources import Source
+from highway.config.yaml_output import to_yaml
 from tests.harness import packets
 from tests.harness.broker_process import PROGRAM, ROOT, wait_until
 from tests.harness.commands import highway
@@ -27,6 +32,18 @@ ARCHIVES = sorted(RELEASES.glob("*/*.tar.xz"))
 KEPT_MESSAGES_WITH_MEMBERS = ("6ab18e1", "9b5ae81", "efab6e3c", "264fbefe")
 PARTNERS = sorted(RELEASES.glob("*/partners/*.tar.xz"))
 SENSORS = sorted(RELEASES.glob("*/sensors/*.tar.xz"))
+
+# Each section to which a release may add a key.
+EVERY_SECTION = """
+listeners: {local: {port: 1883, auth: {anonymous: true}}}
+http: {port: 8080}
+auth: {anonymous: true, acl: [{allow: publish, topic: "a/#"}]}
+topics: [{topic: "a/#", log: a, history: 1d, fields: {t: {unit: C, alarm: {above: 1}}}}]
+bridges: {up: {addresses: ["127.0.0.1:1884"], topics: [{from: "a/#"}]}}
+sinks:
+  web: {topics: ["a/#"], http: {url: "http://127.0.0.1:1/"}}
+  parts: {topics: ["a/#"], unpack: {to: "b/{id}"}}
+"""
 
 
 def lines_of(path):
@@ -224,3 +241,19 @@ def test_the_last_release_opens_a_directory_after_a_kill_and_can_be_upgraded_aga
             check_sessions(broker, publisher, LAST_RELEASE_COMMIT, [])
     assert broker.lines("ERROR") == []
     output_of("log", "verify", "--data-dir", broker.data)
+
+
+@pytest.mark.parametrize("name", ["config/highway.yaml", "config/gateway.yaml", ""])
+def test_the_last_release_loads_the_copy_of_a_configuration_without_new_keys(tmp_path, name):
+    if name:
+        shutil.copytree((ROOT / name).parent, tmp_path / "config")
+        file = tmp_path / "config" / Path(name).name
+    else:
+        file = tmp_path / "highway.yaml"
+        file.write_text(EVERY_SECTION)
+    settings = Source(file).load()
+    copy = tmp_path / LAST_GOOD
+    copy.write_text(to_yaml(settings))
+    check = [*program_of(LAST_RELEASE_COMMIT, tmp_path), "config", "show", "-c", copy]
+    ran = subprocess.run(check, capture_output=True, text=True, check=False)
+    assert ran.returncode == 0, ran.stderr
