@@ -9,6 +9,9 @@ from highway import kernel_clock
 
 END_OF_TIME_MS = 2**63 - 1  # later than every Unix time
 
+# For this long after a start, the downtime before it deletes nothing: see `Times.settled_age_ms`.
+SETTLING_MS = 30_000
+
 
 class Clock(Protocol):
     """The interface to the wall clock and the monotonic clock.

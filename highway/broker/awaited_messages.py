@@ -436,7 +436,7 @@ class AwaitedMessages:
         retention_ms = feed.log.settings.retention_ms
         if retention_ms is None or self._has_built_in_retention(feed):
             return False
-        return self._core.time.age_ms(copy.commit_ms) > retention_ms
+        return self._core.time.settled_age_ms(copy.commit_ms) > retention_ms
 
 
 def _positions(subscribers: Subscribers, feed: Feed) -> set[int]:

@@ -245,7 +245,7 @@ class HistoryHolds:
                 continue
             if hold.since_ms is None:
                 decisions[log] = Decision(accepted, hold._replace(since_ms=time.now_ms()))
-            elif time.age_ms(hold.since_ms) >= HOLD_MS:
+            elif time.settled_age_ms(hold.since_ms) >= HOLD_MS:
                 decisions[log] = Decision(hold.limits)
                 step = hold.limits.lowered_from(accepted)
                 logger.warning(

@@ -47,8 +47,14 @@ class Times(Protocol):
     def age_ms(self, commit_ms: int) -> int:
         """Return the time that is known to have passed since a commit time.
 
-        Downtime doesn't count if the only evidence for it is a doubted clock. Code that deletes or drops data by age
-        must use this or `Log.offset_younger_than`, because subtracting commit times is valid only within one run.
+        Downtime doesn't count if the only evidence for it is a doubted clock. Code that drops data by age must use this
+        or `Log.offset_younger_than`, because subtracting commit times is valid only within one run.
+        """
+
+    def settled_age_ms(self, commit_ms: int) -> int:
+        """Return the age by which housekeeping deletes: `age_ms`, but at first without the downtime before this run.
+
+        In the first SETTLING_MS of a run, readers are still connecting, and NTP may still correct the wall clock.
         """
 
     def older_age_ms(self, commit_ms: int) -> int:

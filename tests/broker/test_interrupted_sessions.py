@@ -52,3 +52,26 @@ def test_a_client_that_has_returned_keeps_its_session_through_the_next_cut(harne
     assert connect(harness)
     run_and_cut(harness, 5 * EXPIRY_S)
     assert connect(harness)
+
+
+def test_the_last_downtime_ends_no_absent_session_in_the_first_30_seconds(harness):
+    harness.connect5("device", clean_start=False, session_expiry_interval=EXPIRY_S).drop()
+    harness.broker.close()
+    harness.storage.close()
+    harness.clock.advance(5 * EXPIRY_S)
+    harness.kill()
+    harness.advance(29)
+    assert "device" in harness.broker.sessions
+    harness.advance(31)
+    assert "device" not in harness.broker.sessions
+
+
+def test_an_absent_session_expires_even_if_every_run_is_shorter_than_30_seconds(harness):
+    harness.connect5("device", clean_start=False, session_expiry_interval=EXPIRY_S).drop()
+    for _ in range(3):
+        harness.advance(6)
+        harness.broker.close()
+        harness.storage.close()
+        harness.clock.advance(5 * EXPIRY_S)
+        harness.kill()
+    assert "device" not in harness.broker.sessions

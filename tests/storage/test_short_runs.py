@@ -183,6 +183,65 @@ def test_limits_apply_in_runs_of_ten_seconds(limit):
     assert 1 <= len(harness.contents("a")) <= 4
 
 
+@pytest.mark.parametrize("retention_ms", [300_000, 7_200_000])  # a short retention has a timer of its own
+@pytest.mark.parametrize("is_rebooted", [True, False])
+def test_the_last_downtime_deletes_nothing_in_the_first_30_seconds(retention_ms, is_rebooted):
+    harness = site(replace(LOG, retention_ms=retention_ms), reaper_interval_ms=1000)
+    harness.clock.boot = "" if is_rebooted else "same"
+    harness.store("a", b"backlog")
+    harness.close()
+    run_again(harness, seconds=29, off_s=14 * 3600)
+    assert harness.contents("a")
+    harness.advance(60, step=1)
+    assert not harness.contents("a")
+
+
+@pytest.mark.parametrize("retention_ms", [300_000, 7_200_000])
+def test_earlier_downtimes_count_at_once(retention_ms):
+    harness = site(replace(LOG, retention_ms=retention_ms))
+    harness.store("a", b"old")
+    harness.close()
+    run_again(harness, off_s=14 * 3600)
+    assert harness.contents("a")
+    run_again(harness, off_s=1)
+    assert not harness.contents("a")
+
+
+def test_messages_of_this_run_expire_on_time_after_a_long_downtime():
+    harness = site(replace(LOG, retention_ms=2000))
+    harness.store("a", b"old")
+    run_again(harness, seconds=0, off_s=14 * 3600)
+    harness.store("a", b"new")
+    harness.advance(3)
+    assert not harness.contents("a")
+
+
+def test_a_clock_that_is_corrected_just_after_the_start_deletes_nothing():
+    harness = site(replace(LOG, retention_ms=3_600_000), reaper_interval_ms=1000)
+    harness.store("a", b"young")
+    harness.close()
+    harness.power_cut()
+    harness.clock.step(7200)
+    harness.reopen().begin_retention()
+    harness.advance(12, step=1)
+    harness.clock.step(-7200)
+    harness.advance(120, step=1)
+    assert harness.contents("a")
+
+
+def test_a_full_disk_does_not_wait_for_the_last_downtime_to_count():
+    harness = site(replace(LOG, retention_ms=7_200_000, segment_bytes=200))
+    for _ in range(5):
+        harness.store("a", bytes(150))
+        harness.checkpoint()
+    run_again(harness, seconds=1, off_s=14 * 3600)
+    assert len(harness.contents("a")) == 5
+    harness.fill_disk()
+    harness.storage.put([(b"k/large", bytes(600 * KIB))], Durability.SAFE)
+    harness.advance(15, step=0.25)
+    assert len(harness.contents("a")) < 5
+
+
 def test_no_round_of_retention_runs_while_it_is_postponed():
     harness = site(replace(LOG, retention_ms=3_600_000))
     harness.store("a", b"old")

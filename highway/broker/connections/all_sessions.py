@@ -154,7 +154,7 @@ class Sessions(dict[str, Session]):
 
     def expire(self) -> None:
         """End the sessions that have expired, in several turns of the event loop if there are many."""
-        run(self._core.for_each(list(self.values()), self._end_if_expired))
+        run(self._core.for_each(list(self.values()), self._end_if_settled))
 
     async def store_interrupted(self) -> None:
         """Store the sessions of clients that were connected at a crash and are still absent.
@@ -182,6 +182,11 @@ class Sessions(dict[str, Session]):
             return
         if session.inflight and self._core.time.age_ms(session.since_ms) >= MEMBERS_RETURN_S * 1000:
             return_unacknowledged(session)
+
+    def _end_if_settled(self, session: Session) -> None:
+        """End an expired session, unless only the downtime before a recent start makes it so old."""
+        if session.has_expired and self._core.time.settled_age_ms(session.since_ms) >= (session.expiry_ms or 0):
+            self._end_if_expired(session)
 
     def _end_if_expired(self, session: Session) -> None:
         if session.has_expired and self.get(session.client_id) is session and not self._is_closed:

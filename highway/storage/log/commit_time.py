@@ -2,6 +2,7 @@
 
 1. A wall clock that the kernel reports as synchronised is believed at once.
 2. In doubt, take the age that does less harm: `age_ms` to delete a message, and `older_age_ms` to deliver one.
+   Just after a start, housekeeping uses the still lower `settled_age_ms`.
 3. A step of the wall clock never moves dates that have been believed for a day, or were confirmed: it begins a new run.
    A later run never moves the dates of a believed one, see `broker_runs`.
 
@@ -19,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from highway.clock import Clock
+from highway.clock import SETTLING_MS, Clock
 from highway.log_lines import rfc3339
 from highway.stored_keys import TIME_KEYS
 
@@ -71,6 +72,7 @@ class CommitTime(Calendar):
         self._believed_ms = began_ms
         self.overrules_clock = False  # this run is not dated by the clock of this machine
         self._stored_ms = last_ms
+        self._downtime = last_ms, began_ms  # the commit times just before and at the start
         self._heartbeat_ms = began_ms + _HEARTBEAT_MS
         earlier = _merged(calendar.runs) if last_ms else []
         boot = Boot(boot_name, self._zero_ms, calendar.boot.first_ms if is_measured else began_ms)
@@ -162,6 +164,23 @@ class CommitTime(Calendar):
         self.look()
         bound_ms = self.now_ms() - age_ms + 1
         return self.first_from([bound_ms + correction for correction in self._corrections])
+
+    def settled_age_ms(self, commit_ms: int) -> int:
+        stopped_ms, _ = self._downtime
+        age_ms = self.age_ms(commit_ms)
+        return max(0, age_ms - self._unsettled_ms()) if commit_ms <= stopped_ms else age_ms
+
+    def settled_younger_than(self, age_ms: int) -> int:
+        """Return the earliest commit time whose `settled_age_ms` is less than `age_ms`."""
+        stopped_ms, _ = self._downtime
+        before_stop = self.younger_than(age_ms + self._unsettled_ms())
+        return before_stop if before_stop <= stopped_ms else self.younger_than(age_ms)
+
+    def _unsettled_ms(self) -> int:
+        """Return the length of the downtime before this run; 0 once the run has lasted for SETTLING_MS."""
+        stopped_ms, started_ms = self._downtime
+        run_ms = self.now_ms() - started_ms
+        return max(0, self.age_ms(stopped_ms) - run_ms) if stopped_ms and run_ms < SETTLING_MS else 0
 
     # Rule 3: a step of the wall clock doesn't move dates that were confirmed, or believed for a day.
 

@@ -58,9 +58,9 @@ class Expiry:
             return
         if not self._is_expiring and log.expirable_end > log.log_start_offset:
             with self._core.tasks.reporting("expiry of messages"):
-                expired_ms = time.younger_than(retention_ms)
+                expired_ms = time.settled_younger_than(retention_ms)
                 run(self._expire_before(log, expired_ms))
-        left_ms = retention_ms - time.age_ms(log.last_ms)
+        left_ms = retention_ms - time.settled_age_ms(log.last_ms)
         wait_ms = max(min(roll_age_ms(log.settings), left_ms), _MIN_WAIT_MS)
         self.timer = self._core.committer.scheduler.call_later(wait_ms / 1000, self.run, log)
 

@@ -3,7 +3,7 @@
 Only an oversized segment is deleted in parts (`segment_facts`, `cuts`). The `plans` treat each part like a segment.
 
 A segment's time is the commit time of its newest record, not the file's modification time. It is capped at the time of
-the later segments, so that one wrong time can't keep old segments. `CommitTime.age_ms` defines its age.
+the later segments, so that one wrong time can't keep old segments. `CommitTime.settled_age_ms` defines its age.
 
 The time of an unreadable segment is that of the segment after it, and its size is the size of the file. If a file of a
 log can't even be opened, because descriptors have run out, the whole log is skipped until the next round.
@@ -24,7 +24,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from highway.coroutines import answer_to, run, wait_for_all
-from highway.errors import StorageError
+from highway.errors import DiskFullError, StorageError
 from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.core import Core
 from highway.storage.segment.segment import Segment
@@ -239,7 +239,7 @@ class Reaper:
         max_bytes = self._core.settings.max_bytes
         read_units = _read_each(logs, lambda log, segments: _units(log, segments, log.settings, max_bytes))
         for log, facts in await pool.call(read_units):
-            expired_ms = self._expired_ms(log.settings.retention_ms)
+            expired_ms = self._deletable_ms(log.settings.retention_ms)
             reasons = plan(facts, expired_ms, log.settings.retention_bytes, log.expirable_end)
             # Also delete segments that are already below the log start: `Expiry` has moved the start, or the checkpoint
             # of an operator's trim has failed.
@@ -247,6 +247,12 @@ class Reaper:
             reasons += [AGE if log.start_ms else ORDER] * (below - len(reasons))
             plans.append((log, facts, reasons))
         return plans
+
+    def _deletable_ms(self, retention_ms: int | None) -> int:
+        """Return the commit time before which a round deletes records. A full disk can't wait for the age to settle."""
+        if retention_ms is None or isinstance(self._core.committer.fault, DiskFullError):
+            return self._expired_ms(retention_ms)
+        return self._time.settled_younger_than(retention_ms)
 
     def _expired_ms(self, retention_ms: int | None, ahead_ms: int = 0) -> int:
         """Return the commit time before which records have expired, now or `ahead_ms` later."""

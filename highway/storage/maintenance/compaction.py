@@ -38,13 +38,14 @@ def is_due(segments: Sequence[Segment]) -> bool:
 class Compactor:
     """Compacts one log: first finds the newest record of each topic, then rewrites the segments with older records."""
 
-    def __init__(self, core: Core, log: Log) -> None:
+    def __init__(self, core: Core, log: Log, expired_ms: int) -> None:
+        """Tombstones from before the commit time `expired_ms` are removed."""
         self._core = core
         self._log = log
         self._all = list(log.writer.segments)
         self._bases = [segment.base_offset for segment in self._all]
         self._invisible_ms = core.time.younger_than(log.settings.delay_ms)
-        self._expired_ms = core.time.younger_than(log.settings.tombstone_ms)
+        self._expired_ms = expired_ms
         self._newest: dict[bytes, int] = {}
         self._changed: set[int] = set()  # base offsets of segments with records to remove
         self._intact = True

@@ -102,7 +102,8 @@ class Maintainer(Background):
 
     def compact_now(self, log: Log) -> None:
         """Compact the sealed segments of a log at once, in this thread; for commands that run without a broker."""
-        for step in Compactor(self._core, log).run(log.writer.segments[:-1]):
+        expired_ms = self._core.time.younger_than(log.settings.tombstone_ms)
+        for step in Compactor(self._core, log, expired_ms).run(log.writer.segments[:-1]):
             if isinstance(step, Rewritten):
                 self._use(log, step)
 
@@ -118,7 +119,8 @@ class Maintainer(Background):
                 break
             settled.append(segment)
         if log.settings.cleanup == "compact":
-            return Compactor(self._core, log).run(settled) if is_due(settled) else None
+            expired_ms = self._core.time.settled_younger_than(log.settings.tombstone_ms)
+            return Compactor(self._core, log, expired_ms).run(settled) if is_due(settled) else None
         untidy = [segment for segment in settled if not segment.tidy]
         return self._merge_frames(log, untidy) if untidy and log.settings.merges_frames else None
 
