@@ -198,6 +198,12 @@ replay_topics: prefixed
 # connect later.
 sparkplug_certificates: false
 
+# Named groups: shared subscriptions that keep their messages without members. These workers subscribe to $share/workers/jobs/#.
+groups: {}
+#   workers:
+#     topic: jobs/# # or a list of filters
+#     max_deliveries: 5 # skip a message that has crashed this many workers; by default, none is skipped
+
 # Connections to other brokers, by name. A bridge forwards messages from the logs, and continues after an outage where it
 # stopped. ../docs/gateways.md explains them.
 bridges: {}

@@ -55,6 +55,7 @@ IN_FLIGHT = _add(b"o/", "message in flight to {}", Trait.OF_CLIENT)
 UNRELEASED = _add(b"q/", "QoS 2 packet id of {}", Trait.OF_CLIENT)
 GROUP_POSITION = _add(b"g/", "position of {} in log {}")
 GROUP_HISTORY = _add(b"h/", "history of {} in log {}")
+NAMED_GROUP = _add(b"l/", "name of group {}")  # see `broker.delivery.groups.names`
 RETAINED_MESSAGE = _add(b"r/", "retained message of {}", Trait.IN_LOG_ORDER)
 DELAYED_RETAINED = _add(b"d/", "delayed retained message of log {}")
 

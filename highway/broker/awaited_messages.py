@@ -294,7 +294,7 @@ class AwaitedMessages:
         owners = {cursor.reader.session_or_group for cursor in feed.all_cursors}
         groups = [one for one in owners if isinstance(one, Group)]
         sessions = {one for one in owners if isinstance(one, Session)}
-        return sessions.union(*(group.holders for group in groups)), [group for group in groups if group.members]
+        return sessions.union(*(group.holders for group in groups)), [group for group in groups if group.is_alive]
 
     def _claims(self, subscribers: Subscribers, feed: Feed) -> list[_Claim]:
         """Return the position and last connection time of each QoS 1 or 2 subscriber to a filter."""
@@ -311,8 +311,7 @@ class AwaitedMessages:
             return self._core.time.now_ms()
         owner = reader.session_or_group
         assert isinstance(owner, Session | Group)
-        sessions = [owner] if isinstance(owner, Session) else owner.members
-        return max((session.since_ms for session in sessions), default=0)
+        return owner.since_ms if isinstance(owner, Session) else owner.seen_ms
 
     async def _copy(self, feed: Feed, waiting: _Waiting) -> int:
         """Copy the oldest messages of each reader within the limits; return how many are left out."""

@@ -25,6 +25,7 @@ from .connections.unsubscribe import UnsubscribeHandler
 from .core import Core, serve
 from .deferred_syncs import sync_delay_ms
 from .delivery.catch_up import deliver_pending
+from .delivery.groups.names import GroupNames
 from .delivery.groups.registry import Groups
 from .delivery.live_messages import deliver_live
 from .logs.feed import FeedCallbacks, messages_between
@@ -90,6 +91,8 @@ class Broker:
         self.dispatcher: Dispatcher = dispatcher
         wills = Wills(core, dispatcher)
         groups = Groups(core, router, parts.group_type)
+        self.group_names = GroupNames(groups)
+        self.group_names.load()
         sessions = self.sessions = Sessions(core, router, groups, wills)
         dispatcher.buffer.watch_failures(sessions.forget_received)
 
@@ -108,6 +111,7 @@ class Broker:
         # Remove all empty logs before clients connect, because a crash may have restored removed logs.
         run(remove_empty_logs(core, router, dispatcher.buffer, at_once=True))
         change_entries(core, router, groups)
+        self.group_names.start()
         self._timers: dict[str, TimerHandle] = {}  # the timers of background tasks, which `close` cancels
         self._start_tasks()
         wills.start(self.sessions)
@@ -144,6 +148,8 @@ class Broker:
         self._sys.interval_s = settings.sys_interval_s
         if before.entries != settings.entries:
             change_entries(self.core, self.router, self.sessions.groups)
+        if before.named_groups.keys() != settings.named_groups.keys():
+            self.group_names.reconfigure(before.named_groups)
         if (before.max_topic_bytes, before.max_topic_levels) != (settings.max_topic_bytes, settings.max_topic_levels):
             self.router.clear()
         if before.acl != settings.acl:

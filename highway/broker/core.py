@@ -64,6 +64,7 @@ class Core:
     last_missed: tuple[str, str] = ("", "")  # the last reader that missed stored messages, and the log
     # Logs with `expires_after` for which the warning about QoS 2 has been logged.
     warned_of_qos_2: set[str] = field(default_factory=set)
+    has_warned_of_node_red: bool = False
     peers: Peers = field(default_factory=Peers)
     deliveries: Deliveries = field(init=False)
     reads: ReadSlots = field(default_factory=ReadSlots)

@@ -2,7 +2,8 @@
 
 from collections.abc import Callable, Sequence
 
-from highway.storage import Log
+from highway.storage import KeyValues, Log
+from highway.stored_keys import GROUP_POSITION
 
 from .access.authentication import Login
 from .extensions.generations import Generations
@@ -24,6 +25,10 @@ class Peers:
     def import_state(self, state: dict[bytes, bytes]) -> dict[bytes, bytes]:
         """Import a single broker's state into an empty engine; return the keys that the caller must still store."""
         return state
+
+    def groups_with_positions(self, meta: KeyValues) -> set[bytes]:
+        """Return the `$share/<name>/<filter>` of each group that has a stored position."""
+        return {key.removeprefix(GROUP_POSITION).rpartition(b"\0")[0] for key, _ in meta.items(GROUP_POSITION)}
 
     async def take_client(self, login: Login, claim: Sequence[object], opened_at: float) -> None:
         """Move a client to this node: wait until its previous node has released it, and its session, if any, is loaded.

@@ -94,6 +94,9 @@ class BrokerSettings:
     listener_inflight: dict[str, int] = field(default_factory=dict)  # `max_inflight` of the listeners that set it
     # The `sync_interval` of each log that has a long one; see `deferred_syncs`.
     long_syncs_ms: dict[str, int] = field(default_factory=dict)
+    # The `max_deliveries` of each named group, by `$share/<name>/<filter>`; see `delivery.groups.names`.
+    named_groups: dict[bytes, int | None] = field(default_factory=dict)
+    listeners_without_identifiers: frozenset[str] = frozenset()  # these decline Subscription Identifiers
     is_metered: bool = field(init=False)  # whether there is a limit for the rate of publishers
     _rules: RuleIndex = field(init=False, compare=False, repr=False)
 

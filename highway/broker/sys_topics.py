@@ -74,6 +74,7 @@ class Counters:
     publish_bytes_sent: int = 0
     publish_received: int = 0
     publish_sent: int = 0
+    refused_by_clients: int = 0  # messages that a subscriber answered with an error code in PUBACK or PUBREC
     repeated: int = 0  # messages that their producer had sent before; they are acknowledged, and not stored again
     retained: int = 0  # current number of retained messages
     shared_subscriptions: int = 0  # current number of `$share/...` subscriptions, which `subscriptions` includes

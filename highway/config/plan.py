@@ -55,6 +55,7 @@ _EFFECTS = {
     "listeners.socket_access": RESTART,
     "listeners.max_inflight": NEW_CONNECTIONS,
     "listeners.proxy": NEW_CONNECTIONS,
+    "listeners.subscription_identifiers": NEW_CONNECTIONS,
     "listeners.use_username_as_clientid": NEW_CONNECTIONS,
     "listeners.websocket": RESTART,
     "listeners.tls": RESTART,

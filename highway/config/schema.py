@@ -2,6 +2,9 @@
 
 Unknown keys are errors. Many defaults come from `BrokerSettings`, `LogSettings` and `StorageSettings`. A field's
 docstring is its description in the JSON schema and in docs/configuration.md.
+
+A key that the last release doesn't know must have the default None. `last-good.yaml` omits such values, so that the last
+release can still load that file after a rollback.
 """
 
 from collections.abc import Callable
@@ -27,6 +30,7 @@ from highway.broker.access.token_bucket import Rate
 from highway.broker.settings import BrokerSettings
 from highway.config.bridges import BridgeSection
 from highway.config.descriptions import DescriptionKeys
+from highway.config.groups import GroupName, GroupSection
 from highway.config.sections import (
     Ciphers,
     FilePath,
@@ -173,6 +177,11 @@ class ListenerSection(Section):
     """Overrides `limits.max_inflight` on this listener. Use 20 for microcontrollers. Programs that acknowledge in
     batches can stall, so give them a separate listener. This key doesn't apply to Highway bridges, or to MQTT 5 clients
     that set their own limit (Receive Maximum)."""
+    subscription_identifiers: Annotated[bool | None, AfterValidator(lambda offered: None if offered else offered)] = (
+        None
+    )
+    """With `false`, the listener declines MQTT 5 Subscription Identifiers. Node-RED needs this to receive a message
+    that matches several of its filters. Default: `true`."""
     auth: ListenerAuthSection | None = None
     proxy: ProxySection | None = None
 
@@ -598,6 +607,9 @@ class ConfigFile(Section):
     topics: list[TopicSection] = Field(default_factory=list, json_schema_extra=_list_or_file)
     """List of topic entries (topic filters with their storage settings), or the path of a file that contains the
     list."""
+    groups: Annotated[dict[GroupName, GroupSection] | None, AfterValidator(lambda named: named or None)] = None
+    """Named groups: shared subscriptions that keep their messages while they have no members, like Kafka's consumer
+    groups."""
     bridges: dict[Annotated[str, Field(pattern=NAME_PATTERN)], BridgeSection] = Field(default_factory=dict)
     """Named connections to other brokers."""
     sinks: dict[Annotated[str, Field(pattern=NAME_PATTERN)], SinkSection] = Field(default_factory=dict)

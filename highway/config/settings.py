@@ -17,6 +17,7 @@ from highway.config.access import (
     warn_of_weak_rules,
     with_listeners,
 )
+from highway.config.groups import named_groups
 from highway.config.history import history_settings
 from highway.config.other_log import (
     alarms_entry,
@@ -179,6 +180,10 @@ def to_settings(
             acl_grants_wide=file.auth.acl_wide_subscriptions == "filter",
             acl_drops_wills=file.auth.acl_denied_will == "drop",
             listener_inflight={name: one.max_inflight for name, one in file.listeners.items() if one.max_inflight},
+            listeners_without_identifiers=frozenset(
+                name for name, one in file.listeners.items() if one.subscription_identifiers is False
+            ),
+            named_groups=named_groups(file.groups),
             long_syncs_ms=_long_syncs_ms(logs) if file.storage.engine == "embedded" else {},
             **file.limits.values_for(BrokerSettings),
         ),

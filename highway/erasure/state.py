@@ -72,6 +72,7 @@ KEPT = (
     keys.UNRELEASED,
     keys.GROUP_POSITION,
     keys.GROUP_HISTORY,
+    keys.NAMED_GROUP,
     keys.COMPARED,
     keys.SETTLED,
     # Without the stored sequence numbers, an erased message would be stored again if its producer resent it.

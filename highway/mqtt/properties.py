@@ -168,6 +168,7 @@ class Properties(dict[int, Any]):
     topic_alias_maximum = _Field[int](PropertyId.TOPIC_ALIAS_MAXIMUM)
     topic_alias = _Field[int](PropertyId.TOPIC_ALIAS)
     retain_available = _Field[int](PropertyId.RETAIN_AVAILABLE)
+    subscription_identifier_available = _Field[int](PropertyId.SUBSCRIPTION_IDENTIFIER_AVAILABLE)
     maximum_packet_size = _Field[int](PropertyId.MAXIMUM_PACKET_SIZE)
 
     @property

@@ -16,6 +16,7 @@ from typing import Any, cast
 from highway.broker import Broker
 from highway.broker.access.authentication import anonymous_at
 from highway.broker.connections.client import Client
+from highway.broker.connections.ending import Ending
 from highway.broker.large_payloads import LARGE_BYTES
 from highway.broker.sessions.link import UNLIMITED_CREDIT, PacedSender, initial_credit
 from highway.broker.turns import Deliveries
@@ -92,7 +93,7 @@ class Connections:
         """Close all connections at once, and drop their unhandled packets."""
         self.reads.clear()
         for connection in list(self.open):
-            connection.abort()
+            connection.abort_because("this node has lost touch with its cluster")
 
     def excuse_waiting_clients(self) -> None:
         """Restart the keep-alive period of clients that are waiting for blocked storage. Call this once a second.
@@ -139,7 +140,7 @@ class Connections:
                 except Exception:
                     # A bug that one client triggers must not affect the others.
                     logger.exception("internal error: closing %s", connection.peer)
-                    connection.abort()
+                    connection.abort_because("internal error")
         finally:
             self.buffer.end()
         if core.storage.is_behind:
@@ -215,7 +216,7 @@ class ServerConnection:
     def connection_made(self, transport: Transport) -> None:
         shared = self._shared
         self._transport = self._open_transport = transport
-        self._slot.evict = self.abort
+        self._slot.evict = self.abort_because
         shared.open.add(self)
         self._counters.connections += 1
         self._counters.connections_open = len(shared.open)
@@ -407,6 +408,12 @@ class ServerConnection:
         if self._transport is not None:
             self._transport.abort()
 
+    def abort_because(self, why: str = "a limit on connections is reached") -> None:
+        """Like `abort`, for a reason that lies with the broker."""
+        if self._transport is not None:
+            self.client.note_ending(Ending("closed", why))
+        self.abort()
+
     def fail(self, fault: str, last: bytes = b"") -> None:
         """Send `last` and close the connection, because the client violated the MQTT or WebSocket protocol."""
         self._shared.handle_reads()  # the packets before the fault are valid
@@ -414,7 +421,7 @@ class ServerConnection:
             logger.warning("closed: %s", fault, extra=self._about())
             self.client.note_refusal(f"closed: {fault}")
             self.close(last)
-            self.client.protocol_violated()
+            self.client.protocol_violated(fault)
 
     # Called by the broker through `Link`.
 

@@ -207,13 +207,13 @@ def test_earlier_downtimes_count_at_once(retention_ms):
     assert not harness.contents("a")
 
 
-def test_messages_of_this_run_expire_on_time_after_a_long_downtime():
-    harness = site(replace(LOG, retention_ms=2000))
+def test_the_time_of_this_run_counts_before_the_downtime_does():
+    harness = site(replace(LOG, retention_ms=60_000))
     harness.store("a", b"old")
-    run_again(harness, seconds=0, off_s=14 * 3600)
+    harness.advance(50)
     harness.store("a", b"new")
-    harness.advance(3)
-    assert not harness.contents("a")
+    run_again(harness, seconds=15, off_s=14 * 3600)
+    assert list(harness.contents("a").values()) == [b"new"]
 
 
 def test_a_clock_that_is_corrected_just_after_the_start_deletes_nothing():

@@ -7,7 +7,7 @@ the last second. That number doubles with each claim while the writes hold the m
 A fixed multiple of the window would be simpler, but a slow member would then hold work that other nodes could do.
 """
 
-from highway.broker.delivery.groups.group import OnlineMember
+from highway.broker.delivery.groups.member import OnlineMember
 from highway.broker.delivery.groups.work_ahead import MessageRate
 from highway.clock import Clock
 

@@ -17,6 +17,9 @@ The nodes in `writers` are called *self-delivering*. Suppose that node A is self
 to 79. When node B advances `next` to 80, B adds those offsets to A's `claimed` ranges. If A dies, the offsets become
 free, and other nodes deliver them.
 
+An operator's `seek` replaces the whole value with one that has no holders. A node that finds its holder removed forgets
+what it had queued, and continues at `next`.
+
 A QoS 2 message belongs to one session once its packet id is stored, and must never go to another member. The claims are
 in a different stream, so they can't be updated in the same atomic write. The node therefore stores a list of *settled*
 offsets together with the packet id. Settled offsets don't become free when the node dies.
@@ -25,14 +28,17 @@ offsets together with the packet id. Settled offsets don't become free when the 
 from __future__ import annotations
 
 import json
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from highway.broker.core import Core
+from highway.broker.delivery.groups.counting import Remaining
+from highway.broker.delivery.groups.registry import Groups
 from highway.broker.sessions.stored_format import decode_offsets, encode_offsets, group_key
 from highway.mqtt.topics import SHARE_PREFIX
 from highway.storage import KeyValues, RevisedValues
-from highway.stored_keys import COMPARED, GROUP_HISTORY, GROUP_POSITION, SETTLED, SUBSCRIPTION
+from highway.stored_keys import COMPARED, GROUP_HISTORY, GROUP_POSITION, NAMED_GROUP, SETTLED, SUBSCRIPTION
 
 # The prefix of a claims key. The whole key is: prefix, log name, NUL, group identifier.
 GROUPS = COMPARED + b"group\0"
@@ -122,14 +128,17 @@ def decode_settled(value: bytes | None) -> set[int]:
 
 
 def stored_groups(meta: KeyValues) -> set[bytes]:
-    """Return the groups that have a member with a persistent session anywhere in the cluster."""
-    return {json.loads(value)["source"].encode() for key, value in meta.items(SUBSCRIPTION) if SHARE_PREFIX in key}
+    """Return the groups that have a name, or a member with a persistent session anywhere in the cluster."""
+    named = {key.removeprefix(NAMED_GROUP) for key, _ in meta.items(NAMED_GROUP)}
+    return named | {
+        json.loads(value)["source"].encode() for key, value in meta.items(SUBSCRIPTION) if SHARE_PREFIX in key
+    }
 
 
-def delete_abandoned(core: Core, values: RevisedValues, groups: Container[bytes]) -> None:
+def delete_abandoned(core: Core, values: RevisedValues, groups: Groups) -> None:
     """Delete the claims of abandoned groups, and the settled offsets that are no longer needed.
 
-    A group's claims are kept if this node uses the group (`groups`), or if a persistent session is a member. They are
+    A group's claims are kept if this node uses the group (`groups`), or if it is in `stored_groups`. They are
     also kept while they list a node that is still in the cluster.
 
     A node's settled offsets are kept until the node has left both the cluster and the claims.
@@ -140,11 +149,20 @@ def delete_abandoned(core: Core, values: RevisedValues, groups: Container[bytes]
     with_members = stored_groups(storage.meta) if unused else set()
     for key in unused:
         if source_of(key) not in with_members:
-            values.change(key, None, lambda _: None)
+            claims = Claims.decode(values.get(key) or b"")
+            left = claims.left_by(claims.claimed, key, storage.meta)
+            values.change(key, None, partial(_report_end, groups, key, claims.next, left))
     for settled, _ in storage.meta.items(_SETTLED):
         node, _, key = settled.removeprefix(_SETTLED).partition(b"\0")
         if storage.is_gone(node.decode()) and node.decode() not in nodes.get(key, ()):
             core.store([(settled, None)])
+
+
+def _report_end(groups: Groups, key: bytes, start: int, offsets: list[int], is_deleted: bool) -> None:  # noqa: FBT001  a callback
+    """Report the backlog of an abandoned group, if it was this node that deleted the claims."""
+    feed = groups.router.logs.feeds.get(log_of(key))
+    if is_deleted and feed is not None:
+        groups.endings.note(source_of(key), feed, Remaining(start, feed.visible_end, offsets))
 
 
 def to_shared_state(state: Mapping[bytes, bytes]) -> dict[bytes, bytes]:

@@ -15,16 +15,19 @@ node updated the claims first, the cursor goes back to the stored position and t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, compress, count
 from typing import NamedTuple, cast
 
 from highway.broker.core import Puts, serve
+from highway.broker.delivery.groups.counting import Remaining
 from highway.broker.delivery.groups.cursor import MAX_HELD_BACK, GroupCursor
 from highway.broker.delivery.groups.group import Group
 from highway.broker.logs.feed import Feed
 from highway.broker.sessions.inflight import SENT_1
+from highway.coroutines import answer_to
+from highway.errors import StorageError
 from highway.record_fields import FLAGS, OFFSET
 from highway.storage import FLAG_QOS_MASK, Record, SharedLog
 
@@ -40,6 +43,7 @@ MAX_CLAIMED = 1024
 FULL_S, STUCK_S = 0.05, 2.0
 _DECLINED_S = 30.0  # how long to wait before retrying messages that access rules denied to the local group members
 _EXACTLY_ONCE = 2
+_EDIT_ATTEMPTS = 100  # an operator's change of the claims competes with the updates of all nodes
 
 _numbers = count()
 
@@ -51,7 +55,7 @@ class SharedCursor(GroupCursor):
     skips a message for one of three reasons: the topic doesn't match, a self-delivering node handles the message, or
     this node is about to claim it.
 
-    The caller must call `wake` when the stored claims change, and `leave` when the last local member leaves the group.
+    The caller must call `wake` when the stored claims change, and `leave` when the group ends at this node.
     """
 
     __slots__ = (
@@ -62,6 +66,7 @@ class SharedCursor(GroupCursor):
         "_freed",
         "_has_fallen_behind",
         "_holder",
+        "_is_listed",
         "_is_storing",
         "_is_watched",
         "_key",
@@ -96,6 +101,7 @@ class SharedCursor(GroupCursor):
         # Offsets left to other nodes, because no group member connected here may read their topics.
         self._declined: set[int] = set()
         self._claim_limit = 0  # the maximum number of offsets to claim in the next update
+        self._is_listed = False  # whether this node's last update has stored `_holder` in the claims
         self._is_storing = False
         self._must_store = False  # whether to update the claims now, instead of at the next periodic save
         # Maps each self-delivering node to its name in the stored claims, such as "a" to "a.7". See `_new_holder`.
@@ -117,6 +123,19 @@ class SharedCursor(GroupCursor):
         if self._seen is None or self._seen[0] != value:
             self._seen = value, Claims.decode(value)
         return self._seen[1]
+
+    def _is_removed(self, claims: Claims | None) -> bool:
+        """Return whether this node was removed from the claims, by an operator's `move` or because it seemed dead."""
+        return self._is_listed and not self._is_storing and (claims is None or self._holder not in claims.claimed)
+
+    @property
+    def first_unread(self) -> int:
+        """Return the group's position. The cursor of a node without online members doesn't follow the other nodes."""
+        claims = self._claims()
+        if claims is None:
+            return self.next_offset
+        is_current = self.reader.is_online and not self._is_removed(claims)
+        return max(claims.next, self.next_offset) if is_current else claims.next
 
     @property
     def has_claims(self) -> bool:
@@ -179,6 +198,8 @@ class SharedCursor(GroupCursor):
         Return the number of messages examined.
         """
         claims = self._claims()
+        if self._is_removed(claims):
+            self.store()
         self._claim_limit = 0
         if not self._is_storing:
             self._follow(claims)
@@ -368,7 +389,7 @@ class SharedCursor(GroupCursor):
         if claims is not None and self.next_offset <= offset < max(claims.next, self._taken):
             self._add_returned(offset)  # the cursor will skip this offset as already claimed, so queue it explicitly
         super().redeliver(offset)
-        if self.reader.members and not self.reader.is_online:
+        if self.reader.is_alive and not self.reader.is_online:
             self.store_soon()
 
     def hold_back(self, offset: int) -> bool:
@@ -400,7 +421,7 @@ class SharedCursor(GroupCursor):
         yield from self.without_member
         for session in self.reader.active_holders:
             for packet_id, (cursor, where, state) in session.inflight:
-                is_own = cursor is self and state == SENT_1
+                is_own = cursor is self and state == SENT_1 and where not in self.dropped
                 if (
                     is_own
                     and isinstance(where, int)
@@ -429,7 +450,7 @@ class SharedCursor(GroupCursor):
             core.store([(key, encode_settled(settled.difference(claimed)))])
 
     def leave(self) -> None:
-        """Release all claims, because the group has no members at this node any more."""
+        """Release all claims, because the group has ended at this node."""
         self.release()
         self._freed += self._unsettled()
         self._returned.clear()
@@ -448,15 +469,15 @@ class SharedCursor(GroupCursor):
     def store(self) -> None:
         """Update the stored claims by compare-and-set. Do nothing if the previous update is still in flight."""
         group, stored = self.reader, self._claims()
-        if self._is_storing or (stored is None and not group.members):
+        if self._is_storing or (stored is None and not group.is_alive):
             return
         claims = stored or Claims(self.next_offset, [], self.history_until, {})
-        if self._claimed and self._holder not in claims.claimed:
-            # This node has probably been fenced, because another node has removed it from the claims. Fencing doesn't
-            # block updates of the claims, so this node must stop by itself. Catch up with all streams before the next
-            # update, to find out whether this node is fenced.
-            self._is_storing, self._wanted = True, []
-            self._continue_at(claims.next)
+        if self._is_removed(stored):
+            # Unless an operator has moved the group, this node has been fenced. Fencing doesn't block updates of the
+            # claims, so this node must stop by itself. Catch up with all streams before the next update, to find out
+            # whether this node is fenced.
+            self._is_storing = True
+            self._start_over(claims.next)
             group.core.storage.when_current(self._begin_again)
             return
         self._follow(stored)
@@ -473,7 +494,7 @@ class SharedCursor(GroupCursor):
             self._returned.clear()
         self.history_until = claims.history_until
         wanted, freed, self._wanted = self._wanted, set(self._freed), []
-        claimed = sorted({*self._unsettled(), *wanted}) if group.members else None
+        claimed = sorted({*self._unsettled(), *wanted}) if group.is_alive else None
         changed = self._changed(claims, claimed, wanted, freed, writes=writes)
         has_ended = not changed.claimed and group.source not in stored_groups(group.core.storage.meta)
         # A QoS 2 message waits until its offset is in `_claimed`. Only an update by this node fills `_claimed`, even if
@@ -493,7 +514,8 @@ class SharedCursor(GroupCursor):
             self._unsettle(claimed)
         self._is_storing, self._may_take = True, writes and self._is_writer and not wanted
         self._claiming = wanted
-        change = _Change(claims, holder, claimed, wanted, freed, changed.next if writes or self._is_writer else 0)
+        taken = changed.next if writes or self._is_writer else 0
+        change = _Change(claims, holder, claimed, wanted, freed, taken, changed if has_ended else None)
         done = partial(serve, group, self._stored, change)
         self._values.change(self._key, None if has_ended else changed.encode(), done)
 
@@ -503,8 +525,12 @@ class SharedCursor(GroupCursor):
         self.store()
 
     def _begin_again(self) -> None:
-        self._claimed = set()
+        self._claimed, self._is_listed = set(), False
         self._store_again()
+
+    def _start_over(self, offset: int) -> None:
+        self._wanted, self._freed, self._declined, self._writers, self._taken = [], [], set(), {}, 0
+        super()._start_over(min(offset, self.feed.visible_end))
 
     def _changed(
         self, claims: Claims, own: list[int] | None, wanted: list[int], freed: set[int], *, writes: bool
@@ -518,7 +544,7 @@ class SharedCursor(GroupCursor):
         claimed.pop(self._holder, None)
         if own is not None:
             claimed[self._holder] = ranges_of(own)
-        free = freed.union(self._free(claims)).difference(wanted)
+        free = freed.union(self._free(claims)).difference(wanted, self.dropped)
         next_offset = max(claims.next, position, self._taken)
         for start, end, node in self._runs(claims.next, next_offset):
             if self._is_of_other_writer(node):
@@ -553,17 +579,75 @@ class SharedCursor(GroupCursor):
         else:
             self._taken, self._has_fallen_behind = max(self._taken, change.taken), False
             self._holder, self._claimed = change.holder, set(change.claimed or ())
+            self._is_listed = change.claimed is not None
             self._returned = sorted([*self._returned, *change.wanted])
             self._freed = [offset for offset in self._freed if offset not in change.freed]
             key = settled_key(core.storage.node, self._key)
             if not self._claimed and core.storage.meta.get(key) is not None:
                 core.store([(key, None)])
+        if is_changed and change.last is not None:
+            left = Remaining(change.last.next, self.feed.visible_end, change.last.free)
+            self.reader.report_end(self.reader.source, self.feed, left)
         self._follow(claims)
         self.wake()
         if self.reader.is_online:
             self.reader.mark_dirty()  # save again later, because members may have acknowledged messages meanwhile
         elif was_late or change.claimed is not None:
             self.store()
+
+    # What operators see and change.
+
+    def remaining(self) -> Remaining:
+        """Return the messages that no member has, apart from the few that other nodes have claimed for theirs."""
+        claims, start = self._claims(), self.first_unread
+        if claims is None:
+            return super().remaining()
+        own = () if self._is_removed(claims) else chain(self.without_member, self._freed, self._wanted, self._claiming)
+        offsets = {offset for offset in chain(own, self._free(claims)) if offset < start} - self.dropped
+        # A self-delivering node stores its progress only once a second.
+        is_exact = all(node_of(holder) == self._node for holder in claims.writers)
+        return Remaining(start, self.feed.visible_end, offsets, is_exact)
+
+    @property
+    def held_back(self) -> int:
+        return len(self.unfinished(self._declined)) if self._declined and self.reader.is_online else 0
+
+    def unfinished(self, offsets: Iterable[int]) -> set[int]:
+        candidates, claims = set(offsets), self._claims()
+        if claims is None:
+            return super().unfinished(candidates)
+        ranges = [one for holder, held in claims.claimed.items() if node_of(holder) != self._node for one in held]
+        elsewhere = {offset for offset in candidates if any(start <= offset < end for start, end in ranges)}
+        return elsewhere | candidates.intersection(claims.free) | super().unfinished(candidates)
+
+    def drop(self, offset: int) -> None:
+        super().drop(offset)
+        self.store_soon()
+
+    async def read_ahead(self, end: int, offsets: Sequence[int]) -> None:
+        def ahead(claims: Claims) -> Claims:
+            # With a self-delivering node the group has no backlog, and the next update passes `end` anyway.
+            if claims.next >= end or not all(map(self.reader.core.storage.is_gone, map(node_of, claims.writers))):
+                return claims
+            return claims._replace(
+                next=end, free=sorted({*claims.free, *(one for one in offsets if one >= claims.next)})
+            )
+
+        await self._edit(ahead)
+
+    async def move(self, offset: int) -> None:
+        await self._edit(lambda claims: Claims(offset, [], claims.history_until, {}))
+        self.store()
+
+    async def _edit(self, edit: Callable[[Claims], Claims]) -> None:
+        """Change the stored claims for an operator. All nodes, including this one, then follow them."""
+        for _ in range(_EDIT_ATTEMPTS):
+            claims = self._claims() or Claims(self.next_offset, [], self.history_until, {})
+            changed = edit(claims)
+            if changed == claims or await answer_to(partial(self._values.change, self._key, changed.encode())):
+                self.wake()
+                return
+        raise StorageError("the position of the group can't be changed now", "try again")
 
 
 class _Change(NamedTuple):
@@ -575,3 +659,4 @@ class _Change(NamedTuple):
     wanted: list[int]
     freed: set[int]
     taken: int  # the value for `SharedCursor._taken` if the update succeeds
+    last: Claims | None  # the final state, if the update deletes the claims because the group has ended at all nodes

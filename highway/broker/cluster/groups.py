@@ -21,16 +21,18 @@ from typing import cast
 
 from highway.broker.core import Core, Puts
 from highway.broker.delivery.groups.cursor import GroupCursor
-from highway.broker.delivery.groups.group import Group, Member, OnlineMember
+from highway.broker.delivery.groups.group import Group
+from highway.broker.delivery.groups.member import Member, OnlineMember
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.router import Router
-from highway.broker.logs.subscription import DENIED, NOTHING
+from highway.broker.logs.subscription import DENIED, NOTHING, Subscription
 from highway.record_fields import OFFSET
 from highway.storage import Record
 
 from .claims import GROUPS, source_of
 from .group_cursor import SharedCursor
 
+SKIP = "skip in group"  # the request that tells all nodes of a skipped message
 _ANSWERS_S = 1.0  # how long to cache whether a member at another node may receive a topic
 
 
@@ -60,11 +62,17 @@ class SharedGroup(Group):
         self.give_turn(cursor)
         return cursor
 
+    def position_of(self, subscription: Subscription, feed: Feed) -> int:
+        cursor = self.cursors.get(feed)
+        return super().position_of(subscription, feed) if cursor is None else cursor.first_unread
+
     def give(self, cursor: GroupCursor, record: Record) -> bool:
         """Send a claimed record to a member, or claim an unclaimed one. Return False if the record must wait."""
         assert isinstance(cursor, SharedCursor)
         if not cursor.has_claimed(record[OFFSET]):
             return cursor.claim(record[OFFSET])
+        if record[OFFSET] in cursor.dropped:
+            return True
         return cursor.may_give(record) and super().give(cursor, record)
 
     def flush(self, cursor: GroupCursor) -> None:
@@ -114,11 +122,9 @@ class SharedGroup(Group):
             for position in list(self._moved):
                 cast("SharedCursor", position).store_soon()
 
-    def close(self) -> None:
-        self.enter_new_logs()  # `leave` below needs the cursors, which don't exist yet if no member ever connected here
-        super().close()
-        for cursor in self.cursors.values():
-            cursor.leave()
+    def skip(self, cursor: GroupCursor, offset: int, deliveries: int = 0) -> None:
+        super().skip(cursor, offset, deliveries)
+        self.cluster.collect(SKIP, (self.name, self.skipped[-1]), lambda _: None)
 
     def puts(self, cursors: Iterable[GroupCursor] | None = None) -> Puts:
         """Start updating the claims, and return the puts that store the settled offsets of `cursors`.

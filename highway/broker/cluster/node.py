@@ -16,6 +16,7 @@ from highway.broker.connections.admission import Admission
 from highway.broker.connections.all_sessions import Sessions
 from highway.broker.connections.connected_clients import ConnectedClients
 from highway.broker.core import Core, Puts
+from highway.broker.delivery.groups.failures import Skipped
 from highway.broker.delivery.groups.group import Group
 from highway.broker.extensions.generations import Generations
 from highway.broker.logs.feed import Feed
@@ -25,7 +26,7 @@ from highway.broker.publishing.dispatcher import Dispatcher
 from highway.broker.publishing.retained import Retained
 from highway.coroutines import answer_to, run, wait_for
 from highway.errors import ProtocolError
-from highway.storage import Cluster, Engine, Log, Wish
+from highway.storage import Cluster, Engine, KeyValues, Log, Wish
 from highway.stored_keys import (
     BAN,
     DELAYED_RETAINED,
@@ -40,7 +41,7 @@ from highway.stored_keys import (
 from .awaited_messages import SharedAwaitedMessages
 from .claims import GROUPS, delete_abandoned, from_shared_state, log_of, source_of, to_shared_state
 from .feed import SharedFeed
-from .groups import SharedGroup
+from .groups import SKIP, SharedGroup
 from .handover import Handover
 from .retained import SharedRetained
 from .session_shares import SessionShares
@@ -135,6 +136,7 @@ class ClusterPeers(Peers):
         self._shares = SessionShares(cluster, core, sessions, self._handover)
         cluster.serve(self)
         cluster.handlers["may_get"] = self._may_get
+        cluster.handlers[SKIP] = self._follow_skip
         cluster.answer("catch_up", lambda _, done: core.storage.when_current(partial(done, None)))
         delete_abandoned(self._core, cluster.claims, sessions.groups)
         self._core.storage.on_changes = self._apply_changes
@@ -150,6 +152,9 @@ class ClusterPeers(Peers):
         for key in keys:
             claims.change(key, shared.pop(key, None), lambda _: None)
         return shared
+
+    def groups_with_positions(self, meta: KeyValues) -> set[bytes]:  # noqa: ARG002
+        return {source_of(key) for key, _ in self._cluster.claims.items(GROUPS)}
 
     def end_before_change(self, log: Log) -> int:
         return self._cluster.agreed_ends.get(log.name, 0)
@@ -208,6 +213,14 @@ class ClusterPeers(Peers):
             return True  # the safe answer, because this node can't check sessions that are moving
         group = self._sessions.groups.get(source)
         return isinstance(group, SharedGroup) and group.has_member_for(topic_name)
+
+    async def _follow_skip(self, request: tuple[str, tuple[str, int, int, int]]) -> None:
+        """Apply a skip that another node has made in a group. That node gets the request too."""
+        source, skipped = request[0].encode(), Skipped(*request[1])
+        group = self._sessions.groups.get(source)
+        if group is not None and skipped not in group.skipped:
+            group.enter_new_logs()
+            group.apply_skip(skipped)
 
     # Losing touch with the cluster.
 

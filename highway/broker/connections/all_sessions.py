@@ -197,6 +197,7 @@ class Sessions(dict[str, Session]):
         """Store the groups' positions, and keep the wills for the next start. Disconnect all clients first."""
         self._is_closed = True
         self._core.store([put for group in self.groups.values() for put in group.checkpoint()])
+        self.groups.endings.close()
         self.wills.close()
 
     def _count(self) -> None:

@@ -31,6 +31,7 @@ from highway.mqtt import (
     encode_within,
 )
 
+from .ending import DISCONNECT, DISCONNECT_WITH_ERROR, LOST, Ending, closed_with
 from .inbox import Inbox
 
 if TYPE_CHECKING:
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
     from .publish import Publisher
 
 logger = logging.getLogger("highway.broker")
+
+_FIRST_ERROR = 0x80  # lower reason codes mean success
 
 
 class Client:
@@ -49,6 +52,7 @@ class Client:
         "_unsent_unsubacks",
         "client_id",
         "connack_sent",
+        "ending",
         "has_will",
         "identity",
         "inbox",
@@ -84,6 +88,7 @@ class Client:
         self.connack_sent = False  # True after a successful CONNACK; before that, the broker must not send DISCONNECT
         self.has_will = False  # the CONNECT had a Last Will, and no DISCONNECT has deleted it
         self.leaves_will = False  # set by `leave_will`: the will is not published when this connection ends
+        self.ending = LOST  # why the connection has ended; the first known reason counts
 
     @property
     def is_logging_in(self) -> bool:
@@ -202,7 +207,19 @@ class Client:
         """Publish no will when the connection ends, because the client may reconnect to another node."""
         self.leaves_will = True
 
-    def end(self, reason_code: int) -> None:
+    def note_ending(self, ending: Ending) -> None:
+        """Record why the connection is about to end, unless that is known already."""
+        if self.ending is LOST:
+            self.ending = ending
+
+    def disconnect(self, reason_code: int) -> None:
+        """Close the connection, because the client has sent DISCONNECT."""
+        if self.ending is LOST:
+            self.ending = DISCONNECT if reason_code < _FIRST_ERROR else DISCONNECT_WITH_ERROR
+        self.link.close()
+        self.connection_lost()
+
+    def end(self, reason_code: int, detail: str = "") -> None:
         """Close the connection; MQTT 5 clients get a DISCONNECT with the reason code first.
 
         5.0 [MQTT-3.14.0-1], [MQTT-3.14.2-2], [MQTT-3.14.4-2], [MQTT-4.13.2-1]
@@ -211,13 +228,14 @@ class Client:
             self.recipient.release_answers()
         is_told = self.version == V5 and self.connack_sent
         self.link.close(DisconnectPacket(reason_code).encode(V5) if is_told else b"")
+        self.note_ending(closed_with(reason_code, detail))  # only now, because `close` may have handled a DISCONNECT
         self._ended()
 
     def end_because(self, why: object, reason_code: int, topic: bytes | None = None) -> None:
         """Close the connection like `end`, and log the reason."""
         logger.warning("closed: %s", why, extra=about(client=self.client_id, topic=topic))
         self.note_refusal(f"closed: {why}", topic)
-        self.end(reason_code)
+        self.end(reason_code, str(why))
 
     def connection_lost(self) -> None:
         """Cancel the login, or suspend or end the session, after the network connection has closed. Idempotent.
@@ -230,9 +248,10 @@ class Client:
         elif self.inbox.is_open:
             self._ended()
 
-    def protocol_violated(self) -> None:
+    def protocol_violated(self, fault: str = "") -> None:
         """Handle a protocol error: the session is treated as after a lost connection."""
         self._core.counters.malformed_packets += 1
+        self.note_ending(closed_with(ReasonCode.PROTOCOL_ERROR, fault))
         self.connection_lost()
 
     def failed(self, error: Exception) -> None:

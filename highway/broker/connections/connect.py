@@ -346,6 +346,8 @@ class ConnectHandler:
         if client.version != V5:
             return _connack_before_5(client.version, is_present)
         granted = self._granted(client, packet, expiry_s)
+        if recipient.declines_identifiers:
+            granted.subscription_identifier_available = 0
         self._add_bridge_properties(granted, packet, recipient)
         return encode_within(ConnackPacket(is_present, 0, granted), V5, recipient.max_packet_bytes)
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 
 from highway.broker.core import Core
 from highway.broker.delivery.catch_up import detach
+from highway.broker.delivery.groups.registry import blame_oldest
 from highway.broker.logs.router import Router
 from highway.broker.message import Message
 from highway.broker.publishing.dispatcher import Dispatcher
@@ -62,6 +63,8 @@ class ConnectedClients(dict[str, Client]):
         del self[client.client_id]
         if client in core.memory_budget:
             core.memory_budget.release(client)
+        if client.ending.is_failure and session.inflight and not self._is_closing:
+            blame_oldest(session)
         core.store(detach(recipient, core.time.now_ms()))
         self._sessions.suspend_or_end(session)
         if client.has_will and not self._is_closing and not client.leaves_will:  # 3.1.1 [MQTT-3.1.2-12]

@@ -14,7 +14,7 @@ import logging
 from highway.broker.core import Core, Puts
 from highway.broker.publishing.append_buffer import AppendBuffer
 from highway.broker.publishing.wills import Wills
-from highway.broker.sessions.inflight import RELEASED, SENT_1
+from highway.broker.sessions.inflight import RELEASED, SENT_1, SENT_2
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
 from highway.log_lines import about
@@ -110,6 +110,8 @@ class PacketHandlers:
         5.0 [MQTT-4.4.0-2], [MQTT-4.8.2-6]
         """
         expected = SENT_1 if isinstance(packet, PubackPacket) else RELEASED
+        if packet.reason_code >= 0x80:
+            self._count_refused(recipient, packet, SENT_1)
         is_valid = recipient.inflight.complete(packet.packet_ids, expected)
         recipient.acknowledged(len(packet.packet_ids))
         if not is_valid:
@@ -125,6 +127,7 @@ class PacketHandlers:
         packet_ids, inflight = packet.packet_ids, recipient.inflight
         puts: Puts = []
         if packet.reason_code >= 0x80:  # 5.0 [MQTT-4.4.0-2], [MQTT-4.8.2-6]
+            self._count_refused(recipient, packet, SENT_2)
             inflight.remove(packet_ids)
             recipient.acknowledged(len(packet.packet_ids))
             return
@@ -149,6 +152,11 @@ class PacketHandlers:
         # Unknown ids are answered too. Otherwise a client that lost the PUBCOMP could not complete the exchange.
         publisher.answer(PubrelPacket(packet_ids).encode(client.version), durability, count=len(packet_ids))
 
+    def _count_refused(self, recipient: Recipient, packet: AckPacket, sent: int) -> None:
+        """Count the messages that a client has answered with an error code. They aren't sent again."""
+        entries = filter(None, map(recipient.inflight.get, packet.packet_ids))
+        self._core.counters.refused_by_clients += sum(state == sent for _, _, state in entries)
+
     def _end_for_wrong_kind(self, client: Client, what: str) -> None:
         """Close the connection after an acknowledgement of the wrong type: the client and the broker disagree on the state.
 
@@ -157,7 +165,7 @@ class PacketHandlers:
         logger.warning("closed: %s", what, extra=about(client=client.client_id, peer=client.link.peer))
         client.note_refusal(f"closed: {what}")
         self._core.counters.malformed_packets += 1
-        client.end(ReasonCode.PROTOCOL_ERROR)
+        client.end(ReasonCode.PROTOCOL_ERROR, what)
 
     def _on_disconnect(self, client: Client, session: Session, packet: DisconnectPacket) -> None:
         """Close the connection at the client's request.
@@ -173,5 +181,4 @@ class PacketHandlers:
         expiry_s = packet.properties.session_expiry_interval if packet.properties else None
         if expiry_s is not None:
             session.set_expiry(expiry_s, self._core.settings.session_expiry_ms)
-        client.link.close()
-        client.connection_lost()
+        client.disconnect(packet.reason_code)

@@ -6,9 +6,10 @@ from operator import itemgetter
 from typing import Any
 
 from highway.broker.core import Puts
+from highway.broker.delivery.groups.counting import Remaining
 from highway.broker.delivery.groups.cursor import GroupCursor
 from highway.broker.delivery.groups.group import Group
-from highway.broker.delivery.groups.registry import Groups
+from highway.broker.delivery.groups.registry import Groups, filter_of
 from highway.broker.extensions.replay_requests import ReplayOptions
 from highway.broker.logs.router import Router
 from highway.broker.logs.subscription import Subscription
@@ -34,7 +35,13 @@ def load_sessions(groups: Groups) -> dict[str, Session]:
     storage = groups.core.storage
     stored = {key[2:].decode(): value for key, value in storage.meta.items(SESSION) if storage.keeps(key)}
     sessions = _load(groups, stored)
-    # Delete the stored positions of groups without members, which a crash may have left behind.
+    # Groups whose members all had clean sessions have ended with a crash.
+    for key, value in storage.meta.items(GROUP_POSITION):
+        source, log = key[2:].rsplit(b"\0", 1)
+        feed = groups.router.logs.feeds.get(log.decode())
+        if source not in groups and feed is not None:
+            position, *returned = decode_offsets(value)
+            groups.endings.note(source, feed, Remaining(position, feed.visible_end, returned))
     puts: Puts = [
         (key, None)
         for kind in (GROUP_POSITION, GROUP_HISTORY)
@@ -232,7 +239,7 @@ def _load_entry(
     if source.startswith(SHARE_PREFIX):
         group = groups.get(source)
         if group is None:
-            group = Group(groups.core, groups.router, source, source.split(b"/", 2)[2])
+            group = Group(groups.core, groups.router, source, filter_of(source))
         else:
             group.enter_new_logs()
         return group.cursors.get(feed) or GroupCursor(group, feed, offset), offset, state

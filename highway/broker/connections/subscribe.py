@@ -50,6 +50,10 @@ class SubscribeHandler:
         self._admission = admission
 
     def handle(self, client: Client, recipient: Recipient, packet: SubscribePacket) -> None:
+        if recipient.declines_identifiers and packet.properties.subscription_identifiers:  # 5.0, section 3.2.2.3.12
+            why = "a SUBSCRIBE has a Subscription Identifier, but the listener has `subscription_identifiers: false`"
+            client.end_because(why, ReasonCode.SUBSCRIPTION_IDENTIFIERS_NOT_SUPPORTED)
+            return
         if recipient.bridge:
             packet = as_meant_by(recipient.bridge, packet)
         client.inbox.run(self._subscribe(client, recipient, packet))

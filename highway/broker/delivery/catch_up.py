@@ -39,7 +39,8 @@ from highway.record_fields import OFFSET, TOPIC
 from highway.storage import Durability, Record, RecordBatch
 
 from .encoding import SLICE_RECORDS, find_slice
-from .groups.group import Group, Member
+from .groups.group import Group
+from .groups.member import Member
 from .groups.registry import return_unacknowledged
 from .outlet import Outlet
 from .paused_subscriptions import settle_permissions

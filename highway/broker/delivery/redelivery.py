@@ -3,7 +3,7 @@
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.loader import READ_RETRY_S, EmptyRange
-from highway.broker.logs.subscription import DENIED, NOTHING, DeliveryOptions
+from highway.broker.logs.subscription import DENIED, NOTHING, DeliveryOptions, without_identifiers
 from highway.broker.message import Message
 from highway.broker.sessions.inflight import MAX_PACKET_ID, RELEASED, SENT_1, SENT_2, Entry
 from highway.broker.sessions.notices import NOTICE_TOPICS, log_of_notice
@@ -16,7 +16,8 @@ from highway.record_fields import OFFSET, TOPIC
 from highway.storage import FLAG_RETAIN, Durability, Record
 
 from .groups.cursor import GroupCursor
-from .groups.group import Group, Member, OnlineMember
+from .groups.group import Group
+from .groups.member import Member, OnlineMember
 from .groups.registry import return_to_group
 from .outlet import Outlet
 
@@ -60,8 +61,7 @@ def _resend_first(outlet: Outlet, packet_id: int, entry: Entry) -> bool:
             recipient.session.own_notices().add_again(where.topic_name.decode(), where.payload.decode())
             give_up(recipient.session, [packet_id])
             return True
-        topic_name, payload, qos, retain, properties, stored_ms, _, _, offset = where
-        record = (offset, qos | FLAG_RETAIN * retain, stored_ms, topic_name, properties, payload)
+        record = _record_of(where, recipient)
         options = DeliveryOptions(2, retain_as_published=True)
     else:
         assert cursor is not None
@@ -97,6 +97,14 @@ def _resend_first(outlet: Outlet, packet_id: int, entry: Entry) -> bool:
     else:  # the permission was lost since the first send, and may be restored
         _withhold(recipient, packet_id)
     return True
+
+
+def _record_of(copy: Message, recipient: Recipient) -> Record:
+    """Return a session's copy of a message as a record. The copy includes the Subscription Identifiers."""
+    topic_name, payload, qos, retain, properties, stored_ms, _, _, offset = copy
+    if recipient.declines_identifiers:
+        properties = without_identifiers(properties)
+    return offset, qos | FLAG_RETAIN * retain, stored_ms, topic_name, properties, payload
 
 
 def _withhold(recipient: Recipient, packet_id: int) -> None:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from highway.broker.extensions.plain_replays import plain_prefix
 from highway.mqtt import PropertyId
 from highway.mqtt.topics import SHARE_PREFIX
-from highway.mqtt.wire import encode_varint
+from highway.mqtt.wire import FieldReader, encode_varint
 
 # Up to this many subscriptions of a reader are compared one by one with each new topic (half a microsecond each).
 MANY_SUBSCRIPTIONS = 16
@@ -40,6 +40,7 @@ class Subscription:
     is_paused: bool = False  # True while the client lacks permission for this subscription
     with_offset: bool = field(default=False, kw_only=True)  # the `with-offset` option; see `replay_requests`
     place: int = field(default=0, kw_only=True)  # orders a session's subscriptions that began in the same millisecond
+    hides_identifier: bool = field(default=False, init=False)  # while the client's listener declines identifiers
     options: DeliveryOptions = field(init=False)  # the options for topics that match only this subscription
 
     is_plain: bool = False  # whether this is a replay in the first release's format; see `plain_replays`
@@ -53,6 +54,11 @@ class Subscription:
 
     def resume(self) -> None:
         self.is_paused = False
+
+    def hide_identifier(self, *, is_hidden: bool) -> None:
+        """Leave the Subscription Identifier out of the delivery options, or include it again."""
+        self.hides_identifier = is_hidden
+        self.options = combine_options([self])
 
     def share_filter(self, topic_filter: bytes) -> None:
         """Replace the filter with an equal, shared bytes object, so that a fleet has only one copy of it in memory."""
@@ -81,7 +87,17 @@ class Subscription:
 
 
 # All fields of `Subscription` except these are delivery options, so a new option needs no change here.
-_NO_OPTIONS = {"name", "topic_filter", "qos", "begun_ms", "is_paused", "place", "options", "is_plain"}
+_NO_OPTIONS = {
+    "name",
+    "topic_filter",
+    "qos",
+    "begun_ms",
+    "is_paused",
+    "place",
+    "options",
+    "is_plain",
+    "hides_identifier",
+}
 OPTION_FIELDS = {one.name: one.default for one in fields(Subscription) if one.name not in _NO_OPTIONS}
 _OPTIONS_OF, _USUAL_OPTIONS = attrgetter(*OPTION_FIELDS), tuple(OPTION_FIELDS.values())
 
@@ -131,14 +147,24 @@ def standard_options(qos: int, no_local: bool, retain_as_published: bool, identi
 def combine_options(subscriptions: Iterable[Subscription]) -> DeliveryOptions:
     """Return the combined options of the subscriptions that match a topic."""
     granted = list(subscriptions)
+    identifiers = [s.identifier for s in granted if s.identifier and not s.hides_identifier]
     others = [subscription for subscription in granted if not subscription.no_local]
     return DeliveryOptions(
         max((s.qos for s in granted), default=-1),
-        b"".join(_SUBSCRIPTION_IDENTIFIER + encode_varint(s.identifier) for s in granted if s.identifier),
+        b"".join(_SUBSCRIPTION_IDENTIFIER + encode_varint(identifier) for identifier in identifiers),
         any(s.retain_as_published for s in granted),
         None if len(others) == len(granted) else combine_options(others),
         any(s.with_offset for s in granted),
     )
+
+
+def without_identifiers(properties: bytes) -> bytes:
+    """Return raw properties without the `DeliveryOptions.identifiers` at their start."""
+    reader = FieldReader(properties, 0, len(properties))
+    while properties.startswith(_SUBSCRIPTION_IDENTIFIER, reader.position):
+        reader.u8()
+        reader.varint()
+    return properties[reader.position :]
 
 
 _BY_QOS = DeliveryOptions(0), DeliveryOptions(1), DeliveryOptions(2)  # shared by the subscriptions without options

@@ -11,7 +11,8 @@ from typing import Any
 
 from highway.broker.broker import Broker
 from highway.broker.delivery.groups.cursor import GroupCursor
-from highway.broker.delivery.groups.group import Group, Member
+from highway.broker.delivery.groups.group import Group
+from highway.broker.delivery.groups.member import Member
 from highway.broker.extensions.replay_requests import From, FromKind, parse_from
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Feed, messages_between
@@ -307,7 +308,7 @@ def reset_session(
             raise HighwayError(f"the session of client {client_id!r} has ended in the meantime")
         for feed, offset in starts.items():
             if feed in reader.cursors:  # a subscription may have ended in the meantime
-                kept = _first_kept(broker, feed, filters, start)
+                kept = first_kept(broker, feed, filters, start)
                 starts[feed] = max(offset, feed.log.log_start_offset) if kept is None else kept
                 reader.place(feed, starts[feed])
                 # No copies were kept for the rewound range, so this session must be notified of gaps there.
@@ -326,7 +327,7 @@ def reset_session(
     broker.core.lookups.run("operator", move, done)
 
 
-def _first_kept(broker: Broker, feed: Feed, topic_filters: Iterable[bytes], start: From) -> int | None:
+def first_kept(broker: Broker, feed: Feed, topic_filters: Iterable[bytes], start: From) -> int | None:
     """Return the first offset from `start` on that exists only as a copy, or None.
 
     A start of the form `-n` (the last n messages) never includes copies.

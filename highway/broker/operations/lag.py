@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from highway.broker.access.authorisation import Permissions
-from highway.broker.delivery.groups.group import Group, Member
+from highway.broker.delivery.groups.group import Group
+from highway.broker.delivery.groups.member import Member
 from highway.broker.logs.backlog import offset_of, unpack
 from highway.broker.logs.cursor import Reader
 from highway.broker.logs.feed import Feed, messages_between
@@ -80,7 +81,7 @@ def lag_in(reader: Reader, feed: Feed) -> Lag:
     if feed in router.copies.feeds:
         kept = [one for one in router.copies.offsets(feed, reader.filters, position) if one < offset]
     if isinstance(reader, Group) and feed in reader.cursors:
-        kept += reader.cursors[feed].without_member
+        kept += reader.cursors[feed].remaining().offsets
     copies = lag_among(reader, feed, [router.copies.record(feed, one) for one in kept])
     return _total([lag, copies])._replace(first_offset=min([lag.first_offset, *kept]))
 

@@ -175,7 +175,8 @@ def _refuse_if_shared(entry: Entry, name: str) -> None:
     cursor, _, state = entry
     if isinstance(cursor, GroupCursor) and state == SENT_1 and cursor.reader.has_cursor(cursor):
         raise NothingToSkipError(
-            f"{name} belongs to {cursor.reader.name}, which gives it to the next member when this client disconnects"
+            f"{name} belongs to {cursor.reader.name}, which gives it to the next member when this client disconnects",
+            "skip it for the whole group with `highway groups skip`",
         )
 
 

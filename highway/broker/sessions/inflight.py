@@ -154,6 +154,13 @@ class Inflight:
             if entry & _STATE_MASK != RELEASED:
                 yield packet_id, self._unpack(packet_id)
 
+    def oldest_sent(self) -> Entry | None:
+        """Return the oldest message that was sent on this connection, and still awaits PUBACK or PUBREC."""
+        for packet_id, entry in self.unacknowledged():
+            if packet_id not in self.resend and packet_id not in self.withheld:
+                return entry
+        return None
+
     def count_unacknowledged(self) -> int:
         return sum(entry & _STATE_MASK != RELEASED for entry in self._entries.values())
 

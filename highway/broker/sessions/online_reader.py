@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -38,6 +39,12 @@ MIN_BURST = 2
 # A cursor postpones up to this many denied topics individually. Beyond that, it postpones the whole filter of the
 # paused subscription that matches them.
 MAX_DENIED_TOPICS = 100
+
+_NODE_RED_ID = re.compile(r"nodered_?[0-9a-f]{16}")  # the client id that Node-RED generates if its field is empty
+_NODE_RED_WARNING = (
+    "Node-RED ignores a message that matches several of its filters, because the packet has several Subscription "
+    "Identifiers: set `subscription_identifiers: false` on its listener"
+)
 
 
 class EncodingKey(NamedTuple):
@@ -221,7 +228,7 @@ class OnlineReader:
         recipient, permission = self.recipient, self.reader.permission
         allowed = recipient.may(permission, topic_name)
         if allowed:
-            return granted[0].options if len(granted) == 1 else combine_options(granted)
+            return granted[0].options if len(granted) == 1 else self._combine(topic_name, granted)
         if allowed is None:
             return UNDECIDED
         # `granted` may include a subscription that a replay has replaced, but whose retained messages are still being
@@ -234,6 +241,16 @@ class OnlineReader:
         if not all(verdicts.values()):
             return UNDECIDED
         return POSTPONED if self._paused_on(topic_name) else DENIED
+
+    def _combine(self, topic_name: bytes, granted: Sequence[Subscription]) -> DeliveryOptions:
+        """Combine the options of overlapping subscriptions, and warn once if Node-RED would drop such messages."""
+        options, recipient = combine_options(granted), self.recipient
+        if options.identifiers and not recipient.core.has_warned_of_node_red and recipient.version == V5:
+            has_several = sum(bool(subscription.identifier) for subscription in granted) > 1
+            if has_several and _NODE_RED_ID.fullmatch(recipient.name):
+                recipient.core.has_warned_of_node_red = True
+                logger.warning(_NODE_RED_WARNING, extra=about(client=recipient.name, topic=topic_name))
+        return options
 
     def _paused_on(self, topic: bytes) -> list[bytes]:
         """Return the filters of the paused subscriptions that have a topic in common with a name or filter."""

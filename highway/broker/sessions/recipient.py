@@ -85,6 +85,7 @@ class Recipient(Consumer):
         "core",
         "counters",
         "credit",
+        "declines_identifiers",
         "due",
         "has_receive_maximum",
         "held_answers",
@@ -131,6 +132,7 @@ class Recipient(Consumer):
         # None if the client accepts no topic aliases: 5.0 [MQTT-3.1.2-27].
         self.topic_aliases: TopicAliases | None = None
         self.wants_reasons = False  # whether acknowledgements may have a reason string: 5.0 [MQTT-3.1.2-29]
+        self.declines_identifiers = False  # whether its listener has declined Subscription Identifiers in the CONNACK
         self.withdrawals: tuple[Withdrawal, ...] = ()  # one for each SUBSCRIBE that waits for a lookup
         self.inflight = session.own_inflight()
         window = core.settings.max_inflight
@@ -166,6 +168,15 @@ class Recipient(Consumer):
         self.wants_reasons = asked.request_problem_information != 0
         if asked.topic_alias_maximum:
             self.topic_aliases = TopicAliases(asked.topic_alias_maximum)
+        if self.session.listener in self.core.settings.listeners_without_identifiers:
+            self.declines_identifiers = True
+            self._hide_identifiers(is_hidden=True)
+
+    def _hide_identifiers(self, *, is_hidden: bool) -> None:
+        """Hide the identifiers that the session has from an earlier connection, or show them again."""
+        for subscription in self.session.subscriptions:
+            if subscription.identifier:
+                subscription.hide_identifier(is_hidden=is_hidden)
 
     @property
     def name(self) -> str:
@@ -174,6 +185,8 @@ class Recipient(Consumer):
     def close(self) -> None:
         """Cancel all that was scheduled, because the connection has ended."""
         self.paused.append(ENDED)
+        if self.declines_identifiers:
+            self._hide_identifiers(is_hidden=False)
         if self.held_answers is not None:
             self.release_answers()
         if self._outbox is not None and not self.session.persistent:

@@ -13,6 +13,7 @@ from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
 from highway.broker import Broker
+from highway.broker.delivery.groups.cursor import GroupCursor
 from highway.broker.logs.feed import Counts, Feed, messages_between
 from highway.config.problems import render_path
 from highway.config.schema import LimitsSection
@@ -111,8 +112,12 @@ def _subscribers(broker: Broker) -> dict[str, Any]:
                 live += 1
             else:
                 catchup += 1
-                behind = messages_between(feed.log, cursor.next_offset, feed.visible_end)
-                lag[entry_of(name)] = max(lag[entry_of(name)], behind)
+            if isinstance(cursor, GroupCursor):
+                start, end, returned, _ = cursor.remaining()
+                behind = messages_between(feed.log, start, end) + len(returned)
+            else:
+                behind = 0 if cursor.live else messages_between(feed.log, cursor.next_offset, feed.visible_end)
+            lag[entry_of(name)] = max(lag[entry_of(name)], behind)
     offline = broker.core.counters.clients_disconnected
     return {"subscribers": {"live": live, "catchup": catchup, "offline": offline}, "catchup_lag_records": lag}
 

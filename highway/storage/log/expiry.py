@@ -2,6 +2,7 @@
 
 from typing import Protocol
 
+from highway.clock import SETTLING_MS
 from highway.coroutines import run
 from highway.errors import StorageError
 from highway.storage.core import Core
@@ -56,11 +57,13 @@ class Expiry:
         time, retention_ms = self._core.time, log.settings.retention_ms
         if retention_ms is None or retention_ms > _SHORT_MS or log.log_start_offset == log.log_end_offset:
             return
+        # Just after a start, waiting for the age to settle would more than double the shortest retentions.
+        is_brief = retention_ms <= SETTLING_MS
         if not self._is_expiring and log.expirable_end > log.log_start_offset:
             with self._core.tasks.reporting("expiry of messages"):
-                expired_ms = time.settled_younger_than(retention_ms)
+                expired_ms = time.younger_than(retention_ms) if is_brief else time.settled_younger_than(retention_ms)
                 run(self._expire_before(log, expired_ms))
-        left_ms = retention_ms - time.settled_age_ms(log.last_ms)
+        left_ms = retention_ms - (time.age_ms(log.last_ms) if is_brief else time.settled_age_ms(log.last_ms))
         wait_ms = max(min(roll_age_ms(log.settings), left_ms), _MIN_WAIT_MS)
         self.timer = self._core.committer.scheduler.call_later(wait_ms / 1000, self.run, log)
 

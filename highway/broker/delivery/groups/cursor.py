@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, count, islice
 from typing import TYPE_CHECKING
 
@@ -12,9 +12,14 @@ from highway.broker.logs.feed import NO_LIMIT, Feed
 from highway.broker.logs.loader import EmptyRange
 from highway.broker.logs.moved_topics import MovedTopics
 from highway.broker.logs.next_messages import find_next, go_live
+from highway.broker.sessions.inflight import STUCK_CONNECTIONS
+from highway.broker.sessions.waiting_message import WaitingMessage
 from highway.broker.small_mappings import NO_ITEMS
 from highway.record_fields import OFFSET, TOPIC
 from highway.storage import Record
+
+from .counting import Remaining, Tally
+from .failures import Blamed
 
 if TYPE_CHECKING:
     from .group import Group
@@ -25,6 +30,8 @@ TURN_RECORDS = 1024
 # Limit per log for the messages that a group holds back for offline members, and separately for moved topics. Each
 # takes 8 stored bytes. At the limit, the whole group waits.
 MAX_HELD_BACK = 10_000
+
+_NO_OFFSETS: frozenset[int] = frozenset()
 
 
 class GroupCursor(Cursor):
@@ -37,11 +44,14 @@ class GroupCursor(Cursor):
 
     __slots__ = (
         "_behind_former",
+        "_blamed",
         "_held_back",
         "_postponed",
         "_refused",
         "_returned",
+        "_tally",
         "behind_until",
+        "dropped",
         "exact_until",
         "history_until",
         "moved",
@@ -72,6 +82,10 @@ class GroupCursor(Cursor):
         self.moved: MovedTopics | None = None  # set only during `advance`, and only if topics have moved to this log
         # The last record that could not be given to a member, cached so that the retry needn't read it from disk.
         self._refused: Record | None = None
+        # Offsets that were skipped, but that a member or another node may still return to the group.
+        self.dropped: frozenset[int] = _NO_OFFSETS
+        self._blamed: dict[int, Blamed] = NO_ITEMS  # by offset; see `failures`
+        self._tally: Tally | None = None
 
     @property
     def next_offset(self) -> int:
@@ -176,6 +190,8 @@ class GroupCursor(Cursor):
 
     def _add_returned(self, offset: int) -> None:
         """Queue an offset for redelivery, unless it is waiting already. After a crash, two members may return it."""
+        if offset in self.dropped:
+            return
         index = bisect_left(self._returned, offset)
         if self._returned[index : index + 1] != [offset] and offset not in chain(self._held_back, self._behind_former):
             self._returned.insert(index, offset)
@@ -199,7 +215,88 @@ class GroupCursor(Cursor):
             return [lowest]
         position = min(self.next_offset, self.exact_until)
         again = self.without_member + unstored().get(self, [])
-        return [position, *sorted({offset for offset in again if offset < position})]
+        return [position, *sorted({offset for offset in again if offset < position} - self.dropped)]
+
+    def leave(self) -> None:
+        """Report what the group leaves in the log, because the group has ended at this broker."""
+        self.reader.report_end(self.reader.source, self.feed, self.remaining())
+
+    # What operators see and change.
+
+    @property
+    def tally(self) -> Tally:
+        if self._tally is None:
+            self._tally = Tally(self.feed, self.reader.topic_filter, self.reader.router.copies)
+        return self._tally
+
+    def remaining(self) -> Remaining:
+        """Return the messages that no member has."""
+        return Remaining(self.next_offset, self.feed.visible_end, self.without_member)
+
+    @property
+    def held_back(self) -> int:
+        """The number of messages that wait because no online member may read them."""
+        return len(self._held_back)
+
+    def _in_flight(self) -> set[int]:
+        return {offset for _, cursor, offset, _ in self.reader.in_flight() if cursor is self}
+
+    def unfinished(self, offsets: Iterable[int]) -> set[int]:
+        """Return those of `offsets` that no member has acknowledged."""
+        remaining = self.remaining()
+        below = self._in_flight().union(remaining.offsets)
+        return {offset for offset in offsets if offset >= remaining.start or offset in below}
+
+    def blame(self, offset: int) -> int:
+        """Count a connection that has failed at a message; return how many have."""
+        if offset not in self._blamed:  # forget the messages that were acknowledged after all
+            self._blamed = {other: self._blamed[other] for other in self.unfinished(self._blamed)}
+        message, connections = self._blamed.get(offset, (WaitingMessage(log=self.feed.log.name, offset=offset), 0))
+        self._blamed[offset] = Blamed(message, connections + 1)
+        return connections + 1
+
+    def describe_blamed(self, record: Record) -> None:
+        """Add the topic and size of a blamed message, which were read from the log."""
+        if (blamed := self._blamed.get(record[OFFSET])) is not None:
+            self._blamed[record[OFFSET]] = blamed._replace(message=WaitingMessage.of(self.feed, record))
+
+    def stuck_at(self) -> list[Blamed]:
+        """Return the unacknowledged messages at which STUCK_CONNECTIONS or more connections have failed."""
+        offsets = [offset for offset, blamed in self._blamed.items() if blamed.connections >= STUCK_CONNECTIONS]
+        return [self._blamed[offset] for offset in sorted(self.unfinished(offsets))] if offsets else []
+
+    def drop(self, offset: int) -> None:
+        """Give a message below the position to no further member, even if a member has it now and returns it."""
+        self.dropped = frozenset({offset, *self.unfinished(self.dropped)})
+        self._blamed = {other: blamed for other, blamed in self._blamed.items() if other != offset}
+        for offsets in (self._returned, self._held_back, self._behind_former):
+            if offset in offsets:
+                offsets.remove(offset)
+        self.note_all_given()
+        self.reader.mark_dirty()
+        self.wake()
+
+    async def read_ahead(self, end: int, offsets: Sequence[int]) -> None:
+        """Move the position up to `end`, and queue the group's messages on the way, which are at `offsets`."""
+        start = self.next_offset
+        if start < end:
+            self.report_gap(start, end)
+            self._returned = sorted({*self._returned, *(offset for offset in offsets if offset >= start)})
+            self.seek(end)
+
+    async def move(self, offset: int) -> None:
+        """Continue the whole group at `offset`, as an operator has ordered. Raises StorageError."""
+        self._start_over(offset)
+
+    def _start_over(self, offset: int) -> None:
+        self._returned, self._held_back, self._behind_former = [], [], []
+        self._postponed = self._blamed = NO_ITEMS
+        self.dropped = frozenset(sent for sent in self._in_flight() if sent < offset)
+        self.exact_until = offset
+        self.note_behind()
+        self.seek(offset)
+
+    # Delivery.
 
     def advance(self, budget: int) -> int:
         """Give up to `budget` records to members, returned records first.

@@ -1,7 +1,8 @@
 """Shared subscriptions: a group of sessions that reads a log together; each message goes to one of them.
 
-A group has one position in each log, and exists as long as any session subscribes to it, online or offline. Members get
-messages in turn. A member is skipped while it can't take a message, because it is offline, its receive window is full,
+A group has one position in each log, and exists as long as any session subscribes to it, online or offline, or the
+configuration names it (`names`). Members get messages in turn.
+ A member is skipped while it can't take a message, because it is offline, its receive window is full,
 it has enough work (`work_ahead`), or its socket is congested. When its connection ends, its unacknowledged QoS 1
 messages return to the group. Those with QoS 2 stay with its session, and end with it: 5.0 [MQTT-4.8.2-4], [MQTT-4.8.2-5].
 
@@ -10,12 +11,13 @@ messages return to the group. Those with QoS 2 stay with its session, and end wi
 
 A QoS 2 message is sent only after the group has stored a position beyond that message. For a persistent session, the
 packet id is stored together with the position. After a crash, the message is resent to the same session with the same
-packet id, or not at all. A group that has never had a persistent member doesn't survive a restart, so it doesn't wait
-for the disk.
+packet id, or not at all. An unnamed group that has never had a persistent member doesn't survive a restart, so it
+doesn't wait for the disk.
 
 Only the logs with something to do take turns, and only positions that may have changed are examined when they are
 stored. So idle logs cost nothing, and neither do offline members (`offline_members`). A message that access rules deny
-to all online members is held back while an offline member may get it, and later messages are still delivered. Gaps in
+to all online members is held back while an offline or, in a named group, a future member may get it, and later messages
+are still delivered. Gaps in
 the log are reported to the members. If no member can be notified, the next MQTT 5 member is.
 """
 
@@ -23,194 +25,43 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cache, partial
 
-from highway.broker.access.authorisation import Permission
 from highway.broker.client_caches import ComputedCache
 from highway.broker.core import Core, Puts
 from highway.broker.delivery.outlet import Outlet, send_message
-from highway.broker.delivery.replay_end import knows_end
 from highway.broker.logs.cursor import Cursor, Reader
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.loader import Consumer
 from highway.broker.logs.losses import is_reported
 from highway.broker.logs.moved_topics import WAIT
 from highway.broker.logs.router import Router
-from highway.broker.logs.subscription import DENIED, NOTHING, UNDECIDED, DeliveryOptions, Subscription
+from highway.broker.logs.subscription import DENIED, NOTHING, Subscription
 from highway.broker.logs.topic_logs import Logs
 from highway.broker.message import Message
 from highway.broker.sessions.inflight import SENT_1, SENT_2
 from highway.broker.sessions.notices import MAX_NOTICES
-from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
-from highway.broker.sessions.stored_format import encode_offsets, group_key
-from highway.broker.sessions.subscriptions import Membership
-from highway.broker.small_mappings import with_item, without
+from highway.broker.sessions.stored_format import as_json, encode_offsets, group_key
+from highway.log_lines import about, counted
 from highway.mqtt import V5
 from highway.mqtt.topics import matches
-from highway.storage import Durability, Gap, Record
-from highway.stored_keys import GROUP_HISTORY, GROUP_POSITION
+from highway.storage import SKIPPED, Durability, Gap, Record
+from highway.stored_keys import GROUP_HISTORY, GROUP_POSITION, NAMED_GROUP
 
+from .counting import Remaining
 from .cursor import TURN_RECORDS, GroupCursor
+from .failures import MAX_SKIPPED, Skipped
+from .member import Member, OnlineMember
 from .offline_members import OfflineMembers, Reading
-from .work_ahead import WorkAhead
 
 logger = logging.getLogger("highway.broker")
 
 # When a member goes offline, the group stores its positions at once only if at most this many sessions have its
 # messages in flight. Examining a session takes 2 us.
 MANY_HOLDERS = 100
-
-
-class Member(Membership):
-    """One session in a group, with its own QoS and options; its position is that of the group.
-
-    `$share/g/a` and `$share/g/$replay/earliest/a` are the same group. If a session has several subscriptions to the
-    group, the options of the newest subscription apply.
-    """
-
-    __slots__ = ("group",)
-
-    def __init__(self, session: Session, group: Group) -> None:
-        super().__init__(session, group.router, group.source)
-        self.group = group
-
-    @property
-    def permission(self) -> Permission:
-        return Permission.REPLAY if self.prefix or self.replay_options.start_text else Permission.SUBSCRIBE
-
-    @property
-    def requests_history(self) -> bool:
-        """Return whether the client has asked for messages that are older than the group."""
-        return bool(self.replay_options.start_text) or any(one.prefix for one in self.subscriptions.values())
-
-    def add(self, subscription: Subscription) -> None:
-        if subscription.name not in self.subscriptions:
-            self.session.subscriptions.count_added(subscription.name)
-        # Re-insert the subscription at the end, so that it is the newest.
-        others = without(self.subscriptions, subscription.name)
-        self.subscriptions = with_item(others, subscription.name, subscription)
-        self._use_newest()
-
-    def remove(self, name: bytes) -> None:
-        """Remove a subscription. If none is left, the caller must end the membership with `Group.remove_member`."""
-        self.session.subscriptions.count_removed(name)
-        self.subscriptions = without(self.subscriptions, name)
-        if self.subscriptions:
-            self._use_newest()
-
-    def _use_newest(self) -> None:
-        self.prefix = self.newest.prefix
-        self.changed()
-
-    def matching(self, _topic_name: bytes) -> Sequence[Subscription]:
-        return [self.newest]
-
-    def changed(self) -> None:
-        super().changed()
-        self.group.member_changed(self)
-
-    def wake_group(self) -> None:
-        self.group.mark_dirty()
-        self.group.wake()
-
-    def acknowledged(self) -> None:
-        if isinstance(self.online, OnlineMember) and self.online.ahead is not None:
-            self.online.ahead.note_acknowledgements()
-        self.wake_group()
-
-    def suspend_puts(self) -> Puts:
-        # The session now stores its messages in flight. Keep the group's stored position beyond them, or the group
-        # would give them out a second time after a crash.
-        for _, (cursor, offset, _) in self.session.inflight:
-            if isinstance(cursor, GroupCursor) and isinstance(offset, int):
-                cursor.note_given(offset + 1)
-                self.group.note_move(cursor)
-        return self.group.suspend_puts()
-
-
-class OnlineMember(OnlineReader):
-    """A member while its client is connected."""
-
-    __slots__ = ("_unread", "ahead")
-
-    reader: Member
-
-    def __init__(self, reader: Member, recipient: Recipient) -> None:
-        super().__init__(reader, recipient)
-        # Cursors that had not reached the member's `replay-until` at the last check.
-        self._unread: list[GroupCursor] = []
-        ahead_ms = recipient.core.settings.share_ahead_ms
-        is_limited = ahead_ms is not None and not recipient.has_receive_maximum
-        self.ahead = WorkAhead(recipient, ahead_ms or 0) if is_limited else None
-
-    @property
-    def capacity(self) -> int:
-        """Return how many more unacknowledged messages the member may have."""
-        quota = self.recipient.inflight.quota
-        return quota if self.ahead is None else min(quota, self.ahead.capacity)
-
-    @property
-    def demand(self) -> int:
-        """Return how many messages the member is likely to take now, including those with QoS 0."""
-        quota = self.recipient.inflight.quota
-        return quota if self.ahead is None else min(quota, self.ahead.capacity + self.ahead.expected_without_id)
-
-    def decide_options(self, topic_name: bytes, granted: Sequence[Subscription]) -> DeliveryOptions:
-        """Return the member's delivery options for a topic.
-
-        The result is DENIED if only the topic is denied, and NOTHING if the whole subscription is denied.
-        """
-        allowed = self.recipient.may(self.reader.permission, topic_name)
-        if allowed:
-            return granted[0].options
-        if allowed is None:
-            return UNDECIDED
-        selects = self.recipient.may(self.reader.permission, self.reader.newest.topic_filter, selects=True)
-        if selects is None:
-            return UNDECIDED
-        return DENIED if selects else NOTHING
-
-    def may_replay(self, topic_name: bytes) -> bool:
-        """Return whether the client has the `replay` permission, which messages older than the group need."""
-        return bool(self.recipient.may(Permission.REPLAY, topic_name))
-
-    def can_take(self, *, is_logged: bool = True) -> bool:
-        """Return whether the member can take a message of any QoS now.
-
-        The result is False until the unacknowledged messages of an earlier connection have been resent.
-        """
-        recipient = self.recipient
-        if recipient.paused and (is_logged or not recipient.admit_unlogged()):
-            recipient.pass_over(self.reader)
-            return False
-        if recipient.inflight.resend:
-            return False
-        if self.capacity <= 0:
-            recipient.inflight.note_full()
-            return False
-        return self.pace is None or self.may_go_on()
-
-    def is_before_end(self, feed: Feed, offset: int) -> bool:
-        """Return whether a message is known to be before the member's `replay-until`."""
-        return knows_end(self, self.reader.group.cursors) and offset < self.reader.end_in(feed)
-
-    def has_ended(self) -> bool:
-        """Return whether the group has passed the member's `replay-until` in all logs. If not, arrange a new check."""
-        if not knows_end(self, self.reader.group.cursors) or not self.reader.until:
-            return False
-        while self._unread and not self._is_unread(self._unread[-1]):
-            self._unread.pop()
-        if not self._unread:  # recheck all cursors, because members may have returned messages since the last check
-            self._unread = list(filter(self._is_unread, self.reader.group.cursors.values()))
-        for cursor in self._unread[-1:]:
-            cursor.feed.wake_on_advance(cursor)
-        return not self._unread
-
-    def _is_unread(self, cursor: GroupCursor) -> bool:
-        return self.reader.group.has_cursor(cursor) and cursor.first_waiting < self.reader.end_in(cursor.feed)
 
 
 class Group(Reader, Consumer):
@@ -220,17 +71,23 @@ class Group(Reader, Consumer):
         self.core = core
         self.source = source
         self.topic_filter = topic_filter
-        # All subscribed sessions, online or offline; empty once the group has ended.
+        # All subscribed sessions, online or offline.
         self.members: dict[Session, Member] = {}
+        self.is_named = False
+        self.skipped: list[Skipped] = []  # the latest skipped messages, the oldest first
+        self.skipped_count = 0  # the messages that this broker has skipped since its start
+        self._left_ms = core.started_ms  # commit time at which the last member left
         self.cursors: dict[Feed, GroupCursor] = {}
         self.dirty = False  # positions moved since they were stored: the next `checkpoint` stores them
         self.router = router
         self.loaded = ()
         # Called at a member's `replay-until`; set by `begin`.
         self._end_membership: Callable[[Member], None] = lambda _: None
+        # Called with what the ended group leaves in a log; set by `begin`.
+        self.report_end: Callable[[bytes, Feed, Remaining], None] = lambda *_: None
         self._filters = frozenset([topic_filter])
         self._ending: set[OnlineMember] = set()  # online members with a `replay-until`
-        self.is_durable = False  # whether the group has ever had a persistent member, and so may survive a crash
+        self.is_durable = False  # whether the group has ever had a name or a persistent member, and may survive a crash
         # Each cursor is in `_due`, in `_following`, or idle at a fixed position in a single-topic log.
         self._due: OrderedDict[GroupCursor, None] = OrderedDict()  # cursors with work to do, in round-robin order
         self._following: set[GroupCursor] = set()  # idle cursors that move with the end of their log
@@ -257,6 +114,26 @@ class Group(Reader, Consumer):
     @property
     def name(self) -> str:
         return self.source.decode()
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether the group has not ended. Messages in flight may still refer to an ended group."""
+        return self.is_named or bool(self.members)
+
+    @property
+    def max_deliveries(self) -> int | None:
+        return self.core.settings.named_groups.get(self.source)
+
+    @property
+    def online_members(self) -> int:
+        return len(self._online)
+
+    @property
+    def seen_ms(self) -> int:
+        """The commit time at which a member was last connected."""
+        if self._online:
+            return self.core.time.now_ms()
+        return max((session.since_ms for session in self.members), default=self._left_ms)
 
     def failed(self, error: Exception) -> None:
         """Log an error of a delivery. The next message or acknowledgement triggers another attempt."""
@@ -345,7 +222,7 @@ class Group(Reader, Consumer):
         """Remove the position in a log that is about to be removed; return the changes to store."""
         puts = self.drop_puts([feed])
         position = self.cursors.pop(feed)
-        if self.members:
+        if self.is_alive:
             position.reconsider()
             position.advance(1)  # reports that the messages are gone
             position.report_gap(position.next_offset, feed.visible_end)
@@ -354,17 +231,18 @@ class Group(Reader, Consumer):
         return puts
 
     def close(self) -> None:
-        """Remove the cursors of a group that has no members any more."""
+        """Remove the cursors of a group that ends."""
         self.router.remove(self, self.routed)
         for cursor in self.cursors.values():
             self._forget(cursor)
+            cursor.leave()
 
     def puts(self, cursors: Iterable[GroupCursor] | None = None) -> Puts:
         """Return the changes that store the positions of `cursors` (default: all moved cursors).
 
         Unchanged positions are left out. The result is empty if the group has ended.
         """
-        if not self.members:
+        if not self.is_alive:
             return []
         puts: Puts = []
         in_flight, unstored = self._lowest_in_flight(), cache(self.unstored_offsets)
@@ -418,6 +296,13 @@ class Group(Reader, Consumer):
                     found.setdefault(cursor, []).append(where)
         return found
 
+    def in_flight(self) -> Iterator[tuple[Session, GroupCursor, int, int]]:
+        """Yield (session, cursor, offset, state) for each message that a member has yet to acknowledge."""
+        for session in self.holders:
+            for _, (cursor, offset, state) in session.inflight.unacknowledged():
+                if isinstance(cursor, GroupCursor) and isinstance(offset, int) and self.has_cursor(cursor):
+                    yield session, cursor, offset, state
+
     def mark_dirty(self) -> None:
         """Have the next `checkpoint` store the positions."""
         self.dirty = True
@@ -430,7 +315,10 @@ class Group(Reader, Consumer):
             self.holders = {session for session in self.holders if session.inflight}
             self._holders_kept = len(self.holders)
         self._moved.update(dict.fromkeys(self._following))
-        return self.puts()
+        puts = self.puts()
+        # A client that has unsubscribed may still acknowledge messages, but that doesn't wake the group.
+        self.dirty |= not self.active_holders <= self.members.keys()
+        return puts
 
     def suspend_puts(self) -> Puts:
         """Return the positions to store together with the messages in flight of a member that went offline.
@@ -448,11 +336,52 @@ class Group(Reader, Consumer):
             for prefix in (GROUP_POSITION, GROUP_HISTORY)
         ]
 
+    # The name, and skipped messages.
+
+    def set_named(self, skipped: list[Skipped]) -> None:
+        """Keep the group without members from now on. `skipped` continues the list of an earlier run."""
+        self.is_named = self.is_durable = True
+        self.skipped = skipped
+
+    def set_unnamed(self) -> None:
+        self.is_named = False
+        self.reconsider()
+
+    def name_puts(self) -> Puts:
+        """Return the change that stores a named group's row; see `names`."""
+        row = {"begun_ms": self.routed.begun_ms, "skipped": self.skipped}
+        return [(NAMED_GROUP + self.source, as_json(row))] if self.is_named else []
+
+    def skip(self, cursor: GroupCursor, offset: int, deliveries: int = 0) -> None:
+        """Give a message to no further member, and record that. It must be below the cursor's position."""
+        skipped = Skipped(cursor.feed.log.name, offset, self.core.time.now_ms(), deliveries)
+        cause = f"after {counted(deliveries, 'failed connection')}" if deliveries else "at an operator's request"
+        logger.warning("group %s skipped offset %d %s", self.name, offset, cause, extra=about(log=skipped.log))
+        self.skipped_count += 1
+        self.apply_skip(skipped)
+        self.core.store(self.puts() + self.name_puts())
+
+    def apply_skip(self, skipped: Skipped) -> None:
+        """Apply a skip of this or another node."""
+        feed = self.logs.feeds.get(skipped.log)
+        if feed not in self.cursors:
+            return
+        self.skipped = [*self.skipped, skipped][-MAX_SKIPPED:]
+        self.cursors[feed].drop(skipped.offset)
+        gap = Gap(skipped.offset, skipped.offset + 1, SKIPPED, self.core.clock.now_ms())
+        self.core.scheduler.call_soon(self.note_gap, skipped.log, gap)  # later, when the failed member has left
+
     # Members.
 
-    def begin(self, begun_ms: int, end_membership: Callable[[Member], None]) -> None:
+    def begin(
+        self,
+        begun_ms: int,
+        end_membership: Callable[[Member], None],
+        report_end: Callable[[bytes, Feed, Remaining], None],
+    ) -> None:
         """Subscribe the group to its filter in the router. `end_membership` is called at a member's `replay-until`."""
         self._end_membership = end_membership
+        self.report_end = report_end
         self.routed = Subscription(self.source, self.topic_filter, 2, begun_ms=begun_ms)
         self.router.add(self, self.routed)
 
@@ -470,9 +399,16 @@ class Group(Reader, Consumer):
     def remove_member(self, member: Member) -> None:
         self.went_offline(member)
         del self.members[member.session]
+        self._left_ms = self.core.time.now_ms()
 
-    def end(self) -> Puts:
-        """End a group without members; return the changes that delete its positions."""
+    def end(self, *, is_complete: bool = False) -> Puts:
+        """End a group without members; return the changes that delete its positions.
+
+        `is_complete` means that the group has reached its `replay-until`, so later messages are no backlog.
+        """
+        if is_complete:
+            self.report_end = lambda *_: None
+        self.enter_new_logs()  # a group without online members has no cursors in the newest logs
         self.close()
         puts = self.drop_puts(self.cursors)
         self.cursors, self.loaded = {}, ()  # break the reference cycles: cursors and loaders refer to the group
@@ -600,7 +536,7 @@ class Group(Reader, Consumer):
 
     def note_gap(self, log: str, gap: Gap) -> None:
         for member in self.members.values():
-            if is_reported(gap, sees_offsets=member.newest.with_offset):
+            if gap.reason == SKIPPED or is_reported(gap, sees_offsets=member.newest.with_offset):
                 member.session.note_gap(self.source, log, gap)
         # Store the gap notices now, so that they reach the disk before the group's position moves past the gap.
         self.core.store([session.put() for session in self.members if session.persistent], Durability.FAST)
@@ -660,7 +596,9 @@ class Group(Reader, Consumer):
         return True
 
     def _is_awaited(self, topic_name: bytes) -> bool | None:
-        """Return whether an offline member may read a topic. None means not known yet: the group will be woken."""
+        """Return whether an absent member may read a topic. None means not known yet: the group will be woken."""
+        if self.is_named:
+            return True  # any client may join later
         is_awaited = self._offline.may_get(self.core.settings, topic_name)
         if is_awaited is None:
             self.wake()

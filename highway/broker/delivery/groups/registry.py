@@ -2,19 +2,24 @@
 
 import logging
 from collections import Counter
+from functools import partial
 
 from highway.broker.core import Core, Puts
 from highway.broker.logs.router import Router
 from highway.broker.logs.subscription import Subscription
-from highway.broker.sessions.inflight import SENT_1, SENT_2, Entry
+from highway.broker.sessions.inflight import SENT_1, SENT_2, STUCK_CONNECTIONS, Entry
 from highway.broker.sessions.session import Session
 from highway.log_lines import about, counted
 from highway.storage import Durability
 
 from .cursor import GroupCursor
-from .group import Group, Member
+from .endings import Endings
+from .group import Group
+from .member import Member
 
 logger = logging.getLogger("highway.broker")
+
+_MAX_WARNINGS = 100  # of groups that resemble a named one; clients choose the filters
 
 
 class Groups(dict[bytes, Group]):
@@ -24,29 +29,48 @@ class Groups(dict[bytes, Group]):
         super().__init__()
         self.core = core
         self.router = router
+        self.endings = Endings(core, router.copies)
         self._kind = kind
+        self._warned: set[bytes] = set()
+
+    def create(self, source: bytes, begun_ms: int) -> Group:
+        """Add a group without members and cursors."""
+        group = self[source] = self._kind(self.core, self.router, source, filter_of(source))
+        group.begin(begun_ms, self._end_replay, self.endings.note)
+        return group
 
     def join(self, session: Session, source: bytes, subscription: Subscription) -> Group:
         """Add a subscription to a group, and create the group without cursors if it does not exist."""
         group = self.get(source)
         if group is None:
-            group = self[source] = self._kind(self.core, self.router, source, subscription.topic_filter)
-            group.begin(subscription.begun_ms, self._end_replay)
+            group = self.create(source, subscription.begun_ms)
+            self._warn_of_other_filter(group, session)
         member = group.join(session, subscription)
         session.subscriptions.add_membership(subscription.name, member)
         return group
+
+    def _warn_of_other_filter(self, group: Group, session: Session) -> None:
+        """Warn once of a new group that has the name of a named group, but none of its filters."""
+        named = self.core.settings.named_groups
+        if group.source in named or group.source in self._warned or len(self._warned) >= _MAX_WARNINGS:
+            return
+        prefix = group.source.removesuffix(group.topic_filter)
+        if meant := [source.decode() for source in named if source.startswith(prefix)]:
+            self._warned.add(group.source)
+            what = "%s is an ordinary group, which ends with its last member, because the configuration names only %s"
+            logger.warning(what, group.name, " and ".join(meant), extra=about(client=session.client_id))
 
     def _end_replay(self, member: Member) -> None:
         """End the subscriptions of a member, because its group has reached the member's `replay-until`."""
         session, names = member.session, list(member.subscriptions)
         for log, offset in member.until.items():
             session.notify(f"$end/{log}", {"until": offset})
-        puts = [put for name in names for put in self.leave(session, name)]
+        puts = [put for name in names for put in self.leave(session, name, is_complete=True)]
         if session.persistent:
             puts += [*session.progress_puts(), *session.subscriptions.puts(names)]
         self.core.store(puts)
 
-    def leave(self, session: Session, name: bytes) -> Puts:
+    def leave(self, session: Session, name: bytes, *, is_complete: bool = False) -> Puts:
         """End a shared subscription of a session; if the group ends with it, return the changes to store."""
         member = session.subscriptions.remove_membership(name)
         assert isinstance(member, Member)
@@ -56,17 +80,56 @@ class Groups(dict[bytes, Group]):
         group = member.group
         group.remove_member(member)
         session.notices.move(group.source, None)
-        if group.members:
+        return self._end_if_unused(group, is_complete=is_complete)
+
+    def unname(self, source: bytes) -> Puts:
+        """Make a named group an ordinary one; if it ends for lack of members, return the changes to store."""
+        group = self.get(source)
+        if group is None or not group.is_named:
+            return []
+        group.set_unnamed()
+        return self._end_if_unused(group)
+
+    def _end_if_unused(self, group: Group, *, is_complete: bool = False) -> Puts:
+        if group.is_alive:
             group.wake()
             return []
         del self[group.source]
-        return group.end()
+        return group.end(is_complete=is_complete)
+
+
+def filter_of(source: bytes) -> bytes:
+    """Return the topic filter of the group `$share/<name>/<filter>`."""
+    return source.split(b"/", 2)[2]
 
 
 def groups_in_flight(session: Session) -> list[Group]:
     """Return the existing groups that a session has messages in flight from."""
     readers = dict.fromkeys(cursor.reader for _, (cursor, _, _) in session.inflight if cursor is not None)
-    return [reader for reader in readers if isinstance(reader, Group) and reader.members]
+    return [reader for reader in readers if isinstance(reader, Group) and reader.is_alive]
+
+
+def blame_oldest(session: Session) -> None:
+    """Count a failed connection against the oldest message that it has left unacknowledged; see `failures`.
+
+    Call this before the messages return to their groups.
+    """
+    cursor, offset, state = session.inflight.oldest_sent() or (None, 0, 0)
+    if state != SENT_1 or not isinstance(cursor, GroupCursor) or not isinstance(offset, int):
+        return
+    group = cursor.reader
+    if not group.has_cursor(cursor) or offset in cursor.dropped:
+        return
+    connections = cursor.blame(offset)
+    if group.max_deliveries is not None and connections >= group.max_deliveries:
+        group.skip(cursor, offset, connections)
+    elif connections == STUCK_CONNECTIONS:
+        session.core.lookups.run(group, partial(_describe, cursor, offset), lambda _: None)
+
+
+async def _describe(cursor: GroupCursor, offset: int) -> None:
+    if (record := await cursor.tally.record_at(offset)) is not None:
+        cursor.describe_blamed(record)
 
 
 def return_unacknowledged(session: Session) -> None:
@@ -97,7 +160,7 @@ def report_abandoned(session: Session) -> None:
     """
     readers = (cursor.reader for _, (cursor, _, state) in session.inflight if cursor is not None and state == SENT_2)
     for group, count in Counter(readers).items():
-        if isinstance(group, Group) and len(group.members) > (session in group.members):
+        if isinstance(group, Group) and (group.is_named or len(group.members) > (session in group.members)):
             session.core.counters.dropped_member_left += count
             what = "%s with QoS 2 of %s may be lost: the session of a member has ended, and MQTT forbids another to get them"
             logger.warning(what, counted(count, "message"), group.name, extra=about(client=session.client_id))

@@ -1,0 +1,31 @@
+"""Why a connection has ended."""
+
+from typing import NamedTuple
+
+from highway.mqtt import ReasonCode
+
+
+class Ending(NamedTuple):
+    """The reason for the end of a connection, as connection events name it."""
+
+    reason: str
+    detail: str = ""  # why the broker has closed the connection
+    is_failure: bool = False  # whether the client may have crashed, or has reported an error
+
+
+LOST = Ending("lost", is_failure=True)
+DISCONNECT = Ending("disconnect")
+DISCONNECT_WITH_ERROR = Ending("disconnect", is_failure=True)
+
+_BY_CODE: dict[int, Ending] = {
+    ReasonCode.KEEP_ALIVE_TIMEOUT: Ending("keepalive", is_failure=True),
+    ReasonCode.SESSION_TAKEN_OVER: Ending("takeover"),
+    ReasonCode.SERVER_SHUTTING_DOWN: Ending("shutdown"),
+}
+
+
+def closed_with(reason_code: int, detail: str = "") -> Ending:
+    """Return the ending of a connection that the broker closes with a reason code."""
+    return _BY_CODE.get(reason_code) or Ending(
+        "closed", detail or ReasonCode(reason_code).name.lower().replace("_", " ")
+    )

@@ -1,0 +1,135 @@
+"""Named groups: the groups of the configuration's key `groups`, which exist and keep their position without members.
+
+The names are stored, so that all nodes of a cluster have the same named groups:
+
+    l/<share name and filter>    when the group began, and its latest skipped messages (JSON)
+
+A single broker stores exactly the names of its configuration. A node adds the names of its own file, but deletes only
+those that a reload removes from that file, because a file without a name may be older than the cluster's names.
+With `--allow-trim`, a reload also deletes the other names that the file lacks.
+"""
+
+import logging
+from collections.abc import Collection
+from functools import partial
+
+from highway.broker.logs.feed import Feed
+from highway.broker.logs.loader import READ_RETRY_S
+from highway.broker.logs.subscription import Subscription
+from highway.broker.sessions.stored_format import parse_row
+from highway.stored_keys import NAMED_GROUP
+
+from .failures import Skipped
+from .group import Group
+from .registry import Groups, filter_of
+
+logger = logging.getLogger("highway.broker")
+
+
+def foreign_warning(source: bytes) -> str:
+    """Return the warning about a group that the cluster names, but this node's configuration doesn't."""
+    return (
+        f"the cluster keeps the named group {source.decode()}, which this node's file lacks; add it to `groups`, or "
+        "make it an ordinary group with `highway reload --allow-trim`"
+    )
+
+
+class GroupNames:
+    """Makes the groups of a broker agree with the stored names, and the stored names with the configuration."""
+
+    def __init__(self, groups: Groups) -> None:
+        self._groups = groups
+        self._core = groups.core
+        self._logs = groups.router.logs
+        self._core.peers.follow(NAMED_GROUP, self._changed_elsewhere)
+
+    @property
+    def stored(self) -> set[bytes]:
+        return {key.removeprefix(NAMED_GROUP) for key, _ in self._core.storage.meta.items(NAMED_GROUP)}
+
+    @property
+    def foreign(self) -> list[bytes]:
+        """The stored names that this node's configuration lacks."""
+        return sorted(self.stored.difference(self._core.settings.named_groups))
+
+    def load(self) -> None:
+        """Create the named groups that continue from the last run. Call this before their positions are loaded.
+
+        A name without positions is left over from before a rollback, and `start` begins its group again. But a group
+        has no positions either until its first single-topic log exists.
+        """
+        stored, with_positions = self.stored, self._core.peers.groups_with_positions(self._core.storage.meta)
+        for source in sorted(stored.union(self._core.settings.named_groups)):
+            feeds = self._logs.holding([filter_of(source)])
+            if source in with_positions or (source in stored and all(feed.topic_name for feed in feeds)):
+                self._adopt(self._groups.create(source, self._begun_ms(source)))
+
+    def start(self) -> None:
+        """Apply the configuration of a start, once the sessions are loaded and the topic entries are in force."""
+        if self._core.storage.cluster is None:
+            self.remove(self.foreign)
+        for source in self.foreign:
+            logger.warning("configuration: %s", foreign_warning(source))
+        for source in sorted(self.stored.union(self._core.settings.named_groups)):
+            self._add(source)
+
+    def reconfigure(self, before: Collection[bytes]) -> None:
+        """Apply a reload. `before` has the names of the previous configuration."""
+        configured = self._core.settings.named_groups
+        self.remove([source for source in before if source not in configured])
+        for source in configured:
+            self._add(source)
+
+    def remove(self, sources: Collection[bytes]) -> None:
+        """Make named groups ordinary ones, at all nodes. Those without members end."""
+        for source in sources:
+            self._core.store([(NAMED_GROUP + source, None), *self._groups.unname(source)])
+
+    def _changed_elsewhere(self, key: bytes) -> None:
+        self._core.scheduler.call_soon(self._follow, key.removeprefix(NAMED_GROUP))
+
+    def _follow(self, source: bytes) -> None:
+        if self._row(source) is None:
+            self._core.store(self._groups.unname(source))
+        elif source not in self._groups or not self._groups[source].is_named:
+            self._add(source)
+
+    def _add(self, source: bytes) -> None:
+        """Name a running group, or begin one with the next messages."""
+        if self._row(source) is None and source not in self._core.settings.named_groups:
+            return  # the name was removed during the wait below
+        group = self._groups.get(source)
+        if group is None:
+            subscription = Subscription(source, filter_of(source), 2, begun_ms=self._core.time.now_ms())
+            feeds = self._logs.read_by(subscription)
+            if unknown := [feed for feed in feeds if not feed.is_known]:
+                unknown[0].when_known(partial(self._add_after_search, source, unknown[0]))
+                return
+            group = self._groups.create(source, subscription.begun_ms)
+            self._adopt(group)
+            for feed in feeds:
+                group.place(feed, feed.subscription_start)
+        self._adopt(group)
+        group.enter_new_logs()
+        # A node doesn't rewrite a stored name, because that could undo its removal at another node.
+        is_stored = self._row(source) is not None and self._core.storage.cluster is not None
+        self._core.store(group.puts() + ([] if is_stored else group.name_puts()))
+
+    def _add_after_search(self, source: bytes, delayed: Feed) -> None:
+        """Continue `_add` once a delayed log has looked for its visible end, which is where the group begins."""
+        if delayed.is_known:
+            self._add(source)
+        else:
+            self._core.scheduler.call_later(READ_RETRY_S, self._add, source)
+
+    def _adopt(self, group: Group) -> None:
+        if not group.is_named:
+            row = self._row(group.source)
+            group.set_named([Skipped(*one) for one in parse_row(row)["skipped"]] if row else group.skipped)
+
+    def _begun_ms(self, source: bytes) -> int:
+        row, now_ms = self._row(source), self._core.time.now_ms()
+        return min(parse_row(row)["begun_ms"], now_ms) if row else now_ms
+
+    def _row(self, source: bytes) -> bytes | None:
+        return self._core.storage.meta.get(NAMED_GROUP + source)
