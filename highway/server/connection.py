@@ -18,7 +18,7 @@ from highway.broker.access.authentication import anonymous_at
 from highway.broker.connections.client import Client
 from highway.broker.connections.ending import Ending
 from highway.broker.large_payloads import LARGE_BYTES
-from highway.broker.sessions.link import UNLIMITED_CREDIT, PacedSender, initial_credit
+from highway.broker.sessions.link import UNLIMITED_CREDIT, PacedSender
 from highway.broker.turns import Deliveries
 from highway.errors import MqttError
 from highway.log_lines import about
@@ -500,8 +500,8 @@ class ServerConnection:
             progress = self._read_progress()
             if progress is None or progress.round_trip_s < LOCAL_ROUND_TRIP_S:
                 return UNLIMITED_CREDIT
-            first_window = initial_credit(self._keep_alive_s / KEEP_ALIVE_FACTOR)
-            self._pacer = Pacer(self._read_progress, first_window, self._deadlines, self._shared.loop.time)
+            keep_alive_s = self._keep_alive_s / KEEP_ALIVE_FACTOR
+            self._pacer = Pacer(self._read_progress, keep_alive_s, self._deadlines, self._shared.loop.time)
         return self._pacer.request_credit(sender)
 
     def _read_progress(self) -> TcpProgress | None:

@@ -2,7 +2,7 @@
 
 A PINGRESP or PUBACK arrives after everything that was written before it, whether those bytes wait in the broker, in the
 kernel or in a modem. So the bytes that TCP has not acknowledged are limited to a window: what the link carries in one
-round trip plus `AHEAD_S`, but at least in `MIN_WINDOW_S`. While the link isn't full, that window grows.
+round trip plus `AHEAD_S`, but at least in `least_window_s`. While the link isn't full, that window grows.
 
 MQTT acknowledgements are unsuitable for pacing, because QoS 0 has none, and clients send them in batches. Small socket
 buffers are unsuitable too, because they slow down fast links.
@@ -12,7 +12,7 @@ Owner: the event loop.
 
 from collections.abc import Callable
 
-from highway.broker.sessions.link import PacedSender
+from highway.broker.sessions.link import PacedSender, initial_credit
 
 from .deadlines import Deadlines
 from .tcp_progress import TcpProgress
@@ -44,6 +44,14 @@ _AVERAGED_BYTES, _AVERAGED_S = 48 * 1024, 6.0
 _IDLE_S = 5.0
 
 
+def least_window_s(keep_alive_s: float) -> float:
+    """Return the time that a window covers at least, for a client with this keep alive (0 for none).
+
+    Client libraries disconnect if a PINGRESP takes longer than the keep alive, some already after half of it.
+    """
+    return min(MIN_WINDOW_S, keep_alive_s / 3) if keep_alive_s else MIN_WINDOW_S
+
+
 class LinkWindow:
     """The measured rate of a link during one backlog, and the window that follows from it. Times are monotonic."""
 
@@ -51,6 +59,7 @@ class LinkWindow:
         "_empty_at",
         "_first_window",
         "_is_starting",
+        "_least_s",
         "_rate",
         "_round_trip_s",
         "_sample_start",
@@ -58,8 +67,9 @@ class LinkWindow:
         "wait_s",
     )
 
-    def __init__(self, progress: TcpProgress, first_window: int, now: float) -> None:
+    def __init__(self, progress: TcpProgress, first_window: int, now: float, least_s: float = MIN_WINDOW_S) -> None:
         self._first_window = first_window  # in bytes; it applies until the rate is known
+        self._least_s = least_s
         self.updated_at = now
         self._is_starting = True  # the rate is still rising, as in TCP's slow start
         self.wait_s = 0.0  # how long after `updated_at` the next call of `grant` is due
@@ -75,7 +85,7 @@ class LinkWindow:
         # backlog it would include the queueing delay that the backlog itself causes.
         self._round_trip_s = min(self._round_trip_s, round_trip_s)
         rate, is_complete = self._measure_rate(acknowledged, now)
-        window = MIN_WINDOW_BYTES + int(rate * max(MIN_WINDOW_S, self._round_trip_s + AHEAD_S))
+        window = MIN_WINDOW_BYTES + int(rate * max(self._least_s, self._round_trip_s + AHEAD_S))
         if self._is_starting and not rate:
             window = self._first_window
         free_bytes = window - outstanding - unwritten_bytes
@@ -112,18 +122,18 @@ class LinkWindow:
 class Pacer:
     """Grants credit to one connection. No event reports a TCP acknowledgement, so it polls while the window is full."""
 
-    __slots__ = ("_deadlines", "_first_window", "_monotonic", "_read_progress", "_window")
+    __slots__ = ("_deadlines", "_keep_alive_s", "_monotonic", "_read_progress", "_window")
 
     def __init__(
         self,
         read_progress: Callable[[], TcpProgress | None],
-        first_window: int,
+        keep_alive_s: float,
         deadlines: Deadlines,
         monotonic: Callable[[], float],
     ) -> None:
         """`read_progress` returns None once the connection is closed."""
         self._read_progress = read_progress
-        self._first_window = first_window
+        self._keep_alive_s = keep_alive_s
         self._deadlines = deadlines
         self._monotonic = monotonic
         self._window: LinkWindow | None = None
@@ -136,7 +146,8 @@ class Pacer:
             if progress is None:
                 return 0
             if window is None or now - window.updated_at > _IDLE_S:
-                window = self._window = LinkWindow(progress, self._first_window, now)
+                first_window = initial_credit(self._keep_alive_s)
+                window = self._window = LinkWindow(progress, first_window, now, least_window_s(self._keep_alive_s))
             if credit := window.grant(progress, sender.unwritten_bytes, now):
                 self._deadlines.cancel(self)
                 return credit

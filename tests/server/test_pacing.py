@@ -17,6 +17,7 @@ from tests.server.manual_loop import Loop
 STEP_S = 0.05
 TOPIC = "commands/" + "long-name/" * 8 + "valve"
 PAYLOAD = b"%30d"
+PINGREQ = b"\xc0\0"
 
 
 class Sensor:
@@ -118,6 +119,25 @@ def test_the_first_64_kib_precede_the_puback_of_a_returning_sensor(tmp_path):
 def test_the_first_part_of_a_backlog_is_written_at_once(tmp_path, kind, keep_alive, size):
     sensor = Sensor(*with_backlog(tmp_path, kind, 600, keep_alive=keep_alive))
     assert 0 <= len(sensor.queue) - (65_536 if kind == "missed" else size) < 1000
+
+
+@pytest.mark.parametrize(("keep_alive", "longest_s"), [(2, 1.6), (3, 1.6), (6, 2.1), (9, 3.1), (60, 4.1)])
+def test_a_pingresp_waits_for_a_fraction_of_a_short_keep_alive(tmp_path, keep_alive, longest_s):
+    sensor = Sensor(*with_backlog(tmp_path, "replay", 2000, keep_alive=keep_alive))
+    waits_s = []
+    for _ in range(20):
+        sensor.connection.data_received(PINGREQ)
+        waits_s.append(sensor.run(1))
+    assert longest_s - 1 < max(waits_s[10:]) < longest_s
+    assert max(waits_s) < keep_alive
+    assert sensor.acknowledged > 0.9 * 20 * sensor.rate
+
+
+@pytest.mark.parametrize("round_trip_s", [0.05, 0.6])
+def test_a_short_keep_alive_does_not_slow_down_a_fast_link(tmp_path, round_trip_s):
+    sensor = Sensor(*with_backlog(tmp_path, "replay", 4000, keep_alive=3), rate=10**7, round_trip_s=round_trip_s)
+    sensor.run(6 * (round_trip_s + STEP_S))  # as long as TCP's slow start takes
+    assert sensor.acknowledged > 14_000 * (2**5 - 1)
 
 
 @pytest.mark.parametrize("delay_s", [1, 2])
