@@ -1,24 +1,19 @@
 """Monitor the NATS servers: whether they answer, demand a login, sync what they store, and have disk space."""
 
 import asyncio
-import json
 import logging
 import math
-import ssl
 import time
-import urllib.request
 from collections.abc import Iterable, Mapping, Sequence
-from http.client import HTTPException
 from typing import Any
 
 from highway.errors import StorageError
 from highway.log_lines import hide_credentials
-from highway.tls import client_context
 
-from .access import takes_anyone
+from .access import NO_FILES, Access
 from .errors import UnavailableError
+from .monitors import MonitorClient
 
-_ANSWER_S = 3.0
 # A replica counts as down if it hasn't answered its leader for this long; a healthy one answers every second.
 _RUNNING_S = 5.0
 _RESERVE_BYTES = 256 << 20  # space that logs leave free on each server, capped at an eighth of its store
@@ -32,24 +27,6 @@ _WITHOUT_REPLICAS = (
 )
 
 _logger = logging.getLogger(__name__)
-
-
-def _ask(monitor: str, tls: ssl.SSLContext | None) -> dict[str, Any] | None:
-    """Fetch a server's storage settings and usage, or None if it doesn't answer. This call blocks."""
-
-    def get(path: str) -> Any:
-        with urllib.request.urlopen(f"{monitor}/{path}", timeout=_ANSWER_S, context=tls) as answer:  # noqa: S310  a configured URL
-            return json.load(answer)
-
-    try:
-        found = get("varz")
-        stats = found["jetstream"]["stats"]
-        # Fall back to `/jsz`: nats-server 2.15.1 omits the settings if `/varz` was first read before JetStream started.
-        config = found["jetstream"].get("config") or get("jsz")["config"]
-        answer = {"name": found["server_name"], "config": config, "stats": stats, "is_open": takes_anyone(found)}
-        return answer if config.get("max_storage") else None
-    except (OSError, ValueError, KeyError, HTTPException):
-        return None
 
 
 def holders_of(stream: Mapping[str, Any], asked_at: float) -> dict[str, float]:
@@ -74,9 +51,8 @@ def replicas_of(stream: Mapping[str, Any]) -> set[str]:
 class Servers:
     """The latest monitoring data of each server. Call `ask` periodically; the other methods use its cached results."""
 
-    def __init__(self, monitors: Sequence[str], tls: ssl.SSLContext | None) -> None:
-        needs_tls = any(monitor.lower().startswith("https:") for monitor in monitors)
-        self._tls = tls or (client_context() if needs_tls else None)
+    def __init__(self, monitors: Sequence[str], access: Access = NO_FILES) -> None:
+        self._client = MonitorClient(monitors, access)
         # By server name: the monotonic time until which the server is known to have synced every write. It is +inf if
         # the server synced at the latest poll, and -inf if it last reported that it doesn't sync.
         self._synced_until: dict[str, float] = {}
@@ -90,9 +66,9 @@ class Servers:
 
     async def ask(self) -> None:
         """Poll each server's monitoring endpoint. Log when a server stops or resumes answering."""
-        answers = await asyncio.gather(
-            *(asyncio.to_thread(_ask, monitor, self._tls) for monitor in self._monitors.values())
-        )
+        if self._monitors:
+            await asyncio.to_thread(self._client.reload_files)
+        answers = await asyncio.gather(*(asyncio.to_thread(self._client.ask, url) for url in self._monitors.values()))
         for monitor, answer in zip(self._monitors, answers, strict=True):
             if answer is not None:
                 self._answers[monitor] = answer

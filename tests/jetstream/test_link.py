@@ -236,7 +236,7 @@ def test_a_server_whose_first_page_lacks_its_settings_is_known_to_sync(server, m
         return found
 
     monkeypatch.setattr(json, "load", without_settings)
-    monitored = Servers([server.monitor], None)
+    monitored = Servers([server.monitor])
     asyncio.run(monitored.ask())
     monitored.check_sync([])
     assert monitored.up == {server.monitor: 1}

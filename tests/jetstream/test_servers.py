@@ -8,6 +8,7 @@ from nats.errors import Error as NatsError, SlowConsumerError, UnexpectedEOF
 
 from highway.jetstream import servers as servers_module
 from highway.jetstream.connection import _log_error
+from highway.jetstream.monitors import MonitorClient
 from highway.jetstream.servers import Servers
 from tests.harness.clock import ManualClock
 
@@ -18,12 +19,12 @@ ALL_UP = dict.fromkeys(NAMES, 1)
 @pytest.fixture
 def poll(monkeypatch):
     """Return a function that polls every two seconds, while the monitors in `names` answer."""
-    clock, servers = ManualClock(), Servers(list(NAMES), None)
+    clock, servers = ManualClock(), Servers(list(NAMES))
     monkeypatch.setattr(servers_module, "time", clock)
 
     def poll(times, absent=(), names=NAMES):
         answers = {monitor: {"name": name, "config": {}} for monitor, name in names.items()}
-        monkeypatch.setattr(servers_module, "_ask", lambda monitor, _: answers.get(monitor))
+        monkeypatch.setattr(MonitorClient, "ask", lambda _, monitor: answers.get(monitor))
         for _ in range(times):
             clock.advance(2)
             asyncio.run(servers.ask())

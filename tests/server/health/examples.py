@@ -471,7 +471,7 @@ def undated(site):
 def silent_server(site):
     site.monkeypatch.setattr("highway.jetstream.engine._CHECK_S", 0.1)
     site.start_as_node()
-    with site.patched("highway.jetstream.servers._ask", lambda *_: None):
+    with site.patched("highway.jetstream.monitors.MonitorClient.ask", lambda *_: None):
         yield "has not answered for"
 
 
