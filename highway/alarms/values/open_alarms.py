@@ -43,14 +43,14 @@ class OpenAlarms(Mapping[bytes, tuple[OpenAlarm, ...]]):
 
     def __init__(self, core: Core) -> None:
         self._meta = core.storage.meta
-        self._by_topic: dict[bytes, tuple[OpenAlarm, ...]] = {}
+        self._by_topic: dict[bytes, dict[bytes, OpenAlarm]] = {}  # by topic name and stored key
         self.counts: Counter[tuple[str, str]] = Counter()  # by log and field
         for key, _ in self._meta.items(OPEN):
             self.refresh(key)
         core.peers.follow(OPEN, self.refresh)
 
     def __getitem__(self, topic_name: bytes) -> tuple[OpenAlarm, ...]:
-        return self._by_topic[topic_name]
+        return tuple(sorted(self._by_topic[topic_name].values()))
 
     def __contains__(self, topic_name: object) -> bool:
         return topic_name in self._by_topic
@@ -64,14 +64,12 @@ class OpenAlarms(Mapping[bytes, tuple[OpenAlarm, ...]]):
     def refresh(self, key: bytes) -> None:
         """Update the open alarms and their counts from a stored key that may have changed."""
         topic_name = key.split(b"\0")[1]
-        alarms = {open_key(topic_name, one.field, one.state): one for one in self._by_topic.get(topic_name, ())}
+        alarms = self._by_topic.setdefault(topic_name, {})
         if (ended := alarms.pop(key, None)) is not None:
             self.counts[ended.log, ended.field] -= 1
         if (stored := self._meta.get(key)) is not None:
             begun = OpenAlarm(*from_json(stored))
             alarms[key] = begun
             self.counts[begun.log, begun.field] += 1
-        if alarms:
-            self._by_topic[topic_name] = tuple(sorted(alarms.values()))
-        else:
-            self._by_topic.pop(topic_name, None)
+        if not alarms:
+            del self._by_topic[topic_name]

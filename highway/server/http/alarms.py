@@ -154,10 +154,13 @@ async def _add_current_values(api: Api, request: web.Request, rows: list[models.
             found = await api.last_values.find(topics, partial(is_gone, request))
         last_values = {topic: search.last for topic, search in found.items()}
     evaluations = await api.monitor.values.evaluations.of(topics)
-    async for row in in_turns(rows):
-        topic = row["topic"].encode()
+    current: dict[tuple[str, str | None], models.LastValue] = {}
+    async for topic in in_turns(topics):
         values = describe_values(current_fields(last_values.get(topic), evaluations.get(topic)))
-        row["current"] = next((shortened(value) for value in values if value["field"] == row["field"]), None)
+        current |= {(topic.decode(), value["field"]): value for value in values}
+    for row in rows:
+        value = current.get((row["topic"], row["field"]))
+        row["current"] = None if value is None else shortened(value)
 
 
 def _sensors_in(request: web.Request, default: str = "") -> bytes:
