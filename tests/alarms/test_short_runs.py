@@ -120,7 +120,7 @@ class Shifts:
             assert not watch.has_fired
             assert self._is_due(topic, watch.longest_s, watch.total_s), (topic, vars(watch))
             watch.has_fired = True
-        late_s = self.CHECK_S + self.has_stalled * self.STALLS_S
+        late_s = self.CHECK_S + (self.has_stalled or self.site.sync_s > 0) * self.STALLS_S
         for topic, watch in self.watches.items():
             is_promised = self.boot_date == "right" or topic.startswith("road")  # an older date can restart `for`
             if self.run_s and is_promised and not watch.has_fired:
@@ -128,9 +128,10 @@ class Shifts:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("boot_date", ["right", "same", "older"])
+@pytest.mark.parametrize(("boot_date", "sync_s"), [("right", 0), ("same", 0), ("older", 0), ("right", 1.5)])
 @pytest.mark.parametrize("seed", seeds(2))
-def test_no_alarm_is_false_or_later_than_the_manual_allows(site, boot_date, seed):
+def test_no_alarm_is_false_or_later_than_the_manual_allows(site, boot_date, sync_s, seed):
+    site.sync_s = sync_s
     shifts = Shifts(site, random.Random(f"{boot_date} {seed}"), boot_date)
     shifts.start_timers()
     for step in shifts.chance.choices(list(shifts.weights), list(shifts.weights.values()), k=70):

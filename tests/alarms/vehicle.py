@@ -20,6 +20,8 @@ class WaitingExecutor(ThreadPoolExecutor):
 class Vehicle(Site):
     """Its time passes in single seconds, with the work that the broker's tasks do in each."""
 
+    sync_s = 0  # from the next start on, the card syncs without a pause, and each sync takes this long
+
     def __init__(self, directory, runner):
         (directory / "data").mkdir()  # the device list is always on the real disk
         runner.get_loop().set_default_executor(WaitingExecutor())
@@ -33,6 +35,8 @@ class Vehicle(Site):
         if entries:
             self._configure(entries)
         self.harness.kill()
+        if self.sync_s:
+            self.harness.storage._stalls._waited_s = lambda: self.clock.monotonic() % self.sync_s
         self.watch = DeviceWatch(self.harness.broker, lambda: self.settings)
         self.values = ValueAlarms(self.harness.broker, lambda: self.settings, self.watch)
         self._stored_at = self.clock.monotonic()
@@ -66,10 +70,10 @@ class Vehicle(Site):
     def stall(self, seconds):
         """Let the storage report that it waits for the disk."""
         stalls = self.harness.storage._stalls
-        began = self.clock.monotonic()
+        began, usual = self.clock.monotonic(), stalls._waited_s
         stalls._waited_s = lambda: self.clock.monotonic() - began
         self.wait(seconds)
-        del stalls._waited_s
+        stalls._waited_s = usual
 
     def freeze(self, seconds):
         """Stop the event loop, as if it waited for the disk itself."""
