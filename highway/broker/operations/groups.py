@@ -6,7 +6,7 @@ messages and failed connections are those of this node.
 """
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -22,6 +22,7 @@ from highway.broker.logs.harmless_gaps import own_exception
 from highway.broker.logs.replay_start import find_starts
 from highway.broker.sessions.inflight import SENT_1
 from highway.broker.sessions.waiting_message import WaitingMessage
+from highway.broker.turns import let_others_run
 from highway.coroutines import answer_to
 from highway.errors import HighwayError, StorageError
 from highway.record_fields import COMMIT_MS, OFFSET
@@ -44,6 +45,10 @@ class NoSuchGroupError(HighwayError):
 class AmbiguousGroupError(HighwayError):
     """Several groups have this share name."""
 
+    def __init__(self, name: str, groups: Collection[str]) -> None:
+        choices = ", ".join(sorted(groups)[:MAX_LISTED])
+        super().__init__(f"{len(groups)} groups have the name {name!r}", f"choose one of {choices}")
+
 
 def group_of(broker: Broker, name: str) -> Group:
     """Return the group `$share/<name>/<filter>`, or the only group with the share name `name`."""
@@ -55,8 +60,7 @@ def group_of(broker: Broker, name: str) -> Group:
     if not found:
         raise NoSuchGroupError(f"there is no group {name!r}", "`highway groups list` shows all groups")
     if len(found) > 1:
-        choices = ", ".join(sorted(group.name for group in found)[:MAX_LISTED])
-        raise AmbiguousGroupError(f"{len(found)} groups have the name {name!r}", f"choose one of {choices}")
+        raise AmbiguousGroupError(name, [group.name for group in found])
     return found[0]
 
 
@@ -89,6 +93,7 @@ async def count_waiting(groups: Iterable[Group], max_s: float) -> dict[Group, Wa
     found: dict[Group, Waiting] = {}
     deadline = None
     for group in sorted(groups, key=_offsets_behind):
+        await let_others_run()
         deadline = deadline or group.core.clock.monotonic() + max_s
         parts = [await cursor.tally.count(cursor.remaining(), deadline) for cursor in _behind(group)]
         found[group] = total([*parts, Waiting(oldest_ms=await _oldest_in_flight_ms(group))])
@@ -155,14 +160,20 @@ def group_summary(group: Group, waiting: Waiting) -> dict[str, Any]:
 async def group_detail(group: Group, max_s: float) -> dict[str, Any]:
     """Return the `group_summary` with the members, the positions, the next messages and the skipped ones."""
     counted = await count_waiting([group], max_s)
-    upcoming = await _next_messages(group)
+    return known_detail(group, counted[group], await _next_messages(group))
+
+
+def known_detail(
+    group: Group, waiting: Waiting, upcoming: Iterable[tuple[GroupCursor, Record, str | None]] = ()
+) -> dict[str, Any]:
+    """Return the `group_detail` without reading a log."""
     held = dict.fromkeys(group.members, 0)
     for session, _, _, _ in group.in_flight():
         held[session] = held.get(session, 0) + 1
     clients = sorted(held, key=lambda session: (session.connection is None, session.client_id))
     wall_ms = group.core.time.wall_ms
     return {
-        **group_summary(group, counted[group]),
+        **group_summary(group, waiting),
         "clients": [
             {"client": session.client_id, "online": session.connection is not None, "unacknowledged": held[session]}
             for session in clients[:MAX_MEMBERS_LISTED]

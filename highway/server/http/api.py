@@ -26,6 +26,7 @@ from highway.server.reloader import Reloader
 from highway.storage import Durability, Record
 from highway.turns import in_turns
 
+from .group_lookups import GroupLookups
 from .problems import Problem
 from .sampler import Sampler
 
@@ -74,6 +75,10 @@ class Api:
     def all_last_values(self) -> LastValueCache:
         """The cache for the page of one sensor, which also shows fields that the topic entry doesn't describe."""
         return LastValueCache(self.broker, all_fields=True)
+
+    @cached_property
+    def group_lookups(self) -> GroupLookups:
+        return GroupLookups(self.broker.core.lookups)
 
     def feed(self, name: str) -> Feed:
         """Return the log `name`. Raises Problem if there is none."""

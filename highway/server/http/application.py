@@ -22,6 +22,7 @@ from . import (  # noqa: F401  they fill ROUTES
     configuration,
     devices,
     events,
+    groups,
     history,
     imports,
     messages,

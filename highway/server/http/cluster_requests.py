@@ -1,4 +1,4 @@
-"""Answer requests about sessions, devices, bridges and sinks for all nodes of a cluster.
+"""Answer requests about sessions, groups, devices, bridges and sinks for all nodes of a cluster.
 
 The receiving node authorises a request, and forwards it. Each other node passes the request to its own unix socket.
 """
@@ -19,6 +19,7 @@ from highway.errors import HighwayError
 from highway.process import socket_address
 from highway.storage import Cluster
 
+from . import cluster_groups
 from .nodes import ask_others
 from .problems import Handler, Problem, answer_problems
 from .records import parse_number
@@ -37,6 +38,9 @@ def forward(cluster: Cluster) -> Middleware:
     async def forwarded(request: web.Request, handler: Handler) -> web.StreamResponse:
         if _FORWARDED not in request.headers and (request.method, request.path) == _FORGET:
             return await _forget_everywhere(cluster, request, handler)
+        is_route = request.match_info.http_exception is None
+        if _FORWARDED not in request.headers and is_route and request.path.startswith(cluster_groups.PATH):
+            return await cluster_groups.answer_for_all(cluster, request)
         if _FORWARDED in request.headers or not _OF_ONE_NODE.match(request.raw_path):
             return await handler(request)
         own = await answer_problems(request, handler)
@@ -90,7 +94,8 @@ def _joined(request: web.Request, lists: list[Any]) -> web.Response:
 
 async def answer_node(socket_path: Path, method: str, path: str) -> dict[str, Any]:
     """Run another node's request against this node's unix socket, and return the response. Raises HighwayError."""
-    if not _OF_ONE_NODE.match(path) and (method, path.partition("?")[0]) != _FORGET:
+    is_served = _OF_ONE_NODE.match(path) or path.startswith(cluster_groups.PATH)
+    if not is_served and (method, path.partition("?")[0]) != _FORGET:
         raise HighwayError(f"{path} is not served to other nodes")
     url = URL(f"http://localhost{path}", encoded=True)
     try:

@@ -101,13 +101,15 @@ def test_the_models_have_exactly_the_members_of_real_answers(tmp_path):
         "series",
         "values",
     ]
-    paths += ["rights", "sensors"]
+    paths += ["rights", "sensors", "groups", "groups/{group}"]
     with BrokerProcess(tmp_path, bridges=bridges) as broker, broker.client("probe", clean=False) as probe:
         probe.subscribe(("a", 1), ("$share/group/a", 1), ("$replay/soon/a", 0))
         with broker.client("sensor") as sensor:
             sensor.publish("a", b"1", retain=True)
         for path in paths:
-            answer = request(broker.data / "admin.sock", f"/api/v1/{path.format(client='probe')}?topic=a").json()
+            answer = request(
+                broker.data / "admin.sock", f"/api/v1/{path.format(client='probe', group='group')}?topic=a"
+            ).json()
             content = document()["paths"][f"/api/v1/{path}"]["get"]["responses"]["200"]["content"]
             schema = {**content["application/json"]["schema"], "components": {"schemas": closed}}
             assert answer

@@ -1,0 +1,46 @@
+"""Jobs and workers at a broker process, and requests about their group."""
+
+from urllib.parse import quote
+
+from tests.harness.broker_process import wait_until
+from tests.harness.http import ask, request
+from tests.harness.publisher import publish_all
+
+GROUP = "$share/workers/jobs/#"
+SITE = {
+    "topics": [{"topic": "jobs/#", "log": "jobs", "durability": "SAFE"}],
+    "groups": {"workers": {"topic": "jobs/#"}},
+}
+
+
+def publish_jobs(broker, count, topic="jobs/print"):
+    publish_all(broker.port, topic, [b"%d" % number for number in range(count)])
+
+
+def worker(broker, name="pod", group=GROUP, qos=1):
+    """Return a member that acknowledges nothing."""
+    client = broker.client(name)
+    client.auto_ack = False
+    client.subscribe((group, qos))
+    return client
+
+
+def crash(broker, times, group=GROUP):
+    """Let so many connections fail at the group's next job."""
+    for _ in range(times):
+        with worker(broker, "crashing", group) as client:
+            client.message()
+        wait_until(lambda: not any(one["client"] == "crashing" for one in ask(broker, "sessions")))
+
+
+def shown(broker, group=GROUP):
+    return ask(broker, f"groups/{quote(group, safe='')}")
+
+
+def change(broker, action, group=GROUP):
+    """Send a POST such as `skip?offset=1`, and return the response."""
+    return request(broker.data / "admin.sock", f"/api/v1/groups/{quote(group, safe='')}/{action}", method="POST")
+
+
+def offsets(messages):
+    return [message["offset"] for message in messages]

@@ -1,0 +1,95 @@
+"""`/api/v1/groups` answers for the whole cluster at every node."""
+
+import os
+import signal
+
+import pytest
+
+from tests.harness.broker_process import wait_until
+from tests.harness.http import ask, request
+from tests.harness.jobs import GROUP, SITE, change, crash, offsets, publish_jobs, shown, worker
+
+ORDINARY = "$share/audit/jobs/#"
+
+
+@pytest.fixture
+def two(new_node):
+    nodes = new_node(**SITE).start(), new_node(**SITE).start()
+    wait_until(lambda: all(ask(node, "status")["nodes"] == 2 for node in nodes))
+    return nodes
+
+
+def test_members_are_summed_and_waiting_jobs_are_not(two):
+    here, there = two
+    publish_jobs(here, 5)
+    wait_until(lambda: [ask(node, "groups")[0]["waiting"] for node in two] == [5, 5])
+    with worker(here, "a"), worker(there, "b"):
+        publish_jobs(there, 5)
+        wait_until(lambda: (shown(here)["unacknowledged"], shown(here)["waiting"]) == (10, 0))
+        for node in two:
+            assert [(one["group"], one["members"], one["members_online"]) for one in ask(node, "groups")] == [
+                (GROUP, 2, 2)
+            ]
+            assert [one["client"] for one in shown(node)["clients"]] == ["a", "b"]
+            assert offsets(shown(node)["next"]) == list(range(10))
+
+
+def test_a_job_that_is_stuck_at_another_node_is_skipped(two):
+    here, there = two
+    publish_jobs(here, 3)
+    crash(there, 3)
+    assert [(one["offset"], one["topic"], one["connections"]) for one in shown(here)["stuck"]] == [(0, "jobs/print", 3)]
+    assert change(here, "skip", "workers").json()["offset"] == 0
+    wait_until(lambda: shown(here)["stuck"] == [])
+    assert offsets(shown(here)["skipped"]) == [0]
+    with worker(there) as client:
+        assert [message.payload for message in client.messages(2)] == [b"1", b"2"]
+
+
+def test_an_ordinary_group_of_another_node_is_shown_skipped_and_moved(two):
+    here, there = two
+    with worker(there, "spy", ORDINARY) as spy:
+        publish_jobs(there, 3)
+        spy.messages(3)
+        assert {one["group"] for one in ask(here, "groups")} == {GROUP, ORDINARY}
+        assert change(here, "skip", "audit").json()["offset"] == 0
+        assert change(here, "skip?offset=2", "audit").json()["offset"] == 2
+        assert change(here, "skip?offset=2", "audit").status == 409
+        assert offsets(shown(here, "audit")["next"]) == [1]
+        assert change(here, "seek?to=2", "audit").json() == {"group": ORDINARY, "positions": {"jobs": 2}}
+        assert spy.message().payload == b"2"
+        with worker(here, "other", "$share/audit/other"):
+            assert shown(here, "audit")["status"] == change(there, "seek?to=0", "audit").status == 409
+    assert shown(here, "nobody")["status"] == change(here, "skip", "nobody").status == 404
+    assert change(here, "skip?offset=x").status == change(here, "seek?to=soon").status == 400
+    assert request(here.data / "admin.sock", "/api/v1/groups/workers/drop", method="POST").status == 404
+
+
+def test_a_job_in_flight_at_another_node_is_skipped_unless_it_has_qos_2(two):
+    here, there = two
+    with worker(there, qos=2) as client, there.client("app") as app:
+        app.publish("jobs/a", b"once", qos=2)
+        app.publish("jobs/a", b"poison")
+        app.publish("jobs/a", b"fine")
+        client.messages(3)
+        assert "highway sessions skip" in change(here, "skip").json()["detail"]
+        assert change(here, "skip?offset=1").status == 200
+    with worker(here) as client:
+        assert client.message().payload == b"fine"
+
+
+def test_a_silent_node_is_left_out(two):
+    here, there = two
+    publish_jobs(here, 3)
+    os.kill(there.process.pid, signal.SIGSTOP)
+    assert change(here, "skip").json()["offset"] == 0
+    assert [one["waiting"] for one in ask(here, "groups")] == [2]
+
+
+def test_a_nats_outage_hangs_no_request(two, server):
+    here, _ = two
+    publish_jobs(here, 3)
+    server.kill()
+    assert shown(here)["waiting"] == 3
+    wait_until(lambda: request(here.data / "admin.sock", "/readyz").status == 503)
+    assert change(here, "seek?to=latest").status == 503
