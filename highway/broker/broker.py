@@ -112,6 +112,7 @@ class Broker:
         run(remove_empty_logs(core, router, dispatcher.buffer, at_once=True))
         change_entries(core, router, groups)
         self.group_names.start()
+        clients.events.reconcile()
         self._timers: dict[str, TimerHandle] = {}  # the timers of background tasks, which `close` cancels
         self._start_tasks()
         wills.start(self.sessions)
@@ -148,6 +149,8 @@ class Broker:
         self._sys.interval_s = settings.sys_interval_s
         if before.entries != settings.entries:
             change_entries(self.core, self.router, self.sessions.groups)
+        if before.own_prefixes != settings.own_prefixes:
+            self.clients.events.reconcile()
         if before.named_groups.keys() != settings.named_groups.keys():
             self.group_names.reconfigure(before.named_groups)
         if (before.max_topic_bytes, before.max_topic_levels) != (settings.max_topic_bytes, settings.max_topic_levels):

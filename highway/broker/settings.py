@@ -10,7 +10,7 @@ from highway.descriptions import Description, entry_of
 from highway.matching import DOLLAR_TOPICS
 
 from .access.authentication import Identity
-from .access.authorisation import AclRule, Permission, Permissions, RuleIndex
+from .access.authorisation import ALARMS, CONNECTIONS, AclRule, Permission, Permissions, RuleIndex, is_reserved
 from .access.token_bucket import Rate
 
 # Topic aliases that a client may set. A sensor has a handful of topics, and each alias keeps a name in memory.
@@ -98,11 +98,23 @@ class BrokerSettings:
     named_groups: dict[bytes, int | None] = field(default_factory=dict)
     listeners_without_identifiers: frozenset[str] = frozenset()  # these decline Subscription Identifiers
     is_metered: bool = field(init=False)  # whether there is a limit for the rate of publishers
+    # The prefixes of the topics that are stored like any other, but on which only the broker publishes.
+    own_prefixes: tuple[bytes, ...] = field(init=False, compare=False, repr=False)
     _rules: RuleIndex = field(init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "is_metered", self.publish_rate is not None or self.publish_bytes is not None)
         object.__setattr__(self, "_rules", RuleIndex(self.acl or (), grants_wide=self.acl_grants_wide))
+        object.__setattr__(self, "own_prefixes", (ALARMS, CONNECTIONS) if self.stores_connections else (ALARMS,))
+
+    @property
+    def stores_connections(self) -> bool:
+        """Whether connection events are on; see `connections.events`."""
+        return any(entry.topic_filter.startswith(CONNECTIONS) for entry in self.entries)
+
+    def is_brokers_own(self, topic_name: bytes) -> bool:
+        """Return whether no client may publish on a topic name."""
+        return topic_name.startswith(self.own_prefixes) or is_reserved(topic_name)
 
     @property
     def all_entries(self) -> tuple[TopicEntry, ...]:

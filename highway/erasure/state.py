@@ -12,12 +12,14 @@ from highway import stored_keys as keys
 from highway.alarms.silence.device_store import filtered_parts
 from highway.bridge.dead_letters import refused_topics
 from highway.bridge.upgrades import decode_queued
+from highway.broker.access.authorisation import CONNECTIONS
 from highway.broker.logs.message_copies import Copy
 from highway.broker.message import Message
 from highway.broker.publishing.wills import decode_will
 from highway.broker.sessions.inflight import NO_CONTENT, RELEASED, SENT_1, decode_entry, encode_entry
 from highway.broker.sessions.stored_format import decode_delayed
 from highway.config.bridges import TopicRule, rule_for
+from highway.mqtt.topics import percent_encoded
 from highway.record_fields import TOPIC
 from highway.storage import KeyValues
 
@@ -58,6 +60,8 @@ DELETED: dict[bytes, _TopicOf] = {
     keys.NOTIFICATIONS: _in_key(2),
     keys.BRIDGE_SENT_VALUES: _in_key(2),  # a short payload could be guessed from its stored digest
     keys.BRIDGE_FETCHED_VALUE: _in_key(1),
+    # Otherwise the next start would store an event with the erased address.
+    keys.OPEN_CONNECTION: lambda key, _: CONNECTIONS + percent_encoded(key[2:].decode()),
     keys.OLD_BRIDGE_QUEUE: lambda _, value: decode_queued(value)[2],
 }
 

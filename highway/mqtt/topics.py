@@ -3,6 +3,7 @@
 No function here is recursive, and the number of levels is limited. So the cost of a malicious topic is limited, too.
 """
 
+import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -21,6 +22,8 @@ from highway.mqtt.wire import text_fault
 MAX_LEVELS = 201
 SHARE_PREFIX = b"$share/"
 MAX_TOPIC_BYTES = 65_535
+
+_NOT_IN_LEVELS = re.compile("[%/+#]")
 
 
 class SharedFilter(NamedTuple):
@@ -96,6 +99,18 @@ def parse_shared(topic_filter: bytes) -> SharedFilter | None:
             rule="5.0 [MQTT-4.8.2-2]",
         )
     return SharedFilter(share_name, rest)
+
+
+def percent_encoded(text: str) -> bytes:
+    """Return any text as one topic level: `%`, `/`, wildcards and unprintable characters become `%XX`."""
+    if text.isprintable() and not _NOT_IN_LEVELS.search(text):
+        return text.encode()
+    parts = []
+    for character in text:
+        encoded = character.encode(errors="surrogatepass")  # JSON can contain a lone surrogate
+        is_plain = character.isprintable() and not _NOT_IN_LEVELS.match(character)
+        parts.append(encoded if is_plain else b"".join(b"%%%02X" % byte for byte in encoded))
+    return b"".join(parts)
 
 
 def split_levels(topic: bytes) -> list[bytes]:

@@ -265,7 +265,7 @@ class ClusterMember(Protocol):
         """Return whether a client's session may still need a message below `ends`, which has an offset per log name."""
 
     def is_connected(self, client_id: str) -> bool:
-        """Return whether a client is connected to this node."""
+        """Return whether a client is connected to this node, or the end of its connection has yet to be stored."""
 
     def connected_clients(self) -> Iterable[str]:
         """Return the ids of the clients that are connected to this node."""

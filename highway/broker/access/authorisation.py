@@ -67,6 +67,8 @@ RESERVED = (
 BRIDGE_STATES = b"$SYS/broker/connection/+/state"
 # Clients can't publish on alarm topics. Unlike RESERVED topics, alarms are stored and delivered like ordinary messages.
 ALARMS = b"$highway/alarms/"  # the sensor's topic follows this prefix
+# The same applies to connection events, but only while a topic entry begins with this prefix. The client id follows.
+CONNECTIONS = b"$highway/connections/"
 
 # Limit for the rules in all cached `RuleSet`s, 150 bytes each. Each set counts as `_RULES_OF_A_SET` extra rules.
 MAX_CACHED_RULES = 100_000
@@ -600,11 +602,6 @@ def sensor_of(topic: bytes) -> bytes:
 def is_alarm(topic_name: bytes) -> bool:
     """Return whether a topic is an alarm topic, even below a gateway's prefix: site7/$highway/alarms/cold/box."""
     return ALARMS in topic_name
-
-
-def is_brokers_own(topic_name: bytes) -> bool:
-    """Return whether no client may publish on a topic name."""
-    return topic_name.startswith(ALARMS) or is_reserved(topic_name)
 
 
 def is_reserved(topic: bytes) -> bool:

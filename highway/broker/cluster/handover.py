@@ -204,6 +204,7 @@ class Handover:
             if wish.ends_session or client_id not in self._sessions:
                 wills.session_ended(client_id)
             self._dispatcher.buffer.flush()
+        self._clients.events.settle(client_id)
         wills.resumed(client_id)
         progress: Puts = []
         if (session := self._sessions.get(client_id)) is not None:

@@ -186,7 +186,7 @@ class ClusterPeers(Peers):
         return self._handover.may_read_below(client_id, ends)
 
     def is_connected(self, client_id: str) -> bool:
-        return client_id in self._clients
+        return client_id in self._clients or self._clients.events.owes(client_id)
 
     def connected_clients(self) -> Iterable[str]:
         return self._clients
@@ -302,6 +302,7 @@ class ClusterPeers(Peers):
         await self._core.for_each(missing, self._handover.load_if_here)
         self._loading -= 1
         self._sessions.wills.start(self._sessions, self._clients)
+        self._clients.events.reconcile()
         self._shares.nodes_changed()
         delete_abandoned(self._core, self._cluster.claims, self._sessions.groups)
         for group in self._sessions.groups.values():

@@ -242,4 +242,4 @@ class Admission:
 def _end_login(client: Client) -> None:
     why = "closed: the login of user %r is not valid any more"
     logger.info(why, client.identity.user, extra=about(client=client.client_id, peer=client.link.peer))
-    serve(client, client.end, ReasonCode.NOT_AUTHORIZED)
+    serve(client, client.end, ReasonCode.NOT_AUTHORIZED, "the login is not valid any more")

@@ -18,7 +18,7 @@ from functools import cache, partial
 from typing import Any
 
 from highway.broker.access.authentication import Answer
-from highway.broker.access.authorisation import Permission, Permissions, Undecided, is_brokers_own
+from highway.broker.access.authorisation import Permission, Permissions, Undecided
 from highway.broker.core import Core, Puts
 from highway.broker.delivery.catch_up import attach
 from highway.broker.delivery.groups.registry import groups_in_flight
@@ -246,7 +246,7 @@ class ConnectHandler:
     def _allowed_will(self, client: Client, will: Will, permissions: Permissions | None) -> Will | None:
         """Return the will to store, or None if it is dropped. Raises ProtocolError to refuse the connection."""
         allowed = permissions is None or permissions.may(Permission.PUBLISH, will.topic_name)
-        if not allowed or is_brokers_own(will.topic_name):
+        if not allowed or self._core.settings.is_brokers_own(will.topic_name):
             if self._core.settings.acl_drops_wills:
                 denial = Denial.UNMATCHED if allowed else Denial.WILL
                 note_denied(self._core, denial, will.topic_name, client.client_id, client.identity.user)

@@ -20,6 +20,7 @@ from highway.mqtt import ReasonCode
 
 from .all_sessions import Sessions
 from .client import Client
+from .events import ConnectionEvents
 from .gateway_clocks import GatewayClocks
 
 logger = logging.getLogger("highway.broker")
@@ -33,6 +34,7 @@ class ConnectedClients(dict[str, Client]):
     def __init__(self, core: Core, router: Router, dispatcher: Dispatcher, sessions: Sessions, wills: Wills) -> None:
         super().__init__()
         self.gateway_clocks = GatewayClocks(core)
+        self.events = ConnectionEvents(core, dispatcher, self)
         # Called when a bridge's CONNECT asks for open alarms, with the bridge and the topic prefixes that it asks for.
         self.on_alarm_prefixes: Callable[[Recipient, Sequence[str]], None] = lambda _recipient, _prefixes: None
         self._core = core
@@ -46,6 +48,8 @@ class ConnectedClients(dict[str, Client]):
         """Add a client whose CONNECT is accepted."""
         self[client.client_id] = client
         self._announce("client connected", _CONNECTED, client)
+        if self.events.is_on:
+            self.events.add(client, None)
         counters = self._core.counters
         counters.connects["accepted"] += 1
         counters.clients_connected = online = len(self)
@@ -58,6 +62,8 @@ class ConnectedClients(dict[str, Client]):
         """Remove a client, suspend or end its session, and publish its will or schedule it."""
         core, session = self._core, recipient.session
         self._announce("client disconnected", _DISCONNECTED, client)
+        if self.events.is_on:
+            self.events.add(client, client.ending)
         if client.identity.observer is not None:
             client.identity.observer.disconnected()
         del self[client.client_id]
@@ -98,6 +104,7 @@ class ConnectedClients(dict[str, Client]):
         self._is_closing = True
         for client in list(self.values()):
             client.end(ReasonCode.SERVER_SHUTTING_DOWN)
+        self.events.close()
 
     def _announce(self, event: str, topic_name: bytes, client: Client) -> None:
         """Log a connect or disconnect event, and publish it on a `$SYS` topic.

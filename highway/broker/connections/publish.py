@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from itertools import compress
 
-from highway.broker.access.authorisation import Permission, Undecided, is_brokers_own
+from highway.broker.access.authorisation import Permission, Undecided
 from highway.broker.access.rates import ClientRates
 from highway.broker.core import Core, serve
 from highway.broker.devices import is_sign_of_life
@@ -465,7 +465,7 @@ class Publisher:
         note_denied(self._core, Denial.RULES, packet.topic_name, client.client_id, client.identity.user)
         client.note_refusal(Denial.RULES, packet.topic_name)
         if client.version != V5 and self._core.settings.acl_denied_closes:
-            client.end(ReasonCode.NOT_AUTHORIZED)
+            client.end(ReasonCode.NOT_AUTHORIZED, "a message was denied")
         else:
             self._refuse(packet, ReasonCode.NOT_AUTHORIZED)
 
@@ -474,7 +474,7 @@ class Publisher:
         client, topic_name = self._client, packet.topic_name
         note_denied(self._core, Denial.UNMATCHED, topic_name, client.client_id)
         client.note_refusal(Denial.UNMATCHED, topic_name)
-        if packet.qos and client.version != V5 and not is_brokers_own(topic_name):
+        if packet.qos and client.version != V5 and not self._core.settings.is_brokers_own(topic_name):
             # The message is not stored, so it must not be acknowledged. MQTT 3.1.1 can only refuse it by closing the
             # connection. 3.1.1 [MQTT-3.3.5-2]
             client.end_because("no topic entry matches", ReasonCode.NOT_AUTHORIZED, topic_name)

@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
 
-from highway.broker.access.authorisation import ALARMS, Permission, Permissions
+from highway.broker.access.authorisation import Permission, Permissions
 from highway.broker.core import Core
 from highway.broker.devices import Device
 from highway.broker.settings import TopicEntry
@@ -182,7 +182,8 @@ class Router:
         listed = devices.get(topic_name)
         route = listed if isinstance(listed, Route) else Route(topic_name)
         route.feed = feed
-        route.barred_by = OWN_TOPIC if topic_name.startswith(ALARMS) else self.exceeded_by(topic_name)
+        is_own = topic_name.startswith(self._core.settings.own_prefixes)
+        route.barred_by = OWN_TOPIC if is_own else self.exceeded_by(topic_name)
         self._routes[route.topic_name] = route
         self._route_bytes += ROUTE_BYTES + len(topic_name)
         return route

@@ -8,7 +8,7 @@ Replies are not stored in a log.
 from collections.abc import Callable, Collection
 from functools import partial
 
-from highway.broker.access.authorisation import Permission, Permissions, is_brokers_own
+from highway.broker.access.authorisation import Permission, Permissions
 from highway.broker.core import Core
 from highway.broker.extensions.replay_requests import LogRequest, parse_special
 from highway.broker.logs.feed import Feed
@@ -71,7 +71,7 @@ class Fetcher:
         asked = publish_properties(packet.properties) if packet.properties else None
         if asked is None or asked.response_topic is None:
             return None
-        if is_brokers_own(asked.response_topic) or self._router.exceeded_by(asked.response_topic):
+        if self._core.settings.is_brokers_own(asked.response_topic) or self._router.exceeded_by(asked.response_topic):
             return None
         try:
             special = parse_special(packet.topic_name, self._core.clock.now_ms())

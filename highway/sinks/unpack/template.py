@@ -3,16 +3,16 @@
 Placeholder values are percent-encoded, so they can't add a level or a wildcard, and different texts stay distinct.
 """
 
-import re
 from collections.abc import Callable
 from functools import lru_cache
 
 from highway.broker.devices import MAX_TOPIC_BYTES
 from highway.config.unpack import SOURCE_LEVEL, placeholder_in
+from highway.mqtt.topics import percent_encoded
 
 OMITTED = object()  # a placeholder with this value is left out of the topic
 
-_RESERVED = re.compile("[%/+#]")
+_percent_encoded = lru_cache(4096)(percent_encoded)
 _TOO_MANY_DIGITS = 10**MAX_TOPIC_BYTES
 _TOO_LONG = f"the topic would have more than {MAX_TOPIC_BYTES} bytes"
 
@@ -64,15 +64,3 @@ def _level(name: str, value: object) -> bytes:
     if len(value) > MAX_TOPIC_BYTES:
         raise MisfitError(_TOO_LONG)
     return _percent_encoded(value)
-
-
-@lru_cache(4096)
-def _percent_encoded(text: str) -> bytes:
-    if text.isprintable() and not _RESERVED.search(text):
-        return text.encode()
-    parts = []
-    for character in text:
-        encoded = character.encode(errors="surrogatepass")  # JSON can contain a lone surrogate
-        is_plain = character.isprintable() and not _RESERVED.match(character)
-        parts.append(encoded if is_plain else b"".join(b"%%%02X" % byte for byte in encoded))
-    return b"".join(parts)
