@@ -4,7 +4,9 @@ The configuration layer fills them in. `highway.config.schema` explains each lim
 range.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
+from typing import Any
 
 from highway.descriptions import Description, entry_of
 from highway.matching import DOLLAR_TOPICS
@@ -153,20 +155,26 @@ class BrokerSettings:
         authoriser = None if identity.observer is None else identity.observer.authoriser
         if self.acl is None:
             return None if authoriser is None else Permissions(None, authoriser)
-        return self._rules.permissions_of(user, client_id, identity.listener, authoriser)
+        return self._rules.permissions_of(user, client_id, identity.listener, authoriser, identity.claims)
 
-    def possible_rights(self, owner: str | None, last_user: str | None, client_id: str) -> list[Permissions | None]:
+    def possible_rights(
+        self, owner: str | None, last_user: str | None, client_id: str, claims: Mapping[str, Any] | None = None
+    ) -> list[Permissions | None]:
         """Return the permissions that an offline session's client would have at each listener; empty if unknown."""
         if self.acl is None:
             return [None]
         user = owner if self.checks_names else owner or last_user
         if user is None and not self.checks_names and self._rules.names_users:
             return []  # the rules depend on the user name, which isn't known for this session
-        return [self._rules.permissions_of(user, client_id, listener) for listener in self._rules.listeners]
+        return [
+            self._rules.permissions_of(user, client_id, listener, None, claims) for listener in self._rules.listeners
+        ]
 
-    def may_allow(self, user: str | None, client_id: str, right: Permission, topic: bytes) -> bool:
+    def may_allow(
+        self, user: str | None, client_id: str, right: Permission, topic: bytes, claims: Mapping[str, Any] | None = None
+    ) -> bool:
         """Return whether the access rules allow a topic to a client on at least one listener."""
         listeners = self._rules.listeners
         return self.acl is None or any(
-            self._rules.permissions_of(user, client_id, at).may(right, topic) for at in listeners
+            self._rules.permissions_of(user, client_id, at, None, claims).may(right, topic) for at in listeners
         )

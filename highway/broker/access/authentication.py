@@ -4,7 +4,7 @@ The broker reads no state of a session before the client has an `Identity`, so k
 change anything. `connections.admission` says which identities get the session of a client id.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Protocol, TypeAlias
@@ -92,6 +92,9 @@ class Identity:
     listener: str = field(default="", compare=False)  # the listener's name; "" if it is not known
     by_certificate: bool = field(default=False, compare=False)  # `user` is the name in the certificate
     is_stored: bool = field(default=False, compare=False)  # the client logged in with the secret of a stored user
+    # The verified payload of the client's token, and the token's expiry as Unix time. Both are None without a token.
+    claims: Mapping[str, Any] | None = field(default=None, compare=False, repr=False)
+    expires_ms: int | None = field(default=None, compare=False)
 
 
 @lru_cache(64)

@@ -21,7 +21,7 @@ An alarm reveals data of a sensor, so reading it needs permission for both the a
 
 `%c` and `%u` stand for the client id and the user name, within one level. A name can't be a level if it is empty or
 contains `+`, `#` or `/`, and it can't be the first level if it starts with `$`. In these cases, a rule that allows
-access is ignored, and a rule that denies access applies to all names.
+access is ignored, and a rule that denies access applies to all names. `claims.py` has the rules for the claims of tokens.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ import enum
 import logging
 import re
 from bisect import bisect_left
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias
 from weakref import WeakValueDictionary
 
 from highway.broker.client_caches import ClientCaches
@@ -41,6 +41,8 @@ from highway.broker.small_mappings import NO_ITEMS
 from highway.broker.topic_tables import MAX_NAME_BYTES
 from highway.log_lines import about
 from highway.mqtt.topics import has_wildcard, intersection, matches, split_levels
+
+from .claims import Selected, filters_for, names_in, select
 
 logger = logging.getLogger("highway.broker")
 
@@ -111,6 +113,9 @@ class AclRule:
     where: str = field(default="", compare=False)  # file:line, to explain decisions
     listener: str | None = None
     anonymous: bool | None = None  # True: only clients without a user name; False: only clients with one; None: both
+    # The (name, value) of each claim that a client's token must have; the value is a result of `claims.as_text`.
+    claims: tuple[tuple[str, str], ...] = field(default=(), kw_only=True)
+    fills_claims: bool = field(default=False, kw_only=True)  # whether `%{name}` in the filter is a placeholder
 
     def __init__(
         self,
@@ -124,6 +129,8 @@ class AclRule:
         anonymous: bool | None = None,  # noqa: FBT001  a field
         *,
         rights: frozenset[Permission] | None = None,
+        claims: tuple[tuple[str, str], ...] = (),
+        fills_claims: bool = False,
     ) -> None:
         """`rights` is another released name of `permissions`. It wins, because `dataclasses.replace` passes both."""
         if rights is not None:
@@ -133,10 +140,26 @@ class AclRule:
         values = allow, permissions, topic_filter, user, client, where, listener, anonymous
         for name, value in zip(self.__match_args__, values, strict=True):
             object.__setattr__(self, name, value)
+        object.__setattr__(self, "claims", claims)
+        object.__setattr__(self, "fills_claims", fills_claims)
 
     @property
     def rights(self) -> frozenset[Permission]:
         return self.permissions
+
+    @property
+    def claim_names(self) -> list[str]:
+        """The claims on which the rule depends."""
+        return [name for name, _ in self.claims] + (names_in(self.topic_filter) if self.fills_claims else [])
+
+    def for_claims(self, claims: Selected) -> list[AclRule]:
+        """Return the rules that this rule stands for with a client's claims. They don't depend on claims."""
+        if not self.claim_names:
+            return [self]
+        if not all(value in claims.get(name, ()) for name, value in self.claims):
+            return []
+        filters = filters_for(self.topic_filter, claims, allow=self.allow) if self.fills_claims else [self.topic_filter]
+        return [replace(self, topic_filter=one, claims=(), fills_claims=False) for one in filters]
 
 
 Names = dict[bytes, bytes]  # the client id under b"c", and the user name under b"u"
@@ -167,12 +190,20 @@ class _Pattern(NamedTuple):
 class RuleSet:
     """An ordered list of rules. Placeholders are filled in at each check, so that a whole fleet can share one set."""
 
-    __slots__ = ("patterns", "uses_client_id", "uses_user")
+    __slots__ = ("__weakref__", "patterns", "uses_claims", "uses_client_id", "uses_user")
 
     def __init__(self, patterns: Iterable[_Pattern]) -> None:
         self.patterns = tuple(patterns)
         self.uses_client_id = any(CLIENT_ID in pattern.rule.topic_filter for pattern in self.patterns)
         self.uses_user = any(USERNAME in pattern.rule.topic_filter for pattern in self.patterns)
+        self.uses_claims = any(pattern.rule.claim_names for pattern in self.patterns)
+
+    def for_claims(self, claims: Selected) -> RuleSet:
+        """Return a copy for the clients with these claims."""
+        patterns: list[_Pattern] = []
+        for pattern in self.patterns:
+            patterns += map(_Pattern.of, pattern.rule.for_claims(claims)) if pattern.rule.claim_names else [pattern]
+        return RuleSet(patterns)
 
     def for_names(self, names: Names) -> RuleSet:
         """Return this set, or a client-specific copy if the client id or user name may be invalid as a topic level."""
@@ -213,7 +244,7 @@ def _first_covering(
 
 
 class OwnRule(NamedTuple):
-    """A rule as it applies to one client, because it names the client or its user, or has a placeholder."""
+    """A rule as it applies to one client, because it names the client or its user, or has a placeholder or claims."""
 
     place: int  # the number of common rules (those without a user, client id or placeholder) before this rule
     allow: bool
@@ -244,13 +275,28 @@ class RuleIndex:
         self._sets: dict[tuple[User, str | None, bool, str], RuleSet] = {}
         self._cached_rules = 0
         self._shared: WeakValueDictionary[tuple[RuleSet, str | None], Permissions] = WeakValueDictionary()
+        self._claim_names = sorted({name for rule in self._rules for name in rule.claim_names})
+        # By the original set and the claims, so that all devices of a customer share one set.
+        self._with_claims: WeakValueDictionary[tuple[RuleSet, str], RuleSet] = WeakValueDictionary()
+
+    def used_claims(self, claims: Mapping[str, Any] | None) -> Selected:
+        """Return those of a token's claims on which the rules depend. Only these are stored."""
+        return select(claims or {}, self._claim_names)
 
     def permissions_of(
-        self, user: str | None, client_id: str, listener: str = "", authoriser: TopicAuthoriser | None = None
+        self,
+        user: str | None,
+        client_id: str,
+        listener: str = "",
+        authoriser: TopicAuthoriser | None = None,
+        claims: Mapping[str, Any] | None = None,
     ) -> Permissions:
-        """Return the permissions of a client."""
+        """Return the permissions of a client. `claims` are those of its token, or a result of `used_claims`."""
         names = {b"c": client_id.encode(), b"u": (user or "").encode()}
-        rules = self._about(user, client_id, listener).for_names(names)
+        rules = self._about(user, client_id, listener)
+        if rules.uses_claims:
+            rules = self._for_claims(rules, self.used_claims(claims))
+        rules = rules.for_names(names)
         if authoriser is not None or rules.uses_client_id:
             return Permissions(rules, authoriser, names, grants_wide=self._grants_wide)
         key = rules, user if rules.uses_user else None
@@ -261,8 +307,17 @@ class RuleIndex:
 
     rights_of = permissions_of  # a released name
 
-    def own_rules(self, user: str | None, client_id: str, permission: Permission) -> tuple[OwnRule, ...]:
-        """Return the client-specific rules that affect a permission: those that name the client or have placeholders.
+    def _for_claims(self, rules: RuleSet, claims: Selected) -> RuleSet:
+        key = rules, repr(claims)
+        found = self._with_claims.get(key)
+        if found is None:
+            found = self._with_claims[key] = rules.for_claims(claims)
+        return found
+
+    def own_rules(
+        self, user: str | None, client_id: str, permission: Permission, claims: Mapping[str, Any] | None = None
+    ) -> tuple[OwnRule, ...]:
+        """Return the rules for a permission that name the client, or that have placeholders or claims.
 
         Clients with equal results may read the same topics, unless only one of them is anonymous.
         """
@@ -271,10 +326,11 @@ class RuleIndex:
         numbers = with_names + [number for owner in owners for number in self._numbers.get(owner, ())]
         names = {b"c": client_id.encode(), b"u": (user or "").encode()}
         own: list[OwnRule] = []
+        used = self.used_claims(claims)
         for number in sorted(numbers):
             rule, place = self._rules[number], bisect_left(common, number)
             if permission in rule.permissions or Permission.SUBSCRIBE in rule.permissions:
-                filters = _fill_in(rule, names)
+                filters = [one for filled in rule.for_claims(used) for one in _fill_in(filled, names)]
                 own += [
                     OwnRule(place, rule.allow, rule.permissions, one, rule.listener, rule.anonymous) for one in filters
                 ]
@@ -300,7 +356,8 @@ class RuleIndex:
     def _for_everyone(self) -> tuple[list[int], list[int]]:
         """Return the indexes of the rules that name no user or client: (without placeholders, with placeholders)."""
         numbers = self._numbers.get((None, None), [])
-        with_names = {number for number in numbers if _PLACEHOLDER.search(self._rules[number].topic_filter)}
+        rules = ((number, self._rules[number]) for number in numbers)
+        with_names = {number for number, rule in rules if _PLACEHOLDER.search(rule.topic_filter) or rule.claim_names}
         return [number for number in numbers if number not in with_names], list(with_names)
 
     @cached_property
@@ -557,9 +614,10 @@ def deciding_rule(
     topic: bytes,
     *,
     listener: str = "",
+    claims: Mapping[str, Any] | None = None,
 ) -> AclRule | None:
     """Return the rule that decides about a topic or topic filter, or None if no rule matches and access is denied."""
-    return RuleIndex(rules).permissions_of(user, client_id, listener).deciding_rule(permission, topic)
+    return RuleIndex(rules).permissions_of(user, client_id, listener, None, claims).deciding_rule(permission, topic)
 
 
 def _fill_in(rule: AclRule, names: Names) -> list[bytes]:

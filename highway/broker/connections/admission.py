@@ -188,7 +188,7 @@ class Admission:
         if settings.acl is None:
             return True
         if session.owner is not None:
-            earlier = settings.possible_rights(session.owner, session.user, session.client_id)
+            earlier = settings.possible_rights(session.owner, session.user, session.client_id, session.claims)
         elif session.listener:
             earlier = [settings.rights_for(Identity(session.user, listener=session.listener), session.client_id)]
         else:
@@ -212,9 +212,9 @@ class Admission:
         if client.recipient is None or client.publisher is None:
             return
         change_permissions(client.recipient, self.permissions_for(client))
-        # A reload may have renamed the listener.
-        client.recipient.session.note_listener(client.identity.listener)
-        self._wills.note_listener(client.client_id, client.identity)
+        # A reload may have renamed the listener, or added a rule with another claim.
+        client.recipient.session.logged_in(client.identity)
+        self._wills.note_identity(client.client_id, client.identity)
         client.publisher.forget_topics()
 
     def disconnect_unknown_users(self) -> None:

@@ -22,6 +22,7 @@ from .all_sessions import Sessions
 from .client import Client
 from .events import ConnectionEvents
 from .gateway_clocks import GatewayClocks
+from .token_expiry import TokenExpiry
 
 logger = logging.getLogger("highway.broker")
 
@@ -42,6 +43,7 @@ class ConnectedClients(dict[str, Client]):
         self._dispatcher = dispatcher
         self._sessions = sessions
         self._wills = wills
+        self._token_expiry = TokenExpiry(core)
         self._is_closing = False
 
     def connected(self, client: Client) -> None:
@@ -55,8 +57,11 @@ class ConnectedClients(dict[str, Client]):
         counters.clients_connected = online = len(self)
         if online > counters.clients_maximum:  # noqa: PLR1730  `max` takes five times as long
             counters.clients_maximum = online
-        if client.identity.observer is not None:
-            client.identity.observer.connected()
+        identity = client.identity
+        if identity.expires_ms is not None:
+            self._token_expiry.add(client, identity.expires_ms)
+        if identity.observer is not None:
+            identity.observer.connected()
 
     def disconnected(self, client: Client, recipient: Recipient) -> None:
         """Remove a client, suspend or end its session, and publish its will or schedule it."""
@@ -64,8 +69,11 @@ class ConnectedClients(dict[str, Client]):
         self._announce("client disconnected", _DISCONNECTED, client)
         if self.events.is_on:
             self.events.add(client, client.ending)
-        if client.identity.observer is not None:
-            client.identity.observer.disconnected()
+        identity = client.identity
+        if identity.expires_ms is not None:
+            self._token_expiry.remove(client, identity.expires_ms)
+        if identity.observer is not None:
+            identity.observer.disconnected()
         del self[client.client_id]
         if client in core.memory_budget:
             core.memory_budget.release(client)

@@ -149,7 +149,7 @@ def _possible_permissions(reader: SessionReader) -> Sequence[Permissions | None]
     if reader.online is not None:
         return [reader.online.recipient.permissions]
     session = reader.session
-    return session.core.settings.possible_rights(session.owner, session.user, session.client_id)
+    return session.core.settings.possible_rights(session.owner, session.user, session.client_id, session.claims)
 
 
 def _will_get(reader: SessionReader, permissions: Sequence[Permissions | None], record: Record | None) -> bool | None:

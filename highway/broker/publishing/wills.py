@@ -8,8 +8,8 @@ client has at most one will, that of its newest connection.
 The grace period begins again at each start, but a will's own delay may be longer than every run. The broker therefore
 counts down the delay in the stored wills that it has found at its start.
 
-The access rules are checked when a will is published, for the user of the CONNECT, because they may have changed since,
-even while the broker was stopped.
+The access rules are checked when a will is published, for the user and the claims of the CONNECT, because they may
+have changed since, even while the broker was stopped.
 
 A will's size beyond USUAL_WILL_BYTES is charged to `memory_budget`. A delayed will without a session is charged in
 full. If the budget is exhausted, a large will is refused at CONNECT, and one without a session is published at once, as
@@ -23,8 +23,11 @@ from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
 
+from pydantic_core import from_json, to_json
+
 from highway.broker.access.authentication import Identity
 from highway.broker.access.authorisation import Permission
+from highway.broker.access.claims import Selected
 from highway.broker.core import Core, Puts
 from highway.broker.extensions.bridge_properties import FLAG_WILL
 from highway.broker.memory_budget import LIMIT
@@ -47,6 +50,7 @@ _FLAG_USER = 0x40  # in a stored will's first byte: the user name follows the he
 _FLAG_CLAIMED = 0x08  # in a stored will's first byte, in place of DUP: the user name was not authenticated
 _FLAG_LISTENER = 0x80  # in a stored will's first byte: the listener name follows the user, with a u8 length
 _USER_LENGTH = struct.Struct(">H")
+_MAX_USER_BYTES = 65_535
 
 USUAL_WILL_BYTES = 2048
 _WAITING_BYTES = 800  # estimated memory for a delayed will's timer and key
@@ -133,9 +137,7 @@ class Wills:
         if will is not None:
             identity = user if isinstance(user, Identity) else Identity(user, user)
             self._core.memory_budget.set(client_id, identity.owner, _excess(will))
-            # Store the listener only if the access rules need it, because nodes with an older release can't read it.
-            listener = identity.listener if self._core.settings.rules_name_listeners else ""
-            puts: Puts = [(key, encode_will(will, identity.user, listener, is_claimed=identity.owner is None))]
+            puts: Puts = [(key, self._encode(will, identity))]
             if self._left.waiting:
                 self._left.connected(client_id, _signature(will, identity))
                 if (displaced := self._left.displace(client_id, self._own)) is not None:
@@ -143,13 +145,21 @@ class Wills:
             return puts
         return [] if self._core.storage.meta.get(key) is None else [(key, None)]
 
-    def note_listener(self, client_id: str, identity: Identity) -> None:
-        """Update the listener name in a connected client's stored will, if the access rules depend on listeners."""
+    def _encode(self, will: Will, identity: Identity) -> bytes:
+        settings, user = self._core.settings, identity.user
+        # Store the listener only if the access rules need it, because nodes with an older release can't read it.
+        listener = identity.listener if settings.rules_name_listeners else ""
+        if identity.claims is not None:
+            user = _with_claims(user or "", settings.rules.used_claims(identity.claims))
+        return encode_will(will, user, listener, is_claimed=identity.owner is None)
+
+    def note_identity(self, client_id: str, identity: Identity) -> None:
+        """Update the listener and the claims in a connected client's stored will, if the access rules depend on them."""
         stored = self._core.storage.meta.get(_key(client_id))
-        if stored is None or not self._core.settings.rules_name_listeners:
+        if stored is None or not (self._core.settings.rules_name_listeners or identity.claims):
             return
-        will, known = decode_will(stored)
-        if known.listener != identity.listener:
+        will, _ = decode_will(stored)
+        if self._encode(will, identity) != stored:
             self._core.store(self.set_puts(client_id, will, identity))
 
     def forget(self, client_id: str) -> None:
@@ -323,6 +333,15 @@ def _key(client_id: str) -> bytes:
     return WILL + client_id.encode()
 
 
+def _with_claims(user: str, claims: Selected) -> str:
+    """Return the stored user name of a token's will. A NUL, which no name has, separates the claims as JSON.
+
+    Releases without tokens thereby still read the will, and it stays one key, which moves with its client.
+    """
+    stored = f"{user}\0{to_json(claims).decode()}"
+    return stored if claims and len(stored.encode()) <= _MAX_USER_BYTES else user
+
+
 def encode_will(will: Will, user: str | None, listener: str = "", *, is_claimed: bool = False) -> bytes:
     """Return the stored form of a will, and of what access rules need to know about its client."""
     first_byte = publish_first_byte(will.qos, retain=will.retain) | (0 if user is None else _FLAG_USER)
@@ -341,11 +360,14 @@ def encode_will(will: Will, user: str | None, listener: str = "", *, is_claimed:
 def decode_will(stored: bytes) -> tuple[Will, Identity]:
     """Return the will and the identity that `encode_will` has encoded."""
     first_byte, delay, topic_length, properties_length = _STORED.unpack_from(stored)
-    topic_at, user = _STORED.size, None
+    topic_at, user, claims = _STORED.size, None, None
     if first_byte & _FLAG_USER:
         user_at = topic_at + _USER_LENGTH.size
         topic_at = user_at + _USER_LENGTH.unpack_from(stored, topic_at)[0]
         user = stored[user_at:topic_at].decode()
+        if "\0" in user:
+            user, _, text = user.partition("\0")
+            claims = from_json(text)
     listener = ""
     if first_byte & _FLAG_LISTENER:
         listener_at = topic_at + 1
@@ -362,4 +384,4 @@ def decode_will(stored: bytes) -> tuple[Will, Identity]:
         delay,
     )
     owner = None if first_byte & _FLAG_CLAIMED else user
-    return will, Identity(user, owner, listener=listener)
+    return will, Identity(user, owner, listener=listener, claims=claims)

@@ -419,7 +419,8 @@ class Group(Reader, Consumer):
         session, is_member = member.session, bool(member.subscriptions)
         self.is_durable |= session.persistent
         if is_member and member.online is None:
-            self._offline.add(member, Reading(session.user or session.owner, session.client_id, member.permission))
+            reading = Reading(session.user or session.owner, session.client_id, member.permission, session.claims)
+            self._offline.add(member, reading)
         else:
             self._offline.discard(member)
         if is_member and member.requests_history:

@@ -1,7 +1,7 @@
 """Find out whether any offline member of a group may get a topic, without asking each of them.
 
-Members differ only in their own access rules: the rules that name them, or that contain `%c` or `%u`. All other rules
-are common rules. Members with equal own rules are of the same kind, and only one member of each kind is checked.
+Members differ only in their own access rules: the rules that name them, or that contain `%c`, `%u` or claims. All other
+rules are common rules. Members with equal own rules are of the same kind, and only one member of each kind is checked.
 
 If the common rules deny a topic, only an earlier own rule that matches the topic can allow it. An index finds the kinds
 that have such a rule. If the common rules allow the topic, the search ends at the first kind whose own rules don't deny
@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from highway.broker.access.authorisation import OwnRule, Permission, sensor_of
+from highway.broker.access.claims import Selected
 from highway.broker.client_caches import ClientCaches
 from highway.broker.settings import BrokerSettings
 from highway.broker.topic_tables import TopicMap
@@ -29,6 +30,7 @@ class Reading(NamedTuple):
     user: str | None
     client_id: str
     permission: Permission
+    claims: Selected | None = None  # of its last token
 
 
 _Place = tuple[bool, Permission, int]  # (is anonymous, needed permission, `OwnRule.place`)
@@ -105,9 +107,13 @@ class _Index:
         if answer is None:
             # An alarm also needs permission for its sensor's topic, so search by that topic.
             candidates = self._candidates(sensor_of(topic_name) or topic_name)
-            answer = any(self.settings.may_allow(*one.example, topic_name) for one in candidates)
+            answer = any(self._may_allow(one.example, topic_name) for one in candidates)
             self.caches.remember(self.answers, topic_name, answer)
         return answer
+
+    def _may_allow(self, reading: Reading, topic_name: bytes) -> bool:
+        user, client_id, permission, claims = reading
+        return self.settings.may_allow(user, client_id, permission, topic_name, claims)
 
     def _candidates(self, topic_name: bytes) -> Iterator[_Members]:
         rules = self.settings.rules

@@ -1,0 +1,100 @@
+"""The claims of a token in access rules: `%{name}` in a topic filter, and values that a rule requires.
+
+A name is first looked up whole, as Auth0's `https://example.com/roles`, and then as a path with dots, as Keycloak's
+`realm_access.roles`. A claim has any number of values, and a rule with placeholders is repeated for each of them.
+
+No value can widen a rule. A value is unfit if it is empty, contains `/`, `+`, `#` or `%`, begins with `$`, or is neither
+a text nor an integer. An allow rule grants nothing for a missing claim or an unfit value. In a deny rule, these match
+every topic level.
+"""
+
+import logging
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice, product
+from typing import Any, TypeAlias
+
+from highway.mqtt.topics import split_levels
+
+logger = logging.getLogger("highway.broker")
+
+MAX_FILTERS = 1000  # for one rule; beyond them, an allow rule grants nothing more, and a deny rule matches everything
+
+PLACEHOLDER = re.compile(rb"%\{([^{}]+)\}")
+_FIT = re.compile(r"[^$+#/%\0][^+#/%\0]*")
+_LITERAL = re.compile(r"[^+#%\0]+")  # an unfit value that is still part of a valid filter
+_NAME_PLACEHOLDER = re.compile(rb"%[cu]")
+_ANY = b"\0"  # marks the levels that become `+`
+
+# The claims that rules use, each with its values as text. `select` returns the same for this as for the whole token.
+Selected: TypeAlias = dict[str, list[str]]
+
+
+def names_in(topic_filter: bytes) -> list[str]:
+    """Return the claims that a rule's filter has placeholders for."""
+    return [name.decode() for name in dict.fromkeys(PLACEHOLDER.findall(topic_filter))]
+
+
+def as_text(value: object) -> str:
+    """Return the text by which a claim's value is compared. Only texts and integers can become topic levels."""
+    if isinstance(value, bool):
+        return "\0true" if value else "\0false"
+    if isinstance(value, int):
+        return str(value)
+    # JSON can contain a lone surrogate, which has no UTF-8.
+    return value if isinstance(value, str) and value == value.encode(errors="replace").decode() else ""
+
+
+def select(claims: Mapping[str, Any], names: Iterable[str]) -> Selected:
+    """Return the values of the named claims. Missing claims are left out."""
+    selected: Selected = {}
+    for name in names:
+        value = _look_up(claims, name)
+        if value is not None:
+            selected[name] = list(dict.fromkeys(map(as_text, value if isinstance(value, list) else [value])))
+    return selected
+
+
+def _look_up(claims: Mapping[str, Any], name: str) -> Any:
+    if name in claims:
+        return claims[name]
+    # Try each dot, because a part may contain dots itself, as in resource_access.app.example.roles.
+    for dot in re.finditer(r"\.", name):
+        inner = claims.get(name[: dot.start()])
+        if isinstance(inner, dict) and (value := _look_up(inner, name[dot.end() :])) is not None:
+            return value
+    return None
+
+
+def filters_for(topic_filter: bytes, claims: Selected, *, allow: bool) -> list[bytes]:
+    """Return the filters that a rule's filter stands for. `%c` and `%u` are left in them."""
+    names = names_in(topic_filter)
+    choices = [list(dict.fromkeys(_choices(claims.get(name) or [""], allow=allow))) for name in names]
+    combinations = list(islice(product(*choices), MAX_FILTERS + 1))
+    if len(combinations) > MAX_FILTERS:
+        what = "a token's claims give more than %d filters for the access rule on %r, which therefore %s"
+        logger.info(what, MAX_FILTERS, topic_filter.decode(), "omits the rest" if allow else "denies all values")
+        combinations = combinations[:MAX_FILTERS] if allow else [(_ANY,) * len(names)]
+    filled = (_fill(topic_filter, dict(zip(names, values, strict=True)), allow=allow) for values in combinations)
+    return list(dict.fromkeys(filter(None, filled)))
+
+
+def _choices(values: Iterable[str], *, allow: bool) -> Iterator[bytes]:
+    for value in values:
+        if _FIT.fullmatch(value):
+            yield value.encode()
+        elif not allow:
+            yield _ANY
+            if _LITERAL.fullmatch(value):  # `+` matches neither several levels nor a first level that begins with `$`
+                yield value.encode()
+
+
+def _fill(topic_filter: bytes, values: Mapping[str, bytes], *, allow: bool) -> bytes:
+    """Return the filter with the values filled in; b"" if an allow rule grants nothing for them."""
+    filled = PLACEHOLDER.sub(lambda found: values[found[1].decode()], topic_filter)
+    written = PLACEHOLDER.sub(_ANY, topic_filter)
+    if len(_NAME_PLACEHOLDER.findall(filled)) > len(_NAME_PLACEHOLDER.findall(written)):
+        if allow:  # a value has completed a `%` before it to `%c` or `%u`
+            return b""
+        filled = written
+    return b"/".join(b"+" if _ANY in level else level for level in split_levels(filled))
