@@ -62,6 +62,9 @@ auth:
   # Users and hashes, in mosquitto's format; `highway users` changes it. Mode 0600, or for the service 0640 with its group.
   # A reload disconnects the clients of users that are no longer in it. Clients whose password has changed stay connected.
   # password_file: passwd
+  # jwt: # clients may send an OpenID Connect provider's token as their password; this needs `acl`
+  #   issuer: https://login.example/realms/app # as in the tokens; the broker fetches the provider's keys from there
+  #   audience: highway
   # plugins: # of amqtt, for users that are not in the password file; {file: ...} reads a secret from a file
   #   amqtt.contrib.jwt.UserAuthJwtPlugin: {secret_key: {file: jwt.key}, user_claim: sub}
   plugin_timeout: 5s # if a plugin takes longer, the client is refused

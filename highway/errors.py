@@ -29,6 +29,10 @@ class CertificateError(HighwayError):
         self.key = key
 
 
+class KeySetError(HighwayError):
+    """The keys that verify tokens can't be fetched or parsed."""
+
+
 class ReloadRefusedError(HighwayError):
     """A reload was refused, because it would delete messages without confirmation, or open a listener to all clients.
 

@@ -377,6 +377,7 @@ COMMENTED_OUT = {
     "storage.credentials",
     "http.token",
     "auth.acl",
+    "auth.jwt",
     "auth.password_file",
     "auth.plugins",
 }

@@ -83,6 +83,8 @@ def _access_summary(settings: Settings) -> str:
         # Stored users can't be counted, because the storage isn't open yet.
         stored = "" if auth.passwords is None else " and any stored users"
         known.append(f"{counted(len(users), 'user')} with a password{stored}")
+    if auth.tokens is not None:
+        known.append(f"clients with a token of {auth.tokens.issuer}")
     if auth.plugins:
         known.append("clients that a plugin accepts")
     if any(auth.at(name).login != "password" for name in listeners):

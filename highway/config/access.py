@@ -16,6 +16,7 @@ from highway.config.passwords import PasswordFileError, Passwords, load_password
 from highway.config.problems import KeyPath, Mark, is_secret_name
 from highway.config.schema import AclRuleSection, AuthSection, ConfigFile, HttpSection, ListenerSection
 from highway.config.secret_files import Secret, SecretError, find_secret_file, read_secret, read_token
+from highway.config.tokens import TokenSettings, read_token_settings
 from highway.config.yaml_loader import Document
 from highway.log_lines import counted
 
@@ -63,6 +64,7 @@ class ListenerAccess:
     has_passwords: bool
     login: str = "password"  # the value of the listener's `tls.login` key
     names_clients: bool = False  # whether the user name replaces the client id (`use_username_as_clientid`)
+    declines_tokens: bool = False  # whether the listener's `auth.jwt` is false
 
 
 _common_access = cache(ListenerAccess)  # cached, so that a login doesn't create a new object
@@ -84,10 +86,16 @@ class AuthSettings:
     # Access settings by listener name, only for listeners whose access differs from `auth:`. Adding any other listener
     # therefore leaves `AuthSettings` unchanged, and doesn't restart the plugins.
     listeners: Mapping[str, ListenerAccess] = field(default_factory=dict)
+    tokens: TokenSettings | None = None
 
     def at(self, listener: str) -> ListenerAccess:
         """Return who may connect at a listener."""
         return self.listeners.get(listener) or _common_access(self.anonymous, self.passwords is not None)
+
+    def accepts_tokens_at(self, listener: str) -> bool:
+        """Return whether clients may log in with a token at a listener."""
+        access = self.at(listener)
+        return self.tokens is not None and not access.declines_tokens and access.login != "certificate"
 
     @property
     def password_files(self) -> dict[str, Passwords]:
@@ -122,9 +130,10 @@ class AuthSettings:
 
     @property
     def checks_names(self) -> bool:
-        """Whether any listener authenticates users by password or certificate."""
-        own = self.listeners.values()
-        return self.passwords is not None or any(access.has_passwords or access.login != "password" for access in own)
+        """Whether any listener authenticates users by password, token or certificate."""
+        if self.passwords is not None or self.tokens is not None:
+            return True
+        return any(access.has_passwords or access.login != "password" for access in self.listeners.values())
 
 
 def with_listeners(auth: AuthSettings, file: ConfigFile) -> AuthSettings:
@@ -140,7 +149,8 @@ def with_listeners(auth: AuthSettings, file: ConfigFile) -> AuthSettings:
 def _access_at(listener: ListenerSection, common: ListenerAccess) -> ListenerAccess:
     access, own, tls = common, listener.auth, listener.tls
     if own is not None:
-        access = ListenerAccess(own.anonymous, common.has_passwords or own.password_file is not None)
+        has_passwords = common.has_passwords or own.password_file is not None
+        access = ListenerAccess(own.anonymous, has_passwords, declines_tokens=own.jwt is False)
     if listener.use_username_as_clientid:
         access = replace(access, names_clients=True)
     if tls is not None and tls.cafile is not None:
@@ -156,6 +166,7 @@ def read_access(document: Document, section: AuthSection) -> AuthSettings:
     """
     given = document.tree.get("auth")
     given = given if isinstance(given, dict) else {}
+    has_acl = section.acl is not None
     return AuthSettings(
         anonymous=section.anonymous,
         passwords=_read_passwords(document, _AUTH),
@@ -163,6 +174,7 @@ def read_access(document: Document, section: AuthSection) -> AuthSettings:
         plugins=_plugins(document, given.get("plugins")),
         plugin_timeout_ms=section.plugin_timeout,
         plugin_cache_ms=section.plugin_cache,
+        tokens=None if section.jwt is None else read_token_settings(document, section.jwt, has_acl=has_acl),
     )
 
 

@@ -95,8 +95,10 @@ def files_of_listener(name: str, tls: TlsSection) -> list[ExpiringFile]:
 
 
 def files_of_clients(model: ConfigFile) -> Iterator[ExpiringFile]:
-    """Yield the expiry dates in the TLS files of bridges, sinks and storage, which are reread on each connection."""
+    """Yield the expiry dates in the TLS files of outgoing connections, which are reread on each connection."""
     named: list[tuple[KeyPath, str | None, str | None]] = [(("storage",), model.storage.cafile, model.storage.certfile)]
+    if model.auth.jwt is not None:
+        named.append((("auth", "jwt"), model.auth.jwt.cafile, None))
     for name, bridge in model.bridges.items():
         if bridge.tls is not None:
             named.append((("bridges", name, "tls"), bridge.tls.cafile, bridge.tls.certfile))

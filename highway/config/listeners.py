@@ -67,6 +67,10 @@ def _check_logins(document: Document, path: KeyPath, listener: ListenerSection) 
     """Warn if a listener admits no client, or accepts a certificate alone although passwords are configured."""
     own, tls = listener.auth, listener.tls
     has_passwords = any(document.node_at((*section, "auth", "password_file")) for section in ((), path))
+    has_issuer = document.node_at(("auth", "jwt", "issuer")) is not None
+    if own is not None and own.jwt and not has_issuer:
+        document.add((*path, "auth", "jwt"), "needs the section `auth.jwt` at the top level, which names the issuer")
+    has_passwords |= has_issuer and (own is None or own.jwt is not False)  # a token is sent as the password
     if tls is not None and tls.require_certificate and has_passwords and tls.login is None:
         document.warn(
             (*path, "tls", "require_certificate"),
@@ -151,7 +155,8 @@ def _check_auth(document: Document, listeners: dict[str, Any]) -> bool:
     anonymous = section.get("anonymous", False)
     has_own_auth = any(document.node_at(("listeners", name, "auth")) for name in listeners)
     asks_for_certificates = any(document.node_at(("listeners", name, "tls", "cafile")) for name in listeners)
-    knows_a_way = section.get("password_file") or section.get("plugins") or asks_for_certificates or has_own_auth
+    checks_passwords = any(section.get(key) for key in ("password_file", "jwt", "plugins"))
+    knows_a_way = checks_passwords or asks_for_certificates or has_own_auth
     if (
         anonymous is False
         and not knows_a_way

@@ -30,6 +30,9 @@ RESTART = ": needs a restart"
 NEXT_START = ": from the next start on"
 NEW_CONNECTIONS = " for new connections"
 
+_TOKENS_END = "; connections whose tokens no longer fit end"
+_USERS_RENAMED = "; clients with tokens are disconnected, and their new user names don't own their sessions"
+
 _NAMES_SHOWN = 10
 
 # When a change to each key takes effect; unlisted keys take effect immediately. The paths omit listener and log names,
@@ -41,6 +44,10 @@ _EFFECTS = {
     "storage": RESTART,
     "replay_topics": " for new subscriptions",
     "auth.acl_denied_will": NEW_CONNECTIONS,
+    "auth.jwt.issuer": _TOKENS_END,
+    "auth.jwt.audience": _TOKENS_END,
+    "auth.jwt.prefix": _USERS_RENAMED,
+    "auth.jwt.user_claim": _USERS_RENAMED,
     "limits.max_packet": NEW_CONNECTIONS,
     "limits.max_inflight": NEW_CONNECTIONS,
     "limits.share_ahead": NEW_CONNECTIONS,
@@ -347,7 +354,7 @@ def _word(value: Any) -> str:
 
 
 def _content_changes(old: Settings, new: Settings) -> Iterator[Change]:
-    """Yield a change if the topic entries were reordered, and for edited TLS, plugin secret and password files."""
+    """Yield a change if the topic entries were reordered, and for edited TLS, key, secret and password files."""
     before, after = (dict.fromkeys(log.name for log in settings.logs) for settings in (old, new))
     if [name for name in before if name in after] != [name for name in after if name in before]:
         yield Change("topics", "another order: new messages may go to another log")
@@ -361,6 +368,8 @@ def _content_changes(old: Settings, new: Settings) -> Iterator[Change]:
                 yield Change(f"listeners.{name}.tls.{key}", text)
     if not changed.isdisjoint(new.auth.plugin_digests):
         yield Change("auth.plugins", "their secrets have changed; they start again")
+    if new.auth.tokens is not None and new.auth.tokens.keys.file in changed:
+        yield Change("auth.jwt.jwks", "the keys have changed" + NEW_CONNECTIONS)
     for key, will in new.auth.password_files.items():
         was = old.auth.password_files.get(key)
         if was is not None and was.hashes != will.hashes:

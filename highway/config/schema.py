@@ -46,6 +46,7 @@ from highway.config.sections import (
     valid_filter,
 )
 from highway.config.sinks import SinkSection
+from highway.config.tokens import JwtSection
 from highway.config.units import format_address, is_loopback
 from highway.matching import DOLLAR_TOPICS
 from highway.mqtt import MAX_LEVELS
@@ -112,6 +113,8 @@ class ListenerAuthSection(Section):
     password_file: str | None = Field(None, min_length=1)
     """Password file for this listener. Default: `auth.password_file`. A name that appears in two password files counts
     as one user. Users created through the HTTP API can log in only on listeners that use `auth.password_file`."""
+    jwt: bool | None = None
+    """With `false`, this listener doesn't accept the tokens of `auth.jwt`. By default, every listener accepts them."""
 
 
 _network = lru_cache(maxsize=4096)(ip_network)  # cached, because each proxied connection checks the trusted networks
@@ -313,9 +316,10 @@ class AuthSection(Section):
     password_file: str | None = Field(None, min_length=1)
     """Password file in the format of mosquitto (`$6$`, `$7$`, `$argon2id$`) or mosquitto-go-auth (`PBKDF2$sha512$`,
     `PBKDF2$sha256$`, with base64 salts). A client that sends a non-empty user name must send the matching password. If
-    no listener authenticates clients (by password, certificate or plugin), a client can claim any user name and get
-    that user's permissions. Once any listener authenticates clients, a client whose name was not checked counts as
+    no listener authenticates clients (by password, token, certificate or plugin), a client can claim any user name and
+    get that user's permissions. Once any listener authenticates clients, a client whose name was not checked counts as
     anonymous."""
+    jwt: JwtSection | None = None
     plugins: dict[str, dict[str, Any]] = Field(default_factory=dict)
     """Fully qualified class names of amqtt plugins, with their options. Plugins are called in the listed order."""
     plugin_timeout: Annotated[int, duration("10ms", "1m")] = 5000

@@ -237,7 +237,7 @@ def _section_in(annotation: Any) -> type[Section] | None:
     return next((found for part in get_args(annotation) if (found := _section_in(part)) is not None), None)
 
 
-def _absolute_path(path: str, info: ValidationInfo) -> str:
+def absolute_path(path: str, info: ValidationInfo) -> str:
     """Return a file's absolute path. A relative path starts at the configuration's folder (`info.context`)."""
     absolute = (info.context or Path()).absolute() / path
     if is_special_file(absolute):
@@ -245,7 +245,7 @@ def _absolute_path(path: str, info: ValidationInfo) -> str:
     return str(absolute)
 
 
-FilePath = Annotated[str, Field(min_length=1), AfterValidator(_absolute_path)]
+FilePath = Annotated[str, Field(min_length=1), AfterValidator(absolute_path)]
 
 
 def _path_of_secret(name: str, info: ValidationInfo) -> str:

@@ -54,7 +54,7 @@ class Settings:
     storage: StorageSettings
     auth: AuthSettings
     warnings: tuple[str, ...] = ()
-    # Hashes of the YAML files, conf.d, the listeners' TLS files, and the password, HTTP token and plugin secret files.
+    # Hashes of the YAML files, conf.d, the listeners' TLS files, and the files with passwords, tokens, keys and secrets.
     digests: Mapping[Path, str] = field(default_factory=dict, compare=False)
     http_tokens: HttpTokens = field(default_factory=HttpTokens)
     # The file position of each topic entry, keyed by its topic filter.
@@ -93,7 +93,8 @@ def load_settings(model: ConfigFile, document: Document, auth: AuthSettings) -> 
     passwords = [passwords.path for passwords in auth.password_files.values()]
     tokens = read_tokens(file.http)
     token_files = [token.path for token in (tokens.full, tokens.read_only) if token is not None]
-    digests = digests_of([*document.files, *tls, *passwords, *token_files, *plugin_files])
+    key_files = [] if auth.tokens is None or auth.tokens.keys.file is None else [auth.tokens.keys.file]
+    digests = digests_of([*document.files, *tls, *passwords, *token_files, *key_files, *plugin_files])
     marks = {entry.topic: document.mark_of(("topics", number)) for number, entry in enumerate(model.topics)}
     warnings = tuple(sorted_lines(document.warnings))
     return replace(settings, warnings=warnings, digests=digests, http_tokens=tokens, entry_marks=marks)

@@ -149,6 +149,8 @@ async def _close(
     reloader.broker.close()
     if to_abort is not None:
         to_abort.abort_all()  # including clients that wait for their CONNACK
+    if (keys := reloader.authenticator.issuer_keys) is not None:
+        await keys.close()
     await asyncio.to_thread(reloader.authenticator.close)
     # Needed because the process keeps running if it embeds the broker or rejoins its cluster.
     reloader.listeners.shut_down()
@@ -186,7 +188,7 @@ async def serving(
     _warn_of_unnamed_logs(storage, settings)
     faults = storage.on_fault = _Faults(storage, topics, on_failure)
     on_open()
-    authenticator = authenticator.with_users(StoredUsers(storage, clock))
+    authenticator = await authenticator.with_users(StoredUsers(storage, clock)).with_tokens(settings.data_dir, clock)
     broker = _new_broker(settings, storage, clock, authenticator, generation)
     bridges = _bridges_for(storage)(broker, name, is_isolated=source.is_isolated)
     connections = Connections(broker, loop)
@@ -212,6 +214,7 @@ async def serving(
     try:
         await bridges.configure(settings.file.bridges, settings.file.sinks)
         watch.start()
+        await reloader.renew_keys()
         (await listeners.open(settings.file.listeners, anonymous=settings.auth.anonymous))()
         health.start(loop)
         reloader.start()

@@ -57,6 +57,7 @@ from .history_holds import Decision, HistoryHolds
 from .listeners import Listeners
 
 if TYPE_CHECKING:
+    from .access.issuer_keys import IssuerKeys
     from .bridges import Bridges
 
 
@@ -230,6 +231,7 @@ class Reloader:
             load = partial(load_authenticator, settings.auth, loop, self.broker.core.tasks, self.plugin_seconds)
             authenticator = await asyncio.to_thread(load)
             authenticator = authenticator.with_users(old.stored_users)
+            authenticator = await authenticator.with_tokens(settings.data_dir, self.broker.core.clock, old)
         try:
             complete_listeners = await self.listeners.open(settings.file.listeners, anonymous=settings.auth.anonymous)
         except BaseException:
@@ -271,9 +273,24 @@ class Reloader:
         self._announce_entries()
         self._warn_of_removed_backlogs(settings)
         await self.listeners.disconnect_untrusted()
+        await self.renew_keys(old.issuer_keys)
         await self.bridges.configure(settings.file.bridges, settings.file.sinks)
         if authenticator is not old:
             await asyncio.to_thread(old.close)
+
+    async def renew_keys(self, before: IssuerKeys | None = None) -> None:
+        """Fetch the keys of tokens at the start, or after a reload that found the keys `before`.
+
+        Even a reload without changes fetches them, so that an operator can apply the withdrawal of a key at once.
+        """
+        keys = self.authenticator.issuer_keys
+        if before is not None and before is keys:
+            before.refresh_soon()
+            return
+        if before is not None:
+            await before.close()
+        if keys is not None:
+            await keys.start(self.broker.core.tasks)
 
     def _reconfigure_broker(self, settings: Settings) -> None:
         storage = self.broker.core.storage

@@ -17,6 +17,7 @@ import tempfile
 import time
 from contextlib import ExitStack
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 import yaml
@@ -31,8 +32,16 @@ SESSION_PRESENT = b"\x20\x02\x01\x00"
 NEW_AND_SUBSCRIBED = b"\x20\x02\x00\x00\x90\x03\x00\x01\x01"
 
 
-def log_in(port: int, pid: int, requests: list[bytes], expected: bytes, at_once: int) -> str:
-    """Send each request on a new connection, and check its answer. Return the time, and the broker's processor time."""
+class Times(NamedTuple):
+    elapsed_s: float
+    cpu_s: float  # of the broker
+
+    def __str__(self) -> str:
+        return f"{self.elapsed_s:.2f} s, processor {self.cpu_s:.2f} s"
+
+
+def log_in(port: int, pid: int, requests: list[bytes], expected: bytes, at_once: int) -> Times:
+    """Send each request on a new connection, and check its answer."""
     broker, left = psutil.Process(pid), requests[::-1]
     with ExitStack() as connections, selectors.DefaultSelector() as waiting:
         began, cpu_before = time.monotonic(), sum(broker.cpu_times()[:2])
@@ -48,7 +57,7 @@ def log_in(port: int, pid: int, requests: list[bytes], expected: bytes, at_once:
                 waiting.unregister(key.data)
                 answer = key.data.recv(len(expected), socket.MSG_WAITALL)
                 assert answer == expected, f"a login got {answer.hex() or 'no answer'}"
-        return f"{time.monotonic() - began:.2f} s, processor {sum(broker.cpu_times()[:2]) - cpu_before:.2f} s"
+        return Times(time.monotonic() - began, sum(broker.cpu_times()[:2]) - cpu_before)
 
 
 def compare(folder: Path, sensors: int, at_once: int, rounds: int) -> None:

@@ -3,11 +3,15 @@
     certificate that TLS has verified   its common name is the user name, and no password is needed; see `tls: login:`
     user of the password file           the password decides, whatever plugins would answer
     stored user                         likewise, at the listeners that use the main password file
+    token of `auth.jwt` as password     the token decides, and gives the user name
     other user name                     plugins decide, if there are any: at least one must accept, and none may refuse
     no user name                        accepted with `anonymous: true`; otherwise plugins decide as above
 
 On a listener that checks no passwords, a client counts as anonymous even if it sends a user name. The client keeps that
 unverified name only if no listener or plugin authenticates users.
+
+On a listener that accepts tokens, a client that sends a password is never anonymous. A damaged token would otherwise
+look like a successful login.
 
 With `use_username_as_clientid`, the name replaces the client id before plugins see it.
 
@@ -22,23 +26,29 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from highway.broker.access.authentication import Answer, Identity, Login, anonymous_at
 from highway.broker.access.stored_users import StoredUsers
 from highway.broker.connections.client import Client
 from highway.callbacks import result_of
+from highway.clock import Clock
 from highway.config.access import AuthSettings
+from highway.config.tokens import KeySource
 from highway.errors import ProtocolError, StorageError
 from highway.metrics import Histogram
 from highway.mqtt import ReasonCode
 from highway.tasks import Tasks
 
 from .password_checks import PasswordChecker
+from .tokens import TOKEN_START, Token, TokenChecker, read_token
 
 if TYPE_CHECKING:
+    from .issuer_keys import IssuerKeys
     from .plugins import PluginHost
 
 logger = logging.getLogger("highway.server")
@@ -65,6 +75,12 @@ def load_authenticator(
     return ConfiguredAuthenticator(settings, loop, tasks, passwords, plugins)
 
 
+def _load_keys(source: KeySource, data_dir: Path) -> IssuerKeys:
+    from .issuer_keys import IssuerKeys  # noqa: PLC0415  PyJWT takes time and memory, and most brokers have no tokens
+
+    return IssuerKeys(source, data_dir)
+
+
 @dataclass(frozen=True, eq=False)
 class ConfiguredAuthenticator:
     """Implements the broker's `Authenticator` for one configuration. Each reload creates a new instance."""
@@ -75,10 +91,30 @@ class ConfiguredAuthenticator:
     passwords: PasswordChecker | None
     plugins: PluginHost | None
     stored_users: StoredUsers | None = None  # None until the storage is open
+    tokens: TokenChecker | None = None  # likewise, and without `auth.jwt`
 
     def with_users(self, stored_users: StoredUsers | None) -> ConfiguredAuthenticator:
         """Return a copy of this authenticator that also accepts `stored_users`."""
         return replace(self, stored_users=stored_users)
+
+    async def with_tokens(
+        self, data_dir: Path, clock: Clock, earlier: ConfiguredAuthenticator | None = None
+    ) -> ConfiguredAuthenticator:
+        """Return a copy of this authenticator that also accepts the tokens of `auth.jwt`. Call `with_users` first.
+
+        The copy shares the keys of `earlier` if they have the same source. Otherwise the caller must start its keys.
+        """
+        settings = self.settings.tokens
+        if settings is None:
+            return self
+        keys = None if earlier is None else earlier.issuer_keys
+        if keys is None or keys.source != settings.keys:
+            keys = await asyncio.to_thread(_load_keys, settings.keys, data_dir)
+        return replace(self, tokens=TokenChecker(settings, keys, clock, self._has_password))
+
+    @property
+    def issuer_keys(self) -> IssuerKeys | None:
+        return None if self.tokens is None else self.tokens.keys
 
     def close(self) -> None:
         """Stop the worker threads. Blocks for up to four seconds while plugins shut down. Logins in progress fail."""
@@ -108,7 +144,7 @@ class ConfiguredAuthenticator:
             client.replace_observer(observer)
 
     def authenticate(self, login: Login, done: Callable[[Answer], None]) -> None:
-        found = self._check(login)
+        found = (self.tokens and self._check_token(self.tokens, login)) or self._check(login)
         if isinstance(found, (Identity, ProtocolError)):
             done(found)
             return
@@ -166,6 +202,9 @@ class ConfiguredAuthenticator:
         """Return whether these settings would still accept an earlier login, using the same login method."""
         if identity.is_internal:
             return True
+        if identity.claims is not None:
+            tokens = self.tokens if self.settings.accepts_tokens_at(identity.listener) else None
+            return tokens is not None and tokens.still_accepts(identity.user, identity.claims)
         access = self.settings.at(identity.listener)
         if identity.by_certificate:
             return access.login != "password"
@@ -188,12 +227,18 @@ class ConfiguredAuthenticator:
         """Return False only if `user` has certainly been removed.
 
         `by_password` means that the user last logged in through a password file or as a stored user. Other users may
-        come from plugins or certificates, and the broker has no list of those users.
+        come from tokens, plugins or certificates, and the broker has no list of those users.
         """
-        if self.settings.has_in_files(user) or (self.stored_users is not None and user in self.stored_users):
+        if self._has_password(user):
             return True
         has_certificates = any(access.login != "password" for access in self.settings.listeners.values())
-        return not by_password and (self._plugins_check_logins or has_certificates)
+        tokens = self.settings.tokens
+        may_have_token = tokens is not None and user.startswith(tokens.prefix)
+        return not by_password and (self._plugins_check_logins or has_certificates or may_have_token)
+
+    def _has_password(self, user: str) -> bool:
+        """Return whether `user` is in any password file, or is a stored user."""
+        return self.settings.has_in_files(user) or (self.stored_users is not None and user in self.stored_users)
 
     @cached_property
     def _plugins_check_logins(self) -> bool:
@@ -213,6 +258,64 @@ class ConfiguredAuthenticator:
         identity = Identity(name, name, by_certificate=True, listener=login.listener)
         if self._plugins_check_logins:
             return self._ask_plugins(login, identity, must_accept=False)
+        return self._accept(login, identity)
+
+    def _check_token(self, tokens: TokenChecker, login: Login) -> Answer | Awaitable[Answer] | None:
+        """Check a login's password as a token. Return None if `_check` must decide, as it does without `auth.jwt`."""
+        user, issuer = login.username, tokens.settings.issuer
+        if self.settings.at(login.listener).login == "certificate" or self._names_password_user(login):
+            return None
+        try:
+            token = read_token(login.password or b"", issuer)
+        except ProtocolError as error:
+            if user is not None and _is_token(user, issuer):  # other refusals would log the user name
+                return _delayed(_refusal("the token is in the user name; send it as the password"))
+            return None if self._may_lack_token(login) else _delayed(_copy(error))
+        if not self.settings.accepts_tokens_at(login.listener):
+            return None if self._is_checked_otherwise(login) else _delayed(_refusal("this listener accepts no tokens"))
+        try:
+            identity = tokens.check(token, login.listener)
+        except ProtocolError as error:
+            return _delayed(_copy(error))
+        return self._await_key(tokens, login, token) if identity is None else self._accept_token(login, identity)
+
+    def _names_password_user(self, login: Login) -> bool:
+        """Return whether the user is in the listener's password file, or is a stored user who may log in there."""
+        user, listener, stored = login.username, login.listener, self.stored_users
+        if user is None or self.passwords is None or not self.settings.at(listener).has_passwords:
+            return False
+        is_stored = stored is not None and user in stored and listener not in self._listeners_with_other_file
+        return is_stored or self.passwords.has_user(user, listener)
+
+    def _may_lack_token(self, login: Login) -> bool:
+        """Return whether `_check` decides about a login whose password is no token of the issuer."""
+        access = self.settings.at(login.listener)
+        if not login.password or access.declines_tokens or self._is_checked_otherwise(login):
+            return True
+        # `_check` refuses an unknown user too, but can't say what is wrong with a password that was meant as a token.
+        return access.has_passwords and login.username is not None and TOKEN_START.encode() not in login.password
+
+    def _is_checked_otherwise(self, login: Login) -> bool:
+        """Return whether `_check` lets plugins or the client's certificate decide about a login with a password."""
+        access = self.settings.at(login.listener)
+        if self._plugins_check_logins:
+            return login.username is not None or not access.anonymous
+        return access.login == "either" and not access.has_passwords and bool(certificate_name(login.ssl_object))
+
+    async def _await_key(self, tokens: TokenChecker, login: Login, token: Token) -> Answer:
+        login.begin_queueing()
+        try:
+            identity = await tokens.check_with_new_keys(token, login.listener)
+        except ProtocolError as error:
+            return _copy(error)
+        finally:
+            login.end_queueing()
+        return self._accept_token(login, identity)
+
+    def _accept_token(self, login: Login, identity: Identity) -> Identity:
+        assert identity.user is not None
+        if self.settings.at(login.listener).names_clients:
+            login.reserve_id(identity.user)
         return self._accept(login, identity)
 
     def _check_stored(self, login: Login, user: str) -> Answer | Awaitable[Answer] | None:
@@ -281,6 +384,17 @@ def _interrupted() -> ProtocolError:
 
 def _refusal(why: str) -> ProtocolError:
     return ProtocolError(why, ReasonCode.BAD_USER_NAME_OR_PASSWORD)
+
+
+def _copy(refusal: ProtocolError) -> ProtocolError:
+    """Return a raised refusal without its traceback, whose frames hold the token."""
+    return ProtocolError(refusal.detail, refusal.reason_code)
+
+
+def _is_token(text: str, issuer: str) -> bool:
+    with suppress(ProtocolError):
+        return text.startswith(TOKEN_START) and bool(read_token(text.encode(), issuer))
+    return False
 
 
 def _wrong_password(user: str) -> ProtocolError:

@@ -23,6 +23,8 @@ def findings(reloader: Reloader) -> Iterator[HealthFinding]:
         yield HealthFinding(ProblemKind.HISTORY_ON_HOLD, as_sentence(text), subject, log=log)
     if text := reloader.hidden_users.warning():
         yield HealthFinding(ProblemKind.HIDDEN_USERS, as_sentence(text))
+    if (keys := reloader.authenticator.issuer_keys) is not None and keys.problem:
+        yield HealthFinding(ProblemKind.TOKEN_KEYS, as_sentence(keys.problem), keys.source.issuer)
 
 
 def _certificates(reloader: Reloader) -> Iterator[HealthFinding]:

@@ -63,6 +63,7 @@ class ProblemKind(Enum):
     FAILED_RELOAD = ProblemTraits("reload", "error", NEVER)
     OTHER_TOPICS = ProblemTraits("topics", "warning", NEVER)
     HIDDEN_USERS = ProblemTraits("users", "warning", NEVER)
+    TOKEN_KEYS = ProblemTraits("tokens", "warning", FAILED_FOR_S, "The keys of {} are available again")
 
     # Bridges and sinks.
     FORWARDER_STOPPED = ProblemTraits("bridge", "error", AT_ONCE, _WORKS)

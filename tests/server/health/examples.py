@@ -17,6 +17,7 @@ from highway.tasks import Failure, stop_tasks
 from tests.harness import packets
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.commands import highway
+from tests.harness.issuer import Issuer
 from tests.harness.raw_client import RawClient
 from tests.server.health.notifications import failing_with
 from tests.server.health.running_site import DAY_S, METERS
@@ -197,6 +198,17 @@ def hidden_users(site):
     site.start()
     with site.patched(site.reloader.hidden_users, "_names", {"pump7"}):
         yield "pump7"
+
+
+@example(ProblemKind.TOKEN_KEYS)
+def token_keys(site):
+    site.monkeypatch.setattr("highway.server.access.issuer_keys.PAUSE_S", 0.05)
+    site.monkeypatch.setattr("highway.server.access.issuer_keys.RETRY_S", 0.05)
+    issuer = site.enter_context(Issuer())
+    issuer.is_down = True
+    site.start(auth=issuer.auth())
+    yield "can't be loaded, so no token works"
+    issuer.is_down = False
 
 
 # Bridges and sinks.
