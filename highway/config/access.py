@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from highway.broker.access.authorisation import USERNAME, AclRule, Permission, User, UserPrefix
+from highway.broker.access.claims import as_text
 from highway.config.advice.rule_warnings import rule_warnings
 from highway.config.passwords import PasswordFileError, Passwords, load_passwords
 from highway.config.problems import KeyPath, Mark, is_secret_name
@@ -283,6 +284,8 @@ def acl_rules(document: Document, section: AuthSection) -> tuple[AclRule, ...] |
             str(document.mark_of((*_AUTH, "acl", number))),
             rule.listener,
             rule.anonymous,
+            claims=tuple((name, as_text(value)) for name, value in (rule.claims or {}).items()),
+            fills_claims=section.jwt is not None,
         )
         for number, rule in enumerate(section.acl)
         for user in _users_of(rule)

@@ -289,7 +289,7 @@ class AclRuleSection(Section):
     """One or more permissions to deny."""
     topic: Annotated[str, AfterValidator(check_acl_filter)] = Field(min_length=1)
     """Topic filter, in which `%c` stands for the client id and `%u` for the user name. `$#` matches all topics that
-    begin with `$`."""
+    begin with `$`. With `auth.jwt`, `%{NAME}` stands for each value of a token's claim."""
     user: UserOrList = None
     """Restricts the rule to a user or a list of users. `user: [probe-*]` matches all names that start with `probe-`.
     Without the list brackets, `*` is not a wildcard."""
@@ -299,6 +299,9 @@ class AclRuleSection(Section):
     """Restricts the rule to this listener's clients."""
     anonymous: bool | None = None
     """Restricts the rule to anonymous clients (`true`) or to clients with a user name (`false`)."""
+    claims: dict[str, str | int | bool] | None = Field(None, min_length=1)
+    """Restricts the rule to tokens with these claims, as in `{realm_access.roles: admin}`. A claim that is a list must
+    contain the value. This key needs `auth.jwt`."""
 
     @model_validator(mode="after")
     def _one_of_two(self) -> Self:
