@@ -63,7 +63,7 @@ DELAYED_RETAINED = _add(b"d/", "delayed retained message of log {}")
 WILL = _add(b"w/", "will of {}", Trait.OF_CLIENT)
 PRODUCER = _add(b"i/", "sequences of a producer in log {}")
 
-OPEN_CONNECTION = _add(b"+/", "open connection of {}")  # see `broker.connections.events`
+OPEN_CONNECTION = _add(b"1/", "open connection of {}")  # see `broker.connections.events`
 
 # Keys that describe the logs. For `ENTRIES`, see `topic_logs`, `routing_epochs` and `delays` in `broker.logs`.
 ENTRIES = _add(b"e/", "topic entries of the last run", Trait.OF_NEW_BROKER)

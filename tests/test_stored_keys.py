@@ -21,7 +21,7 @@ def test_no_prefix_begins_another():
 
 
 def test_prefixes_have_the_two_bytes_by_which_the_engines_group_keys():
-    others = {kind.prefix for kind in TABLE if not re.fullmatch(rb"[A-Za-z]/", kind.prefix)}
+    others = {kind.prefix for kind in TABLE if not re.fullmatch(rb"[A-Za-z0-9]/", kind.prefix)}
     assert others == {b"\0refused/", b"\0repair", b"\0block"}
 
 

@@ -2,7 +2,7 @@
 
 A client's events alternate, because each event is stored atomically with a key that marks the open connection:
 
-    +/<client id>    the user and the address of the connection (JSON)
+    1/<client id>    the user and the address of the connection (JSON)
 
 A connect that finds the key stores the missing end first, and a disconnect that doesn't find it stores nothing.
 `reconcile` makes the keys agree with the connected clients: after a start, a node's death, a reload or a full disk.
