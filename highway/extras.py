@@ -10,17 +10,28 @@ from pathlib import Path
 
 # Extra -> its requirements in pyproject.toml, separated by spaces.
 REQUIREMENTS = {
+    "cbor": "cbor2>=6.3",
     "jetstream": "nats-py>=2.17,<2.18",
     "jwt": "PyJWT>=2.10 sqlalchemy>=2.0.41",
+    "msgpack": "msgpack>=1.1",
     "notify": "apprise>=2.4,<2.5",
     "parquet": "pyarrow>=18",
     "postgresql": "asyncpg>=0.30",
+    "protobuf": "protobuf>=5.29",
     "query": "duckdb>=2 pyarrow>=18",
     "sparkplug": "protobuf>=5.29",
 }
 
 _DEBIAN_PACKAGE = Path("/usr/lib/highway")
 _ADDED_LIBRARIES = "/usr/local/lib/highway"
+
+
+def is_installed(module: str) -> bool:
+    """Return whether a module such as `google.protobuf` can be imported, without importing it."""
+    try:
+        return find_spec(module) is not None
+    except ModuleNotFoundError:  # its parent package is missing
+        return False
 
 
 def install_command(extra: str) -> str:

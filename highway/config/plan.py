@@ -354,7 +354,7 @@ def _word(value: Any) -> str:
 
 
 def _content_changes(old: Settings, new: Settings) -> Iterator[Change]:
-    """Yield a change if the topic entries were reordered, and for edited TLS, key, secret and password files."""
+    """Yield a change if the topic entries were reordered, and for each edited file that the configuration names."""
     before, after = (dict.fromkeys(log.name for log in settings.logs) for settings in (old, new))
     if [name for name in before if name in after] != [name for name in after if name in before]:
         yield Change("topics", "another order: new messages may go to another log")
@@ -366,6 +366,9 @@ def _content_changes(old: Settings, new: Settings) -> Iterator[Change]:
             file = getattr(listener.tls, key, None)
             if file is not None and Path(file) in changed:
                 yield Change(f"listeners.{name}.tls.{key}", text)
+    for name, sink in new.file.sinks.items():
+        if sink.unpack is not None and sink.unpack.descriptors and Path(sink.unpack.descriptors) in changed:
+            yield Change(f"sinks.{name}.unpack.descriptors", "the file has changed")
     if not changed.isdisjoint(new.auth.plugin_digests):
         yield Change("auth.plugins", "their secrets have changed; they start again")
     if new.auth.tokens is not None and new.auth.tokens.keys.file in changed:

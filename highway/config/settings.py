@@ -54,7 +54,8 @@ class Settings:
     storage: StorageSettings
     auth: AuthSettings
     warnings: tuple[str, ...] = ()
-    # Hashes of the YAML files, conf.d, the listeners' TLS files, and the files with passwords, tokens, keys and secrets.
+    # Hashes of the YAML files, conf.d, the listeners' TLS files, and the files with passwords, tokens, keys, secrets and
+    # Protobuf descriptors.
     digests: Mapping[Path, str] = field(default_factory=dict, compare=False)
     http_tokens: HttpTokens = field(default_factory=HttpTokens)
     # The file position of each topic entry, keyed by its topic filter.
@@ -94,7 +95,9 @@ def load_settings(model: ConfigFile, document: Document, auth: AuthSettings) -> 
     tokens = read_tokens(file.http)
     token_files = [token.path for token in (tokens.full, tokens.read_only) if token is not None]
     key_files = [] if auth.tokens is None or auth.tokens.keys.file is None else [auth.tokens.keys.file]
-    digests = digests_of([*document.files, *tls, *passwords, *token_files, *key_files, *plugin_files])
+    unpacking = [sink.unpack for sink in file.sinks.values() if sink.unpack is not None]
+    descriptors = [Path(unpack.descriptors) for unpack in unpacking if unpack.descriptors is not None]
+    digests = digests_of([*document.files, *tls, *passwords, *token_files, *key_files, *plugin_files, *descriptors])
     marks = {entry.topic: document.mark_of(("topics", number)) for number, entry in enumerate(model.topics)}
     warnings = tuple(sorted_lines(document.warnings))
     return replace(settings, warnings=warnings, digests=digests, http_tokens=tokens, entry_marks=marks)

@@ -1,13 +1,18 @@
 """The schema of a sink's `unpack` section, including its topic template."""
 
 import re
+from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, Field, PrivateAttr
 
 from highway.broker.devices import MAX_TOPIC_BYTES, MAX_TOPICS
 from highway.config.descriptions import PayloadField
+from highway.config.sections import FilePath
 from highway.config.sink_kinds import TargetSection
+from highway.config.text_files import TextFileError, read_bytes
+from highway.errors import HighwayError
+from highway.extras import is_installed
 from highway.readings.decoding import FIELD_PATTERN
 
 KEY = "$key"
@@ -17,6 +22,17 @@ SPARKPLUG_NAMES = GROUP, NODE, DEVICE = "group", "node", "device"
 TIME_FIELD = "time"  # the timestamp field in readings decoded from Sparkplug or InfluxDB line protocol
 
 _PLACEHOLDER = re.compile(r"\{([^{}]+)\}")
+# The module that each format needs. Its extra is named like the format.
+_LIBRARIES = {"sparkplug": "google.protobuf", "cbor": "cbor2", "msgpack": "msgpack", "protobuf": "google.protobuf"}
+_MAX_DESCRIPTORS_BYTES = 16 * 1024 * 1024  # a device's schema has a few kilobytes; a wrong path may name a disk image
+
+
+class DescriptorsError(HighwayError):
+    """The message type of `format: protobuf` can't be loaded. `key` is the one to correct."""
+
+    def __init__(self, key: Literal["descriptors", "message"], detail: str) -> None:
+        super().__init__(detail)
+        self.key = key
 
 
 def placeholder_in(level: str) -> str | None:
@@ -57,15 +73,47 @@ class UnpackSection(TargetSection):
     to: Annotated[str, AfterValidator(_check_template)]
     """Topic template, such as `radio/{model}/{id}`. Each placeholder must be a whole topic level. `{$topic.0}` is the
     first level of the source topic."""
-    format: Literal["json", "sparkplug", "influx"] = "json"
-    """Payload format, which determines the placeholders available in `to`. With JSON, any field can be a placeholder.
-    Sparkplug B provides `{group}`, `{node}` and `{device}`. InfluxDB line protocol provides `{measurement}` and the tag
-    names."""
+    format: Literal["json", "sparkplug", "influx", "cbor", "msgpack", "protobuf"] = "json"
+    """Payload format, which determines the placeholders available in `to`. With JSON, CBOR, MessagePack and Protobuf,
+    any field can be a placeholder. Sparkplug B provides `{group}`, `{node}` and `{device}`. InfluxDB line protocol
+    provides `{measurement}` and the tag names."""
+    descriptors: FilePath | None = None
+    """For Protobuf: the file from `protoc --include_imports --descriptor_set_out`. A reload rereads it."""
+    message: Annotated[str, Field(min_length=1)] | None = None
+    """For Protobuf: the payloads' message type, with its package, such as `farm.Reading`."""
     each: PayloadField | None = None
-    """Path of the JSON list or object to split into readings. The placeholder `{$key}` is an item's index or key.
-    Without `each`, messages are republished unchanged."""
+    """Path of the list or object to split into readings. The placeholder `{$key}` is an item's index or key.
+    Without `each`, a message is one reading, and JSON is republished unchanged."""
     max_topics: int = Field(10_000, ge=1, le=MAX_TOPICS)
     """Maximum number of output topics. At the limit, the sink skips readings from new sensors."""
+
+    # The file is read once, so the sink uses what was checked. Private attributes count in comparisons, so a reload
+    # restarts the sink if the file has changed.
+    _descriptor_set: bytes = PrivateAttr(b"")
+    _why_unreadable: str = PrivateAttr("")
+
+    def model_post_init(self, _context: object, /) -> None:
+        if self.descriptors is not None:
+            try:
+                self._descriptor_set = read_bytes(Path(self.descriptors), _MAX_DESCRIPTORS_BYTES)
+            except TextFileError as error:
+                self._why_unreadable = str(error)
+
+    def descriptor_set(self) -> bytes:
+        """Return the content that the file `descriptors` had when this section was loaded. Raises DescriptorsError."""
+        if self._why_unreadable:
+            raise DescriptorsError("descriptors", self._why_unreadable)
+        return self._descriptor_set
+
+    def missing_extra(self) -> str | None:
+        """Return the name of the extra that the format needs, if it isn't installed."""
+        library = _LIBRARIES.get(self.format)
+        return None if library is None or is_installed(library) else self.format
+
+    @property
+    def has_own_fields(self) -> bool:
+        """Whether the payloads have JSON's structure, so that the publisher and not the format defines a reading."""
+        return self.format not in ("sparkplug", "influx")
 
     @property
     def placeholders(self) -> list[str]:

@@ -1,7 +1,6 @@
 """Check the `unpack` sinks against their formats, against each other, and against the topic entries."""
 
 from collections.abc import Iterator, Sequence
-from importlib.util import find_spec
 
 from highway.config.problems import KeyPath
 from highway.config.schema import ConfigFile, TopicSection
@@ -12,6 +11,7 @@ from highway.config.unpack import (
     SPARKPLUG_NAMES,
     SPARKPLUG_NAMESPACE,
     TIME_FIELD,
+    DescriptorsError,
     UnpackSection,
 )
 from highway.config.yaml_loader import Document
@@ -19,6 +19,10 @@ from highway.extras import install_command
 from highway.mqtt.topics import intersection, matches
 
 _ANY = "\x01"  # replaces a wildcard in sample topics; no real filter has this level
+_PROTOBUF_KEYS = {
+    "descriptors": "the file from `protoc --include_imports --descriptor_set_out`",
+    "message": "the name of the payloads' message type",
+}
 
 
 def check_unpacking(document: Document, model: ConfigFile) -> None:
@@ -29,12 +33,13 @@ def check_unpacking(document: Document, model: ConfigFile) -> None:
         path: KeyPath = ("sinks", name)
         _check_placeholders(document, (*path, "unpack"), sink.unpack, sink.topics)
         _check_targets(document, (*path, "unpack", "to"), sink.unpack, model)
+        _check_message_type(document, (*path, "unpack"), sink.unpack)
+        if extra := sink.unpack.missing_extra():
+            # Only warn: the broker works without the sink, and the messages wait in the log.
+            remedy = f"install it with: {install_command(extra)}"
+            document.warn((*path, "unpack"), f"the extra `{extra}` is missing, so this sink can't work; {remedy}")
         if sink.unpack.format != "sparkplug":
             continue
-        if not has_protobuf():
-            # Only warn: the broker works without the sink, and the messages wait in the log.
-            remedy = f"install it with: {install_command('sparkplug')}"
-            document.warn((*path, "unpack"), f"the extra `sparkplug` is missing, so this sink can't work; {remedy}")
         if not all(_may_take(kind, sink.topics) for kind in ("NBIRTH", "NDEATH")):
             remedy = "write a filter such as spBv1.0/GROUP/+/NODE/#"
             document.warn((*path, "topics"), f"the sink needs the NBIRTH and NDEATH of each node too: {remedy}")
@@ -43,14 +48,25 @@ def check_unpacking(document: Document, model: ConfigFile) -> None:
                 document.add((*path, "topics", number), problem)
 
 
-def has_protobuf() -> bool:
-    """Return whether the library of the extra `sparkplug` is installed."""
-    return find_spec("google") is not None and find_spec("google.protobuf") is not None
+def _check_message_type(document: Document, path: KeyPath, unpack: UnpackSection) -> None:
+    given = [key for key in _PROTOBUF_KEYS if getattr(unpack, key) is not None]
+    if unpack.format != "protobuf":
+        for key in given:
+            document.add((*path, key), "this is only for `format: protobuf`: set that format, or remove this key")
+    elif missing := [f"`{key}`, {meaning}" for key, meaning in _PROTOBUF_KEYS.items() if key not in given]:
+        document.add((*path, "format"), f"Protobuf needs {', and '.join(missing)}")
+    elif not unpack.missing_extra():
+        from highway.config.unpack_descriptors import message_class_of  # noqa: PLC0415  needs the extra
+
+        try:
+            message_class_of(unpack)
+        except DescriptorsError as error:
+            document.add((*path, error.key), str(error))
 
 
 def _check_placeholders(document: Document, path: KeyPath, unpack: UnpackSection, sources: Sequence[str]) -> None:
-    if unpack.each is not None and unpack.format != "json":
-        document.add((*path, "each"), f"this is only for JSON, not for `format: {unpack.format}`: remove it")
+    if unpack.each is not None and not unpack.has_own_fields:
+        document.add((*path, "each"), f"this is only for JSON and formats like it, not for {unpack.format}: remove it")
     for name in unpack.placeholders:
         if level := SOURCE_LEVEL.fullmatch(name):
             if not any(source.endswith("#") or source.count("/") >= int(level[1]) for source in sources):
@@ -73,7 +89,7 @@ def _check_targets(document: Document, path: KeyPath, unpack: UnpackSection, mod
     entries = [entry for entry in model.topics if is_target(entry.topic)]
     if not entries and model.unmatched != "store":
         document.add(path, f"no log stores these topics: add a topic entry for {unpack.topic_filters[0].decode()}")
-    if unpack.format != "json" and entries and all(entry.description().time_field is None for entry in entries):
+    if not unpack.has_own_fields and entries and all(entry.description().time_field is None for entry in entries):
         remedy = f"add `time_field: {TIME_FIELD}` to their topic entry, unless the devices' clocks are wrong"
         document.warn(path, f"the readings will count at the time of their message, and not at their own: {remedy}")
 

@@ -23,6 +23,7 @@ from highway.sinks.unpack.json_format import JsonFormat
 from highway.sinks.unpack.line_protocol import InfluxFormat
 from highway.sinks.unpack.readings import MAX_READINGS, ArrivalTime, PackedMessage
 from highway.sinks.unpack.sparkplug import SparkplugFormat
+from tests.fuzz.binary_payloads import RANDOM, decoder_of, unpack_with
 from tests.harness import sparkplug
 
 MAX_PACKET = 1 << 20
@@ -197,7 +198,28 @@ def check_json(seed):
         assert all(topic.count("/") == 1 for topic, _ in readings_of(unpacked))
 
 
-CHECKS = (check_line_protocol, check_sparkplug, check_json)
+def check_binary(name, seed):
+    rng, decoder = random.Random(seed), decoder_of(name)
+    payload, expected = RANDOM[name](rng)
+    assert readings_of(unpack_with(decoder, payload)) == [("out/a", expected)]
+    for other in [rng.randbytes(rng.randint(1, 12)), *(damaged(rng, payload) for _ in range(10))]:
+        unpacked = unpack_with(decoder, other)
+        assert len(readings_of(unpacked)) == (0 if unpacked.reason else 1)
+
+
+def check_cbor(seed):
+    check_binary("cbor", seed)
+
+
+def check_msgpack(seed):
+    check_binary("msgpack", seed)
+
+
+def check_protobuf(seed):
+    check_binary("protobuf", seed)
+
+
+CHECKS = (check_line_protocol, check_sparkplug, check_json, check_cbor, check_msgpack, check_protobuf)
 
 
 def main():

@@ -116,7 +116,9 @@ def test_commands_find_the_broker_and_have_the_extras(highway: Service) -> None:
         container.run("highway status; highway pub -q 1 -t highway/A1/control -m 1")
         answer = container.run("highway query --topic highway/A1/control 'SELECT count(*) > 0 FROM readings'")
         assert "true" in answer.lower()
-        container.run("python -c 'import apprise, asyncpg, google.protobuf, jwt, nats, pyarrow.parquet'")
+        container.run(
+            "python -c 'import apprise, asyncpg, cbor2, google.protobuf, jwt, msgpack, nats, pyarrow.parquet'"
+        )
 
 
 def test_a_new_container_keeps_messages_and_tokens(highway: Service) -> None:

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import json
+import struct
 import subprocess
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import cbor2
 import jwt
+import msgpack
 import pyarrow.parquet as pq
 
 from tests.harness import sparkplug
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.databases import Postgresql
+from tests.harness.protobuf_types import descriptor_set
 from tests.harness.publisher import publish_all
 from tests.jetstream.processes import storage_of
 from tests.jetstream.server import NatsServer
@@ -60,6 +64,16 @@ def unpacked_temp(broker: BrokerProcess, topic: str, payload: bytes) -> float:
         return reading["temp"]
 
 
+def unpack_one(highway: Installation, payload: bytes, **keys: str) -> None:
+    with highway.broker(sinks={"up": {"topics": ["raw/#"], "unpack": {"to": "plant/a", **keys}}}) as broker:
+        assert unpacked_temp(broker, "raw/a", payload) == 21.5
+
+
+@trial_of("cbor")
+def unpack_cbor(highway: Installation) -> None:
+    unpack_one(highway, cbor2.dumps({"temp": 21.5}), format="cbor")
+
+
 @trial_of("jetstream")
 def store_a_message_on_nats(highway: Installation) -> None:
     with ExitStack() as stack:
@@ -82,6 +96,11 @@ def log_in_with_amqtts_plugin(highway: Installation) -> None:
         broker.client("app", username="anna", password=token) as client,
     ):
         client.ping()
+
+
+@trial_of("msgpack")
+def unpack_msgpack(highway: Installation) -> None:
+    unpack_one(highway, msgpack.packb({"temp": 21.5}), format="msgpack")
 
 
 @trial_of("notify")
@@ -109,6 +128,13 @@ def write_a_row(highway: Installation) -> None:
             publish_all(broker.port, "plant/a", [READING])
             wait_until(lambda: database.query("SELECT 1 FROM pg_tables WHERE tablename = 'readings'"), what="the table")
             wait_until(lambda: database.query("SELECT temp FROM readings") == [(21.5,)], what="the row")
+
+
+@trial_of("protobuf")
+def unpack_protobuf(highway: Installation) -> None:
+    (highway.folder / "farm.desc").write_bytes(descriptor_set({"Reading": ["float temp"]}))
+    payload = b"\x0d" + struct.pack("<f", 21.5)
+    unpack_one(highway, payload, format="protobuf", descriptors="farm.desc", message="farm.Reading")
 
 
 @trial_of("query")

@@ -22,12 +22,15 @@ class JsonFormat(Format):
         self._paths = {name: path_of(name) for name in section.placeholders}
 
     def _decode(self, message: PackedMessage, unpacked: Unpacked) -> None:
-        content = parse_payload(message.payload)
-        source_levels = message.topic_name.decode().split("/")
+        self._add_readings(message.topic_name, parse_payload(message.payload), message.payload, unpacked)
+
+    def _add_readings(self, source_topic: bytes, content: Any, payload: bytes | None, unpacked: Unpacked) -> None:
+        """Add the readings in a message's content. `payload` is that content as JSON, if it was sent as JSON."""
+        source_levels = source_topic.decode().split("/")
         if self._each is None:
             try:
                 topic_name = self._template.fill(source_levels, partial(self._value_of, None, content))
-                unpacked.add(topic_name, message.payload)
+                unpacked.add(topic_name, as_json(content) if payload is None else payload)
             except MisfitError as error:
                 unpacked.leave_out(str(error))
             return

@@ -10,7 +10,7 @@ from highway.storage import FLAG_QOS_MASK
 
 from .readings import ArrivalTime, ReadingKind
 
-_ANY_PAYLOAD = b"?"  # placeholder for `is_sign_of_life`; the sink has already skipped empty messages
+_ANY_PAYLOAD = b"?"  # placeholder for `is_sign_of_life`; the sink has already skipped retained deletions
 _FRESH_MS = 5000  # for a source message younger than this, the readings' own commit time is accurate enough
 
 

@@ -216,7 +216,7 @@ class UnpackSink(Sink):
         outcomes = []
         size, ends_at = 0, time.monotonic() + _TURN_S
         for offset, flags, commit_ms, topic_name, properties, payload in records:
-            if topic_name not in topics or not payload:
+            if topic_name not in topics or not (payload or decoder.decodes_empty(flags, properties)):
                 if offset in track.refusals.waiting:
                     track.refusals.done(offset, topic_name)
                 continue

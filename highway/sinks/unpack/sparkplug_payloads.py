@@ -7,7 +7,6 @@ the metrics of a large payload are counted before they are parsed.
 """
 
 import math
-import struct
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
+from .floats import shortest
 from .readings import UnfitError
 from .template import MisfitError
 
@@ -169,20 +169,6 @@ def _signed(bits: int, value: int) -> int:
     return value - (1 << bits) if value >> bits - 1 else value
 
 
-_FLOAT = struct.Struct("<f")
-
-
-def _shortest(value: float) -> float | None:
-    """Return the number with the fewest digits that is the same 32-bit float: 21.3, and not 21.299999237060547."""
-    if not math.isfinite(value):
-        return None
-    for digits in (6, 7, 8):  # `g` drops the zeros of a number that needs fewer
-        rounded = float(f"{value:.{digits}g}")
-        if _FLOAT.unpack(_FLOAT.pack(rounded))[0] == value:
-            return rounded
-    return float(f"{value:.9g}")
-
-
 def _finite(value: float) -> float | None:
     return value if math.isfinite(value) else None
 
@@ -196,7 +182,7 @@ _INTEGERS = ("int_value", "long_value")  # libraries differ in which of them has
 _TYPES: dict[int, tuple[tuple[str, ...], Callable[[Any], object]]] = {
     **{number: (_INTEGERS, partial(_signed, 8 << number - 1)) for number in (1, 2, 3, 4)},
     **{number: (_INTEGERS, partial(_unsigned, 8 << number - 5)) for number in (5, 6, 7, 8)},
-    9: (("float_value",), _shortest),
+    9: (("float_value",), shortest),
     10: (("double_value",), _finite),
     11: (("boolean_value",), bool),
     12: (("string_value",), _text),

@@ -9,7 +9,7 @@ from highway.broker.logs.feed import Feed
 from highway.config.sinks import SinkSection
 from highway.forwarding.sources import SCAN_RECORDS, LogSource
 from highway.mqtt import matches
-from highway.record_fields import COMMIT_MS, OFFSET, PAYLOAD, TOPIC
+from highway.record_fields import COMMIT_MS, FLAGS, OFFSET, PAYLOAD, PROPERTIES, TOPIC
 from highway.storage import Record
 
 from .formats import format_of
@@ -32,7 +32,8 @@ async def try_unpacking(broker: Broker, name: str, section: SinkSection) -> Tria
 
     def is_wanted(record: Record) -> bool:
         is_source = any(matches(topic_filter, record[TOPIC]) for topic_filter in topic_filters)
-        return is_source and bool(record[PAYLOAD]) and decoder.wants(record[TOPIC])
+        has_content = bool(record[PAYLOAD]) or decoder.decodes_empty(record[FLAGS], record[PROPERTIES])
+        return is_source and has_content and decoder.wants(record[TOPIC])
 
     newest: dict[Feed, Record] = {}
     for feed in broker.logs.holding(topic_filters):

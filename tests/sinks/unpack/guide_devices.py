@@ -4,6 +4,9 @@ import json
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
+import cbor2
+import msgpack
+
 from tests.harness.raw_client import RawClient
 from tests.harness.sparkplug import BOOLEAN, FLOAT, metric, payload
 
@@ -158,5 +161,25 @@ DEVICES = [
             "spBv1.0/hall/DBIRTH/press/pump": PRESSURE,
         },
         will=("spBv1.0/hall/NDEATH/press", payload(bd_seq=0)),
+    ),
+    Device(
+        60,
+        {"cbor/north": cbor2.dumps({1: 87.5})},
+        shown={"tanks/north": {"level": 87.5}},
+        alarms=["tanks/north"],
+        will=("cbor/north", b"0"),
+    ),
+    Device(
+        60,
+        {"msgpack/east": msgpack.packb({"probes": [{"id": 1, "temp": 14.2}]}, use_single_float=True)},
+        shown={"silos/east/1": {"temp": 14.2}},
+        alarms=["silos/east/1"],
+    ),
+    Device(
+        60,
+        {"protobuf/bed": bytes.fromhex("0d 6666fa41")},
+        shown={"soil/bed": {"moisture": 31.3}},
+        alarms=["soil/bed"],
+        will=("protobuf/bed", b""),
     ),
 ]

@@ -3,6 +3,7 @@
 import json
 import math
 import re
+import shutil
 import time
 from datetime import UTC, datetime
 from functools import partial
@@ -15,8 +16,9 @@ from tests.bridge import peers
 from tests.harness import sparkplug
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.commands import highway
-from tests.harness.guides import ROOT, blocks, section
+from tests.harness.guides import ROOT, Terminal, blocks, section
 from tests.harness.http import ask
+from tests.harness.protobuf_types import descriptor_set
 from tests.harness.raw_client import RawClient, close_all
 from tests.server.health.conftest import site  # noqa: F401  a fixture
 from tests.sinks.mail_server import IGNORE_PGPY
@@ -32,6 +34,7 @@ STEP_MINUTES = 4
 
 
 def write_recipes(folder):
+    (folder / "farm.desc").write_bytes(descriptor_set({"Reading": ["float moisture", "optional uint32 battery"]}))
     (folder / "conf.d").mkdir()
     for number, recipe in enumerate(blocks(GUIDE, "yaml")):
         (folder / "conf.d" / f"{number:02}.yaml").write_text(recipe, "utf-8")
@@ -130,6 +133,18 @@ def test_the_recipes_use_the_timestamps_of_the_devices_and_the_preview_is_as_pri
     publish(broker, TAGS_TOPIC, json.dumps(TAGS).encode())
     (console,) = blocks(GUIDE, "console")
     assert highway("sink", "test", "plc", "-c", broker.config).out.decode() == console.partition("\n")[2]
+
+
+@pytest.mark.skipif(not shutil.which("protoc"), reason="protoc is not installed")
+def test_the_protobuf_recipe_works_with_protoc(new_broker):
+    text, broker = section(GUIDE, "Protobuf"), new_broker(topics=[])
+    terminal = Terminal(broker.directory, broker.port)
+    (broker.directory / "farm.proto").write_text(*blocks(text, "proto"))
+    terminal.run(*blocks(text, "sh"))
+    assert "warning" not in broker.reload(**yaml.safe_load(*blocks(text, "yaml")))
+    terminal.run("echo 'moisture: 31.3' | protoc --encode=farm.Reading farm.proto > reading.bin")
+    terminal.run("highway pub -t protobuf/bed -f reading.bin")
+    wait_until(lambda: shown(broker, "value").get("soil/bed") == {"moisture": 31.3})
 
 
 @pytest.mark.slow
