@@ -1,5 +1,6 @@
 """Add "did you mean" advice to click's errors about commands, options and arguments."""
 
+import shlex
 from collections.abc import Sequence
 
 import click
@@ -54,6 +55,8 @@ def _command_advice(words: list[str], known: list[str], context: click.Context) 
     if context.parent is None and word in _FOREIGN_COMMANDS:
         return _FOREIGN_COMMANDS[word]
     choices = f"The commands are: {', '.join(known)}."
+    if _shows_by_name(context):
+        choices = f"To show {word!r}, run: {context.command_path} show {shlex.quote(word)}\n{choices}"
     if meant := nearest(word, known, likeness=_LIKENESS):
         return f"Did you mean {meant!r}?" + ("" if context.parent is None else f" {choices}")
     if word in _EDITING_VERBS and context.command.name in _CONFIGURED_NOUNS:
@@ -66,6 +69,12 @@ def _command_advice(words: list[str], known: list[str], context: click.Context) 
     return choices + examples
 
 
+def _shows_by_name(context: click.Context) -> bool:
+    """Return whether a group has the command `show NAME`, whose verb is easy to leave out."""
+    show = context.command.commands.get("show") if isinstance(context.command, click.Group) else None
+    return show is not None and any(isinstance(one, click.Argument) and one.required for one in show.params)
+
+
 def with_advice(error: click.ClickException, words: Sequence[str]) -> click.ClickException:
     """Add advice to one of click's own errors for the command line `words`. Other errors are returned unchanged."""
     if isinstance(error, click.BadOptionUsage) and error.option_name in ("-t", "--topic", "--forget"):
@@ -76,6 +85,8 @@ def with_advice(error: click.ClickException, words: Sequence[str]) -> click.Clic
     if isinstance(error, click.NoSuchOption):
         advice = _wrong_dashes(words, context) or _option_advice(error.option_name, context)
         return click.UsageError(f"No such option {error.option_name!r}. {advice}", context)
+    if advice := _config_file_advice(error.message, words):
+        return click.UsageError(f"{error.message}. {advice}", context)
     if not isinstance(error, click.BadParameter) or error.param is None:
         return error
     text = error.format_message()
@@ -86,6 +97,14 @@ def with_advice(error: click.ClickException, words: Sequence[str]) -> click.Clic
         advice = _wrong_dashes(words, context)
         return click.UsageError(f"{text} {advice}" if advice else text + _examples(context), context)
     return error
+
+
+def _config_file_advice(message: str, words: Sequence[str]) -> str:
+    """Return advice if click has found an extra argument that looks like a configuration file, or ""."""
+    if not message.startswith("Got unexpected extra argument"):
+        return ""
+    extra = (word for word in words if word.lower().endswith((".yaml", ".yml")) and word in message)
+    return next((f"To use this configuration file, write: -c {shlex.quote(word)}" for word in extra), "")
 
 
 def _long_options(context: click.Context) -> list[str]:

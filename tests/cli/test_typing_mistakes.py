@@ -29,6 +29,11 @@ def site(tmp_path_factory):
     ("typed", "words"),
     [
         ("stauts", "Did you mean 'status'?"),
+        ("serve highway.yaml", "To use this configuration file, write: -c highway.yaml"),
+        ("status site/main.yml", "write: -c site/main.yml"),
+        ("sessions pump-7", "To show 'pump-7', run: highway sessions show pump-7"),
+        ("sessions shop", "run: highway sessions show shop"),
+        ("sink archive", "run: highway sink show archive"),
         ("mute cold/box", "Did you mean 'highway alarms mute'?"),
         ("users delete anna", "Did you mean 'rm'?"),
         ("ban probe", "The commands are: address, client"),
