@@ -107,9 +107,11 @@ class OffsetError(StorageError):
 
     status = "OFFSET_ERROR"
 
-    def __init__(self, log: str, offset: int, log_start_offset: int, high_watermark: int) -> None:
+    def __init__(self, log: str, offset: int, log_start_offset: int, high_watermark: int, meaning: str = "") -> None:
         holds = describe_range(log_start_offset, high_watermark)
-        super().__init__(f"{self.status}: log {log!r} has no offset {offset}; {holds}")
+        why = f" ({meaning})" if meaning else ""
+        super().__init__(f"{self.status}: log {log!r} has no offset {offset}{why}; {holds}")
+        self.meaning = meaning  # `Gap.meaning`, if the offset is in a gap
         self.log = log
         self.offset = offset
         self.log_start_offset = log_start_offset

@@ -94,10 +94,21 @@ class Counters:
         return self.control_sent + self.publish_sent
 
     @property
+    def dropped(self) -> dict[str, int]:
+        """Return the parts of `publish_dropped`, by reason."""
+        return {
+            "slow": self.dropped_slow,
+            "too_large": self.skipped["too_large"],
+            "expired": self.skipped["expired"],
+            "member_left": self.dropped_member_left,
+            "unmatched": self.dropped_unmatched,
+            "denied": self.acl_denied,
+        }
+
+    @property
     def publish_dropped(self) -> int:
         """Return the number of denied or unmatched publishes, plus deliveries dropped for permitted subscribers."""
-        skipped = self.skipped["too_large"] + self.skipped["expired"]
-        return self.dropped_slow + self.dropped_member_left + self.dropped_unmatched + self.acl_denied + skipped
+        return sum(self.dropped.values())
 
 
 # Topic names below `$SYS/broker/`. Exporters derive metric names from them, so only letters, digits, `_`, `/` and

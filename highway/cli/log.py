@@ -93,7 +93,7 @@ def _verification_lines(found: Verification) -> Iterator[str]:
 @broker_options
 @json_option
 def gaps(name: str | None, data_dir: Path) -> None:
-    """List the offset ranges without messages, and their causes. Messages that retention has deleted are not listed.
+    """List the offset ranges without messages, and whether any were lost. Deletions by retention are not listed.
 
     \b
     Reasons:
@@ -111,7 +111,11 @@ def gaps(name: str | None, data_dir: Path) -> None:
     if name is not None and name not in states:
         check_directory(data_dir, [name])  # the log may be newer than the checkpoint
     names = [log_name for log_name in sorted(states) if name in (None, log_name)]
-    found = [{"log": log_name, **gap._asdict()} for log_name in names for gap in states[log_name].gaps]
+    found = [
+        {"log": log_name, **gap._asdict(), "may_be_loss": gap.may_be_loss, "meaning": gap.meaning}
+        for log_name in names
+        for gap in states[log_name].gaps
+    ]
     print_objects(found, _gap_row)
 
 
@@ -122,6 +126,7 @@ def _gap_row(gap: dict[str, Any]) -> dict[str, str]:
         "COUNT": number(gap["to_offset"] - gap["from_offset"]),
         "REASON": gap["reason"],
         "SINCE": rfc3339(gap["when_ms"]),
+        "MEANING": gap["meaning"],
     }
 
 

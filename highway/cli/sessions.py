@@ -27,10 +27,11 @@ def sessions() -> None:
 @broker_options
 @json_option
 def list_(data_dir: Path) -> None:
-    """List every session: state, lag, unacknowledged messages, and how long its in-flight window has been full.
+    """List every session: state, waiting messages, and how long its in-flight window has been full.
 
-    SINCE is the time since the client connected or left. LAG counts the stored messages that the session will get.
-    A LAG shown with <= is an upper bound, which may include messages on other topics.
+    SINCE is the time since the client connected or left. WAITING counts the messages that the client has yet to
+    acknowledge, sent or not. LAG counts only the unsent ones. A number shown with <= is an upper bound, which may
+    include messages on other topics.
     """
     print_objects(ask(data_dir, "GET", "sessions"), _row)
 
@@ -42,12 +43,18 @@ def _row(session: dict[str, Any]) -> dict[str, str]:
         "SINCE": age(session["since_ms"]),
         "FROM": session["peer"] or "-",
         "SUBSCRIPTIONS": number(session["subscriptions"]),
+        "WAITING": _bound(session) + number(_waiting(session)),
         "LAG": _bound(session) + number(session["lag"]),
         "UNACKED": number(session["inflight"]),
         "OLDEST UNACKED": _where(session["oldest_unacked"]),
         "WINDOW FULL": age(session["window_full_since_ms"]),
         "EXPIRES": _expiry(session),
     }
+
+
+def _waiting(session: dict[str, Any]) -> int:
+    """Return the number of waiting messages. Older brokers report only its two parts."""
+    return int(session.get("waiting_messages", session["lag"] + session.get("unacknowledged", 0)))
 
 
 def _where(unacked: dict[str, Any] | None) -> str:
@@ -73,6 +80,7 @@ def show(client: str, data_dir: Path) -> None:
     """Show the session of CLIENT: its subscriptions and positions, what it missed, and what happened to it.
 
     \b
+    waits for   the number of messages that the client has yet to acknowledge, sent or not; `lag` is the unsent ones
     stuck       the message that was unacknowledged at the end of three or more connections in a row
     largest     the largest unacknowledged message of a stuck client, if that is another one
     waiting     the first ten messages that the client has yet to acknowledge, oldest first
@@ -97,6 +105,7 @@ def _facts(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
     since = age(found["since_ms"])
     where = f", connected for {since} from {found['peer']}" if found["online"] else f" for {since}, {_end(found)}"
     yield "state", f"{found['state']}{where}"
+    yield "waits for", f"{_bound(found)}{counted(_waiting(found), 'message')}"
     yield "lag", f"{_bound(found)}{counted(found['lag'], 'message')}, {span(found['lag_seconds'])}"
     oldest = f", the oldest in {_where(found['oldest_unacked'])}" if found["inflight"] else ""
     yield "unacked", f"{number(found['inflight'])}{oldest}"
@@ -118,7 +127,8 @@ def _facts(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
         yield "members", f"{name}: {', '.join(group['clients'])}" + (f" and {more} more" if more else "")
     for gap in found["missed"]:
         label = "unused" if gap["reason"] == "unclean-stop" else "missed"
-        yield label, f"{gap['log']} {gap['from']} to {gap['to']}: {_WHY_MISSED.get(gap['reason'], gap['reason'])}"
+        why = _WHY_MISSED.get(gap["reason"]) or gap.get("meaning", gap["reason"])
+        yield label, f"{gap['log']} {gap['from']} to {gap['to']}: {why}"
     for item in found["skipped"]:
         last = f"; the last in log {item['log']} at offset {item['offset']}" if item["log"] else ""
         yield "skipped", f"{counted(item['messages'], 'message')}, {_WHY_SKIPPED[item['reason']]}{last}"
@@ -165,10 +175,6 @@ _WHY_MISSED = {
     "retention": "deleted by retention, on any topic of the log",
     "corruption": "lost by corruption, on any topic of the log",
     "skipped": "skipped by an operator",
-    "unclean-stop": (
-        "no messages, after a crash or a restore; a crash may lose messages that were not synced, and a restore those "
-        "since the backup"
-    ),
 }
 _WHY_SKIPPED = {
     "denied": "on topics that the client may not read",

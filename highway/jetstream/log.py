@@ -516,7 +516,8 @@ class StreamLog(EntryStream):
             raise self._not_found(offset)
         record = (await self._batch_at(offset)).record_at(offset)
         if record is None:
-            raise OffsetGapError(self.name, offset, self.log_start_offset, self.high_watermark)
+            meaning = "" if (gap := find_gap(self.gaps, offset)) is None else gap.meaning
+            raise OffsetGapError(self.name, offset, self.log_start_offset, self.high_watermark, meaning)
         return record
 
     def offset_at(self, wall_ms: int, done: Callable[[int | StorageError], None]) -> None:

@@ -15,6 +15,12 @@ SKIPPED = "skipped"  # on purpose: no record ever had these offsets
 # A log keeps at most this many gaps below its start offset. Each unclean stop adds a gap.
 MAX_PASSED = 20
 
+_MEANINGS = {
+    CORRUPTION: "messages were lost: their stored data is damaged",
+    RETENTION: "messages were deleted by retention",
+    SKIPPED: "nothing was lost: no message ever had these offsets",
+}
+
 _from_offset = attrgetter("from_offset")
 _to_offset = attrgetter("to_offset")
 _kind = attrgetter("reason", "may_be_loss")
@@ -32,6 +38,17 @@ class Gap(NamedTuple):
     def may_be_loss(self) -> bool:
         """Whether a record that was acknowledged or visible may have had one of these offsets."""
         return self.reason != SKIPPED
+
+    @property
+    def meaning(self) -> str:
+        """What the gap means to an operator, in plain words."""
+        if self.reason == UNCLEAN_STOP:
+            if self.may_be_loss:
+                return (
+                    "the last messages before a crash or a restore may be lost; most of these offsets were never used"
+                )
+            return "nothing was lost: these offsets were left unused after a crash"
+        return _MEANINGS.get(self.reason, self.reason)
 
 
 class UnusedOffsets(Gap):

@@ -15,6 +15,7 @@ from tests.harness.authenticator import EveryoneAuthenticator
 from tests.harness.clock import ManualClock
 from tests.harness.scheduler import ManualScheduler
 
+DELETED_BY_RETENTION = {"reason": "retention", "may_be_loss": True, "meaning": "messages were deleted by retention"}
 SMALL = StorageSettings(
     journal_file_bytes=1024 * 1024,
     memory_budget=4 * 1024 * 1024,

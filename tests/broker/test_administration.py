@@ -6,8 +6,8 @@ from highway.broker.operations import administration
 from highway.broker.operations.lag import session_lag
 from highway.broker.sessions.reader import SessionReader
 from highway.errors import HighwayError
-from highway.storage import Durability
-from tests.broker.harness import BrokerHarness
+from highway.storage import Durability, Gap
+from tests.broker.harness import DELETED_BY_RETENTION, BrokerHarness
 from tests.harness import packets, packets5
 
 ENTRIES = ((b"a/#", "a", Durability.FAST), (b"#", "other", Durability.FAST))
@@ -183,7 +183,7 @@ def test_session_details_show_missed_messages_before_and_after_the_client_return
     publish(harness, "a/x", 0, 10)
     log = harness.storage.logs["a"]
     log.log_start_offset = 4  # what retention does
-    missed = [{"log": "a", "from": 0, "to": 3, "reason": "retention"}]
+    missed = [{"log": "a", "from": 0, "to": 3, **DELETED_BY_RETENTION}]
     assert administration.session_detail(harness.broker.sessions["c"])["missed"] == missed
     assert harness.connect("c", clean=False).numbers() == [4, 5, 6, 7, 8, 9]
     assert administration.session_detail(harness.broker.sessions["c"])["missed"] == missed
@@ -200,7 +200,7 @@ def test_missed_and_skipped_messages_are_still_shown_after_a_restart(stop, harne
     harness.advance(1.0)
     getattr(harness, stop)()
     detail = administration.session_detail(harness.broker.sessions["c"])
-    assert {"log": "a", "from": 0, "to": 3, "reason": "retention"} in detail["missed"]
+    assert {"log": "a", "from": 0, "to": 3, **DELETED_BY_RETENTION} in detail["missed"]
     assert detail["skipped"] == [{"reason": "too_large", "messages": 1, "log": "a", "offset": 10}]
 
 
@@ -216,7 +216,7 @@ def test_a_gap_is_shown_once_although_unacknowledged_messages_are_resent_after_k
         harness.kill()
         found = administration.session_detail(harness.broker.sessions["c"])["missed"]
         assert [gap for gap in found if gap["reason"] == "retention"] == [
-            {"log": "a", "from": 0, "to": 3, "reason": "retention"}
+            {"log": "a", "from": 0, "to": 3, **DELETED_BY_RETENTION}
         ]
         assert len({str(gap) for gap in found}) == len(found)
 
@@ -396,3 +396,16 @@ def test_a_group_is_offline_if_all_members_are(harness):
     assert administration.positions(harness.broker, 1)[0]["state"] == "LIVE"
     member.drop()
     assert administration.positions(harness.broker, 1)[0]["state"] == "OFFLINE"
+
+
+def test_a_stored_session_still_knows_that_a_crash_lost_nothing(tmp_path):
+    harness = BrokerHarness(tmp_path / "data", ((b"#", "a", Durability.BALANCED),))
+    subscriber(harness, "a/x").send(packets.DISCONNECT)
+    publish(harness, "a/x", 0, 1)
+    harness.advance(1.0)
+    harness.kill()
+    (gap,) = harness.storage.logs["a"].gaps
+    session = harness.broker.sessions["c"]
+    session.note_gap(b"", "a", Gap(*gap))  # as it is loaded
+    (missed,) = administration.session_detail(session)["missed"]
+    assert (missed["reason"], missed["may_be_loss"]) == ("unclean-stop", False)

@@ -7,7 +7,7 @@ import pytest
 from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.access.token_bucket import Rate
 from highway.broker.operations import administration
-from tests.broker.harness import BrokerHarness
+from tests.broker.harness import DELETED_BY_RETENTION, BrokerHarness
 from tests.broker.model.trace import repeat
 from tests.broker.resuming import (
     EARLIEST,
@@ -228,7 +228,7 @@ def test_a_log_that_came_and_went_while_the_client_slept_is_reported(harness, st
     getattr(harness, stop)()
     assert gaps(wake(harness).drain()) == {(0, 1)}
     shown = administration.session_detail(administration.session_of(harness.broker, "device"))
-    assert shown["missed"] == [{"log": "own/own/1", "from": 0, "to": 1, "reason": "retention"}]
+    assert shown["missed"] == [{"log": "own/own/1", "from": 0, "to": 1, **DELETED_BY_RETENTION}]
 
 
 def test_notices_need_no_access_rule(harness):

@@ -14,7 +14,7 @@ from highway.broker.operations import administration
 from highway.broker.operations.topic_entry_reload import remove_empty_logs
 from highway.coroutines import run
 from highway.storage import Durability, LogSettings, LogTotals
-from tests.broker.harness import BrokerHarness, FakeClient
+from tests.broker.harness import DELETED_BY_RETENTION, BrokerHarness, FakeClient
 from tests.broker.steps import expire_all_messages
 from tests.harness import packets
 from tests.harness.timing import calls_of
@@ -278,7 +278,7 @@ def test_a_session_is_told_about_missed_messages_of_a_removed_log(short: BrokerH
     assert logs(short) == {"other": 0}
     short.restart()
     detail = administration.session_detail(short.broker.sessions["s"])
-    assert detail["missed"] == [{"log": "own/a/1", "from": 1, "to": 2, "reason": "retention"}]
+    assert detail["missed"] == [{"log": "own/a/1", "from": 1, "to": 2, **DELETED_BY_RETENTION}]
     publish(short, "a/1", b"3")
     assert received(short.connect("s", clean=False)) == [("a/1", b"3")]
 

@@ -26,9 +26,9 @@ from highway.broker.sessions.session import Session
 from highway.errors import HighwayError
 from highway.log_lines import about, rfc3339
 from highway.mqtt import ReasonCode
-from highway.storage import RETENTION, LogTotals
+from highway.storage import RETENTION, SKIPPED, UNCLEAN_STOP, Gap, LogTotals
 
-from .lag import Lag, groups_of, lag_in, session_lag
+from .lag import Lag, groups_of, lag_in, session_lag, waiting_for
 
 logger = logging.getLogger("highway.broker")
 
@@ -83,14 +83,16 @@ def log_of(broker: Broker, name: str, totals: LogTotals) -> dict[str, Any]:
         "ratio": round(totals.raw_bytes / totals.stored_bytes, 2) if totals.raw_bytes else None,
         "rate": round(feed.rate, 1),
         "segments": totals.segments,
-        "gaps": [
-            {"from": gap.from_offset, "to": gap.to_offset - 1, "reason": gap.reason, "when_ms": gap.when_ms}
-            for gap in log.gaps
-        ],
+        "gaps": [{**_gap(gap), "when_ms": gap.when_ms} for gap in log.gaps],
         "oldest_ms": wall_ms(totals.oldest_ms or log.last_ms) if visible else None,
         "newest_ms": wall_ms(log.last_ms) if visible else None,
         "readers": len(feed.cursors),
     }
+
+
+def _gap(gap: Gap) -> dict[str, Any]:
+    offsets = {"from": gap.from_offset, "to": gap.to_offset - 1}
+    return {**offsets, "reason": gap.reason, "may_be_loss": gap.may_be_loss, "meaning": gap.meaning}
 
 
 def session_of(broker: Broker, client_id: str) -> Session:
@@ -127,6 +129,7 @@ def session_summary(session: Session, lag: Lag | None = None) -> dict[str, Any]:
         "subscriptions": len(session.subscriptions),
         "lag": lag.messages,
         "lag_is_upper_bound": lag.is_upper_bound,
+        "waiting_messages": waiting_for(session, lag),
         "inflight": len(inflight),
         "unacknowledged": inflight.count_unacknowledged(),
         "window_full_since_ms": None if full_since_ms is None else session.core.storage.time.wall_ms(full_since_ms),
@@ -229,11 +232,20 @@ def session_detail(session: Session) -> dict[str, Any]:
             if gap.reason != RETENTION
             or not has_lost_nothing(cursor, cursor.reader.router, gap.from_offset, gap.to_offset)
         ]
-    detail["missed"] = [
-        {"log": log, "from": gap.from_offset, "to": gap.to_offset - 1, "reason": gap.reason}
-        for log, gap in dict.fromkeys(missed)
-    ]
+    detail["missed"] = [_missed(session, log, gap) for log, gap in dict.fromkeys(missed)]
     return detail
+
+
+def _missed(session: Session, log: str, gap: Gap) -> dict[str, Any]:
+    fields = {"log": log, **_gap(gap)}
+    if gap.reason == SKIPPED:  # unlike a log's gap with this reason, it had a message
+        fields["meaning"] = "an operator skipped the message"
+    elif gap.reason == UNCLEAN_STOP and (stored := session.core.storage.logs.get(log)) is not None:
+        # A session doesn't store whether the offsets were unused, but the log does.
+        for known in stored.gaps:
+            if known.reason == UNCLEAN_STOP and known.from_offset <= gap.from_offset < gap.to_offset <= known.to_offset:
+                fields |= {"may_be_loss": known.may_be_loss, "meaning": known.meaning}
+    return fields
 
 
 def _group_rows(name: bytes, group: Group) -> Iterator[dict[str, Any]]:

@@ -53,6 +53,14 @@ def session_lag(session: Session) -> Lag:
     return _total(lags)
 
 
+def waiting_for(session: Session, lag: Lag) -> int:
+    """Return how many messages wait for a session: those of its `lag`, and those that it hasn't acknowledged.
+
+    Pages and commands show this number, which is an upper bound if `lag` is one. For a group, see `count_waiting`.
+    """
+    return lag.messages + session.inflight.count_unacknowledged()
+
+
 def _total(lags: list[Lag]) -> Lag:
     unlisted = frozenset(feed for lag in lags for feed in lag.unlisted)
     return Lag(sum(lag.messages for lag in lags), any(lag.is_upper_bound for lag in lags), unlisted=unlisted)

@@ -5,6 +5,7 @@ import { Problem, get, records } from "./api.js";
 import { h, put, show } from "./dom.js";
 import { hasWildcard } from "./filters.js";
 import { day, hex, indented, moment, number, sizeText, withOffset } from "./format.js";
+import { gapLine } from "./gaps.js";
 import { HistoryCard } from "./history.js";
 import { SensorCard } from "./sensor.js";
 import { followLog } from "./tail.js";
@@ -103,9 +104,8 @@ export class LogPage {
       this.setFacts(log);
       this.history.series.setFilters(log.topics);
       const gaps = log.gaps.filter((gap) => gap.reason !== "skipped"); // these offsets never had messages
-      show(this.gaps, gaps.map((gap) => h("li", { class: gap.reason === "corruption" ? "error" : "warning" },
-        h("b", {}, gap.reason), h("span", {}, gap.from === gap.to ? `offset ${gap.from}` : `offsets ${gap.from} to ${gap.to}`),
-        gap.when_ms ? h("span", { class: "when" }, day(gap.when_ms).slice(0, 16)) : null)));
+      // A sensor's page is about its values, so it has only the gaps that may have held some.
+      show(this.gaps, gaps.filter((gap) => gap.may_be_loss || !this.sensor).map(gapLine));
     } catch (error) {
       this.fail(error);
     }
@@ -147,15 +147,19 @@ export class LogPage {
   begin() {
     if (this.reading) this.reading.abort();
     this.reading = new AbortController();
-    this.found = [];
-    this.rows.clear();
-    this.body.replaceChildren();
+    this.clear();
     this.history.reset();
     this.more.hidden = true;
     put(this.problem, "");
     this.following = false;
     this.tail.setAttribute("aria-pressed", "false");
     return this.reading.signal;
+  }
+
+  clear() {
+    this.found = [];
+    this.rows.clear();
+    this.body.replaceChildren();
   }
 
   follow() {
@@ -165,7 +169,9 @@ export class LogPage {
     this.tail.setAttribute("aria-pressed", "true");
     put(this.state, "waiting for the next message; Replay shows stored ones");
     const onAnswer = ({ records: fresh, skipped }, isStart) => {
-      this.skipped += skipped;
+      // Nobody was watching during an interruption. The list begins again, so that it has no hole to report.
+      if (isStart && skipped) this.clear();
+      this.skipped = isStart && skipped ? 0 : this.skipped + skipped;
       this.add(fresh.filter((record) => !this.rows.has(record.offset)));
       if (fresh.length || skipped) this.showLive();
       if (!isStart) return;
@@ -200,9 +206,7 @@ export class LogPage {
 
   addStored(stored) {
     const all = [...this.found, ...stored.filter((record) => !this.rows.has(record.offset))];
-    this.found = [];
-    this.rows.clear();
-    this.body.replaceChildren();
+    this.clear();
     this.add(all.sort((one, other) => one.offset - other.offset));
     this.showLive();
   }

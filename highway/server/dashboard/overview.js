@@ -2,8 +2,10 @@
 
 import { AttentionList } from "./attention.js";
 import { Chart } from "./chart.js";
-import { h, put, show, svg } from "./dom.js";
+import { h, put, show, showChanged, svg } from "./dom.js";
+import { DropList, dropNames } from "./drops.js";
 import { frequency, number, short, size, sizeText, span } from "./format.js";
+import { incidentNote } from "./gaps.js";
 
 const WINDOW_S = 3600;
 const SPARK = 60; // the number of samples in a log's sparkline
@@ -63,6 +65,7 @@ export class Overview {
       disk: new Tile("disk", "Disk full in"),
     };
     this.attention = new AttentionList();
+    this.drops = new DropList();
     this.commands = h("section", { class: "card commands", id: "commands", hidden: true });
     this.charts = ["in", "out"].map((way) => this.chart(way));
     this.logs = h("tbody");
@@ -73,15 +76,16 @@ export class Overview {
       this.attention.element,
       this.commands,
       h("div", { class: "tiles" }, Object.values(this.tiles).map((tile) => tile.element)),
+      this.drops.element,
       h("div", { class: "charts" }, this.charts.map((chart) => chart.card)),
       h("section", { class: "card" },
         h("div", { class: "head" }, h("h2", {}, "Topics and their logs"), this.hidden),
         h("table", { class: "stacked" },
           h("thead", {}, h("tr", {},
             ["Log", "Durability"].map((name) => h("th", {}, name)),
-            ["Retention", "Start", "End", "Rate"].map((name) => h("th", { class: "right" }, name)),
+            ["Retention", "Messages", "Rate"].map((name) => h("th", { class: "right" }, name)),
             h("th", {}, "Last minute"),
-            ["Bytes", "Compression", "Readers"].map((name) => h("th", { class: "right" }, name)))),
+            ["Bytes", "Compression", "Readers", "Losses"].map((name) => h("th", { class: "right" }, name)))),
           this.logs)),
       h("section", { class: "card" },
         h("div", { class: "head" }, h("h2", {}, "Subscribers, furthest behind first")),
@@ -109,7 +113,8 @@ export class Overview {
       put(chart.over, current.over);
       rates[chart.way] = current;
     }
-    this.updateTiles(state, rates, latest);
+    this.updateTiles(state, rates);
+    this.drops.set(state.dropped);
     this.updateCommands(state.commands_to_try);
     this.updateLogs(state, logRates);
     this.updateReaders(state);
@@ -124,15 +129,16 @@ export class Overview {
     }
   }
 
-  updateTiles(state, rates, latest) {
+  updateTiles(state, rates) {
     const { clients, in: incoming, out, dropped, sync, risk, disk } = this.tiles;
     clients.set(number(state.clients_connected), "", `${number(state.sessions)} ${state.sessions === 1 ? "session" : "sessions"}`);
     incoming.set(rates.in.value, rates.in.unit, `${short(state.publish_received)} since the start`);
     out.set(rates.out.value, rates.out.unit, `${short(state.publish_sent)} since the start`);
     put(incoming.over, rates.in.over);
     put(out.over, rates.out.over);
-    const now = latest.length > 1 ? latest[1][3] - latest[0][3] : 0;
-    dropped.set(number(state.publish_dropped), "", now > 0 ? `${number(now)} in the last seconds` : "since the start", state.publish_dropped > 0 ? "bad" : "");
+    const losses = state.dropped.filter((drop) => drop.is_recent_loss);
+    const dropCount = state.dropped.reduce((sum, drop) => sum + drop.messages, 0);
+    dropped.set(number(dropCount), "", dropNames(losses.length ? losses : state.dropped) || "since the start", losses.length ? "bad" : "");
     if (state.sync_p99_ms === null) sync.set("–", "", "no sync for a minute");
     else sync.set(state.sync_p99_ms < 10 ? String(+state.sync_p99_ms.toFixed(1)) : number(state.sync_p99_ms), "ms", "in the last minute", state.sync_p99_ms >= 500 ? "warn" : "");
     const [bytes, unit] = size(state.at_risk_bytes);
@@ -164,20 +170,20 @@ export class Overview {
     const filters = h("span", { class: "filters mono" });
     const badge = h("span", { class: "badge" });
     const line = svg("path");
-    const cells = Object.fromEntries(["Retention", "Start", "End", "Rate", "Bytes", "Compression", "Readers"].map((name) => [name, cell(name)]));
+    const cells = Object.fromEntries(["Retention", "Messages", "Rate", "Bytes", "Compression", "Readers", "Losses"].map((name) => [name, cell(name)]));
     const element = h("tr", { class: "log", "data-log": log.log, onclick: () => { location.hash = target; } },
       h("td", { "data-label": "Log" }, h("a", { href: target }, log.log), filters),
       h("td", { "data-label": "Durability" }, badge),
-      cells.Retention, cells.Start, cells.End, cells.Rate,
+      cells.Retention, cells.Messages, cells.Rate,
       h("td", { "data-label": "Last minute" }, svg("svg", { class: "spark", viewBox: "0 0 92 22", preserveAspectRatio: "none" }, line)),
-      cells.Bytes, cells.Compression, cells.Readers);
+      cells.Bytes, cells.Compression, cells.Readers, cells.Losses);
     const set = (now, current, rates) => {
       put(filters, now.topics.join("  "));
       put(badge, now.durability);
       badge.className = `badge ${now.durability}`;
       put(cells.Retention, now.retention);
-      put(cells.Start, number(now.log_start_offset));
-      put(cells.End, number(now.high_watermark));
+      put(cells.Messages, number(now.records));
+      showChanged(cells.Losses, incidentNote(now.incident));
       put(cells.Rate, `${current.value} ${current.unit}`);
       cells.Rate.title = current.over;
       put(cells.Bytes, sizeText(now.bytes + (now.journal_bytes ?? 0)));

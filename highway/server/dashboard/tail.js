@@ -28,5 +28,7 @@ export function followLog(log, filter, signal, onAnswer, onError) {
   };
   const refresher = new Refresher(load, () => POLL_MS, LIVE);
   signal.addEventListener("abort", () => refresher.stop());
+  // A hidden tab doesn't poll, which interrupts the tail.
+  document.addEventListener("visibilitychange", () => { answeredMs = -Infinity; }, { signal });
   refresher.now();
 }

@@ -161,6 +161,14 @@ def _row_of(api: Api, topic: bytes, refusals: dict[str, Refusal], alarms: RowAla
     return found
 
 
+async def summaries_elsewhere(api: Api, client_ids: list[str]) -> dict[str, dict[str, Any]]:
+    """Return the summaries of the sessions that are at other nodes, by client id."""
+    found = dict(await api.sampler.ask_nodes("summaries", client_ids))
+    for summary in found.values():  # a node of an earlier release sends only the two parts
+        summary.setdefault("waiting_messages", summary["lag"] + summary["unacknowledged"])
+    return found
+
+
 async def _clients_of(api: Api, names: list[bytes | str]) -> _Clients:
     """Find the clients of the rows `names`, asking other nodes and reading logs where necessary."""
     topics = api.broker.core.devices.topics
@@ -175,7 +183,7 @@ async def _clients_of(api: Api, names: list[bytes | str]) -> _Clients:
     sessions = api.broker.sessions
     await lags_of(api.broker, {sessions[client_id] for client_id in ids.values() if client_id in sessions})
     absent = {client_id for client_id in ids.values() if client_id and client_id not in api.broker.sessions}
-    return _Clients(ids, dict(await api.sampler.ask_nodes("summaries", list(absent))), users)
+    return _Clients(ids, await summaries_elsewhere(api, list(absent)), users)
 
 
 def _describe(
@@ -208,7 +216,7 @@ def _describe(
         "client": client_id or None,
         "user": publisher or summary.get("user"),
         "online": summary.get("online", False) if has_connection else None,
-        "waiting": summary.get("lag", 0) + summary.get("unacknowledged", 0),
+        "waiting": summary.get("waiting_messages", 0),
         "waiting_is_upper_bound": summary.get("lag_is_upper_bound", False),
         "refusal": None
         if refusal is None

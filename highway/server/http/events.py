@@ -20,6 +20,7 @@ from aiohttp import web
 
 from highway.broker.logs.feed import Feed
 from highway.errors import StorageError
+from highway.mqtt.topics import has_wildcard
 from highway.record_fields import PAYLOAD
 from highway.storage import Record
 from highway.tasks import aligned_s
@@ -36,6 +37,7 @@ TAIL_INTERVAL_S = 0.25
 MAX_RECORDS = 100  # per interval; 400 a second are more than a person can read
 # Newest records to read per interval. A filter that matches few records must not make the broker read all of them.
 MAX_SCANNED = 2000
+_MAX_SCANNED_FOR_TOPIC = 50_000  # one topic is found through the index, without looking at each record
 MAX_BYTES = 1 << 18  # payload bytes per event or answer
 _POLL_INTERVALS = 4  # the dashboard polls a tail once a second, so one answer may have the records of four intervals
 _KEEP_ALIVE_INTERVALS = 20  # 5 s
@@ -76,7 +78,8 @@ async def _newest(
 ) -> models.LogTail:
     """Return the newest matching records with the offsets `new`. Raises ConnectionError and StorageError."""
     stored = range(max(new.start, feed.log.log_start_offset), new.stop)
-    scanned = stored[-MAX_SCANNED * intervals :]
+    is_one_topic = topic_filter and not has_wildcard(topic_filter)
+    scanned = stored[-(_MAX_SCANNED_FOR_TOPIC if is_one_topic else MAX_SCANNED) * intervals :]
     skipped = max(0, new.stop - new.start) - len(scanned)  # on a 32-bit system, `len(new)` may overflow
     shown: deque[Record] = deque()
     size = 0

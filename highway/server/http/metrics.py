@@ -80,14 +80,6 @@ class _Scrape(Collector):
 
 def _clients(broker: Broker) -> dict[str, Any]:
     counters = broker.core.counters
-    dropped = {
-        "slow": counters.dropped_slow,
-        "too_large": counters.skipped["too_large"],
-        "expired": counters.skipped["expired"],
-        "member_left": counters.dropped_member_left,
-        "unmatched": counters.dropped_unmatched,
-        "denied": counters.acl_denied,
-    }
     return {
         "connections": counters.connections_open,
         "connects_total": dict(counters.connects),
@@ -96,7 +88,7 @@ def _clients(broker: Broker) -> dict[str, Any]:
         },
         "publish_repeated_total": counters.repeated,
         "publish_sent_total": counters.publish_sent,
-        "publish_dropped_total": dropped,
+        "publish_dropped_total": counters.dropped,
         "gap_notices_dropped_total": counters.gap_notices_dropped,
         "passed_over_total": counters.skipped["denied"],
         "offset_not_found_total": counters.offset_not_found,

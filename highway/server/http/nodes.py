@@ -17,6 +17,7 @@ from highway.storage import Cluster
 from highway.tasks import stop_tasks
 
 from .device_clients import QUESTIONS
+from .drops import joined_drops
 from .sampler import COUNTERS, HISTORY_INTERVAL, INTERVAL_S, MAX_READERS, Sampler
 
 _SUMMED = ("clients_connected", "sessions", "subscriptions", "backlog_bytes", "connections", "at_risk_bytes")
@@ -113,6 +114,7 @@ class OtherNodes:
         if "readers" in own:
             readers = [reader for node in nodes for reader in node["readers"]]
             joined["readers"] = heapq.nlargest(max_readers, readers, key=itemgetter("lag"))
+            joined["dropped"] = joined_drops(row for node in nodes for row in node.get("dropped", ()))
             joined["logs"] = _with_all_readers(own["logs"], nodes)
         return joined
 

@@ -7,8 +7,10 @@ import asyncio
 import heapq
 from collections import deque
 from itertools import pairwise
+from operator import itemgetter
 from typing import Any
 
+from highway import __version__
 from highway.broker import Broker
 from highway.broker.history_logs import history_log_of
 from highway.broker.logs.feed import Feed
@@ -17,9 +19,10 @@ from highway.config.units import UNLIMITED, format_duration, format_size
 from highway.metrics.histogram import quantile
 from highway.server.health.findings import Health
 from highway.server.reloader import Reloader
-from highway.storage import LogTotals
+from highway.storage import RETENTION, SKIPPED, LogTotals
 from highway.tasks import Regular
 
+from .drops import Drops
 from .mean_rates import Meter
 
 COUNTERS = ("publish_received", "publish_sent", "publish_dropped")  # the counters that the charts show
@@ -48,6 +51,7 @@ class Sampler:
         self._meters: dict[str, Meter] = {}  # one for each name in COUNTERS
         self._log_meters: dict[str, Meter] = {}
         self._syncs: deque[list[int]] = deque(maxlen=SYNC_WINDOW + 1)
+        self._drops = Drops(broker.core)
         self._sample_count = 0
         self._state: dict[str, Any] = {}
         self._state_at = float("-inf")
@@ -91,6 +95,7 @@ class Sampler:
             ends = {name: feed.log.log_end_offset for name, feed in broker.logs.feeds.items()}
             self._log_meters = self._metered(self._log_meters, ends)
         self._syncs.append(list(broker.core.storage.sync_seconds.counts))
+        self._drops.sample()
         self._sample_count += 1
 
     def _metered(self, meters: dict[str, Meter], counts: dict[str, int]) -> dict[str, Meter]:
@@ -146,6 +151,8 @@ class Sampler:
         p99 = self.sync_p99_s
         return {
             **administration.status(broker),
+            "version": __version__,
+            "dropped": self._drops.as_json(),
             "time_ms": broker.core.clock.now_ms(),
             "connections": broker.core.counters.connections_open,
             "mean_received": self._mean(self._meters.get("publish_received")),
@@ -176,7 +183,9 @@ class Sampler:
         fields["mean"] = self._mean(self._log_meters.get(feed.log.name))
         fields["live"] = sum(cursor.live for cursor in feed.cursors)
         fields["catchup"] = len(feed.cursors) - fields["live"]
-        del fields["gaps"]
+        incidents = [gap for gap in fields.pop("gaps") if gap["reason"] not in (RETENTION, SKIPPED)]
+        # The newest crash or damage that may have lost messages, or else the newest crash.
+        fields["incident"] = max(incidents, key=itemgetter("may_be_loss", "when_ms"), default=None)
         return fields
 
 

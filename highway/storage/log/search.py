@@ -136,7 +136,8 @@ class Search:
             raise self._not_found(offset)
         gap = find_gap(self._log.gaps, offset)
         is_damaged = gap is not None and gap.reason == CORRUPTION
-        raise (OffsetCorruptError if is_damaged else OffsetGapError)(self._log.name, offset, start, watermark)
+        meaning = "" if gap is None else gap.meaning
+        raise (OffsetCorruptError if is_damaged else OffsetGapError)(self._log.name, offset, start, watermark, meaning)
 
     async def _read_segments(self, read: Callable[[list[Segment]], T], offset: int = 0) -> T:
         """Run `read(segments)` in the pool, with the segments from the one that holds `offset` on; return its result.

@@ -43,7 +43,7 @@ def test_numbers_move_while_messages_are_published(broker: BrokerProcess, show: 
     expect(page.locator("#clients .value")).to_have_text("0")
     expect(page.locator("tr[data-log=plant] td[data-label=Durability]")).to_have_text("SAFE")
     expect(page.locator("#dropped")).not_to_have_class("bad")
-    end = page.locator("tr[data-log=plant] td[data-label=End]")
+    end = page.locator("tr[data-log=plant] td[data-label=Messages]")
     before = int(end.inner_text().replace(",", ""))
     with broker.client("reader") as reader:
         reader.subscribe(("plant/#", 0))
@@ -243,7 +243,7 @@ def test_attention_list_has_a_damaged_range(tmp_path: Path, show: Callable[..., 
             expect(damaged).to_contain_text("Log plant:")
         expect(page.locator("#health")).to_have_text("needs attention")
         page.goto(f"http://127.0.0.1:{port}/#/log/plant")
-        expect(page.locator("#gaps li.error")).to_contain_text("corruption")
+        expect(page.locator("#gaps li.error")).to_contain_text("Messages were lost")
 
 
 def test_attention_list_has_a_failed_reload(tmp_path: Path, show: Callable[..., Page]) -> None:

@@ -151,6 +151,18 @@ def test_a_hidden_tab_asks_nothing_and_catches_up_when_it_is_shown(broker, page)
     expect(page.locator("#outdated")).to_be_hidden()
 
 
+def test_a_sensor_has_no_skipped_messages_because_its_tab_was_hidden(broker, page):
+    page.goto(SENSOR)
+    expect(page.locator("#state")).to_have_text("live")
+    page.evaluate(SET_HIDDEN, arg=True)
+    publish_all(broker.port, "cold/dairy", [b'{"temp": %d.5}' % number for number in range(450)])
+    page.evaluate(SET_HIDDEN, arg=False)
+    rows = page.locator(".messages tbody tr")
+    expect(rows.first).to_contain_text("449.5")
+    expect(rows.last).to_contain_text(" 50.5")  # the newest 400, without a hole below them
+    expect(page.locator("#state")).to_have_text("live")
+
+
 def test_a_tab_that_is_shown_again_warns_until_it_has_new_values(page):
     page.goto("/#/sensors")
     expect(page.locator(".sensors")).to_contain_text("4.25")

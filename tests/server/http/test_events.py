@@ -79,6 +79,15 @@ def test_a_polled_tail_continues_where_the_previous_answer_ended(broker, get):
         assert get(f"{path}&offset={offset}").json() == {"records": [], "skipped": 0, "next_offset": end + 2}
 
 
+def test_the_tail_of_one_topic_does_not_skip_because_other_topics_are_busy(broker, get):
+    path = "/api/v1/logs/small/tail?topic=small/rare"
+    end = get(path).json()["next_offset"]
+    publish_all(broker.port, "small/rare", [b"old"])
+    publish_all(broker.port, "small/busy", [b"1"] * 8100)
+    answer = get(f"{path}&offset={end}").json()
+    assert ([record["payload"] for record in answer["records"]], answer["skipped"]) == (["old"], 0)
+
+
 def test_a_polled_tail_that_is_far_behind_gets_the_newest_records(get):
     answer = get("/api/v1/logs/road/tail?offset=0").json()
     assert [record["offset"] for record in answer["records"]] == list(range(2600, 3000))

@@ -1,0 +1,37 @@
+// The reasons for which the broker has dropped messages since its start.
+
+import { h, showChanged } from "./dom.js";
+import { ago, number } from "./format.js";
+
+// By reason: a short name, an explanation, and the page that shows more.
+const REASONS = {
+  expired: ["expired", "expired before delivery, as their publishers intended"],
+  denied: ["denied", "denied by the access rules", "#/clients?tab=refusals"],
+  unmatched: ["topic refused", "on a reserved topic, or one that no topic entry matches"],
+  too_large: ["too large", "larger than a subscriber accepts"],
+  slow: ["slow subscriber", "missed by a slow subscriber, on topics that are not stored"],
+  member_left: ["member left", "sent with QoS 2 to a group member whose session then ended"],
+};
+
+const wordsOf = (reason) => REASONS[reason] ?? [reason, reason];
+
+export const dropNames = (drops) => drops.map(({ reason }) => wordsOf(reason)[0]).join(", ");
+
+export class DropList {
+  constructor() {
+    this.list = h("ul", { class: "lines" });
+    this.element = h("section", { class: "card", id: "drops", hidden: true },
+      h("div", { class: "head" }, h("h2", {}, "Dropped since the start")), this.list);
+  }
+
+  set(drops) {
+    this.element.hidden = !drops.length;
+    showChanged(this.list, drops.map(({ reason, messages, last_ms: lastMs, is_recent_loss: isRecentLoss }) => {
+      const [, text, href] = wordsOf(reason);
+      return h("li", { "data-reason": reason },
+        h("b", { class: isRecentLoss && "alarmed" }, number(messages)),
+        href ? h("a", { href }, text) : h("span", {}, text),
+        h("span", { class: "when" }, `last ${ago(lastMs)}`));
+    }));
+  }
+}
