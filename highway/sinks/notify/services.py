@@ -1,21 +1,18 @@
 """Send a text to one URL with the Apprise library. Escape markup in the text, and keep the URL out of errors."""
 
-import asyncio
 import json
 import logging
 import re
 import threading
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future
-from typing import Any, TypeVar
+from collections.abc import Sequence
+from typing import Any
 from urllib.parse import unquote
 
 from highway.extras import install_command
 from highway.log_lines import HIDDEN, printable
 from highway.sinks.sink import TargetError
-
-T = TypeVar("T")
+from highway.sinks.threads import in_own_thread
 
 _TITLE = "Highway"  # a fixed title without message text, because Apprise escapes titles only for some services
 _MAX_SUBJECT_CHARS = 150
@@ -66,7 +63,7 @@ class Service:
 
     async def load(self) -> None:
         """Let Apprise check the URL, which sends nothing. Raises TargetError."""
-        self._plugin = await _in_own_thread(self._load)
+        self._plugin = await in_own_thread("notify", self._load)
 
     async def send(self, texts: Sequence[str]) -> str:
         """Send the first of `texts` that fits the service's size limit, or truncate the last. Raises TargetError.
@@ -74,7 +71,7 @@ class Service:
         If the service may have refused the text for its length, retry at half the size, repeatedly. Returns the reason
         if only some of the URL's recipients were reached, and otherwise "".
         """
-        return await _in_own_thread(lambda: self._send(texts))
+        return await in_own_thread("notify", lambda: self._send(texts))
 
     def _send(self, texts: Sequence[str]) -> str:
         if self._plugin is None:
@@ -243,18 +240,3 @@ def _needs_implicit_tls(plugin: Any, url: str) -> bool:
 def _explains(level: str, line: str) -> bool:
     """Return whether a line of Apprise's log says why an attempt has failed."""
     return level in ("WARNING", "ERROR") or line.startswith(_CAUSE)
-
-
-async def _in_own_thread(work: Callable[[], T]) -> T:
-    """Run `work` in a new daemon thread, so that a hung service blocks neither a thread pool nor the broker's exit."""
-    result: Future[T] = Future()
-    result.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            result.set_result(work())
-        except Exception as error:  # noqa: BLE001  the caller gets it
-            result.set_exception(error)
-
-    threading.Thread(target=run, name="notify", daemon=True).start()
-    return await asyncio.wrap_future(result)
