@@ -1,16 +1,13 @@
 """Post rows to a web server, as a list in JSON."""
 
-import json
-from base64 import b64encode
 from collections.abc import Sequence
 from http import HTTPStatus
-from typing import Any
 
 from highway.config.sinks import SinkSection
 from highway.errors import HighwayError
 from highway.forwarding.policy import SendFailure
-from highway.log_lines import rfc3339
 
+from .json_rows import row_as_json
 from .posting import Answer, PostingTarget
 from .rows import Row
 from .sink import RefusedError, TargetError
@@ -40,19 +37,8 @@ class HttpTarget(PostingTarget):
 
     def _encode(self, rows: Sequence[Row]) -> bytes:
         # Encode row by row: one large `json.dumps` call would hold the GIL and stall the event loop.
-        items = (json.dumps(self._item(row), ensure_ascii=False) for row in rows)
+        items = (row_as_json(row, self._section) for row in rows)
         return f"[{','.join(items)}]".encode(errors="replace")
-
-    def _item(self, row: Row) -> dict[str, Any]:
-        offset, _, time_ms, topic, _, payload = row.record
-        item = {"topic": topic.decode(errors="replace"), "time": rfc3339(time_ms), "log": row.log, "offset": offset}
-        item.update(zip(self._section.columns, row.values, strict=True))
-        if self._section.has_payload:
-            try:
-                item["payload"] = payload.decode()
-            except UnicodeDecodeError:
-                item["payload_bytes"] = b64encode(payload).decode()
-        return item
 
     def _check(self, answer: Answer, rows: Sequence[Row]) -> None:  # noqa: ARG002  the answer names no rows
         if HTTPStatus.OK <= answer.status < HTTPStatus.MULTIPLE_CHOICES:
