@@ -36,7 +36,7 @@ MAX_BYTES = 8 * 1024 * 1024
 
 
 class DatabaseSink(Sink):
-    """A sink that writes batches of rows to PostgreSQL, InfluxDB or a web server."""
+    """A sink that writes batches of rows to PostgreSQL, InfluxDB, Kafka or a web server."""
 
     def __init__(
         self, broker: Broker, name: str, section: SinkSection, client_id: str, target: Target | MarkedTarget
@@ -224,12 +224,14 @@ class DatabaseSink(Sink):
             return
         refusal = await self._try(progress, [row for rows in messages for row in rows])
         if refusal is None:
-            self._count_written(len(messages))
-            for row, *_ in messages if logs_with_refusals else ():
-                self._tracks[row.log].refusals.accepted(row.record[OFFSET], row.record[TOPIC])
+            self._accept(messages, logs_with_refusals)
         elif refusal.unfit:
             unfit = self._reject_unfit(progress, refusal)
-            await self._put(progress, [rows for rows in messages if rows[0].place not in unfit])
+            rest = [rows for rows in messages if rows[0].place not in unfit]
+            if not refusal.has_written_rest:
+                await self._put(progress, rest)
+            elif rest:
+                self._accept(rest, logs_with_refusals)
         elif len(messages) > 1:
             half = len(messages) // 2
             await self._put(progress, messages[:half])
@@ -239,6 +241,12 @@ class DatabaseSink(Sink):
             progress.refuse(row)
             refusals = self._tracks[row.log].refusals
             self._count_rejected(refusals.refuse(row.record[OFFSET], row.record[TOPIC], refusal.failure, str(refusal)))
+
+    def _accept(self, messages: Sequence[list[Row]], logs_with_refusals: set[str]) -> None:
+        """Count messages as written, and remove those that were refused before from the retry queue."""
+        self._count_written(len(messages))
+        for row, *_ in messages if logs_with_refusals else ():
+            self._tracks[row.log].refusals.accepted(row.record[OFFSET], row.record[TOPIC])
 
     def _reject_unfit(self, progress: WriteProgress, refusal: RefusedError) -> Container[tuple[str, int]]:
         """Turn the messages in `refusal.unfit` into dead letters, log one warning, and return their (log, offset)."""

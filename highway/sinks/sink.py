@@ -28,13 +28,17 @@ class TargetError(HighwayError):
 class RefusedError(HighwayError):
     """The database rejected some rows, so the batch was written only in part or not at all.
 
-    `unfit` lists the permanently rejected rows, if the database's response identifies them.
+    `unfit` lists the permanently rejected rows, if the database's response identifies them. The sink then writes the
+    other rows again, unless the target says with `has_written_rest` that it has stored them.
     """
 
-    def __init__(self, detail: str, failure: SendFailure, unfit: Sequence[Row] = ()) -> None:
+    def __init__(
+        self, detail: str, failure: SendFailure, unfit: Sequence[Row] = (), *, has_written_rest: bool = False
+    ) -> None:
         super().__init__(detail)
         self.failure = failure
         self.unfit = unfit
+        self.has_written_rest = has_written_rest
 
 
 class Rejections(NamedTuple):

@@ -40,6 +40,9 @@ class Target(_Connection):
     async def write(self, rows: Sequence[Row]) -> None:
         """Write rows durably. Raises TargetError and RefusedError."""
 
+    async def idle(self) -> None:
+        """Look after the connection, about once a second while there is nothing to write. Raises TargetError."""
+
 
 class MarkedTarget(_Connection):
     """A database that commits the sink's positions with the rows, so delivery is exactly once.

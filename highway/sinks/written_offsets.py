@@ -60,8 +60,10 @@ class WriteProgress:
         return self._receipts.get((sink, _RECEIPT), 0) < count
 
     async def check(self) -> None:
-        """Raise TargetError if the database was restored. Only an idle sink needs this, because writes check too."""
-        if self._has_marks and await self.is_restored():
+        """Raise TargetError if an idle sink's target has failed or was restored. Writes check that too."""
+        if isinstance(self._target, Target):
+            await self._target.idle()
+        elif await self.is_restored():
             raise TargetError("the database has lost rows, which the sink writes again")
 
     def accept_restore(self) -> None:
