@@ -254,6 +254,7 @@ sinks: {}
 #       table: readings
 #     influxdb: {url: "http://influx.example:8086/write?db=plant", token: {file: influx.token}, measurement: plant, tags: [site]}
 #     http: {url: "https://app.example/readings", token: {file: app.token}, cafile: ca.pem} # influxdb takes cafile too
+#     kafka: {servers: ["kafka.example:9093"], topic: readings, tls: true}
 #     notify: {urls: {file: notify.urls}, pause: 10s..5m} # e-mail, ntfy, Telegram, Slack and others
 #     parquet: {directory: /srv/readings, period: hour} # or day
 

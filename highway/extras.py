@@ -13,6 +13,7 @@ REQUIREMENTS = {
     "cbor": "cbor2>=6.3",
     "jetstream": "nats-py>=2.17,<2.18",
     "jwt": "PyJWT>=2.10 sqlalchemy>=2.0.41",
+    "kafka": "confluent-kafka>=2.16",
     "msgpack": "msgpack>=1.1",
     "notify": "apprise>=2.4,<2.5",
     "parquet": "pyarrow>=18",

@@ -22,7 +22,7 @@ from hypothesis import is_hypothesis_test
 from tests.harness.depth import FIRST_SEED
 
 SLOW_FOLDERS = {"benchmarks", "clients", "crash", "examples", "fuzz", "integration", "jetstream", "releases"}
-SLOW_FIXTURES = {"compiler", "database", "dist", "mail", "new_gateway", "new_pair", "supervised", "tab"}
+SLOW_FIXTURES = {"compiler", "database", "dist", "empty_kafka", "mail", "new_gateway", "new_pair", "supervised", "tab"}
 LARGE_IMPORT = re.compile(r"^(from|import) (numpy|pandas|playwright|schemathesis)\b", re.MULTILINE)
 
 

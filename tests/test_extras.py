@@ -46,7 +46,7 @@ def test_the_advice_for_the_small_debian_package_is_the_full_one(monkeypatch):
 
 @pytest.mark.parametrize(
     ("processor", "without_wheels"),
-    [("amd64", set()), ("arm64", set()), ("armhf", {"cbor", "msgpack", "parquet", "postgresql", "query"})],
+    [("amd64", set()), ("arm64", set()), ("armhf", {"cbor", "kafka", "msgpack", "parquet", "postgresql", "query"})],
 )
 def test_the_package_and_the_image_have_all_extras_with_wheels(processor, without_wheels, tmp_path):
     (tmp_path / "dpkg").write_text(f"#!/bin/sh\necho {processor}\n")

@@ -38,10 +38,10 @@ for _command in sink.commands.values():
 def test(name: str, config_file: Path | None) -> int:
     """Send a test message through the sink NAME, as configured.
 
-    A `notify` sink sends a test message to each URL, and an `http` sink posts an empty list; no broker needs to run. An
-    `unpack` sink previews the result for the newest message in the running broker, and stores nothing. With sudo, the
-    command first checks that the installed service can read the secrets and certificates. Exit code 1 when the test
-    fails, 3 when the sink doesn't exist.
+    A `notify` sink sends a test message to each URL, an `http` sink posts an empty list, and a `kafka` sink logs in
+    and looks up its topic; no broker needs to run. An `unpack` sink previews the result for the newest message in the
+    running broker, and stores nothing. With sudo, the command first checks that the installed service can read the
+    secrets and certificates. Exit code 1 when the test fails, 3 when the sink doesn't exist.
     """
     from highway.cli.service_files import load_for_service  # noqa: PLC0415  slow to import
     from highway.config.sinks import KINDS  # noqa: PLC0415  slow to import

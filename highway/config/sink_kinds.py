@@ -18,6 +18,7 @@ class SinkKind:
     library: str | None = None  # the module that the kind's extra installs; the extra is named like the key
     unused_keys: tuple[str, ...] = ()  # the common keys of sinks that have no effect
     inherits_columns: bool = True  # whether `columns` defaults to the `fields` of the topic entries
+    passes_messages: bool = False  # without `columns`, a row is the unchanged message instead of a reading
     starts_at_latest: bool = False  # for kinds whose old messages could alert someone
     has_dead_letters: bool = True
 

@@ -11,6 +11,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from highway.broker.access.authorisation import is_reserved
 from highway.config.descriptions import LOG_COLUMNS, NAME, PayloadField, ValueType
+from highway.config.kafka import KafkaSection
 from highway.config.postgresql_url import translate_url
 from highway.config.problems import KeyPath
 from highway.config.secret_files import SecretError
@@ -207,12 +208,12 @@ class NotifySection(TargetSection):
 
 
 class SinkSection(Section):
-    """A destination for messages, with exactly one of `parquet`, `postgresql`, `influxdb`, `http`, `notify`, `unpack`."""
+    """A destination for messages, with exactly one of `parquet`, `postgresql`, `influxdb`, `http`, `kafka`, `notify`, `unpack`."""
 
     topics: list[Annotated[str, AfterValidator(valid_filter)]] = Field(min_length=1)
     """Topic filters of the messages to write."""
     columns: dict[Annotated[str, AfterValidator(_check_column)], ColumnSection] = Field(default_factory=dict)
-    """Mapping of column names to payload fields. Default: the topic entries' `fields`."""
+    """Mapping of column names to payload fields. Default: the topic entries' `fields`, except for Kafka."""
     time_field: PayloadField | None = None
     """Payload field with the reading's timestamp. Default: the topic entry's `time_field`."""
     payload: bool | None = None
@@ -234,6 +235,16 @@ class SinkSection(Section):
     postgresql: Annotated[PostgresqlSection | None, SinkKind("postgresql:PostgresqlTarget", library="asyncpg")] = None
     influxdb: Annotated[InfluxdbSection | None, SinkKind("influxdb:InfluxdbTarget")] = None
     http: Annotated[HttpSinkSection | None, SinkKind("http:HttpTarget", trial="http:post_nothing")] = None
+    kafka: Annotated[
+        KafkaSection | None,
+        SinkKind(
+            "kafka.target:KafkaTarget",
+            trial="kafka.target:find_topic",
+            library="confluent_kafka",
+            inherits_columns=False,
+            passes_messages=True,
+        ),
+    ] = None
     notify: Annotated[
         NotifySection | None,
         SinkKind(
@@ -277,6 +288,11 @@ class SinkSection(Section):
     def kind(self) -> SinkKind:
         """The declaration of the sink's kind. A sink without a kind is invalid, but its other keys are checked too."""
         return next((KINDS[key] for key in self.targets), SinkKind(writer=""))
+
+    @property
+    def passes_messages(self) -> bool:
+        """Whether the sink writes unchanged messages instead of readings."""
+        return self.kind.passes_messages and not self.columns
 
     @property
     def has_payload(self) -> bool:
@@ -367,6 +383,9 @@ def _check_target(document: Document, path: KeyPath, section: SinkSection, key: 
     for unused in kind.unused_keys:
         if getattr(section, unused) not in ({}, SinkSection.model_fields[unused].default):
             document.warn((*path, unused), f"this has no effect on `{key}`: remove it")
+    for unused in ("time_field", "payload") if section.passes_messages else ():
+        if getattr(section, unused) is not None:
+            document.warn((*path, unused), f"without `columns`, this has no effect on `{key}`: remove it")
     for number, tag in enumerate(target.tag_columns() or ()):
         if tag not in section.columns:
             document.add((*path, key, "tags", number), f"{tag!r} is not in `columns`")

@@ -72,7 +72,7 @@ def encode_lines(rows: Sequence[Row], section: SinkSection) -> bytes:
     names = list(section.columns)
     lines = []
     earlier: dict[tuple[str, int, int], int] = {}  # counts the readings that share a (log, offset, time)
-    for log, record, values, _ in rows:
+    for log, record, values, _, _ in rows:
         offset, _, time_ms, topic, _, payload = record
         series = [_measurement(section.influxdb.measurement or log), f"topic={_escape(topic.decode(errors='replace'))}"]
         fields = []

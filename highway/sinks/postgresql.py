@@ -185,7 +185,7 @@ def _quoted(schema: str | None, table: str) -> str:
 def encode_rows(rows: Sequence[Row], *, has_payload: bool) -> bytes:
     """Return the rows in the text format of COPY."""
     lines = []
-    for log, record, values, _ in rows:
+    for log, record, values, _, _ in rows:
         offset, _, time_ms, topic, _, payload = record
         cells = [_time(time_ms), _topic(topic), _topic(log.encode()), str(offset), *map(_cell, values)]
         if has_payload:

@@ -28,6 +28,7 @@ class Row(NamedTuple):
     record: Record  # carries the reading's timestamp in place of the commit time
     values: list[Any]
     commit_ms: int = 0
+    stored_ms: int = 0  # the commit time on the wall clock
 
     @property
     def place(self) -> tuple[str, int]:
@@ -65,6 +66,7 @@ class RowMaker:
         self.decoder = Decoder(
             [Column(name, path_of(column.field or name), column.kind) for name, column in section.columns.items()]
         )
+        self._passes_messages = section.passes_messages
         self._time_field = section.time_field
         self._description_of = description_of
         self._can_retry = section.kind.has_dead_letters
@@ -104,8 +106,15 @@ class RowMaker:
             description = self.decoder.description = self._description_of(log).timed_by(self._time_field)
             for start in range(0, len(wanted), _STEP_RECORDS):
                 step = wanted[start : start + _STEP_RECORDS]
-                commit_times = {record[OFFSET]: record[COMMIT_MS] for record in step}
-                for readings in split(as_columns(list(map(self._dated, step))), description):
+                dated = list(map(self._dated, step))
+                commit_times = {
+                    record[OFFSET]: (record[COMMIT_MS], stored[COMMIT_MS])
+                    for record, stored in zip(step, dated, strict=True)
+                }
+                if self._passes_messages:  # nothing is split or copied, so the batch's limits bound the portion
+                    portion.rows.extend(Row(log, record, [], *commit_times[record[OFFSET]]) for record in dated)
+                    continue
+                for readings in split(as_columns(dated), description):
                     self._add(portion, log, readings, commit_times)
                     size += sum(map(len, readings.payloads)) + sum(map(len, readings.topics))
                     if len(portion.rows) >= PORTION_ROWS or size >= _PORTION_BYTES:
@@ -113,7 +122,7 @@ class RowMaker:
                         portion, size = Portion([], []), 0
         yield portion
 
-    def _add(self, portion: Portion, log: str, readings: Columns, commit_times: Mapping[int, int]) -> None:
+    def _add(self, portion: Portion, log: str, readings: Columns, commit_times: Mapping[int, tuple[int, int]]) -> None:
         decoder = self.decoder
         faults_before = decoder.unconverted.total() + decoder.empty
         times, columns = decoder.decode(readings)
@@ -129,7 +138,7 @@ class RowMaker:
                 without_fields += 1
             else:
                 rows.append(
-                    Row(log, (offset, flags, time_ms, topic, properties, payload), values, commit_times[offset])
+                    Row(log, (offset, flags, time_ms, topic, properties, payload), values, *commit_times[offset])
                 )
         # Also count the skipped readings that the decoder didn't: those with only tags or only out-of-range values.
         decoder.empty += max(0, without_fields - faults)

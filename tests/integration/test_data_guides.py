@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
+from tests.harness.certificates import Authority
 from tests.harness.commands import highway
 from tests.harness.databases import Influxdb, Postgresql
 from tests.harness.guides import ROOT, Terminal, blocks, commands_of, section
@@ -18,6 +19,7 @@ from tests.harness.package_machine import PackageMachine
 from tests.harness.raw_client import RawClient
 from tests.harness.timing import PATIENCE_S
 from tests.importing.installation import Installation, needs_broker
+from tests.sinks.kafka.conftest import empty_kafka, kafka  # noqa: F401  fixtures
 from tests.sinks.mail_server import IGNORE_PGPY, MailServer
 from tests.sinks.servers import WebServer
 
@@ -146,6 +148,20 @@ def test_the_guide_to_sinks_writes_to_influxdb(site):
         select = 'SELECT speed_kmh::field, site::tag, topic::tag FROM "other"'
         wait_until(lambda: database.query(select), every=0.1)
         assert [row[1:] for row in database.query(select)] == [[82.5, "north", "plant/press"]]
+
+
+def test_the_guide_to_sinks_writes_to_kafka(site, kafka):  # noqa: F811
+    authority = Authority(site.directory / "ca")
+    kafka.require_tls(authority.server())
+    kafka.login = "SCRAM-SHA-512", "highway", "PASSWORD"
+    own = {"kafka.example:9093": kafka.servers[0], "topic: readings": f"topic: {kafka.topic}\n      cafile: ca/ca.pem"}
+    text = add_sink(site, "Write to Kafka", own)
+    type_secret(site, "kafka.password", "PASSWORD")
+    assert run(*quoted(text, "highway sink test")).split()[-1] == "connected"
+    run("highway reload")
+    publish(site, "plant/press", READING)
+    wait_until(kafka.records, every=0.1)
+    assert kafka.values_by_key() == {"plant/press": [READING]}
 
 
 def test_the_guide_to_sinks_starts_an_archive(site):

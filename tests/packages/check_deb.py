@@ -197,7 +197,7 @@ class TestInstalled:
         else:
             assert "true" in query.stdout.lower(), query.stderr
             system.run(
-                "/usr/lib/highway/bin/python -c 'import apprise, asyncpg, cbor2, google.protobuf, jwt, msgpack, nats, pyarrow.parquet'"
+                "/usr/lib/highway/bin/python -c 'import apprise, asyncpg, cbor2, confluent_kafka, google.protobuf, jwt, msgpack, nats, pyarrow.parquet'"
             )
 
 

@@ -117,7 +117,7 @@ def test_commands_find_the_broker_and_have_the_extras(highway: Service) -> None:
         answer = container.run("highway query --topic highway/A1/control 'SELECT count(*) > 0 FROM readings'")
         assert "true" in answer.lower()
         container.run(
-            "python -c 'import apprise, asyncpg, cbor2, google.protobuf, jwt, msgpack, nats, pyarrow.parquet'"
+            "python -c 'import apprise, asyncpg, cbor2, confluent_kafka, google.protobuf, jwt, msgpack, nats, pyarrow.parquet'"
         )
 
 

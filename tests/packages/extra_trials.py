@@ -6,7 +6,7 @@ import json
 import struct
 import subprocess
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +23,7 @@ from tests.harness.publisher import publish_all
 from tests.jetstream.processes import storage_of
 from tests.jetstream.server import NatsServer
 from tests.sinks.conftest import secret_file
+from tests.sinks.kafka.clusters import MockCluster
 from tests.sinks.servers import WebServer
 
 TOPICS = [{"topic": "plant/#", "log": "plant", "fields": ["temp"]}, {"topic": "raw/#", "log": "raw"}]
@@ -96,6 +97,16 @@ def log_in_with_amqtts_plugin(highway: Installation) -> None:
         broker.client("app", username="anna", password=token) as client,
     ):
         client.ping()
+
+
+@trial_of("kafka")
+def write_a_record(highway: Installation) -> None:
+    with closing(MockCluster()) as cluster:
+        cluster.create_topic("readings")
+        target = {"servers": cluster.servers, "topic": "readings"}
+        with highway.broker(sinks={"lake": {"topics": ["plant/#"], "kafka": target}}) as broker:
+            publish_all(broker.port, "plant/a", [READING])
+            wait_until(lambda: [one.value() for one in cluster.records("readings")] == [READING], what="the record")
 
 
 @trial_of("msgpack")

@@ -1,0 +1,131 @@
+"""Write to a Kafka topic: at least once, and in order for each MQTT topic.
+
+The MQTT topic is the record's key, so all its messages go to one partition. A write is sent in rounds, and each round
+waits for Kafka's answers. A round gives each partition a single record batch, which Kafka stores or refuses as a whole.
+So no record can overtake a refused one, as it could with several batches in flight.
+
+Kafka doesn't say which record has caused a refusal. The refused records are sent again in halves until it is found.
+Stored records are never part of that, so a dead letter repeats no other message.
+
+Owner: the event loop.
+"""
+
+import asyncio
+import importlib
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
+
+from highway.config.sinks import SinkSection
+from highway.errors import HighwayError
+from highway.extras import install_command
+from highway.forwarding.policy import SendFailure
+from highway.sinks.rows import Row, by_message
+from highway.sinks.sink import RefusedError, TargetError
+from highway.sinks.target import Target
+from highway.sinks.threads import in_own_thread
+from highway.sinks.timeouts import Patience
+from highway.sinks.trials import Trial
+
+from .records import KafkaRecord, records_of
+
+if TYPE_CHECKING:
+    from .producer import Producer
+
+T = TypeVar("T")
+
+# Only a single record may make a round larger. By default, Kafka accepts record batches of just over 1 MiB.
+MAX_ROUND_BYTES = 1_000_000
+_CLOSING_S = 0.25  # closing usually takes milliseconds; if it hangs, as in a DNS lookup, its thread finishes alone
+
+
+class KafkaTarget(Target):
+    """A connection to a Kafka cluster."""
+
+    def __init__(self, section: SinkSection) -> None:
+        assert section.kafka is not None
+        self.address = f"{','.join(section.kafka.servers)}/{section.kafka.topic}"
+        self._section = section
+        self._kafka = section.kafka
+        self._producer: Producer | None = None
+        self._patience = Patience(section.timeout)
+
+    async def connect(self) -> None:
+        try:
+            module = await asyncio.to_thread(importlib.import_module, f"{__package__}.producer")
+        except ImportError as error:
+            raise TargetError(f"Kafka needs confluent-kafka: {install_command('kafka')} ({error})") from error
+        self._producer = producer = module.Producer(self._kafka)
+        await self._call(producer.connect)
+
+    async def write(self, rows: Sequence[Row]) -> None:
+        rounds, unfit = await asyncio.to_thread(self._plan, rows)
+        for records in rounds:
+            unfit += await self._send(records)
+        if unfit:
+            reasons = "; ".join(sorted({reason for _, reason in unfit}))
+            raise RefusedError(reasons, SendFailure.UNFIT, [record.row for record, _ in unfit], has_written_rest=True)
+
+    def _plan(self, rows: Sequence[Row]) -> tuple[list[list[KafkaRecord]], list[tuple[KafkaRecord, str]]]:
+        """Return the rounds of records, and an oversized record for each message that is left out. Runs in a thread."""
+        max_record = self._kafka.max_record
+        rounds: list[list[KafkaRecord]] = []
+        oversized = []
+        free_bytes = 0
+        for message in by_message(rows):
+            records = list(records_of(message, self._section))
+            if too_large := [record for record in records if record.size > max_record]:
+                oversized.append((too_large[0], f"the record is larger than `max_record` ({max_record:,} bytes)"))
+                continue
+            for record in records:
+                if record.size > free_bytes:
+                    rounds.append([])
+                    free_bytes = min(max_record, MAX_ROUND_BYTES)
+                rounds[-1].append(record)
+                free_bytes -= record.size
+        return rounds, oversized
+
+    async def _send(self, records: Sequence[KafkaRecord]) -> list[tuple[KafkaRecord, str]]:
+        """Store a round. Return the records that Kafka refuses even in a batch of their own, with the reasons."""
+        assert self._producer is not None
+        refused = await self._call(partial(self._producer.send, records), is_write=True)
+        if len(refused) <= 1:
+            return refused
+        suspects = [record for record, _ in refused]
+        half = len(suspects) // 2
+        return [*await self._send(suspects[:half]), *await self._send(suspects[half:])]
+
+    async def _call(self, work: Callable[[], T], *, is_write: bool = False) -> T:
+        """Run a method of the producer within the sink's time limit."""
+        assert self._producer is not None
+        try:
+            async with self._patience.watch(is_write=is_write):
+                return await in_own_thread("kafka", work)
+        except TargetError as error:
+            if isinstance(error.__cause__, TimeoutError):
+                raise self._producer.explain(error.detail) from None
+            raise
+
+    async def idle(self) -> None:
+        assert self._producer is not None
+        await self._call(self._producer.check)
+
+    async def close(self) -> None:
+        producer, self._producer = self._producer, None
+        if producer is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_CLOSING_S):
+                    await in_own_thread("kafka", producer.close)
+
+
+async def find_topic(_name: str, section: SinkSection) -> list[Trial]:
+    """Test the sink by logging in and looking up its topic. A test record could confuse the topic's consumers."""
+    target = KafkaTarget(section)
+    try:
+        await target.connect()
+    except HighwayError as error:
+        return [Trial(target.address, str(error))]
+    finally:
+        await target.close()
+    return [Trial(target.address, success="connected")]
