@@ -28,13 +28,13 @@ def retained(folder: Path) -> dict[str, float]:
     for count, size in (50_000, 100), (32, 1_000_000):
         (folder / str(size)).mkdir()
         with BrokerProcess(folder / str(size), **_SMALL_CACHES) as broker:
-            empty = _broker_peak_mib(broker)
+            empty = broker_peak_mib(broker)
             with broker.client("devices") as devices:
                 for number in range(count):
                     devices.publish(f"plant/{number}/state", os.urandom(size), retain=True)
-            stored = _broker_peak_mib(broker)
+            stored = broker_peak_mib(broker)
             broker.restart()
-            found[f"{count:,} retained messages of {size:,} bytes, MiB"] = max(stored, _broker_peak_mib(broker)) - empty
+            found[f"{count:,} retained messages of {size:,} bytes, MiB"] = max(stored, broker_peak_mib(broker)) - empty
     return found
 
 
@@ -65,7 +65,7 @@ def passwords(folder: Path, count: int = 20) -> dict[str, float]:
         for client, user in zip(clients, users, strict=True):
             client.send(packets.connect(user, username=user, password=user.encode()))
         assert all(client.read_packet() == (CONNACK, b"\0\0") for client in clients)
-        return {"password checks on four cores, MiB": _broker_peak_mib(broker) - empty}
+        return {"password checks on four cores, MiB": broker_peak_mib(broker) - empty}
 
 
 def _command_peak_mib(broker: BrokerProcess, *words: str) -> float:
@@ -73,7 +73,7 @@ def _command_peak_mib(broker: BrokerProcess, *words: str) -> float:
     return _peak_mib(subprocess.check_output(command, text=True))
 
 
-def _broker_peak_mib(broker: BrokerProcess) -> float:
+def broker_peak_mib(broker: BrokerProcess) -> float:
     assert broker.process is not None
     return _peak_mib(Path(f"/proc/{broker.process.pid}/status").read_text())
 
