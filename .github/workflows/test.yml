@@ -38,3 +38,23 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: make test-all PYTHON=python
+
+  # Elsewhere, these tests use librdkafka's mock cluster.
+  kafka:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    services:
+      kafka:
+        image: apache/kafka:4.1.0 # by default a single broker, which advertises localhost:9092
+        ports: ["127.0.0.1:9092:9092"]
+        options: >-
+          --health-cmd "/opt/kafka/bin/kafka-topics.sh --bootstrap-server localhost:9092 --list"
+          --health-interval 5s --health-timeout 20s --health-retries 20
+    env:
+      HIGHWAY_TEST_KAFKA: localhost:9092
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make test PYTHON=python ARGS=tests/sinks/kafka
