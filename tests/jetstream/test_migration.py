@@ -18,6 +18,7 @@ from highway.storage.checking.directory_view import look_at
 from highway.storage.checking.stored_records import iterate_records
 from highway.storage.disk.filesystem import FileSystem
 from tests.cli.data_directory import NoTimers, flip
+from tests.harness import packets
 from tests.harness.broker_process import ROOT, BrokerProcess
 from tests.harness.commands import highway
 from tests.harness.log_reader import read_log
@@ -150,6 +151,31 @@ def test_sessions_continue_after_a_migration_to_a_cluster_and_back(tmp_path, ser
         for payload in missed:
             reader.publish("plant/1", payload, retain=True)
         target.stop()
+
+
+def test_a_named_group_keeps_its_jobs_in_a_migration_to_a_cluster_and_back(tmp_path, server):
+    groups = {"workers": {"topic": "jobs/#"}}
+    old, cluster, back = (
+        broker(tmp_path / name, at, groups=groups) for name, at in (("old", None), ("new", server), ("back", None))
+    )
+    with old:
+        for payload in b"0", b"1", b"2":
+            old.client("app").publish("jobs/print", payload)
+    waiting = [b"0", b"1", b"2"]
+    for source, target in ((old, cluster), (cluster, back)):
+        result = migrate(source, target)
+        assert result.code == 0, result
+        with target:
+            pod = target.client("pod")
+            pod.auto_ack = False
+            pod.subscribe(("$share/workers/jobs/#", 1))
+            jobs = pod.messages(len(waiting))
+            assert [job.payload for job in jobs] == waiting
+            pod.send(packets.ack(0x40, jobs[1].packet_id))
+            pod.expect_silence(0.2)
+            pod.disconnect()
+            target.client("app").publish("jobs/print", b"later")
+            waiting = [waiting[0], *waiting[2:], b"later"]
 
 
 def kill_at(moment, old, new):

@@ -14,8 +14,9 @@ from highway.history.writer import Writer
 from highway.jetstream import retention
 from highway.storage import LogSettings, Wish
 from tests.broker.awaited_messages import wake
+from tests.broker.workers import configure, worker
 from tests.harness import packets
-from tests.jetstream.nodes import run_until
+from tests.jetstream.nodes import run_until, work
 
 LIMIT = 40_000
 
@@ -240,6 +241,24 @@ def test_a_command_that_a_group_has_taken_back_from_its_member_outlasts_a_flood(
     tidy(limited)
     tidy(limited)
     assert wake(other)[0] == [b"1"]
+
+
+@pytest.mark.parametrize("was_returned", [False, True])
+def test_a_command_for_a_named_group_without_members_outlasts_a_flood(limited, was_returned):
+    node, other = limited
+    name = "$share/g/door/#"
+    configure(node, named_groups={name.encode(): None})
+    command(node, b"1")
+    if was_returned:
+        worker(other, group=name).drop()
+    reap(limited, flood(node))
+    tidy(limited)
+    tidy(limited)
+    assert work(limited, worker(other, group=name)) == [[1]]
+    other.run_timers()
+    tidy(limited)
+    tidy(limited)
+    assert copies(node) == copies(other) == 0
 
 
 def test_an_unacknowledged_command_is_sent_again_at_another_node_after_a_flood(limited):
