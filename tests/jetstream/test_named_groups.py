@@ -243,6 +243,19 @@ def test_a_skipped_job_does_not_return_from_a_member_at_another_node(nodes, end)
     assert nodes.work(worker(node)) == [[0, 2]]
 
 
+def test_skipping_a_later_job_loses_none_of_those_that_the_node_is_claiming(nodes, monkeypatch):
+    (node,) = nodes.add()
+    publish(node, range(20))
+    claims, slow = node.storage.cluster.claims, []
+    with monkeypatch.context() as patch:
+        patch.setattr(claims, "change", lambda *arguments: slow.append(arguments))
+        member = worker(node, receive_maximum=3)
+    assert nodes.skip(node, offset=10).offset == 10
+    ((_, _, answer),) = slow
+    answer(False)
+    assert sorted(*nodes.work(member)) == [*range(10), *range(11, 20)]
+
+
 def test_max_deliveries_skips_a_job_for_all_nodes(nodes):
     node, other = nodes.add(2, named_groups={GROUP.encode(): 2})
     publish(other, range(3))

@@ -624,14 +624,14 @@ class SharedCursor(GroupCursor):
         super().drop(offset)
         self.store_soon()
 
-    async def read_ahead(self, end: int, offsets: Sequence[int]) -> None:
+    async def read_ahead(self, start: int, end: int, offsets: Sequence[int]) -> None:
         def ahead(claims: Claims) -> Claims:
             # With a self-delivering node the group has no backlog, and the next update passes `end` anyway.
             if claims.next >= end or not all(map(self.reader.core.storage.is_gone, map(node_of, claims.writers))):
                 return claims
-            return claims._replace(
-                next=end, free=sorted({*claims.free, *(one for one in offsets if one >= claims.next)})
-            )
+            # This node may have read beyond the stored position, and its claim of those messages will fail.
+            passed = chain(range(claims.next, start), (one for one in offsets if one >= claims.next))
+            return claims._replace(next=end, free=sorted({*claims.free, *passed}))
 
         await self._edit(ahead)
 

@@ -235,7 +235,7 @@ async def skip_message(group: Group, log: str | None = None, offset: int | None 
     if (start := cursor.first_unread) <= offset:
         earlier = [one[OFFSET] for one in await _waiting_before(cursor, start, offset)]
         _check_current(group, cursor)
-        await cursor.read_ahead(offset + 1, [*earlier, offset])
+        await cursor.read_ahead(start, offset + 1, [*earlier, offset])
 
     _check_current(group, cursor)
     if offset in cursor.dropped or not cursor.unfinished([offset]):

@@ -276,9 +276,9 @@ class GroupCursor(Cursor):
         self.reader.mark_dirty()
         self.wake()
 
-    async def read_ahead(self, end: int, offsets: Sequence[int]) -> None:
-        """Move the position up to `end`, and queue the group's messages on the way, which are at `offsets`."""
-        start = self.next_offset
+    async def read_ahead(self, start: int, end: int, offsets: Sequence[int]) -> None:
+        """Move the position up to `end`, and queue the messages on the way. `offsets` has those in [start, end)."""
+        start = max(start, self.next_offset)
         if start < end:
             self.report_gap(start, end)
             self._returned = sorted({*self._returned, *(offset for offset in offsets if offset >= start)})
