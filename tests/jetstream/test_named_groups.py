@@ -256,6 +256,19 @@ def test_skipping_a_later_job_loses_none_of_those_that_the_node_is_claiming(node
     assert sorted(*nodes.work(member)) == [*range(10), *range(11, 20)]
 
 
+def test_a_skip_beyond_deleted_jobs_reports_their_loss(nodes):
+    (node,) = nodes.add()
+    for number in range(4):
+        publish(node, [number])
+    node.storage.trim("all", 2, lambda _: None)
+    nodes.settle()
+    assert nodes.skip(node).offset == 2
+    member = worker(node)
+    (message,) = member.drain()
+    assert message.payload == b"3"
+    assert ("gap", "0-1") in message.all("user_property")
+
+
 def test_max_deliveries_skips_a_job_for_all_nodes(nodes):
     node, other = nodes.add(2, named_groups={GROUP.encode(): 2})
     publish(other, range(3))

@@ -633,20 +633,21 @@ class SharedCursor(GroupCursor):
             passed = chain(range(claims.next, start), (one for one in offsets if one >= claims.next))
             return claims._replace(next=end, free=sorted({*claims.free, *passed}))
 
-        await self._edit(ahead)
+        if await self._edit(ahead):
+            self.report_gap(start, end)
 
     async def move(self, offset: int) -> None:
         await self._edit(lambda claims: Claims(offset, [], claims.history_until, {}))
         self.store()
 
-    async def _edit(self, edit: Callable[[Claims], Claims]) -> None:
-        """Change the stored claims for an operator. All nodes, including this one, then follow them."""
+    async def _edit(self, edit: Callable[[Claims], Claims]) -> bool:
+        """Change the stored claims for an operator; return False if they need no change. All nodes follow them."""
         for _ in range(_EDIT_ATTEMPTS):
             claims = self._claims() or Claims(self.next_offset, [], self.history_until, {})
             changed = edit(claims)
             if changed == claims or await answer_to(partial(self._values.change, self._key, changed.encode())):
                 self.wake()
-                return
+                return changed != claims
         raise StorageError("the position of the group can't be changed now", "try again")
 
 
