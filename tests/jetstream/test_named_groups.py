@@ -323,6 +323,21 @@ def test_a_seek_forward_drops_the_jobs_that_a_member_at_another_node_returns(nod
     assert nodes.work(worker(node)) == [[7, 8]]
 
 
+def test_a_node_that_is_late_to_see_a_seek_back_drops_no_job_that_another_node_returns(nodes):
+    node, other = nodes.add(2)
+    late = worker(other, "late")
+    publish(other, range(5))
+    nodes.save()
+    assert late.numbers() == [*range(5)]
+    nodes.seek(node, "earliest")
+    crashing = worker(node, "crashing")
+    assert crashing.numbers() == [*range(5)]
+    crashing.drop()
+    other.follow()
+    late.drop()
+    assert nodes.work(worker(node)) == [[*range(5)]]
+
+
 # Tenants and retention.
 
 

@@ -73,6 +73,7 @@ class SharedCursor(GroupCursor):
         "_may_take",
         "_members_capacity",
         "_must_store",
+        "_outdated",
         "_seen",
         "_taken",
         "_values",
@@ -100,6 +101,9 @@ class SharedCursor(GroupCursor):
         self._claimed: set[int] = set()  # offsets that this node has successfully claimed
         # Offsets left to other nodes, because no group member connected here may read their topics.
         self._declined: set[int] = set()
+        # Offsets that were in flight when this node lost its claims. They don't return to the group, which either has
+        # moved beyond them or delivers them again anyway.
+        self._outdated: set[int] = set()
         self._claim_limit = 0  # the maximum number of offsets to claim in the next update
         self._is_listed = False  # whether this node's last update has stored `_holder` in the claims
         self._is_storing = False
@@ -289,10 +293,15 @@ class SharedCursor(GroupCursor):
             return
         for start, stop, node in self._runs(self._taken, end):
             if node in (self._node, ""):  # include messages of unknown origin: a duplicate is better than a loss
-                self._returned += self._matching(start, stop)
+                self._queue(self._matching(start, stop))
         self._returned.sort()
         self._taken = end
         self.reader.mark_dirty()
+
+    def _queue(self, offsets: list[int]) -> None:
+        """Queue messages that have become this node's. The caller must sort `_returned`."""
+        self._returned += offsets
+        self._outdated.difference_update(offsets)
 
     def _matching(self, start: int, end: int) -> list[int]:
         """Return the offsets in a range whose messages may match the filter of the group."""
@@ -385,6 +394,8 @@ class SharedCursor(GroupCursor):
 
     def redeliver(self, offset: int) -> None:
         """Deliver a message again, at another node if this one has no member online."""
+        if offset in self._outdated:
+            return
         claims = self._claims()
         if claims is not None and self.next_offset <= offset < max(claims.next, self._taken):
             self._add_returned(offset)  # the cursor will skip this offset as already claimed, so queue it explicitly
@@ -421,7 +432,9 @@ class SharedCursor(GroupCursor):
         yield from self.without_member
         for session in self.reader.active_holders:
             for packet_id, (cursor, where, state) in session.inflight:
-                is_own = cursor is self and state == SENT_1 and where not in self.dropped
+                is_own = (
+                    cursor is self and state == SENT_1 and where not in self.dropped and where not in self._outdated
+                )
                 if (
                     is_own
                     and isinstance(where, int)
@@ -531,6 +544,8 @@ class SharedCursor(GroupCursor):
     def _start_over(self, offset: int) -> None:
         self._wanted, self._freed, self._declined, self._writers, self._taken = [], [], set(), {}, 0
         super()._start_over(min(offset, self.feed.visible_end))
+        # Other nodes may have advanced the group since it was moved, so the messages below `offset` aren't dropped.
+        self._outdated, self.dropped = self._in_flight(), frozenset()
 
     def _changed(
         self, claims: Claims, own: list[int] | None, wanted: list[int], freed: set[int], *, writes: bool
@@ -580,7 +595,8 @@ class SharedCursor(GroupCursor):
             self._taken, self._has_fallen_behind = max(self._taken, change.taken), False
             self._holder, self._claimed = change.holder, set(change.claimed or ())
             self._is_listed = change.claimed is not None
-            self._returned = sorted([*self._returned, *change.wanted])
+            self._queue(change.wanted)
+            self._returned.sort()
             self._freed = [offset for offset in self._freed if offset not in change.freed]
             key = settled_key(core.storage.node, self._key)
             if not self._claimed and core.storage.meta.get(key) is not None:
