@@ -338,6 +338,23 @@ def test_a_node_that_is_late_to_see_a_seek_back_drops_no_job_that_another_node_r
     assert nodes.work(worker(node)) == [[*range(5)]]
 
 
+def test_a_second_seek_is_not_undone_by_a_node_that_is_still_following_the_first(nodes, monkeypatch):
+    node, other = nodes.add(2)
+    member = worker(other)
+    publish(node, range(9))
+    nodes.work(member)
+    nodes.seek(node, "7")
+    slow = []
+    with monkeypatch.context() as patch:
+        patch.setattr(other.storage, "when_current", slow.append)
+        other.follow()
+    nodes.seek(node, "2")
+    other.follow()
+    (resume,) = slow
+    resume()
+    assert nodes.work(member) == [[*range(2, 9)]]
+
+
 # Tenants and retention.
 
 

@@ -266,7 +266,9 @@ class SharedCursor(GroupCursor):
             return
         is_gone, before = self.reader.core.storage.is_gone, self._writers
         self._writers = {node_of(holder): holder for holder in claims.writers if not is_gone(node_of(holder))}
-        if claims.next > self.next_offset or before.keys() != self._writers.keys():
+        # A node that the claims don't list can't see from its holder that an operator has moved the group back.
+        is_off = claims.next > self.next_offset if self._is_listed else claims.next != self.next_offset
+        if is_off or before.keys() != self._writers.keys():
             self._wanted = []
             # The cursor may move backwards here. It has skipped the messages of self-delivering nodes. If one of those
             # nodes is no longer self-delivering, the cursor must examine that node's messages again.
