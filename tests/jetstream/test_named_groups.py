@@ -355,6 +355,17 @@ def test_a_second_seek_is_not_undone_by_a_node_that_is_still_following_the_first
     assert nodes.work(member) == [[*range(2, 9)]]
 
 
+def test_a_skip_holds_at_a_node_without_members_after_another_node_has_moved_the_group(nodes):
+    node, other = nodes.add(2)
+    publish(node, range(4))
+    nodes.save()
+    nodes.seek(node, "1")
+    nodes.stop(node)
+    take_over(other, node)
+    assert nodes.skip(other).offset == 1
+    assert nodes.work(worker(other)) == [[2, 3]]
+
+
 # Tenants and retention.
 
 

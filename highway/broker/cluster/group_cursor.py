@@ -639,6 +639,8 @@ class SharedCursor(GroupCursor):
         return elsewhere | candidates.intersection(claims.free) | super().unfinished(candidates)
 
     def drop(self, offset: int) -> None:
+        if self._is_removed(self._claims()):
+            self.store()  # follow an earlier `move` first, which forgets the dropped messages
         super().drop(offset)
         self.store_soon()
 
