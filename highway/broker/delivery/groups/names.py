@@ -2,7 +2,8 @@
 
 The names are stored, so that all nodes of a cluster have the same named groups:
 
-    l/<share name and filter>    when the group began, and its latest skipped messages (JSON)
+    l/<share name and filter>        when the group began, and its latest skipped messages (JSON)
+    h/<share name and filter> NUL    a mark that a release without named groups deletes with the group's positions
 
 A single broker stores exactly the names of its configuration. A node adds the names of its own file, but deletes only
 those that a reload removes from that file, because a file without a name may be older than the cluster's names.
@@ -16,8 +17,8 @@ from functools import partial
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.loader import READ_RETRY_S
 from highway.broker.logs.subscription import Subscription
-from highway.broker.sessions.stored_format import parse_row
-from highway.stored_keys import NAMED_GROUP
+from highway.broker.sessions.stored_format import group_key, parse_row
+from highway.stored_keys import GROUP_HISTORY, NAMED_GROUP
 
 from .failures import Skipped
 from .group import Group
@@ -32,6 +33,10 @@ def foreign_warning(source: bytes) -> str:
         f"the cluster keeps the named group {source.decode()}, which this node's file lacks; add it to `groups`, or "
         "make it an ordinary group with `highway reload --allow-trim`"
     )
+
+
+def _mark_key(source: bytes) -> bytes:
+    return group_key(source, "", GROUP_HISTORY)
 
 
 class GroupNames:
@@ -56,12 +61,13 @@ class GroupNames:
         """Create the named groups that continue from the last run. Call this before their positions are loaded.
 
         A name without positions is left over from before a rollback, and `start` begins its group again. But a group
-        has no positions either until its first single-topic log exists.
+        that reads only single-topic logs has no positions either until it enters one; its mark tells the two apart.
         """
-        stored, with_positions = self.stored, self._core.peers.groups_with_positions(self._core.storage.meta)
-        for source in sorted(stored.union(self._core.settings.named_groups)):
-            feeds = self._logs.holding([filter_of(source)])
-            if source in with_positions or (source in stored and all(feed.topic_name for feed in feeds)):
+        meta = self._core.storage.meta
+        with_positions = self._core.peers.groups_with_positions(meta)
+        for source in sorted(self.stored.union(self._core.settings.named_groups)):
+            is_marked, feeds = meta.get(_mark_key(source)) is not None, self._logs.holding([filter_of(source)])
+            if source in with_positions or (is_marked and all(feed.topic_name for feed in feeds)):
                 self._adopt(self._groups.create(source, self._begun_ms(source)))
 
     def start(self) -> None:
@@ -83,7 +89,7 @@ class GroupNames:
     def remove(self, sources: Collection[bytes]) -> None:
         """Make named groups ordinary ones, at all nodes. Those without members end."""
         for source in sources:
-            self._core.store([(NAMED_GROUP + source, None), *self._groups.unname(source)])
+            self._core.store([(NAMED_GROUP + source, None), (_mark_key(source), None), *self._groups.unname(source)])
 
     def _changed_elsewhere(self, key: bytes) -> None:
         self._core.scheduler.call_soon(self._follow, key.removeprefix(NAMED_GROUP))
@@ -113,7 +119,7 @@ class GroupNames:
         group.enter_new_logs()
         # A node doesn't rewrite a stored name, because that could undo its removal at another node.
         is_stored = self._row(source) is not None and self._core.storage.cluster is not None
-        self._core.store(group.puts() + ([] if is_stored else group.name_puts()))
+        self._core.store(group.puts() + ([] if is_stored else [*group.name_puts(), (_mark_key(source), bytes(8))]))
 
     def _add_after_search(self, source: bytes, delayed: Feed) -> None:
         """Continue `_add` once a delayed log has looked for its visible end, which is where the group begins."""
