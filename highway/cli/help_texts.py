@@ -32,6 +32,7 @@ SECTIONS = {
         "alarms": "List, acknowledge and mute the alarms of the running broker.",
         "devices": "List the topics and clients of the running broker, silent ones first.",
         "sessions": "List, show, reset and delete the sessions of the running broker.",
+        "groups": "List, show and unblock the groups of shared subscriptions ($share).",
         "retained": "List and delete the retained messages of the running broker.",
     },
     "Control access": {
@@ -107,6 +108,14 @@ highway export csv highway/A1/telemetry --from 2026-12-24 --until 2026-12-25 > d
 highway export jsonl telemetry --from 7d > week.jsonl
 highway export parquet telemetry --from 7d -o week.parquet
 highway fetch highway/A1/telemetry 81233 > message.json
+highway groups list
+highway groups list --json | jq .waiting
+highway groups seek workers --to latest
+highway groups seek workers --to 2h
+highway groups show workers
+highway groups show '$share/workers/jobs/#'
+highway groups skip workers
+highway groups skip workers --offset 1042
 highway import mosquitto /etc/mosquitto/mosquitto.conf --to /srv/highway
 highway import readings hall.csv --topic meter/hall
 highway import readings hall.csv --topic meter/hall --field kwh=Energy --apply
