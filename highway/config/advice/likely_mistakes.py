@@ -51,6 +51,7 @@ def _mistakes(document: Document, model: ConfigFile) -> Iterator[tuple[KeyPath, 
     yield from _boolean_names(document, model)
     yield from _missed_alarms(model)
     yield from _unknown_prefixes(model)
+    yield from _unstored_groups(model)
     yield from _mistyped_hosts(model)
 
 
@@ -69,6 +70,7 @@ def _topic_filters(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
         yield ("topics", number, "topic"), entry.topic
     for number, rule in enumerate(model.auth.acl or ()):
         yield ("auth", "acl", number, "topic"), rule.topic
+    yield from _group_filters(model)
     for name, sink in model.sinks.items():
         for number, topic_filter in enumerate(sink.topics):
             yield ("sinks", name, "topics", number), topic_filter
@@ -81,6 +83,20 @@ def _topic_filters(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
             yield (*path, "from"), topic.source
             for place, excluded in enumerate(topic.exclude):
                 yield (*path, "exclude", place), excluded
+
+
+def _group_filters(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
+    for name, group in (model.groups or {}).items():
+        for number, topic_filter in enumerate(group.topic):
+            yield ("groups", name, "topic", *([number] if len(group.topic) > 1 else [])), topic_filter
+
+
+def _unstored_groups(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
+    """Yield (key path, warning) for each group whose topics are all rejected. That never applies to `$` topics."""
+    for path, text in _group_filters(model) if model.unmatched == "reject" else ():
+        entries = (entry.topic.encode() for entry in model.topics)
+        if not text.startswith("$") and all(intersection(text.encode(), entry) is None for entry in entries):
+            yield path, f"no log stores {text!r}, so the group gets no messages; add an entry to `topics`"
 
 
 def _wrong_characters(node: Node, path: KeyPath = ()) -> Iterator[tuple[KeyPath, str]]:
