@@ -1,22 +1,31 @@
 """One of several workers that share the jobs of a topic. Start each with a NAME of its own.
 
 Each job goes to one worker, which acknowledges it when it is done. If a worker is killed, its unfinished jobs go to the
-others.
+others. At SIGTERM, it finishes its job and disconnects. With `groups: {workers: {topic: jobs/#}}` in the broker's
+configuration, jobs also wait while no worker runs.
 """
 
+import signal
 import sys
 import time
+from contextlib import suppress
 
 import paho.mqtt.client as mqtt
 
 name = sys.argv[1]
 host, port, count = [*sys.argv[2:], *["127.0.0.1", "1883", "0"][len(sys.argv) - 2 :]]
 left = int(count)  # 0: for ever
+is_stopping = False
 
 
 def printable(data):
     """Return any bytes as one line, with escapes for line breaks, control characters and what isn't UTF-8."""
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in data.decode(errors="backslashreplace"))
+
+
+def stop(*_):
+    global is_stopping
+    is_stopping = True
 
 
 def on_connect(client, userdata, flags, reason_code, properties):
@@ -25,15 +34,25 @@ def on_connect(client, userdata, flags, reason_code, properties):
 
 def on_message(client, userdata, message):
     global left
-    time.sleep(0.005)  # the work
+    time.sleep(0.005)  # the work, which must take less time than the keep alive
     print(name, printable(message.payload), flush=True)
     client.ack(message.mid, message.qos)
     left -= 1
     if not left:
-        client.disconnect()
+        stop()
 
 
-worker = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, client_id=name, manual_ack=True)
+signal.signal(signal.SIGTERM, stop)
+signal.signal(signal.SIGINT, stop)
+window = mqtt.Properties(mqtt.PacketTypes.CONNECT)
+window.ReceiveMaximum = 1  # the other jobs wait at the broker, for whichever worker is free first
+worker = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, client_id=name, protocol=mqtt.MQTTv5, manual_ack=True)
 worker.on_connect, worker.on_message = on_connect, on_message
-worker.connect(host, int(port))
-worker.loop_forever()
+worker.connect(host, int(port), keepalive=60, properties=window)
+while not is_stopping:
+    if worker.loop(timeout=0.2) != mqtt.MQTT_ERR_SUCCESS:
+        time.sleep(1)
+        with suppress(OSError):
+            worker.reconnect()
+# Not in a `finally`: a crash must send no DISCONNECT, so that the broker can tell which job has caused it.
+worker.disconnect()

@@ -17,6 +17,7 @@ from argon2 import PasswordHasher
 
 from tests.harness.broker_process import ROOT, BrokerProcess, free_port, wait_until
 from tests.harness.http import request
+from tests.harness.jobs import shown
 from tests.harness.log_reader import log_range, read_log
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client import close_all
@@ -286,3 +287,19 @@ def test_unacknowledged_messages_of_a_killed_worker_go_to_others(
 def subscriptions(broker: BrokerProcess) -> int:
     sessions = request(broker.data / "admin.sock", "/api/v1/sessions").json()
     return sum(session["subscriptions"] for session in sessions)
+
+
+def test_workers_that_are_rolled_out_and_scaled_to_zero_do_each_job_once(start, broker):
+    broker.write_config({"groups": {"workers": {"topic": "jobs/#", "max_deliveries": 1}}})
+    broker.restart()
+    publish_all(broker.port, "jobs/all", [b"%d" % number for number in range(1000)])
+    done = []
+    for name in ("old", "new", "newest"):
+        worker = start("shared_workers.py", name)
+        wait_until(worker.lines, what="a job")
+        worker.process.terminate()
+        worker.finish()
+        done += [int(line.split()[1]) for line in worker.lines()]
+    assert done == list(range(len(done)))
+    wait_until(lambda: not shown(broker)["members"])
+    assert (shown(broker)["waiting"], shown(broker)["skipped"]) == (1000 - len(done), [])
