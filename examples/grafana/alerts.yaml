@@ -124,6 +124,23 @@ groups:
           summary: "{{ $labels.instance }}: a reader of {{ $labels.log }} is {{ $value | humanize }} messages behind, and falls further behind"
           description: It will miss messages that retention deletes. `highway sessions list` shows which client it is.
 
+      - alert: HighwayGroupStalled
+        # For 15 minutes, the oldest message has stayed the same and the backlog has never shrunk. An unnamed group
+        # counts only if it had a member in that time. Each node of a cluster counts all waiting messages.
+        expr: >-
+          max by (job, group, filter) (highway_group_oldest_age_seconds) > 900
+          and max by (job, group, filter) (delta(highway_group_oldest_age_seconds[15m])) > 895
+          and resets((
+            max by (job, group, filter) (highway_group_waiting_messages)
+            + sum by (job, group, filter) (highway_group_unacknowledged_messages)
+          )[15m:15s]) == 0
+          and max by (job, group, filter) (highway_group_named + max_over_time(highway_group_members_online[15m])) > 0
+        for: 5m
+        labels: {severity: warn}
+        annotations:
+          summary: "Group {{ $labels.group }} of {{ $labels.filter }} makes no progress, and its oldest message is {{ $value | humanizeDuration }} old"
+          description: Its workers are down, hang, or crash at one message. `highway groups show` lists its members and next messages.
+
       - alert: HighwayBridgeLags
         expr: >-
           highway_bridge_lag_seconds > 900

@@ -33,6 +33,7 @@ def reload(data_dir: Path, *, allow_trim: bool) -> None:
 
     Without --allow-trim, the broker refuses changes that delete stored messages, such as a shorter retention. The
     option is also required to move topics from a SAFE log to a less durable log, for example by removing a topic entry.
+    In a cluster, it also removes the named groups that this node's file lacks.
     """
     with explaining_permissions(data_dir):
         plan = ask(data_dir, "POST", "reload", allow_trim="true" if allow_trim else "false")

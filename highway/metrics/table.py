@@ -44,6 +44,8 @@ publish_dropped_total{reason}: counter, messages
     update. `too_large`: the message exceeded the subscriber's packet size limit. `expired`: the message expired before
     delivery. `member_left`: a `$share` member's session ended with a QoS 2 message unacknowledged. `unmatched`: the
     topic is reserved, or was refused by `unmatched: reject`. `denied`: the publisher lacked permission.
+refused_by_clients_total: counter, messages
+    Messages that a subscriber answered with an error code in its PUBACK or PUBREC. They are not sent again.
 limited_total{limit}: counter, times
     Refusals and throttling events caused by a limit. `limit` is the configuration key. The metric excludes
     `max_keep_alive`, `max_read_delay`, `session_expiry`, `will_grace` and `write_buffer`.
@@ -79,6 +81,22 @@ subscribers{state}: gauge, positions
 catchup_lag_records{log}: gauge, records
     Consumer lag (queue depth) of the log's slowest connected subscriber. All messages after the subscriber's position
     count, whatever their topic.
+group_waiting_messages{group, filter}: gauge, messages
+    Messages of `$share/GROUP/FILTER` that no member has (queue depth). In a cluster, take the maximum over the nodes.
+group_waiting_is_upper_bound{group, filter}: gauge, 0 or 1
+    1 if fewer messages may be waiting, for example because the broker is still counting them.
+group_unacknowledged_messages{group, filter}: gauge, messages
+    Messages that the group's members have yet to acknowledge. In a cluster, take the sum.
+group_oldest_age_seconds{group, filter}: gauge, seconds
+    Age of the group's oldest waiting or unacknowledged message, or 0 if none is known.
+group_members_online{group, filter}: gauge, clients
+    The group's connected members. In a cluster, take the sum.
+group_skipped_messages_total{group, filter}: counter, messages
+    Messages that the group skipped, by `max_deliveries` or at an operator's request.
+group_named{group, filter}: gauge, 0 or 1
+    1 for a named group.
+groups_omitted: gauge, groups
+    Unnamed groups without metrics. Only the 100 oldest with a subscription of up to 256 bytes have metrics.
 replayed_records_total{log}: counter, records
     Records sent to subscribers during catch-up or replay. Deliveries through shared subscriptions, HTTP and `$fetch`
     are not counted.

@@ -52,6 +52,8 @@ from highway.tasks import stop_tasks
 from .access.authenticator import ConfiguredAuthenticator, load_authenticator
 from .access.hidden_users import HiddenUsers
 from .cluster.shared_topics import SharedTopics
+from .group_check import plan_groups
+from .group_lookups import GroupLookups
 from .history_check import logs_with_messages, stored_histories
 from .history_holds import Decision, HistoryHolds
 from .listeners import Listeners
@@ -81,6 +83,7 @@ class _Prepared(NamedTuple):
     settings: Settings  # the settings to apply
     exposed: list[str]  # the listeners that the new settings would open to all clients
     decisions: dict[str, Decision]  # which limits apply to each history
+    foreign_groups: list[bytes]  # the cluster's named groups that --allow-trim removes
 
 
 class ReloadFailure(NamedTuple):
@@ -110,11 +113,13 @@ class Reloader:
     on_new_entries: Callable[[], None] | None = None  # called before a message is stored under the new topic entries
     shared_topics: SharedTopics | None = None  # the cluster's topic entries; None for a single broker
     hidden_users: HiddenUsers = field(init=False)
+    group_lookups: GroupLookups = field(init=False)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     _has_reloaded: asyncio.Event = field(default_factory=asyncio.Event)
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
     def __post_init__(self) -> None:
+        self.group_lookups = GroupLookups(self.broker.core.lookups)
         self.hidden_users = HiddenUsers(self.stored_users, self.settings.auth, self.broker.core.peers)
         if warning := self.hidden_users.warning():
             logger.warning("configuration: %s", warning)
@@ -171,14 +176,17 @@ class Reloader:
         histories = await stored_histories(
             core.storage, core.settings.descriptions, deletions, new_max_bytes=new_max_bytes
         )
+        groups = await plan_groups(self.broker, self.group_lookups, new.broker.named_groups, allow_trim=allow_trim)
         stored = logs_with_messages(core.storage)
         users = self.stored_users.names()
 
         def compare() -> _Prepared:
             settings = in_force(before, new)
             plan = make_plan(before, new, deletions, stored, users, histories=histories)
-            plan = Plan((*plan.changes, *ended_holds), (*plan.warnings, *warnings))
-            return _Prepared(plan, settings, exposed_listeners(before, new, settings), decisions)
+            plan = Plan((*plan.changes, *ended_holds, *groups.changes), (*plan.warnings, *warnings, *groups.warnings))
+            return _Prepared(
+                plan, settings, exposed_listeners(before, new, settings), decisions, groups.foreign_to_remove
+            )
 
         return await asyncio.to_thread(compare)
 
@@ -190,7 +198,7 @@ class Reloader:
         """
         async with self._lock:
             try:
-                plan, settings, exposed, decisions = await self._plan(allow_trim=allow_trim)
+                plan, settings, exposed, decisions, foreign_groups = await self._plan(allow_trim=allow_trim)
                 if plan.needs_consent and not allow_trim:
                     losses = "; ".join(map(str, plan.needs_consent))
                     raise ReloadRefusedError(
@@ -203,6 +211,7 @@ class Reloader:
                         "restart the broker, or reload in two steps",
                     )
                 await self._apply(settings, decisions)
+                self.broker.group_names.remove(foreign_groups)
             except Exception as error:
                 self.failure = ReloadFailure(_summary(error), self.broker.core.clock.now_ms())
                 raise

@@ -2,6 +2,8 @@
 
 from urllib.parse import quote
 
+from prometheus_client.parser import text_string_to_metric_families
+
 from tests.harness.broker_process import wait_until
 from tests.harness.http import ask, request
 from tests.harness.publisher import publish_all
@@ -44,3 +46,15 @@ def change(broker, action, group=GROUP):
 
 def offsets(messages):
     return [message["offset"] for message in messages]
+
+
+def scrape(broker):
+    """Return the samples of `/metrics`."""
+    text = request(broker.data / "admin.sock", "/metrics").body.decode()
+    return [sample for family in text_string_to_metric_families(text) for sample in family.samples]
+
+
+def metrics_of(broker, name="workers"):
+    """Return the metrics of one group, without the prefix `highway_group_`."""
+    samples = (sample for sample in scrape(broker) if sample.labels.get("group") == name)
+    return {sample.name.removeprefix("highway_group_"): sample.value for sample in samples}

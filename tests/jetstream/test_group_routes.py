@@ -1,4 +1,4 @@
-"""`/api/v1/groups` answers for the whole cluster at every node."""
+"""Operating groups in a cluster: the routes answer for all nodes; reloads, metrics and migration."""
 
 import os
 import signal
@@ -6,8 +6,9 @@ import signal
 import pytest
 
 from tests.harness.broker_process import wait_until
+from tests.harness.commands import highway, run_at
 from tests.harness.http import ask, request
-from tests.harness.jobs import GROUP, SITE, change, crash, offsets, publish_jobs, shown, worker
+from tests.harness.jobs import GROUP, SITE, change, crash, metrics_of, offsets, publish_jobs, shown, worker
 
 ORDINARY = "$share/audit/jobs/#"
 
@@ -93,3 +94,39 @@ def test_a_nats_outage_hangs_no_request(two, server):
     assert shown(here)["waiting"] == 3
     wait_until(lambda: request(here.data / "admin.sock", "/readyz").status == 503)
     assert change(here, "seek?to=latest").status == 503
+
+
+def test_a_name_that_this_node_never_had_is_removed_only_with_allow_trim(new_node):
+    there, here = new_node(**SITE).start(), new_node(topics=SITE["topics"]).start()
+    publish_jobs(here, 4)
+    for words in ["config", "diff"], ["reload"]:
+        ran = run_at(here, *words)
+        assert (ran.code, ran.out) == (0, b"")
+        assert f"the cluster keeps the named group {GROUP}" in ran.err
+        assert "it then drops 4 messages, unless it has a member at another node" in ran.err
+    assert shown(here)["waiting"] == 4
+    ran = run_at(here, "reload", "--allow-trim")
+    assert f"groups.workers: {GROUP} is no longer named, and drops 4 messages" in ran.out.decode()
+    assert GROUP not in ran.err
+    wait_until(lambda: ask(there, "groups") == [])
+
+
+def test_each_node_has_metrics_and_the_status_names_a_group_that_is_stuck_elsewhere(two):
+    here, there = two
+    publish_jobs(here, 3)
+    crash(there, 3)
+    wait_until(lambda: f"highway groups skip '{GROUP}' --log jobs --offset 0" in run_at(here, "status").out.decode())
+    for node in two:
+        wait_until(lambda node=node: metrics_of(node)["waiting_messages"] == 3)
+
+
+def test_a_group_keeps_its_jobs_and_skips_on_the_way_to_a_cluster_and_back(new_node):
+    first, node, last = new_node(**SITE, storage={}).start(), new_node(**SITE), new_node(**SITE, storage={})
+    publish_jobs(first, 4)
+    for source, target, left, skipped in (first, node, [0, 2, 3], [1]), (node, last, [0, 3], [1, 2]):
+        assert change(source, f"skip?offset={skipped[-1]}").status == 200
+        source.stop()
+        ran = highway("migrate", "--from", source.config, "--to", target.config)
+        assert ran.code == 0, ran.err
+        found = shown(target.start())
+        assert (offsets(found["next"]), offsets(found["skipped"])) == (left, skipped)

@@ -11,7 +11,18 @@ from highway.server.cluster.roster import Roster
 from highway.server.reloader import Reloader
 from highway.tasks import Regular
 
-from . import broker_faults, configuration, forwarders, losses, redundancy, sensors, sparkplug, subscribers
+from . import (
+    broker_faults,
+    configuration,
+    forwarders,
+    groups,
+    losses,
+    publishers,
+    redundancy,
+    sensors,
+    sparkplug,
+    subscribers,
+)
 from .disk import Disk
 from .finding import HealthFinding
 from .hidden_rules import HiddenRules
@@ -40,6 +51,9 @@ class Health:
         self._scans: dict[ProblemKind, Callable[[], Iterator[HealthFinding]]] = {
             ProblemKind.STUCK_CLIENT: lambda: subscribers.stuck(self._broker),
             ProblemKind.SUBSCRIBER_BEHIND: self.backlogs.findings,
+            ProblemKind.STUCK_GROUP: lambda: groups.stuck(self._broker),
+            ProblemKind.GROUP_SKIPPED: lambda: groups.skipped(self._broker),
+            ProblemKind.GROUP_HOLDS_BACK: lambda: groups.held_back(self._broker),
             ProblemKind.OPEN_ALARM: lambda: sensors.open_alarms(monitor),
             # The urgent kind comes first, because a sink is notified of only the first matching finding for each
             # gateway.
@@ -112,3 +126,4 @@ class Health:
         if self._roster is not None:
             yield from redundancy.findings(self._broker.core, self._roster)
         yield from subscribers.missed(self._broker)
+        yield from publishers.copied_sequences(self._broker)

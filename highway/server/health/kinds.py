@@ -96,6 +96,14 @@ class ProblemKind(Enum):
     STUCK_CLIENT = ProblemTraits("stuck", "warning", NEVER)
     SUBSCRIBER_BEHIND = ProblemTraits("behind", "warning", NEVER)
 
+    # The groups of shared subscriptions.
+    STUCK_GROUP = ProblemTraits("stuck", "warning", NEVER)
+    GROUP_SKIPPED = ProblemTraits("skipped", "warning", NEVER)
+    GROUP_HOLDS_BACK = ProblemTraits("denied", "warning", NEVER)
+
+    # Publishers.
+    COPIED_SEQUENCE = ProblemTraits("duplicate", "warning", NEVER)
+
     # Sensors. Open alarms and silent topics need no health alert, because the sinks already send the alarm messages.
     OPEN_ALARM = ProblemTraits("alarm", "warning", NEVER)
     SILENT_TOPIC = ProblemTraits("silent", "warning", NEVER)

@@ -22,11 +22,11 @@ from highway.errors import NodeExpelledError, OffsetNotFoundError, StorageError
 from highway.history.last_value_cache import LastValueCache
 from highway.mqtt.topics import has_wildcard, matches, validate_topic_filter
 from highway.record_fields import OFFSET, TOPIC
+from highway.server.group_lookups import GroupLookups
 from highway.server.reloader import Reloader
 from highway.storage import Durability, Record
 from highway.turns import in_turns
 
-from .group_lookups import GroupLookups
 from .problems import Problem
 from .sampler import Sampler
 
@@ -76,9 +76,9 @@ class Api:
         """The cache for the page of one sensor, which also shows fields that the topic entry doesn't describe."""
         return LastValueCache(self.broker, all_fields=True)
 
-    @cached_property
+    @property
     def group_lookups(self) -> GroupLookups:
-        return GroupLookups(self.broker.core.lookups)
+        return self.reloader.group_lookups
 
     def feed(self, name: str) -> Feed:
         """Return the log `name`. Raises Problem if there is none."""

@@ -19,9 +19,9 @@ from aiohttp import web
 from highway.broker.delivery.groups.failures import MAX_SKIPPED
 from highway.broker.operations.groups import MAX_MEMBERS_LISTED, AmbiguousGroupError
 from highway.broker.operations.waiting import MAX_LISTED
+from highway.server.group_lookups import CHANGE_S, READ_S
 from highway.storage import Cluster
 
-from .group_lookups import CHANGE_S, READ_S
 from .groups import AMBIGUOUS, listing
 from .nodes import ask_others
 from .problems import Problem
@@ -139,7 +139,9 @@ def _summary(parts: list[Row]) -> Row:
     return {
         **max(parts, key=lambda part: (part["waiting"], not part["waiting_is_upper_bound"])),
         **{name: sum(part[name] for part in parts) for name in ("members", "members_online", "unacknowledged")},
-        **{name: max(part[name] for part in parts) for name in ("named", "held_back", "oldest_age_seconds")},
+        **{name: max(part[name] for part in parts) for name in ("named", "oldest_age_seconds")},
+        # A node leaves the messages that its members may not read to the other nodes.
+        "held_back": min((part["held_back"] for part in parts if part["members_online"]), default=0),
         "max_deliveries": min(filter(None, (part["max_deliveries"] for part in parts)), default=None),
         "stuck": sorted(stuck, key=lambda one: -one["connections"]),
     }

@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any
 
 from aiohttp import web
@@ -15,12 +16,14 @@ from prometheus_client.utils import floatToGoString
 from highway.broker import Broker
 from highway.broker.delivery.groups.cursor import GroupCursor
 from highway.broker.logs.feed import Counts, Feed, messages_between
+from highway.broker.operations.groups import group_summary
 from highway.config.problems import render_path
 from highway.config.schema import LimitsSection
 from highway.metrics import METRICS, Histogram
 from highway.metrics.table import COUNTER, HISTOGRAM
 from highway.server.reloader import Reloader
 from highway.storage import LogTotals
+from highway.turns import in_turns
 
 from .api import Api
 from .openapi import PLAIN_TEXT, operation
@@ -34,14 +37,25 @@ _UNCOUNTED = {
     "write_buffer",
 }
 _FAMILIES = {COUNTER: CounterMetricFamily, HISTOGRAM: HistogramMetricFamily}
+# Clients choose the names of unnamed groups, so their series are limited. The table of metrics repeats these numbers.
+MAX_UNNAMED_GROUPS = 100
+MAX_GROUP_BYTES = 256
+_OF_GROUP_SUMMARY = {
+    "group_waiting_messages": "waiting",
+    "group_waiting_is_upper_bound": "waiting_is_upper_bound",
+    "group_unacknowledged_messages": "unacknowledged",
+    "group_oldest_age_seconds": "oldest_age_seconds",
+    "group_members_online": "members_online",
+    "group_named": "named",
+}
 
 
 @operation("get", "/metrics", PLAIN_TEXT)
 async def metrics(api: Api, request: web.Request) -> web.Response:
     """Return the metrics for Prometheus."""
-    broker, totals = api.broker, await api.sampler.totals()
+    broker, totals, groups = api.broker, await api.sampler.totals(), await _groups(api)
     storage = _storage(broker, api.sampler.health.disk.free_bytes)
-    values = {**_clients(broker), **_subscribers(broker), **storage, **_server(api.reloader)}
+    values = {**_clients(broker), **_subscribers(broker), **groups, **storage, **_server(api.reloader)}
     values["silent_topics"] = dict(api.monitor.devices.silent)
     values |= _histories(api.reloader.histories.status())
     values["value_alarms"] = api.monitor.values.counts()
@@ -89,6 +103,7 @@ def _clients(broker: Broker) -> dict[str, Any]:
         "publish_repeated_total": counters.repeated,
         "publish_sent_total": counters.publish_sent,
         "publish_dropped_total": counters.dropped,
+        "refused_by_clients_total": counters.refused_by_clients,
         "gap_notices_dropped_total": counters.gap_notices_dropped,
         "passed_over_total": counters.skipped["denied"],
         "offset_not_found_total": counters.offset_not_found,
@@ -112,6 +127,22 @@ def _subscribers(broker: Broker) -> dict[str, Any]:
             lag[entry_of(name)] = max(lag[entry_of(name)], behind)
     offline = broker.core.counters.clients_disconnected
     return {"subscribers": {"live": live, "catchup": catchup, "offline": offline}, "catchup_lag_records": lag}
+
+
+async def _groups(api: Api) -> dict[str, Any]:
+    groups = api.broker.sessions.groups.values()
+    named = [group for group in groups if group.is_named]
+    fitting = (group for group in groups if not group.is_named and len(group.source) <= MAX_GROUP_BYTES)
+    unnamed = list(islice(fitting, MAX_UNNAMED_GROUPS))  # the oldest, so that their series don't come and go
+    omitted = len(groups) - len(named) - len(unnamed)
+    found: defaultdict[str, dict[tuple[str, str], float]] = defaultdict(dict)
+    async for group, waiting in in_turns((await api.group_lookups.waiting(named + unnamed)).items()):
+        summary = group_summary(group, waiting)
+        labels = summary["name"], summary["topic"]
+        for name, member in _OF_GROUP_SUMMARY.items():
+            found[name][labels] = summary[member]
+        found["group_skipped_messages_total"][labels] = group.skipped_count
+    return {**found, "groups_omitted": omitted}
 
 
 def _storage(broker: Broker, free_bytes: int) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from tests.harness.broker_process import free_port, wait_until
 from tests.harness.commands import highway
 from tests.harness.issuer import Issuer
 from tests.harness.raw_client import RawClient
+from tests.harness.raw_client5 import RawClient5
 from tests.server.health.notifications import failing_with
 from tests.server.health.running_site import DAY_S, METERS
 from tests.sinks.unpack.edge_node import PLANT, EdgeNode
@@ -418,6 +419,68 @@ def subscriber_behind(site):
     start_with_absent_subscriber(site)
     yield "2 messages behind in log meter, and not connected"
     site.enter_context(RawClient.connected(site.running.port, "office", clean=False))
+
+
+# Groups.
+
+DENYING = {
+    "anonymous": True,
+    "acl": [{"topic": "meter/secret", "deny": ["subscribe"]}, {"topic": "#", "allow": ["publish", "subscribe"]}],
+    "acl_wide_subscriptions": "filter",
+}
+
+
+def member(site):
+    client = RawClient.connected(site.running.port, "pod")
+    client.auto_ack = False
+    client.subscribe(("$share/workers/meter/+", 1))
+    return client
+
+
+def start_with_crashes(site, crashes, **settings):
+    site.start(groups={"workers": {"topic": "meter/+", **settings}})
+    site.publish(GOOD)
+    for _ in range(crashes):
+        with member(site) as client:
+            client.message()
+        wait_until(lambda: not site.reloader.broker.clients)
+
+
+@example(ProblemKind.STUCK_GROUP)
+def stuck_group(site):
+    start_with_crashes(site, 3)
+    yield "is stuck: 3 connections have failed without acknowledging 10 bytes on 'meter/1' (log meter, offset 0)"
+    site.command("groups", "skip", "workers")
+
+
+@example(ProblemKind.GROUP_SKIPPED)
+def group_skipped(site):
+    start_with_crashes(site, 1, max_deliveries=1)
+    yield "has skipped 1 message by max_deliveries"
+    site.pass_time(DAY_S)
+
+
+@example(ProblemKind.GROUP_HOLDS_BACK)
+def group_holds_back(site):
+    site.start(groups={"workers": {"topic": "meter/+"}}, auth=DENYING)
+    site.publish(GOOD, topic="meter/secret")
+    with member(site):
+        yield "holds back 1 message that its online members may not read"
+    site.write(groups={"workers": {"topic": "meter/+"}})
+    site.command("reload")
+
+
+# Publishers.
+
+
+@example(ProblemKind.COPIED_SEQUENCE)
+def copied_sequence(site):
+    site.start()
+    with RawClient5.connected(site.running.port, "relay") as relay:
+        for topic in ("meter/1", "meter/command"):
+            relay.publish(topic, b"1", user_property=[("producer", "meter"), ("sequence", "1")])
+    yield "Client relay has reused the `producer` and `sequence`"
+    site.pass_time(3600)
 
 
 # Sensors.

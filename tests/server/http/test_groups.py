@@ -1,4 +1,4 @@
-"""`/api/v1/groups` on one broker. tests/jetstream/test_group_routes.py covers a cluster."""
+"""`/api/v1/groups` and the metrics of groups on one broker. tests/jetstream/test_group_routes.py covers a cluster."""
 
 import asyncio
 from functools import partial
@@ -7,13 +7,17 @@ import pytest
 
 from highway.broker.operations import groups as operations
 from highway.errors import StorageError
-from highway.server.http import group_lookups
-from highway.server.http.group_lookups import GroupLookups
+from highway.server import group_lookups
+from highway.server.group_lookups import GroupLookups
+from highway.server.http.metrics import MAX_GROUP_BYTES, MAX_UNNAMED_GROUPS
 from tests.broker import workers
 from tests.broker.harness import BrokerHarness
+from tests.harness import packets5
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.http import ask, request
-from tests.harness.jobs import GROUP, SITE, change, crash, offsets, publish_jobs, shown, worker
+from tests.harness.jobs import GROUP, SITE, change, crash, metrics_of, offsets, publish_jobs, scrape, shown, worker
+from tests.harness.raw_client import PUBACK
+from tests.harness.raw_client5 import RawClient5
 
 
 @pytest.fixture
@@ -92,3 +96,37 @@ def test_a_frozen_disk_gives_upper_bounds_and_no_pile_of_lookups(tmp_path, monke
         turning.cancel()
 
     asyncio.run(operate())
+
+
+def test_the_metrics_of_a_group_are_exact_after_a_restart(tmp_path):
+    with BrokerProcess(tmp_path, groups=SITE["groups"]) as broker:
+        publish_jobs(broker, 9)
+        publish_jobs(broker, 50, "readings/a")
+        assert metrics_of(broker.restart())["waiting_messages"] == 9
+        change(broker, "skip")
+        with RawClient5.connected(broker.port, "pod", receive_maximum=2) as client:
+            client.auto_ack = False
+            client.subscribe((GROUP, 1))
+            client.send(packets5.ack(PUBACK, client.messages(2)[0].packet_id, 0x80))
+            client.message()
+            found = metrics_of(broker)
+        assert found.pop("oldest_age_seconds") > 0
+        assert found == {
+            "waiting_messages": 5,
+            "waiting_is_upper_bound": 0,
+            "unacknowledged_messages": 2,
+            "members_online": 1,
+            "skipped_messages_total": 1,
+            "named": 1,
+        }
+        assert [one.value for one in scrape(broker) if one.name == "highway_refused_by_clients_total"] == [1]
+
+
+def test_only_the_oldest_unnamed_groups_have_metrics(site):
+    names = ["x" * MAX_GROUP_BYTES, 'a"\\b', *map(str, range(MAX_UNNAMED_GROUPS + 1))]
+    with site.client("many") as client:
+        for name in names:
+            client.subscribe((f"$share/{name}/jobs/#", 1))
+        samples = scrape(site)
+    assert {one.labels["group"] for one in samples if "group" in one.labels} == {"workers", *names[1:-2]}
+    assert [one.value for one in samples if one.name == "highway_groups_omitted"] == [3]

@@ -1,4 +1,4 @@
-"""Run the API's operations on groups one at a time, and with a time limit, because a disk or NATS may not answer."""
+"""Run the operations on groups one at a time, and with a time limit, because a disk or NATS may not answer."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
