@@ -69,6 +69,7 @@ def test_the_command_in_the_status_unblocks_a_group_with_any_name(admin, broker)
     assert "attention" not in admin("status").out
 
 
+@pytest.mark.slow
 def test_the_command_in_the_status_fetches_a_skipped_job_after_a_restart(admin, broker):
     broker.write_config(SITE | {"groups": {"workers": {"topic": "jobs/#", "max_deliveries": 1}}})
     assert admin("reload").code == 0
@@ -94,6 +95,7 @@ def test_diff_and_reload_count_what_a_removed_group_drops(admin, broker, groups)
     assert shown(broker)["status"] == 404
 
 
+@pytest.mark.slow
 def test_a_restored_backup_has_the_position_and_the_skips(admin, broker, highway, tmp_path):
     publish_jobs(broker, 3)
     admin("groups", "skip", "workers", "--offset", "1")
@@ -105,6 +107,7 @@ def test_a_restored_backup_has_the_position_and_the_skips(admin, broker, highway
     assert (found["waiting"], offsets(found["next"]), offsets(found["skipped"])) == (2, [0, 2], [1])
 
 
+@pytest.mark.slow
 def test_erased_jobs_no_longer_wait(admin, broker):
     publish_jobs(broker, 2, "jobs/anna")
     publish_jobs(broker, 1, "jobs/ben")

@@ -1,5 +1,7 @@
 """The findings about groups and copied sequence numbers. test_kinds.py follows each of them to the status."""
 
+import pytest
+
 from highway.broker.delivery.groups import cursor
 from highway.server.health import groups, publishers
 from highway.server.health.kinds import ProblemKind
@@ -39,6 +41,7 @@ def test_an_operator_s_skip_is_no_finding_and_a_full_list_is_a_lower_bound(tmp_p
     assert "--from 25 " in text
 
 
+@pytest.mark.slow
 def test_a_group_at_its_limit_says_that_it_waits_and_an_unnamed_one_says_nothing(site, monkeypatch):
     monkeypatch.setattr(cursor, "MAX_HELD_BACK", 2)
     monkeypatch.setattr(groups, "MAX_HELD_BACK", 2)
