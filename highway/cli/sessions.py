@@ -27,7 +27,7 @@ def sessions() -> None:
 @broker_options
 @json_option
 def list_(data_dir: Path) -> None:
-    """List every session: state, waiting messages, and how long its in-flight window has been full.
+    """List every session: its state, its waiting messages, and how long its in-flight window has been full.
 
     SINCE is the time since the client connected or left. WAITING counts the messages that the client has yet to
     acknowledge, sent or not. LAG counts only the unsent ones. A number shown with <= is an upper bound, which may
