@@ -6,7 +6,6 @@ takes. The exit code is 1 if a figure exceeds its limit.
 
 from __future__ import annotations
 
-import contextlib
 import gc
 import json
 import multiprocessing
@@ -15,12 +14,17 @@ import resource
 import sys
 import tempfile
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from statistics import median
+from typing import NamedTuple
 
 import cbor2
 import msgpack
 import psutil
 
+from highway.cli.load_generator import LoadClient, all_connected
 from highway.config.unpack_descriptors import message_class_of
 from highway.server.garbage_collector import YOUNG_OBJECTS
 from tests.benchmarks.replay import say
@@ -39,10 +43,26 @@ MAX_RATIO = 1.5
 MAX_REFUSAL_MS = 50
 MEMORY_CAP_BYTES = 64 * 1024 * 1024
 FORMATS = ("json", "cbor", "msgpack", "protobuf")
-ROUNDS = 15  # the best one counts, because other programs can only add to the CPU time
+ROUNDS = 15  # the formats take turns, and the median counts, so that other programs affect all formats alike
 SENSORS = 1000
-WINDOW = SENSORS  # unacknowledged messages, each on its own topic
 
+
+class Load(NamedTuple):
+    """How the readings arrive. The less it costs to receive a reading, the more its decoding counts."""
+
+    connections: int
+    in_flight: int  # messages of each connection, each on its own topic
+    per_message: int  # readings
+
+
+LOADS = {
+    "devices": Load(200, 1, 1),
+    "gateway": Load(1, 1000, 1),
+    "batches of 20": Load(1, 100, 20),
+    "batches of 500": Load(1, 10, 500),
+}
+
+_PUBACK_BYTES = 4
 _READING = ["string id", "uint32 ts", "float temp", "float humidity", "uint32 battery", "bool ok"]
 _TYPES = {"Batch": ["repeated Reading vals"], "Reading": _READING}
 
@@ -73,30 +93,35 @@ def _encoded(name: str, contents: list[dict], type_name: str) -> list[bytes]:
     return packed if name == "msgpack" else [cbor2.dumps(msgpack.unpackb(one), canonical=True) for one in packed]
 
 
-def _publish(broker: SiteBroker, name: str, payloads: list[bytes]) -> None:
-    with contextlib.closing(connect(broker.port, "device")) as client:
-        for start in range(0, len(payloads), WINDOW):
-            window = enumerate(payloads[start : start + WINDOW], 1)
-            encoded = [packets.publish(f"in/{name}/{one}", payload, qos=1, packet_id=one) for one, payload in window]
+def _publish(clients: list[LoadClient], in_flight: int, name: str, payloads: list[bytes]) -> None:
+    windows = [payloads[start : start + in_flight] for start in range(0, len(payloads), in_flight)]
+    for first in range(0, len(windows), len(clients)):
+        senders = list(zip(clients, windows[first : first + len(clients)], strict=False))
+        for client, window in senders:
+            encoded = (
+                packets.publish(f"in/{name}/{client.client_id}-{number}", payload, qos=1, packet_id=number)
+                for number, payload in enumerate(window, 1)
+            )
             client.socket.sendall(b"".join(encoded))
-            client.take(4 * len(encoded))
+        for client, window in senders:
+            client.take(_PUBACK_BYTES * len(window))
 
 
-def _cpu_seconds(broker: SiteBroker, name: str, payloads: list[bytes]) -> float:
+def _cpu_seconds(broker: SiteBroker, publish: Callable[..., None], name: str, payloads: list[bytes]) -> float:
     """Return the broker's CPU time from receiving the messages to storing their readings."""
     expected = ask(broker, f"bridges/{name}")["acknowledged"] + len(payloads)
     before = cpu_seconds_of(broker.process.pid)
-    _publish(broker, name, payloads)
+    publish(name, payloads)
     wait_until(lambda: ask(broker, f"bridges/{name}")["acknowledged"] == expected, every=0.2)
     used = cpu_seconds_of(broker.process.pid) - before
     assert not ask(broker, f"bridges/{name}")["unconverted"]
     return used
 
 
-def cost_of_readings(directory: Path, count: int, per_message: int, rounds: int = ROUNDS) -> dict[str, float]:
+def cost_of_readings(directory: Path, count: int, load: Load, rounds: int = ROUNDS) -> dict[str, float]:
     """Return the broker's CPU time for a reading in µs, by format."""
     contents, type_name, keys = _readings(count), "Reading", {"to": "out/{id}"}
-    if per_message > 1:
+    if (per_message := load.per_message) > 1:
         contents = [{"vals": contents[start : start + per_message]} for start in range(0, count, per_message)]
         type_name, keys = "Batch", keys | {"each": "vals"}
     payloads = {name: _encoded(name, contents, type_name) for name in FORMATS}
@@ -104,10 +129,14 @@ def cost_of_readings(directory: Path, count: int, per_message: int, rounds: int 
     sinks = {name: {"topics": [f"in/{name}/+"], "unpack": keys | {"format": name}} for name in FORMATS}
     sinks["protobuf"]["unpack"] |= {"descriptors": "farm.desc", "message": f"farm.{type_name}"}
     topics = [{"topic": "in/#", "log": "in"}, {"topic": "out/#", "log": "out"}]
-    with SiteBroker(directory, topics=topics, sinks=sinks) as broker:
+    with (
+        SiteBroker(directory, topics=topics, sinks=sinks) as broker,
+        all_connected(lambda number: connect(broker.port, f"d{number}"), load.connections) as clients,
+    ):
+        publish = partial(_publish, clients, load.in_flight)
         wait_until(lambda: all(ask(broker, f"bridges/{name}")["state"] == "connected" for name in FORMATS))
-        used = [{name: _cpu_seconds(broker, name, payloads[name]) for name in FORMATS} for _ in range(rounds)]
-    return {name: min(one[name] for one in used) / count * 1e6 for name in FORMATS}
+        used = [{name: _cpu_seconds(broker, publish, name, payloads[name]) for name in FORMATS} for _ in range(rounds)]
+    return {name: median(one[name] for one in used) / count * 1e6 for name in FORMATS}
 
 
 def _time_refusals(rounds: int) -> dict[tuple[str, str], float]:
@@ -124,7 +153,7 @@ def _time_refusals(rounds: int) -> dict[tuple[str, str], float]:
             unpacked = unpack_with(decoders[name], payload)
             times_ms.append((time.process_time() - started) * 1000)
             assert reason in unpacked.reason, (name, what, unpacked.reason)
-        found[name, what] = min(times_ms)
+        found[name, what] = median(times_ms)
     return found
 
 
@@ -137,12 +166,12 @@ def cost_of_refusals(rounds: int = ROUNDS) -> dict[tuple[str, str], float]:
 def main() -> int:
     count = int(sys.argv[1]) if len(sys.argv) > 1 else 20_000
     ratios = []
-    for per_message in 1, 20, 500:
+    for title, load in LOADS.items():
         with tempfile.TemporaryDirectory() as directory:
-            costs = cost_of_readings(Path(directory), count, per_message)
+            costs = cost_of_readings(Path(directory), count, load)
         ratios += [cost / costs["json"] for cost in costs.values()]
         cells = (f"{name} {cost:.1f} µs ({cost / costs['json']:.2f})" for name, cost in costs.items())
-        say(f"{per_message:3} in a message: {', '.join(cells)}")
+        say(f"{title:>14}: {', '.join(cells)}")
     refusals = cost_of_refusals()
     for (name, what), time_ms in refusals.items():
         say(f"{time_ms:5.1f} ms  {name}: {what}")

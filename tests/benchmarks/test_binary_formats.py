@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.benchmarks.binary_formats import FORMATS, cost_of_readings, cost_of_refusals
+from tests.benchmarks.binary_formats import FORMATS, LOADS, cost_of_readings, cost_of_refusals
 from tests.fuzz.binary_payloads import excessive_payloads
 
 pytestmark = [
@@ -16,9 +16,9 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize("per_message", [1, 20])
-def test_every_format_unpacks_all_readings(tmp_path: Path, per_message: int) -> None:
-    assert tuple(cost_of_readings(tmp_path, 100, per_message, rounds=1)) == FORMATS
+@pytest.mark.parametrize("load", ["devices", "batches of 20"])
+def test_every_format_unpacks_all_readings(tmp_path: Path, load: str) -> None:
+    assert tuple(cost_of_readings(tmp_path, 100, LOADS[load], rounds=1)) == FORMATS
 
 
 def test_payloads_beyond_the_limits_are_refused_under_the_memory_cap() -> None:
