@@ -169,6 +169,8 @@ def _level_mistake(text: str) -> str:
     """Return a warning about a filter's levels, or "". A leading '/' is fine: many devices use `/esp/temp`."""
     if text == "$highway/alarms":
         return f"{text!r} matches none of the broker's alarms; for all of them, write '$highway/alarms/#'"
+    if text == "$highway/connections":
+        return f"{text!r} matches no connection event; for all of them, write '$highway/connections/#'"
     if text.endswith("/"):
         return f"{text!r} matches only topics that end with '/'; for all below, write {text + '#'!r}"
     if "//" in text:

@@ -13,6 +13,7 @@ from typing import Any
 from highway.broker.access.authorisation import USERNAME, AclRule, Permission, User, UserPrefix
 from highway.broker.access.claims import as_text
 from highway.config.advice.rule_warnings import rule_warnings
+from highway.config.advice.token_rules import token_rule_warning
 from highway.config.passwords import PasswordFileError, Passwords, load_passwords
 from highway.config.problems import KeyPath, Mark, is_secret_name
 from highway.config.schema import AclRuleSection, AuthSection, ConfigFile, HttpSection, ListenerSection
@@ -168,6 +169,10 @@ def read_access(document: Document, section: AuthSection) -> AuthSettings:
     given = document.tree.get("auth")
     given = given if isinstance(given, dict) else {}
     has_acl = section.acl is not None
+    for number, rule in enumerate(section.acl or ()):
+        if rule.claims and section.jwt is None:
+            key = (*_AUTH, "acl", number, "claims")
+            document.add(key, "needs `auth.jwt`, because only tokens have claims", document.key_mark_of(key))
     return AuthSettings(
         anonymous=section.anonymous,
         passwords=_read_passwords(document, _AUTH),
@@ -299,7 +304,12 @@ def _users_of(rule: AclRuleSection) -> list[User]:
 
 
 def warn_of_weak_rules(
-    document: Document, file: ConfigFile, auth: AuthSettings, rules: tuple[AclRule, ...] | None
+    document: Document,
+    file: ConfigFile,
+    auth: AuthSettings,
+    rules: tuple[AclRule, ...] | None,
+    *,
+    stores_connections: bool,
 ) -> None:
     """Warn of access rules that never match, or that protect less than they seem to."""
     key: KeyPath = (*_AUTH, "acl")
@@ -311,7 +321,8 @@ def warn_of_weak_rules(
         number for number, rule in enumerate(written) for _ in _users_of(rule)
     ]  # maps an index in `rules` to the rule's index in the file
     warned = set()
-    for index, warning in rule_warnings(rules, file.listeners):
+    found = rule_warnings(rules, file.listeners, stores_connections=stores_connections)
+    for index, warning in (*found, *_token_rule_warnings(rules, auth, file.listeners)):
         number, user = numbers[index], rules[index].user
         name = f"{user.start}*" if isinstance(user, UserPrefix) else user
         subject = f"user {name!r}: " if isinstance(written[number].user, list) else ""
@@ -332,3 +343,15 @@ def warn_of_weak_rules(
             document.warn((*key, number), "trusts a user name that nothing checks; add a password_file or plugins")
         elif rule.anonymous and not accepts_anonymous:
             document.warn((*key, number), "never matches: no listener accepts anonymous clients")
+
+
+def _token_rule_warnings(
+    rules: tuple[AclRule, ...], auth: AuthSettings, listeners: Collection[str]
+) -> Iterator[tuple[int, str]]:
+    """Yield (index of a rule, warning)."""
+    if auth.tokens is None:
+        return
+    accepting = [name for name in listeners if auth.accepts_tokens_at(name)]
+    for index, rule in enumerate(rules):
+        if warning := token_rule_warning(rule, auth.tokens.prefix, accepting):
+            yield index, warning

@@ -393,10 +393,16 @@ def _unknown_ages(section: BridgeSection) -> Iterator[tuple[int, str]]:
 
 def _alarms(section: BridgeSection) -> Iterator[tuple[int, str]]:
     """Yield (topic index, warning) for alarms that are forwarded without a prefix, which Highway brokers refuse."""
+    for number in topics_into(section, ALARMS):
+        what = f"a Highway refuses messages on {ALARMS.decode()}#, because only the broker itself publishes alarms"
+        yield number, f'{what}; give them a prefix, such as `to: "site7/%t"`'
+
+
+def topics_into(section: BridgeSection, prefix: bytes) -> Iterator[int]:
+    """Yield the index of each of a bridge's topics whose messages arrive below `prefix`, at either broker."""
     for number, topic in enumerate(section.topics):
-        if any(rule.rename(rule.topic_filter).startswith(ALARMS) for rule in _rules(topic)):
-            what = f"a Highway refuses messages on {ALARMS.decode()}#, because only the broker itself publishes alarms"
-            yield number, f'{what}; give them a prefix, such as `to: "site7/%t"`'
+        if any(rule.rename(rule.topic_filter).startswith(prefix) for rule in _rules(topic)):
+            yield number
 
 
 def _stale_lines(section: BridgeSection, expiring: list[bytes]) -> Iterator[tuple[int, str]]:

@@ -280,6 +280,16 @@ UserOrList = Annotated[
 ]
 
 
+def _check_claim_value(value: object) -> object:
+    if isinstance(value, list):
+        raise ValueError("a claim takes one value here; write a rule for each value")  # noqa: TRY004  for pydantic
+    if isinstance(value, dict):
+        raise ValueError("write a nested claim with dots, as in `{realm_access.roles: admin}`")  # noqa: TRY004
+    if value == "":
+        raise ValueError("the value is empty; write the value that the claim must have")
+    return value
+
+
 class AclRuleSection(Section):
     """An access rule (ACL entry), with either `allow` or `deny`."""
 
@@ -299,7 +309,9 @@ class AclRuleSection(Section):
     """Restricts the rule to this listener's clients."""
     anonymous: bool | None = None
     """Restricts the rule to anonymous clients (`true`) or to clients with a user name (`false`)."""
-    claims: dict[str, str | int | bool] | None = Field(None, min_length=1)
+    claims: dict[str, Annotated[str | int | bool, BeforeValidator(_check_claim_value)]] | None = Field(
+        None, min_length=1
+    )
     """Restricts the rule to tokens with these claims, as in `{realm_access.roles: admin}`. A claim that is a list must
     contain the value. This key needs `auth.jwt`."""
 

@@ -17,6 +17,7 @@ from highway.config.access import (
     warn_of_weak_rules,
     with_listeners,
 )
+from highway.config.advice.connection_events import warn_of_forwarded_events
 from highway.config.groups import named_groups
 from highway.config.history import history_settings
 from highway.config.other_log import (
@@ -89,7 +90,10 @@ def load_settings(model: ConfigFile, document: Document, auth: AuthSettings) -> 
     if len(file.topics) > len(model.topics):
         warn_of_unused_limits(document, model.defaults)
     _warn_of_large_segments(document, settings.logs)
-    warn_of_weak_rules(document, file, settings.auth, settings.broker.acl)
+    stores_connections = settings.broker.stores_connections
+    warn_of_weak_rules(document, file, settings.auth, settings.broker.acl, stores_connections=stores_connections)
+    if stores_connections:
+        warn_of_forwarded_events(document, model)
     tls = [path for listener in file.listeners.values() if listener.tls is not None for path in listener.tls.files]
     passwords = [passwords.path for passwords in auth.password_files.values()]
     tokens = read_tokens(file.http)

@@ -248,6 +248,8 @@ def _allows(settings: Settings, listener: str, user: str | None, topic: bytes, r
     if settings.broker.acl is None:
         return True
     if settings.auth.checks_names and not (access.has_passwords or settings.auth.plugins):
+        if user is not None and settings.auth.accepts_tokens_at(listener):
+            return False  # the password would have to be a token, whose claims are unknown
         user = None  # a name that this listener doesn't check gives no permissions
     permissions = settings.broker.rules.permissions_of(user, (access.names_clients and user) or "", listener)
     needed = (Permission.PUBLISH, topic), (Permission.REPLAY, readable), (Permission.REPLAY, topic)

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import pytest
 
-from tests.harness.broker_process import BrokerProcess
+from tests.harness.broker_process import BrokerProcess, free_port
 
 ALL = ["publish", "subscribe", "replay"]
 OWN_TOPICS = [{"allow": ALL, "topic": "highway/%u/#"}]
+FOR_ALL = [{"allow": ALL, "topic": "highway/#"}]
+JWT = {"issuer": f"http://127.0.0.1:{free_port()}", "audience": "highway"}
 ANONYMOUS, LOGIN = "-q 1 -t highway/A1/telemetry", "-u NAME -P PASSWORD -q 1 -t highway/NAME/telemetry"
 CASES = {
     "open": ({}, ANONYMOUS),
-    "rules allow it": ({"auth": {"anonymous": True, "acl": [{"allow": ALL, "topic": "highway/#"}]}}, ANONYMOUS),
+    "rules allow it": ({"auth": {"anonymous": True, "acl": FOR_ALL}}, ANONYMOUS),
     "passwords": ({"auth": {"password_file": "passwd", "acl": OWN_TOPICS}}, LOGIN),
     "only users have permissions": ({"auth": {"anonymous": True, "password_file": "passwd", "acl": OWN_TOPICS}}, LOGIN),
     "other topics": ({"auth": {"password_file": "passwd", "acl": [{"allow": ALL, "topic": "plant/%u/#"}]}}, None),
     "no replay": ({"auth": {"anonymous": True, "acl": [{"allow": ALL[:2], "topic": "#"}]}}, None),
+    "only tokens": ({"auth": {"jwt": JWT, "acl": FOR_ALL}}, None),
+    "tokens and passwords": ({"auth": {"jwt": JWT, "password_file": "passwd", "acl": OWN_TOPICS}}, LOGIN),
     "no entry": ({"unmatched": "reject", "topics": [{"topic": "plant/#", "log": "plant"}]}, None),
 }
 

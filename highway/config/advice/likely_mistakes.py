@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from urllib.parse import urlsplit
 
-from highway.broker.access.authorisation import ALARMS, RESERVED
+from highway.broker.access.authorisation import ALARMS, CONNECTIONS, RESERVED
 from highway.broker.publishing import sparkplug_births
 from highway.config.advice.yaml_errors import comment_mistake
 from highway.config.problems import KeyPath, Mark, Problem
@@ -21,6 +21,11 @@ _BARE_TIME_LETTERS = re.compile(r"(?<=[ :T])(HH?|MM?|SS?|hh|mm|ss)\b")
 _MONTH_OR_MINUTE = re.compile(r"%[HI]:%m|%d([./-])%M\1%[Yy]|%[Yy]([./-])%M\2%d|%M/%d/%[Yy]")
 # Matches a topic level that looks like a placeholder from a manual or another broker: %u, {username}, <client_id>.
 _PLACEHOLDER = re.compile(r"[%$&](u|c|user|username|client_?id)%?|[uc]%|\$?\{[a-z_-]+\}|<[a-z_-]+>", re.IGNORECASE)
+# Matches a claim's placeholder whose name would be mistaken for parts of the filter, as a URL would.
+_UNUSUAL_CLAIM = re.compile(r"%\{(?![\w.:-]+\})[^{}]+\}")
+_CLAIM_LOOKALIKE = re.compile(
+    r"%(?![uc](?![a-z]))[a-z_.]+%?|%[(\[].+[)\]]s?|\$?\{.+\}|<.+>"
+)  # %customer, %(customer), {customer}
 _MISTYPED_HOST = re.compile(r"^$|[,; ]|\.\.|^(\d+\.){4,}\d*$|^(\d+\.){1,2}\d+$")
 _BROKER_PREFIXES = {prefix.decode().partition("/")[0] for prefix in (*RESERVED, ALARMS, sparkplug_births.PREFIX)}
 _YAML_1_1 = "tools such as Helm turn an unquoted on, off, yes, no, y or n into true or false"
@@ -41,7 +46,10 @@ def _mistakes(document: Document, model: ConfigFile) -> Iterator[tuple[KeyPath, 
     """Yield (key path, warning or "") for each check. For each key, the likeliest cause comes first."""
     yield from _wrong_characters(document.root)
     for path, topic_filter in _topic_filters(model):
-        yield path, filter_mistake(topic_filter) or _placeholder_mistake(topic_filter, is_rule=path[0] == "auth")
+        is_rule = path[0] == "auth"
+        has_claims = is_rule and model.auth.jwt is not None
+        text = _UNUSUAL_CLAIM.sub("%{...}", topic_filter) if has_claims else topic_filter
+        yield path, filter_mistake(text) or _placeholder_mistake(text, is_rule=is_rule, has_claims=has_claims)
     for number, rule in enumerate(model.auth.acl or ()):
         for key, name in ("user", rule.user), ("client", rule.client):
             mistakes = map(_item_mistake, name) if isinstance(name, list) else [_name_mistake(key, name or "")]
@@ -163,7 +171,10 @@ def _unknown_prefixes(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
             if prefix.startswith("$") and prefix not in known:
                 yield path, f"the broker has no topics below {prefix!r}; {remedy}"
             elif prefix == "$highway" and all(intersection(topic_filter.encode(), one) is None for one in used):
-                yield path, f"{topic_filter!r} matches none of the broker's alarms; {remedy}"
+                if not topic_filter.encode().startswith(CONNECTIONS):
+                    yield path, f"{topic_filter!r} matches none of the broker's alarms; {remedy}"
+                elif not any(one.startswith(CONNECTIONS) for one in used):
+                    yield path, f"the connection events are off; add a topic entry for '{CONNECTIONS.decode()}#'"
 
 
 def _mistyped_hosts(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
@@ -200,11 +211,13 @@ def _missed_alarms(model: ConfigFile) -> Iterator[tuple[KeyPath, str]]:
             yield path, f"notifies of every reading, and of no alarm; for alarms, write {(ALARMS + sensors).decode()!r}"
 
 
-def _placeholder_mistake(text: str, *, is_rule: bool) -> str:
+def _placeholder_mistake(text: str, *, is_rule: bool, has_claims: bool) -> str:
     """Return what to write instead of a level that only looks like a placeholder, or ""."""
     for level in text.split("/"):
-        if _PLACEHOLDER.fullmatch(level) and not (is_rule and level in ("%u", "%c")):
-            names = "%u for the user name, %c for the client id, or " if is_rule else ""
+        is_lookalike = _PLACEHOLDER.fullmatch(level) or (has_claims and _CLAIM_LOOKALIKE.fullmatch(level))
+        if is_lookalike and not (is_rule and level in ("%u", "%c")):
+            names = "%{NAME} for a claim, " if has_claims else ""
+            names += "%u for the user name, %c for the client id, or " if is_rule else ""
             return f"{level!r} in {text!r} is not replaced, and matches only itself; write {names}+ for any level"
     return ""
 

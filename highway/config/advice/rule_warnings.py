@@ -5,18 +5,25 @@ A fleet may have a rule for each device, so rules are looked up by client and to
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
 from itertools import product
 from typing import TypeAlias
 
-from highway.broker.access.authorisation import CLIENT_ID, USERNAME, AclRule, Permission, User, UserPrefix
+from highway.broker.access.authorisation import CLIENT_ID, CONNECTIONS, USERNAME, AclRule, Permission, User, UserPrefix
+from highway.broker.access.claims import PLACEHOLDER
 from highway.broker.topic_tables import TopicMap
-from highway.mqtt.topics import levels_cover, split_levels
+from highway.mqtt.topics import intersection, levels_cover, split_levels
 
 # The clients that a rule applies to: (user, client id, listener, anonymous). None matches any value.
 _Clients: TypeAlias = tuple[object, ...]
+_Claims: TypeAlias = frozenset[tuple[str, str]]  # the (name, value) of each claim that a rule requires
+
+_EVENTS = CONNECTIONS + b"+"
 
 
-def rule_warnings(rules: Sequence[AclRule], listeners: Collection[str]) -> Iterator[tuple[int, str]]:
+def rule_warnings(
+    rules: Sequence[AclRule], listeners: Collection[str], *, stores_connections: bool = False
+) -> Iterator[tuple[int, str]]:
     """Yield (index of a rule, warning)."""
     table = _RuleTable(rules)
     for number, rule in enumerate(rules):
@@ -24,8 +31,22 @@ def rule_warnings(rules: Sequence[AclRule], listeners: Collection[str]) -> Itera
             yield number, f"never matches: there is no listener {rule.listener!r}, only {', '.join(listeners)}"
         elif rule.anonymous and (rule.user or (rule.allow and USERNAME in rule.topic_filter)):
             yield number, "never matches: anonymous clients have no user name; remove `anonymous: true`"
-        elif warning := table.hidden(number) or table.open_to_replays(number):
+        elif (warning := table.hidden(number) or table.open_to_replays(number)) or (
+            stores_connections and (warning := table.open_to_events(number))
+        ):
             yield number, warning
+
+
+def includes_events(topic_filter: bytes) -> bool:
+    """Return whether a filter matches connection events without naming them, as `$highway/#` does."""
+    return not topic_filter.startswith(CONNECTIONS) and intersection(topic_filter, _EVENTS) is not None
+
+
+def widest_filter(rule: AclRule) -> bytes:
+    """Return a rule's filter with `+` for each level that has a placeholder."""
+    marks = (USERNAME, CLIENT_ID, b"%{") if rule.fills_claims else (USERNAME, CLIENT_ID)
+    levels = split_levels(_filter_of(rule))
+    return b"/".join(b"+" if any(mark in level for mark in marks) else level for level in levels)
 
 
 class _RuleTable:
@@ -34,22 +55,24 @@ class _RuleTable:
     def __init__(self, rules: Sequence[AclRule]) -> None:
         self._rules = rules
         self._prefixes = {rule.user for rule in rules if isinstance(rule.user, UserPrefix)}
-        self._by_clients: dict[_Clients, TopicMap[list[int]]] = defaultdict(TopicMap)
+        self._by_clients: dict[tuple[_Clients, _Claims], TopicMap[list[int]]] = defaultdict(TopicMap)
         self._allow_replay: TopicMap[list[int]] = TopicMap()
         for number, rule in enumerate(rules):
-            _add(self._by_clients[_clients_of(rule)], rule.topic_filter, number)
+            _add(self._by_clients[_clients_of(rule), frozenset(rule.claims)], _filter_of(rule), number)
             if rule.allow and Permission.REPLAY in rule.permissions:
-                _add(self._allow_replay, _for_all_names(rule.topic_filter), number)
+                _add(self._allow_replay, widest_filter(rule), number)
 
     def _first_covering(self, rule: AclRule) -> dict[Permission, int]:
         """Return, for each permission, the index of the first rule that covers all clients and topics of `rule`."""
-        levels = split_levels(rule.topic_filter)
+        levels = split_levels(_filter_of(rule))
         names = (rule.client, CLIENT_ID), (rule.user, USERNAME)
         placeholders = {name.encode(): mark for name, mark in names if isinstance(name, str)}
         spellings = {tuple(levels), tuple(placeholders.get(level, level) for level in levels)}
         wider_users = {rule.user, None, *(prefix for prefix in self._prefixes if _includes(prefix, rule.user))}
         wider_clients = product(wider_users, *({value, None} for value in _clients_of(rule)[1:]))
-        tables = [self._by_clients[clients] for clients in wider_clients if clients in self._by_clients]
+        # Other subsets of the claims are left out, because their number grows exponentially.
+        fewer_claims = {frozenset(), frozenset(rule.claims), *(frozenset([claim]) for claim in rule.claims)}
+        tables = [self._by_clients[key] for key in product(wider_clients, fewer_claims) if key in self._by_clients]
         numbers = []
         for table, narrow in product(tables, spellings):
             for wide in table.find(b"/".join(narrow)):
@@ -86,19 +109,35 @@ class _RuleTable:
         if rule.allow or Permission.SUBSCRIBE not in rule.permissions or Permission.REPLAY in rule.permissions:
             return ""
         last_to_decide = self._first_covering(rule).get(Permission.REPLAY, len(self._rules))
-        topic_filter = _for_all_names(rule.topic_filter)
+        topic_filter = widest_filter(rule)
         denied = split_levels(topic_filter)
         for numbers in self._allow_replay.match(topic_filter):
             for index in numbers:
                 other = self._rules[index]
-                is_within = levels_cover(denied, split_levels(other.topic_filter))
-                prevails = index < number or (is_within and Permission.SUBSCRIBE not in other.permissions)
+                is_within = levels_cover(denied, split_levels(_filter_of(other)))
+                prevails = (index < number or is_within) and Permission.SUBSCRIBE not in other.permissions
                 if prevails and index <= last_to_decide and _share_clients(rule, other):
                     return (
                         f"denies subscribe, but the rule at {other.where} allows replay, which also delivers new "
                         "messages; write `deny: [subscribe, replay, fetch]` above it"
                     )
         return ""
+
+    def open_to_events(self, number: int) -> str:
+        """Return a warning if this rule lets clients read the connection events through a wider filter, or ""."""
+        rule = self._rules[number]
+        if not rule.allow or not includes_events(rule.topic_filter):
+            return ""
+        first = self._first_covering(replace(rule, topic_filter=_EVENTS))
+        decided = {permission for permission, index in first.items() if index < number}
+        if Permission.SUBSCRIBE in decided and not self._rules[first[Permission.SUBSCRIBE]].allow:
+            return ""  # this denies replays and fetches too
+        if rule.permissions <= {Permission.PUBLISH, *decided}:
+            return ""
+        return (
+            f"{rule.topic_filter.decode()!r} includes the connection events, with the addresses of clients; narrow it, "
+            f"or put a rule above it that denies or allows '{CONNECTIONS.decode()}#'"
+        )
 
 
 def _add(table: TopicMap[list[int]], topic_filter: bytes, number: int) -> None:
@@ -107,12 +146,22 @@ def _add(table: TopicMap[list[int]], topic_filter: bytes, number: int) -> None:
     table[topic_filter].append(number)
 
 
+def _filter_of(rule: AclRule) -> bytes:
+    """Return a rule's filter, in which each claim stays within one level even if its name is a URL."""
+    if not rule.fills_claims:
+        return rule.topic_filter
+    return PLACEHOLDER.sub(lambda found: found[0].replace(b"/", b"%2F"), rule.topic_filter)
+
+
 def _clients_of(rule: AclRule) -> _Clients:
-    anonymous = False if rule.user and rule.anonymous is None else rule.anonymous
+    anonymous = False if (rule.user or rule.claims) and rule.anonymous is None else rule.anonymous
     return rule.user, rule.client, rule.listener, anonymous
 
 
 def _share_clients(one: AclRule, other: AclRule) -> bool:
+    required = dict(one.claims)
+    if any(required.get(name, value) != value for name, value in other.claims):
+        return False  # a list could have both values, but such rules are meant for different clients
     share_users = _includes(one.user, other.user) or _includes(other.user, one.user)
     pairs = zip(_clients_of(one)[1:], _clients_of(other)[1:], strict=True)
     return share_users and all(left is None or right is None or left == right for left, right in pairs)
@@ -123,7 +172,3 @@ def _includes(wide: User, narrow: User) -> bool:
     if not isinstance(wide, UserPrefix) or narrow is None:
         return wide in (None, narrow)
     return (narrow if isinstance(narrow, str) else narrow.start).startswith(wide.start)
-
-
-def _for_all_names(topic_filter: bytes) -> bytes:
-    return b"/".join(b"+" if USERNAME in level or CLIENT_ID in level else level for level in split_levels(topic_filter))

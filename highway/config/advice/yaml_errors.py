@@ -26,7 +26,8 @@ _SHOWN_LENGTH = 40
 # Matches a `#` where a value should begin, as in `key: #` or `[#`. YAML reads the rest of the line as a comment.
 _SWALLOWING_COMMENT = re.compile(r"(?::[ ]+|\[[ ]*)(#)")
 
-_VALUE_END = re.compile(r"[\t\r\n,\]}]| +#| *$", re.MULTILINE)
+# Matches an unquoted value, which may contain the placeholders of claims, such as %{customer}.
+_VALUE = re.compile(r"(?:%\{[^{}\s]*\}|(?! +#| *$)[^\t\r\n,\]}])*", re.MULTILINE)
 _COMPARISON = re.compile(r">=? ?-?[0-9]")
 _BRACKET_IN_VALUE = re.compile(r"(?<=[\w/.-])(\{[\w$.]+\}|\[[0-9]+\])")  # as in plc/{id} and axles[0]
 _KEY_BEFORE_BRACE = re.compile(r"[- ]*(\w+) *[{\[]")
@@ -94,8 +95,8 @@ def diagnose(text: str, error: yaml.YAMLError) -> tuple[int, str, str | None]:
     if text.startswith("```", at):
         return at, "``` marks code in Markdown; remove these lines", None
     if is_reserved:
-        end = _VALUE_END.search(text, at, at + _SHOWN_LENGTH)
-        value = text[at : end.start() if end else at]
+        found = _VALUE.match(text, at, at + _SHOWN_LENGTH)
+        value = found[0] if found else ""
         explanation = f'a value can\'t begin with {text[at]!r} in YAML; put it in quotes: "{value}"'
         if _COMPARISON.match(value):
             explanation = _EXPLANATIONS["while scanning a block scalar"]
@@ -137,6 +138,8 @@ def _find_cause(text: str, at: int, error: yaml.MarkedYAMLError) -> tuple[int, s
             at,
             "a second key on one line needs braces, as in `alarm: {above: 7, for: 10m}`; a text with ': ' needs quotes",
         )
+    if "flow" in context and text.startswith("%{", at - 1):
+        return at - 1, 'inside {...} and [...], a value with a claim needs quotes, as in "c/%{customer}/#"'
     if "flow" in context and _BRACKET_IN_VALUE.match(text, at):
         return at, f"inside {{...}} and [...], a value with {text[at]!r} needs quotes"
     if text.startswith(",", at) and before.rstrip().endswith(","):

@@ -1,0 +1,53 @@
+"""Finds access rules that are probably mistaken at a broker with `auth.jwt`."""
+
+from collections.abc import Collection
+
+from highway.broker.access.authorisation import CLIENT_ID, USERNAME, AclRule, UserPrefix
+from highway.broker.access.claims import PLACEHOLDER, names_in
+
+
+def token_rule_warning(rule: AclRule, prefix: str, listeners: Collection[str]) -> str:
+    """Return a warning about a rule, or "". `listeners` accept tokens, whose user names begin with `prefix`."""
+    if mistake := _malformed_placeholder(rule.topic_filter):
+        return mistake
+    if any(isinstance(name, str) and "%{" in name for name in (rule.user, rule.client)):
+        return "a claim is replaced only in `topic`, so `user` or `client` matches only this very text"
+    for name, value in rule.claims:
+        if value == "*":
+            return f"'*' is not a pattern, and matches only a claim `{name}` with this very value"
+    # In a deny rule, a placeholder also applies to clients without the claim.
+    needs_token = bool(rule.claims or (rule.allow and rule.claim_names))
+    if obstacle := _why_not_for_tokens(rule, prefix, listeners):
+        return f"never matches: it needs a token's claims, but {obstacle}" if needs_token else ""
+    has_names = USERNAME in rule.topic_filter or CLIENT_ID in rule.topic_filter
+    if rule.allow and not (rule.user or rule.claim_names or has_names):
+        return (
+            "applies to every account at the provider of `auth.jwt`; restrict it with `user`, `claims` or a "
+            f'placeholder, or write `user: ["{prefix}*"]` if it is meant for all of them'
+        )
+    return ""
+
+
+def _malformed_placeholder(topic_filter: bytes) -> str:
+    text = topic_filter.decode()
+    if b"%{" in PLACEHOLDER.sub(b"-", topic_filter):
+        return f"a '%{{' in {text!r} is not replaced, and matches only itself; write a claim as %{{customer}}"
+    for name in names_in(topic_filter):
+        if name != name.strip():
+            return f"the space in {text!r} is part of the claim's name; write %{{{name.strip()}}}"
+    return ""
+
+
+def _why_not_for_tokens(rule: AclRule, prefix: str, listeners: Collection[str]) -> str:
+    """Return why a rule applies to no client with a token, or "" if it may."""
+    if rule.anonymous:
+        return "anonymous clients have no token; remove `anonymous: true`"
+    if rule.listener is not None and rule.listener not in listeners:
+        return f"listener {rule.listener} accepts no tokens"
+    if not listeners:
+        return "no listener accepts tokens"
+    if isinstance(rule.user, UserPrefix):
+        has_prefix = rule.user.start.startswith(prefix) or prefix.startswith(rule.user.start)
+    else:
+        has_prefix = rule.user is None or rule.user.startswith(prefix)
+    return "" if has_prefix else f"the user name of a token begins with {prefix!r}"
