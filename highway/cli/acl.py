@@ -1,11 +1,15 @@
 """`highway acl`: test the access rules, and import those of mosquitto."""
 
 import json
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import click
 
-from highway.broker.access.authorisation import Permission, deciding_rule
+from highway.broker.access.authorisation import AclRule, Permission, deciding_rule
+from highway.cli.acl_claims import claim_notes, describe, parse_claims, read_token_file
 from highway.cli.admin_socket import check_topic_filter, warn_of_filter
 from highway.cli.config_search import config_option, find_configuration
 from highway.cli.exits import Exit
@@ -15,7 +19,8 @@ from highway.cli.terminal import print_data, say
 from highway.config import Settings
 from highway.config.mosquitto_acl import MOSQUITTO_OPTIONS, convert_acl
 from highway.config.text_files import read_text
-from highway.errors import ConfigError
+from highway.errors import ConfigError, ProtocolError
+from highway.mqtt import ReasonCode
 
 ACTIONS = ("publish", "subscribe", "replay", "fetch")
 _MAX_ACL_BYTES = 16 * 1024 * 1024
@@ -29,55 +34,132 @@ def acl() -> None:
     """
 
 
+class _Client(NamedTuple):
+    """The client whose permissions are tested."""
+
+    user: str
+    client_id: str
+    listener: str
+    claims: Mapping[str, Any] | None = None
+
+
+class _Verdict(NamedTuple):
+    """The result of a test."""
+
+    allowed: bool
+    why: str
+    where: str | None = None  # the file and line of the deciding rule
+    notes: tuple[str, ...] = ()
+
+
 @acl.command()
-@click.argument("user")
+@click.argument("users", nargs=-1, metavar="[USER]")
 @click.argument("action", type=click.Choice(ACTIONS))
 @click.argument("topic")
 @config_option()
-@click.option("-i", "--id", "client", help="Client id, for rules with `client` or %c.  [default: none]")
+@click.option("-i", "--id", "client_id", help="Client id, for rules with `client` or %c.  [default: none]")
 @click.option("--listener", help="Name of the client's listener, for rules with `listener`.")
+@click.option("--token", help="Token of `auth.jwt` to verify. It gives the user and the claims.")
+@click.option("--token-file", type=click.Path(path_type=Path), help="Read the token from a file, or from stdin with -.")
+@click.option("--claims", metavar="JSON", help="Claims to test in place of a token. They aren't verified.")
 @json_option
-def test(user: str, action: str, topic: str, config_file: Path | None, client: str | None, listener: str | None) -> int:
+def test(
+    *,
+    users: tuple[str, ...],
+    action: str,
+    topic: str,
+    config_file: Path | None,
+    client_id: str | None,
+    listener: str | None,
+    token: str | None,
+    token_file: Path | None,
+    claims: str | None,
+) -> int:
     """Print whether USER may do ACTION on TOPIC, and the file and line of the rule that decides.
 
-    USER "" stands for a client without a user name. If TOPIC contains + or #, a single rule must allow all matching
-    topics. Plugins are not consulted. Exit code 6 when access is denied.
+    USER "" stands for a client without a user name. With a token or claims, USER can be left out. If TOPIC contains + or
+    #, a single rule must allow all matching topics. Plugins, bans and stored users are not consulted. Exit code 6 when
+    access is denied, or the token is refused.
     """
+    given = sum(one is not None for one in (token, token_file, claims))
+    if given > 1:
+        raise click.UsageError("give only one of --token, --token-file and --claims")
+    if len(users) > 1 or not (users or given):
+        raise click.UsageError("give USER ACTION TOPIC, or ACTION TOPIC with --token, --token-file or --claims")
     check_topic_filter(topic)
     warn_of_filter(topic)
     source = find_configuration(config_file)
     settings = source.load()
-    rules, listener = settings.broker.acl, _listener_of(settings, listener)
-    if rules is None:
-        allowed, where, why = True, None, "there are no rules"
-    else:
-        rule = deciding_rule(
-            rules, user or None, client or "", Permission[action.upper()], topic.encode(), listener=listener
-        )
-        allowed, where = rule is not None and rule.allow, None if rule is None else rule.where
-        why = (
-            "no rule matches"
-            if rule is None
-            else f"{rule.where}: {'allow' if rule.allow else 'deny'} {rule.topic_filter.decode()}"
-        )
-        if not allowed and action == "subscribe" and settings.broker.acl_grants_wide:
-            why += "; the subscription is granted, but gets only messages that a rule allows"
-    if source.path is None:
-        why += " (built-in configuration; -c FILE tests yours)"
-    found = {"user": user, "action": action, "topic": topic, "allowed": allowed, "rule": where}
-    found["configuration"] = str(source)
-    print_object(found, [f"{'allowed' if allowed else 'denied'}: {why}"])
-    return Exit.SUCCESS if allowed else Exit.REFUSED
+    if given and settings.auth.tokens is None:
+        raise click.UsageError(f"{source} has no `auth.jwt`, so the broker accepts no tokens")
+    client = _Client("".join(users), client_id or "", _listener_of(settings, listener, has_token=bool(given)))
+    if token_file is not None:
+        token = read_token_file(token_file)
+
+    login: list[str] = []
+    try:
+        if given:
+            client, explanation = _log_in(settings, client, token, claims)
+            login = [explanation]
+        verdict = _decide(settings, client, Permission[action.upper()], topic.encode())
+    except ProtocolError as refusal:
+        verdict = _Verdict(allowed=False, why=f"the login is refused: {refusal.detail}")
+    why = verdict.why if source.path is not None else f"{verdict.why} (built-in configuration; -c FILE tests yours)"
+    notes = [*login, *verdict.notes]
+    found = {"user": client.user, "action": action, "topic": topic, "allowed": verdict.allowed, "rule": verdict.where}
+    print_object(
+        found | {"configuration": str(source), "reason": why, "notes": notes},
+        [f"{'allowed' if verdict.allowed else 'denied'}: {why}", *(f"  {note}" for note in notes)],
+    )
+    return Exit.SUCCESS if verdict.allowed else Exit.REFUSED
 
 
-def _listener_of(settings: Settings, name: str | None) -> str:
+def _listener_of(settings: Settings, name: str | None, *, has_token: bool) -> str:
     """Return the listener to test. Raises UsageError if `name` is unknown, or is needed by the rules but missing."""
     names = list(settings.file.listeners)
-    if name is None and (len(names) == 1 or not settings.broker.rules_name_listeners):
-        return names[0]
+    likely = [one for one in names if not has_token or settings.auth.accepts_tokens_at(one)] or names
+    if name is None and (len(likely) == 1 or not settings.broker.rules_name_listeners):
+        return likely[0]
     if name is None or name not in names:
         raise click.UsageError(f"name the client's listener with --listener: one of {', '.join(names)}")
     return name
+
+
+def _log_in(settings: Settings, client: _Client, token: str | None, claims: str | None) -> tuple[_Client, str]:
+    """Return the client with the user and claims of its token, and a line about them. Raises ProtocolError."""
+    # These modules load PyJWT and aiohttp, which the other commands don't need.
+    from highway.server.access.token_trial import try_claims, try_token  # noqa: PLC0415
+
+    if token is not None:
+        trial = try_token(settings, token.strip().encode(errors="replace"), listener=client.listener)
+    else:
+        trial = try_claims(settings, parse_claims(claims or ""), user=client.user, listener=client.listener)
+    if trial.warning:
+        say(f"warning: {trial.warning}", err=True)
+    if trial.identity is None:
+        raise ProtocolError(trial.explanation, ReasonCode.BAD_USER_NAME_OR_PASSWORD)
+    return client._replace(user=trial.identity.user or "", claims=trial.identity.claims), trial.explanation
+
+
+def _decide(settings: Settings, client: _Client, permission: Permission, topic: bytes) -> _Verdict:
+    rules = settings.broker.acl
+    if rules is None:
+        return _Verdict(allowed=True, why="there are no rules")
+
+    def deciding(among: Iterable[AclRule], name: bytes) -> AclRule | None:
+        user, client_id, listener, claims = client
+        return deciding_rule(among, user or None, client_id, permission, name, listener=listener, claims=claims)
+
+    def applies(rule: AclRule) -> bool:
+        return deciding([replace(rule, topic_filter=b"#")], b"any") is not None
+
+    rule = deciding(rules, topic)
+    allowed = rule is not None and rule.allow
+    why = "no rule matches" if rule is None else describe(rule)
+    if not allowed and permission is Permission.SUBSCRIBE and settings.broker.acl_grants_wide:
+        why += "; the subscription is granted, but gets only messages that a rule allows"
+    notes = tuple(dict.fromkeys(claim_notes(rules, rule, topic, client.claims or {}, applies)))
+    return _Verdict(allowed, why, None if rule is None else rule.where, notes)
 
 
 @acl.command("import")

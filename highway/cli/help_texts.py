@@ -63,6 +63,8 @@ SECTIONS = {
 _EXAMPLES = r"""
 highway acl import /etc/mosquitto/acl > auth.yaml
 highway acl test -c highway.yaml alice subscribe 'highway/#'
+highway acl test --token-file token.txt subscribe 'c/acme/#'
+highway acl test --claims '{"sub": "anna", "customer": "acme"}' subscribe 'c/acme/#'
 highway alarms ack 'cold/#'
 highway alarms list
 highway alarms list 'cold/#' --from 7d

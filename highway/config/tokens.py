@@ -72,7 +72,8 @@ class JwtSection(Section):
     prefix: Annotated[str, AfterValidator(_check_prefix)] = "jwt-"
     """Start of the user name of every client with a token. The prefix keeps these users apart from other users."""
     user_claim: str = Field("sub", min_length=1)
-    """The claim whose value follows `prefix` in the user name. Choose a claim that users can't change themselves."""
+    """The claim whose value follows `prefix` in the user name. Dots lead into nested claims, as in `device.serial`.
+    Choose a claim that users can't change themselves."""
 
 
 @dataclass(frozen=True, slots=True)

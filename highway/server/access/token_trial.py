@@ -1,8 +1,8 @@
 """Checks a token as the broker would, but for a command, which needs no running broker."""
 
 import asyncio
-from collections.abc import Container
-from typing import NamedTuple
+from collections.abc import Container, Mapping
+from typing import Any, NamedTuple
 
 from highway.broker.access.authentication import Identity
 from highway.clock import SystemClock
@@ -11,7 +11,7 @@ from highway.errors import ProtocolError
 from highway.log_lines import rfc3339
 
 from .issuer_keys import IssuerKeys
-from .tokens import TokenChecker, read_token
+from .tokens import TokenChecker, read_token, user_name
 
 
 class TokenVerdict(NamedTuple):
@@ -30,10 +30,8 @@ def try_token(
     Blocks during the fetch, and writes nothing. Bans aren't checked.
     """
     auth = settings.auth
-    if auth.tokens is None:
-        return TokenVerdict(None, "the configuration has no `auth.jwt`, so the broker accepts no tokens")
-    if not auth.accepts_tokens_at(listener):
-        return TokenVerdict(None, f"listener {listener} accepts no tokens")
+    if auth.tokens is None or not auth.accepts_tokens_at(listener):
+        return _not_accepted(settings, listener)
     keys = IssuerKeys(auth.tokens.keys, settings.data_dir)
     checker = TokenChecker(
         auth.tokens, keys, SystemClock(), lambda user: auth.has_in_files(user) or user in stored_users
@@ -48,3 +46,21 @@ def try_token(
     explanation = f"the token is valid for user {identity.user!r} until {rfc3339(identity.expires_ms)}"
     warning = keys.fault and f"checked with the last known keys, because the current ones can't be loaded: {keys.fault}"
     return TokenVerdict(identity, explanation, warning)
+
+
+def try_claims(settings: Settings, claims: Mapping[str, Any], *, user: str = "", listener: str = "") -> TokenVerdict:
+    """Return who a valid token with these claims would be. `user` replaces the user name that the claims give."""
+    auth = settings.auth
+    if auth.tokens is None or not auth.accepts_tokens_at(listener):
+        return _not_accepted(settings, listener)
+    try:
+        user = user or user_name(auth.tokens, claims)
+    except ProtocolError as refusal:
+        return TokenVerdict(None, refusal.detail)
+    return TokenVerdict(Identity(user, user, listener=listener, claims=claims), f"the user is {user!r}")
+
+
+def _not_accepted(settings: Settings, listener: str) -> TokenVerdict:
+    if settings.auth.tokens is None:
+        return TokenVerdict(None, "the configuration has no `auth.jwt`, so the broker accepts no tokens")
+    return TokenVerdict(None, f"listener {listener} accepts no tokens")

@@ -22,6 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from highway.broker.access.authentication import Identity
+from highway.broker.access.claims import select
 from highway.clock import Clock
 from highway.config.tokens import TokenSettings
 from highway.errors import ProtocolError
@@ -154,16 +155,24 @@ class TokenChecker:
         audiences = claims.get("aud")
         if settings.audience not in (audiences if isinstance(audiences, list) else [audiences]):
             raise _wrong_claim(claims, "aud", f"auth.jwt.audience is {settings.audience!r}")
-        name = claims.get(settings.user_claim)
-        if type(name) is int:  # not a bool
-            name = str(name)
-        if not isinstance(name, str) or not name or not name.isprintable():
-            raise _wrong_claim(claims, settings.user_claim, "auth.jwt.user_claim needs a printable name there")
-        user = settings.prefix + name
+        user = user_name(settings, claims)
         # The token's owner would otherwise get the other user's permissions and sessions.
         if self.has_password(user):
             raise _invalid(f"user {user!r} has a password, so a token can't have this name; see auth.jwt.prefix")
         return user
+
+
+def user_name(settings: TokenSettings, claims: Mapping[str, Any]) -> str:
+    """Return the user name that claims give. Raises ProtocolError if they give none."""
+    claim = settings.user_claim
+    if claim not in claims and (nested := select(claims, [claim]).get(claim)):
+        claims = {claim: nested[0] if len(nested) == 1 else nested}
+    name = claims.get(claim)
+    if type(name) is int:  # not a bool
+        name = str(name)
+    if not isinstance(name, str) or not name or not name.isprintable():
+        raise _wrong_claim(claims, claim, "auth.jwt.user_claim needs a printable name there")
+    return settings.prefix + name
 
 
 def _check_header(header: dict[str, Any]) -> None:
