@@ -120,7 +120,6 @@ def test_each_node_has_metrics_and_the_status_names_a_group_that_is_stuck_elsewh
         wait_until(lambda node=node: metrics_of(node)["waiting_messages"] == 3)
 
 
-@pytest.mark.xfail(reason="`to_shared_state` drops the mark of a named group", strict=True)
 def test_a_group_keeps_its_jobs_and_skips_on_the_way_to_a_cluster_and_back(new_node):
     first, node, last = new_node(**SITE, storage={}).start(), new_node(**SITE), new_node(**SITE, storage={})
     publish_jobs(first, 4)

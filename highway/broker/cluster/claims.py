@@ -167,7 +167,11 @@ def _report_end(groups: Groups, key: bytes, start: int, offsets: list[int], is_d
 
 def to_shared_state(state: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
     """Convert a single broker's state for a cluster: group positions become claims."""
-    found = {key: value for key, value in state.items() if not key.startswith((GROUP_POSITION, GROUP_HISTORY))}
+    found = {
+        key: value
+        for key, value in state.items()
+        if not key.startswith((GROUP_POSITION, GROUP_HISTORY)) or key.endswith(b"\0")  # a named group's mark has no log
+    }
     for key, value in state.items():
         if key.startswith(GROUP_POSITION):
             source, log = key[2:].rsplit(b"\0", 1)
