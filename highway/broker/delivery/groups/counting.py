@@ -122,7 +122,9 @@ class Tally:
             spans.clear()
             self._end, self._counted = start, 0
         while spans and spans[0].end <= start:
-            self._counted -= spans.popleft().messages
+            passed = spans.popleft()
+            self._start = passed.end  # the read below may fail
+            self._counted -= passed.messages
         if spans and spans[0].start < start:
             rest = await self.records(start, spans[0].end, most=spans[0].messages)
             self._counted += len(rest) - spans[0].messages
