@@ -65,6 +65,16 @@ def _can_scan(log: Log) -> TypeGuard[_Scannable]:
     return hasattr(log, "scan")  # `isinstance` with a protocol would be as slow as a small read
 
 
+def load_ahead(
+    log: Log, offset: int, topics: frozenset[bytes], done: Callable[[list[RecordBatch] | StorageError], None]
+) -> None:
+    """Like `Log.load`, but for a single pass over many records: call `done` with one or more batches."""
+    if _can_scan(log):
+        log.scan(offset, topics, done)
+    else:
+        log.load(offset, lambda found: done([found] if isinstance(found, RecordBatch) else found), topics)
+
+
 async def scan(
     log: Log, offsets: range, topics: frozenset[bytes] = frozenset()
 ) -> AsyncGenerator[tuple[RecordBatch, range], None]:
@@ -93,11 +103,9 @@ async def _batches_at(log: Log, offset: int, end: int, topics: frozenset[bytes])
         return batches
     if in_memory := _batches_in_memory(log, max(offset, log.log_start_offset), end):
         batches = in_memory
-    elif _can_scan(log):
+    else:
         with suppress(OffsetError):
-            batches = await result_of(partial(log.scan, offset, topics))
-    elif (found := await batch_at(log, offset, topics)) is not None:
-        batches = [found]
+            batches = await result_of(partial(load_ahead, log, max(offset, log.log_start_offset), topics))
     return [batch for batch in batches if batch.base_offset < end]
 
 

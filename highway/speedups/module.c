@@ -21,6 +21,7 @@ static PyMethodDef functions[] = {
     FUNCTION(encode_columns),
     FUNCTION(split_records),
     FUNCTION(find_records),
+    FUNCTION(find_wanted_records),
     /* postings.c */
     FUNCTION(encode_entries),
     {NULL, NULL, 0, NULL},

@@ -181,11 +181,26 @@ PyObject *split_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
 
 /* Searching */
 
-PyObject *find_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
-    Span rest, topic;
-    if (!PyArg_ParseTuple(arguments, "y#y#:find_records", &rest.start, &rest.size, &topic.start, &topic.size)) {
-        return NULL;
+/* Return 1 if a search wants the records of `topic`, 0 if not, and -1 after an exception. */
+typedef int (*TopicTest)(const void *wanted, Span topic);
+
+static int is_the_topic(const void *wanted, Span topic) {
+    return are_equal(topic, *(const Span *)wanted);
+}
+
+static int is_not_ruled_out(const void *wanted, Span topic) {
+    PyObject *name = new_bytes(topic);
+    if (name == NULL) {
+        return -1;
     }
+    PyObject *value = Py_XNewRef(PyDict_GetItemWithError((PyObject *)wanted, name));
+    Py_DECREF(name);
+    int result = value != NULL ? PyObject_IsTrue(value) : PyErr_Occurred() ? -1 : 1;
+    Py_XDECREF(value);
+    return result;
+}
+
+static inline PyObject *find(Span rest, TopicTest test, const void *wanted) {
     PyObject *found = PyList_New(0);
     for (Py_ssize_t index = 0; found != NULL && rest.size > 0; index++) {
         Span encoded = rest;
@@ -195,10 +210,27 @@ PyObject *find_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
             return new_none();
         }
         encoded.size -= rest.size;
-        bool is_wanted = are_equal(record.topic, topic);
-        if (is_wanted && !append_new(found, Py_BuildValue("ny#", index, encoded.start, encoded.size))) {
+        int is_wanted = test(wanted, record.topic);
+        if (is_wanted < 0 || (is_wanted && !append_new(found, Py_BuildValue("ny#", index, encoded.start, encoded.size)))) {
             Py_CLEAR(found);
         }
     }
     return found;
+}
+
+PyObject *find_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Span data, topic;
+    if (!PyArg_ParseTuple(arguments, "y#y#:find_records", &data.start, &data.size, &topic.start, &topic.size)) {
+        return NULL;
+    }
+    return find(data, is_the_topic, &topic);
+}
+
+PyObject *find_wanted_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Span data;
+    PyObject *wanted;
+    if (!PyArg_ParseTuple(arguments, "y#O!:find_wanted_records", &data.start, &data.size, &PyDict_Type, &wanted)) {
+        return NULL;
+    }
+    return find(data, is_not_ruled_out, wanted);
 }

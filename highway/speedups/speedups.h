@@ -35,6 +35,7 @@ PyObject *group_packets(PyObject *module, PyObject *arguments);
 PyObject *encode_columns(PyObject *module, PyObject *arguments);
 PyObject *split_records(PyObject *module, PyObject *arguments);
 PyObject *find_records(PyObject *module, PyObject *arguments);
+PyObject *find_wanted_records(PyObject *module, PyObject *arguments);
 PyObject *encode_entries(PyObject *module, PyObject *arguments);
 
 /* Add the class `NameLists` to the module. Return -1 with an exception, and otherwise 0. */

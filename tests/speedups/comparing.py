@@ -85,9 +85,21 @@ def _split_records(function, data, base_ms):
     return False
 
 
+def _find_wanted_records(function, data, wanted):
+    found = function(data, wanted)
+    if found is None:
+        assert PYTHON_VERSIONS["find_records"](data, b"") is None, "intact records of version 3 were left to Python"
+        return False
+    topics = set(_decode_checked(data, sum(1 for _ in record_lengths(data)), 0, 0, "here").topics)
+    of_topics = [PYTHON_VERSIONS["find_records"](data, topic) for topic in topics if wanted.get(topic, True)]
+    assert found == sorted(record for records in of_topics for record in records)
+    return True
+
+
 _CHECKS = {
     "read_plain": _read_plain,
     "split_connect": _split_connect,
     "split_subscribe": _split_subscribe,
     "split_records": _split_records,
+    "find_wanted_records": _find_wanted_records,
 }

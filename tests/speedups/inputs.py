@@ -177,6 +177,10 @@ def find_records(rng):
     return records(rng), rng.choice([b"", b"a", *TOPICS])
 
 
+def find_wanted_records(rng):
+    return records(rng), {topic: rng.choice([(), (1,), None, True]) for topic in TOPICS if rng.random() < 0.7}
+
+
 def encode_entries(rng):
     distances = [mostly(rng, rng.randint(1, 255), 255, 256, 0xFFFF, 0x10000, 2**27) for _ in range(rng.randrange(20))]
     return (array("I", accumulate([rng.choice([0, 255, 256]), *distances])),)
@@ -205,6 +209,6 @@ ARGUMENTS = {
     make.__name__: make
     for make in (
         *(read_plain, read_single, read_ack_run, split_connect, split_subscribe, publish_bytes, join_publishes),
-        *(group_packets, encode_columns, split_records, find_records, encode_entries),
+        *(group_packets, encode_columns, split_records, find_records, find_wanted_records, encode_entries),
     )
 } | {"NameLists": name_lists}

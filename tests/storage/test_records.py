@@ -176,3 +176,26 @@ def test_a_batch_is_decoded_once_and_finds_records_by_offset():
 def test_a_batch_with_a_wrong_count_is_refused_with_its_position():
     with pytest.raises(CorruptionError, match=r"offset 100.*expected 2 records, got 1"):
         RecordBatch(100, 2, 0, 0, encode_records([(b"t", 1, 5, b"", b"x")])).records()
+
+
+TOPICS = [b"wanted", b"unwanted", b"new", b"unwanted", b"wanted"]
+
+
+def batch_on_topics():
+    records = [(topic, 1, index, b"", b"%d" % index) for index, topic in enumerate(TOPICS)]
+    return RecordBatch(100, len(TOPICS), BASE_MS, BASE_MS + 4, encode_records(records))
+
+
+@pytest.mark.parametrize("is_decoded", [False, True])
+def test_only_topics_that_are_known_to_be_unwanted_are_left_out(is_decoded):
+    batch, everything = batch_on_topics(), batch_on_topics().records()
+    if is_decoded:
+        batch.columns()
+    found = batch.of_wanted_topics({b"wanted": (1,), b"unwanted": ()})
+    assert found.records() == [everything[0], everything[2], everything[4]]
+    assert batch.of_wanted_topics(dict.fromkeys(TOPICS, ())).records() == []
+
+
+def test_each_reader_of_a_batch_finds_the_same_records_on_its_topics():
+    batch = batch_on_topics()
+    assert [list(batch.on_topics([b"new", b"wanted", b"absent"])) for _ in range(3)] == [[0, 2, 4]] * 3

@@ -21,6 +21,7 @@ from weakref import WeakKeyDictionary
 from highway.broker.core import Core
 from highway.broker.topic_tables import TopicCache, TopicMap
 from highway.broker.turns import let_others_run
+from highway.callbacks import load_ahead
 from highway.coroutines import answer_to
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.log_lines import about
@@ -29,7 +30,7 @@ from highway.storage import CORRUPTION, RecordBatch
 from . import backlog as limits
 from .backlog import Backlog, offset_of
 from .cursor import Cursor
-from .feed import NO_LIMIT, Feed, messages_between
+from .feed import NO_LIMIT, BacklogEntry, Feed, messages_between
 from .subscribers import Filters
 from .topic_logs import Logs
 
@@ -40,8 +41,8 @@ logger = logging.getLogger("highway.broker")
 LONE_SEARCHES = 8
 FILTERS_PER_SEARCH = 512
 _MAX_NAMES = 250_000  # a pass caches the matching filters of up to this many topic names
-# The number of batches to read before the set of filters is updated. Each update repeats all index look-ups.
-_BATCHES_PER_SELECTION = 100
+# The number of reads before the set of filters is updated. Each update repeats all index look-ups.
+_READS_PER_SELECTION = 100
 # Each stage goes back at least this many times as far as the stage before. With 4, a reader waits for about five times
 # its own part of the log, and all stages together read at most a third more than the last one.
 _STAGE_FACTOR = 4
@@ -101,7 +102,10 @@ class _Stage:
         self._backlogs = filters.backlogs
         self._feed = feed
         self._parts: TopicMap[_Part] = TopicMap()
-        self._matching: TopicCache[list[_Part]] = TopicCache(_MAX_NAMES, self._parts.match)
+        self._matching: TopicCache[tuple[_Part, ...]] = TopicCache(_MAX_NAMES, self._match)
+
+    def _match(self, topic_name: bytes) -> tuple[_Part, ...]:
+        return tuple(self._parts.match(topic_name))  # all topics without a match share the empty tuple
 
     async def run(self, cold: list[_ColdFilter], lowest: int) -> None:
         """Refill the backlogs for the positions from `lowest` on. Raises StorageError if the log can't be read."""
@@ -148,43 +152,53 @@ class _Stage:
     async def _read_some(self, offset: int, end: int, topic_filters: frozenset[bytes]) -> int:
         """Read the next batches in [offset, end); return the offset at which the pass continues."""
         log = self._feed.log
-        for _ in range(_BATCHES_PER_SELECTION):
-            batch: RecordBatch | StorageError | None = log.read(offset)
-            if batch is None:
-                batch = await answer_to(partial(log.load, offset, topics=topic_filters))
-            if isinstance(batch, StorageError) and not isinstance(batch, OffsetNotFoundError):
-                raise batch
+        for _ in range(_READS_PER_SELECTION):
+            batches = await self._batches_at(offset, topic_filters)
             if offset < log.log_start_offset:
                 self._begin_at(log.log_start_offset)
                 return log.log_start_offset
-            if not isinstance(batch, RecordBatch) or batch.base_offset >= end:
+            if not batches:
                 return end
-            await self._distribute(batch, offset, end)
-            # Beyond `end`, the batch may lack records for the filters that join the search there.
-            offset = min(batch.end_offset, end)
-            if offset >= end:
-                break
+            for batch in batches:
+                await self._distribute(batch, range(offset, end))
+                # Beyond `end`, the batch may lack records for the filters that join the search there.
+                offset = min(batch.end_offset, end)
+                if offset >= end:
+                    return end
         return offset
+
+    async def _batches_at(self, offset: int, topic_filters: frozenset[bytes]) -> list[RecordBatch]:
+        """Return the next batches that may match the filters; none at the end of the log."""
+        log = self._feed.log
+        if (batch := log.read(offset)) is not None:
+            return [batch]
+        found: list[RecordBatch] | StorageError = await answer_to(partial(load_ahead, log, offset, topic_filters))
+        if isinstance(found, OffsetNotFoundError):
+            return []
+        if isinstance(found, StorageError):
+            raise found
+        return found
 
     def _begin_at(self, offset: int) -> None:
         """Move the start of all results up to `offset`, because retention has deleted the messages below it."""
         for part in self._parts.values():
             self._backlogs.trim(part.found, offset)
 
-    async def _distribute(self, batch: RecordBatch, offset: int, end: int) -> None:
-        """List the records of a batch in [offset, end) for the filters that they match."""
-        columns, matching = batch.columns(), self._matching
-        for topic_name in set(columns.topics).difference(matching):
-            matching.remember(topic_name, self._parts.match(topic_name))
-            await let_others_run()  # a look-up may take a millisecond
-        first, stop = batch.index_of(offset), batch.index_of(end)
-        indexes_of: dict[_Part, list[int]] = {}
-        for index, parts in enumerate(map(matching.__getitem__, columns.topics[first:stop]), first):
-            for part in parts:
+    async def _distribute(self, batch: RecordBatch, offsets: range) -> None:
+        """List the records of a batch at `offsets` for the filters that they match."""
+        matching = self._matching
+        columns = batch.of_wanted_topics(matching)  # leaves out the topics that are known to match no filter
+        indexes = range(bisect_left(columns.offsets, offsets.start), bisect_left(columns.offsets, offsets.stop))
+        entries_of: dict[_Part, list[BacklogEntry]] = {}
+        for index, entry in zip(indexes, self._feed.listed(columns, indexes), strict=True):
+            topic_name = columns.topics[index]
+            if topic_name not in matching:
+                await let_others_run()  # a look-up may take a millisecond
+            for part in matching[topic_name]:
                 if part.found.start <= columns.offsets[index] < part.end:
-                    indexes_of.setdefault(part, []).append(index)
-        for part, indexes in indexes_of.items():
-            self._backlogs.add(part.found, self._feed.listed(columns, indexes))
+                    entries_of.setdefault(part, []).append(entry)
+        for part, entries in entries_of.items():
+            self._backlogs.add(part.found, entries)
             self._keep_limits(part)
         await let_others_run()
 

@@ -20,7 +20,7 @@ from array import array
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence
 from io import BytesIO
-from itertools import accumulate, chain, islice, pairwise
+from itertools import accumulate, chain, compress, islice, pairwise, repeat
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from highway.errors import CorruptionError
@@ -254,6 +254,15 @@ def find_records(data: bytes, topic: bytes, /) -> list[tuple[int, bytes]] | None
     return found if position == size else None
 
 
+@prefer_c
+def find_wanted_records(_data: bytes, _wanted: dict[bytes, Any], /) -> list[tuple[int, bytes]] | None:
+    """Like `find_records`, for all topics but those with a false value in the dict.
+
+    Only the C module implements this fast path. The Python fallback always returns None.
+    """
+    return None
+
+
 class RecordBatch:
     """Records with consecutive offsets: one append, several appends of a log's tail, or one frame read from a segment.
 
@@ -318,10 +327,15 @@ class RecordBatch:
         return self.columns().records()
 
     def on_topics(self, topics: Collection[bytes]) -> Sequence[int]:
-        """Return the ascending indexes of the records on `topics`. The first call builds a lookup table by topic."""
-        by_topic = self._by_topic
-        if by_topic is None:
-            by_topic = self._by_topic = self._index_topics()
+        """Return the ascending indexes of the records on `topics`.
+
+        The second call builds a lookup table by topic. That costs as much as many searches, and most batches have only
+        one reader.
+        """
+        if self._by_topic is None:
+            self._by_topic = {}
+            return list(compress(range(self.count), map(set(topics).__contains__, self.columns().topics)))
+        by_topic = self._by_topic = self._by_topic or self._index_topics()
         if len(by_topic) == 1:
             return range(self.count) if next(iter(by_topic)) in topics else ()
         found = [by_topic[topic] for topic in topics if topic in by_topic]
@@ -342,10 +356,23 @@ class RecordBatch:
 
         Return `self`, unfiltered, if this batch is already decoded or its raw data can't be searched.
         """
-        is_searchable = self._columns is None and type(self) is RecordBatch
-        found = find_records(self.data, topic) if is_searchable else None
-        if found is None:
-            return self
+        found = find_records(self.data, topic) if self._is_searchable else None
+        return self if found is None else self._only(found)
+
+    def of_wanted_topics(self, wanted: dict[bytes, Any]) -> Columns:
+        """Return all records but those whose topic has a false value in `wanted`. Those usually aren't decoded."""
+        found = find_wanted_records(self.data, wanted) if self._is_searchable else None
+        if found is not None:
+            return self._only(found).columns()
+        columns = self.columns()
+        return columns.select(list(compress(range(self.count), map(wanted.get, columns.topics, repeat(True)))))
+
+    @property
+    def _is_searchable(self) -> bool:
+        return self._columns is None and type(self) is RecordBatch
+
+    def _only(self, found: list[tuple[int, bytes]]) -> RecordBatch:
+        """Return a batch that covers the same offsets, but contains only the records that a search has found."""
         indexes = [index for index, _ in found]
         records = [record for _, record in found]
         distances = [_LENGTH.pack(later - earlier) for earlier, later in pairwise([0, *indexes])]
