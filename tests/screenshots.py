@@ -1,4 +1,4 @@
-"""Take the screenshots in examples/screenshots: `python -m tests.screenshots`. This needs Chromium and four minutes.
+"""Take the screenshots in examples/screenshots: `python -m tests.screenshots`. This needs Chromium and five minutes.
 
 Each shows a real broker under load.
 """
@@ -29,6 +29,7 @@ from tests.harness.clock import ManualClock
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client import RawClient
 from tests.harness.timing import PATIENCE_S
+from tests.server.http.sites import site, troubled_day
 from tests.storage.harness import StorageHarness
 
 TARGET = Path(__file__).parents[1] / "examples" / "screenshots"
@@ -37,6 +38,7 @@ TOPICS = [
     {"topic": "plant/+/position", "log": "position", "durability": "FAST", "retention": "2d"},
     {"topic": "plant/+/control", "log": "control", "durability": "SAFE", "retention": "90d"},
 ]
+TOKEN = "a-token-of-24-characters"
 TRUCKS = 240
 WARM_UP_S = 75.0  # fills the charts
 
@@ -121,15 +123,18 @@ def photograph(
     """Open a page for some seconds, then take a screenshot."""
     with sync_playwright() as playwright:
         browser = launch_chromium(playwright)
-        viewport = {"width": 390, "height": height} if name.endswith("phone") else {"width": 1280, "height": height}
+        viewport = {"width": 390, "height": height} if name.endswith("phone") else {"width": 1366, "height": height}
         page = browser.new_page(viewport=viewport, color_scheme="dark" if dark else "light")
         page.set_default_timeout(PATIENCE_S * 1000)
+        page.set_extra_http_headers({"Authorization": f"Bearer {TOKEN}"})
         page.goto(f"http://127.0.0.1:{port}/{path}")
         page.wait_for_selector("#uptime:not(:empty)", state="attached")  # the first state has arrived
         if name == "topic":
             page.fill("#topic", "plant/truck-003/telemetry")
             page.fill("#from", "-400")
             page.click("#replay button")
+        if name == "topics":
+            page.click("[data-topic=commands] .toggle")
         page.wait_for_timeout(watch_s * 1000)
         page.screenshot(path=TARGET / f"{name}.png")
         browser.close()
@@ -184,13 +189,26 @@ def attention(directory: Path) -> None:
         photograph(port, "attention", watch_s=20)
 
 
-def devices(directory: Path) -> None:
-    """Show a week of six sensors: one has been silent for a day, and one was denied a topic."""
+def troubles(directory: Path) -> None:
+    """Show the pages on which an operator finds and repairs the troubles of a small site."""
+    port = free_port()
+    (directory / "token").touch(0o600)
+    (directory / "token").write_text(TOKEN)
+    with site(directory, {"port": port, "token": {"file": "token"}}, is_troubled=True) as broker, troubled_day(broker):
+        photograph(port, "alarms", path="#/alarms", height=300, watch_s=1)
+        photograph(port, "clients", path="#/clients", height=380, watch_s=1)
+        photograph(port, "client", path="#/clients/valve-3", height=720, watch_s=1, dark=True)
+        photograph(port, "forwarding", path="#/forwarding", height=300, watch_s=1)
+        photograph(port, "topics", path="#/topics", height=620, watch_s=1)
+        photograph(port, "sensors-phone", path="#/sensors", height=844, watch_s=1, dark=True)
+
+
+def week(directory: Path) -> None:
+    """Show a week of six sensors: one has been silent for a day."""
     port, rng = free_port(), random.Random(1)
     topics = [{"topic": "highway/+/telemetry", "log": "telemetry", "retention": "30d", "silent_after": "30m"}]
     topics[0]["fields"] = {"speed_kmh": {"type": "float", "unit": "km/h"}}
-    rules = [{"allow": "publish", "topic": "highway/+/telemetry"}]
-    broker = BrokerProcess(directory, topics=topics, http={"port": port}, auth={"anonymous": True, "acl": rules})
+    broker = BrokerProcess(directory, topics=topics, http={"port": port})
     clock = ManualClock(int(time.time() - 7 * 86_400) * 1000)
     storage = StorageHarness(DISK, StorageSettings(), clock, broker.data)
     storage.open([LogSettings("telemetry")])
@@ -204,9 +222,6 @@ def devices(directory: Path) -> None:
         for road in range(1, 6):
             probe = stack.enter_context(broker.client(f"probe-{road}"))
             probe.publish(f"highway/A{road}/telemetry", b'{"speed_kmh":102.5}')
-        probe.publish("highway/A5/debug", b"1")
-        photograph(port, "devices", path="#/devices", height=860, watch_s=2)
-        photograph(port, "devices-phone", path="#/devices", height=844, watch_s=2, dark=True)
         photograph(port, "week", path="#/log/telemetry/highway%2FA6%2Ftelemetry?from=7d", height=900, watch_s=2)
 
 
@@ -262,7 +277,7 @@ def report(directory: Path) -> None:
 def main() -> None:
     TARGET.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="highway-") as folder:
-        for scene in (idle_load_and_catching_up, attention, devices, sensors, report):
+        for scene in (idle_load_and_catching_up, attention, troubles, week, sensors, report):
             directory = Path(folder) / scene.__name__
             directory.mkdir()
             scene(directory)

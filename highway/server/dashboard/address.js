@@ -14,15 +14,20 @@ function decoded(part) {
 
 export function currentAddress() {
   const [path, query = ""] = location.hash.split(/\?(.*)/s);
-  const [, kind, log = "", ...levels] = path.split("/");
-  return { path, kind, log: decoded(log), topic: decoded(levels.join("/")), query };
+  const [, kind, name = "", ...levels] = path.split("/");
+  return { path, kind, name: decoded(name), topic: decoded(levels.join("/")), query };
 }
 
 export function topicAddress(log, topic) {
   return `#/log/${encodeURIComponent(log)}/${encodeURIComponent(topic)}`;
 }
 
-// Saves a list's search, filter and page in the URL, so that Back from a sensor's page restores them.
+export const clientAddress = (client) => `#/clients/${encodeURIComponent(client)}`;
+export const groupAddress = (group) => `#/groups/${encodeURIComponent(group)}`;
+export const forwarderAddress = (name) => `#/forwarding/${encodeURIComponent(name)}`;
+export const sensorsAddress = (search) => `#/sensors?${new URLSearchParams({ search })}`;
+
+// Saves a list's search, filters, order and page in the URL, so that Back from a sensor's page restores them.
 export function keepList(settings) {
   const query = new URLSearchParams(Object.entries(settings).filter(([, value]) => value));
   history.replaceState(null, "", `${currentAddress().path}?${query}`.replace(/\?$/, ""));

@@ -4,28 +4,27 @@ import { getPromptly, request } from "./api.js";
 import { h, hide, put, show, showChanged } from "./dom.js";
 import { selects } from "./filters.js";
 import { toMinute } from "./format.js";
-import { Guard, checkPermissions } from "./guard.js";
+import { actionButton, needsNote } from "./guard.js";
 import { alarmText, openAlarmsOf } from "./states.js";
 
 // Sends a page's acknowledge and mute requests, and lists the active mutes.
 export class AlarmDesk {
   // `content` holds the buttons; insert `this.element`, which wraps it. `reload` refreshes the page's data. With
-  // `topic`, only that topic's mutes are listed. `subject` names the buttons in the permission note; see `Guard`.
+  // `topic`, only that topic's mutes are listed. `subject` names the buttons in the permission note; see `needsNote`.
   constructor(content, reload, { topic = null, subject = "Acknowledge and Mute need" } = {}) {
     this.reload = reload;
     this.topic = topic;
     this.mutes = [];
     this.list = h("div", { class: "mutes", id: "mutes" });
     this.problem = h("p", { class: "problem", id: "alarm-problem", role: "alert" });
-    this.guard = new Guard(subject, [this.list, content]);
-    this.element = h("div", { class: "desk", tabindex: -1 }, this.guard.note, this.problem, this.guard.element);
+    this.element = h("div", { class: "desk", tabindex: -1 }, needsNote(subject), this.problem, this.list, content);
   }
 
-  // Reloads mutes and permissions. Pages don't await it, because an isolated cluster node may not answer.
+  // Reloads the mutes. Pages don't await it, because an isolated cluster node may not answer.
   async refresh() {
     if (this.isAsking) return;
     this.isAsking = true;
-    const [mutes] = await Promise.all([getPromptly("alarms/mutes").catch(() => this.mutes), checkPermissions(this.guard)]);
+    const mutes = await getPromptly("alarms/mutes").catch(() => this.mutes);
     this.isAsking = false;
     if (JSON.stringify(mutes) === JSON.stringify(this.mutes)) return;
     this.mutes = mutes;
@@ -42,7 +41,7 @@ export class AlarmDesk {
   muteLine({ topic, until_ms: until }) {
     return h("div", { class: "line" },
       h("span", {}, h("span", { class: "mono" }, topic), ` is muted until ${toMinute(until)}: its alarms cause no notifications`),
-      h("button", { type: "button", onclick: () => this.send("DELETE", "alarms/mutes", { topic }) }, "End mute"));
+      actionButton("End mute", { onclick: () => this.send("DELETE", "alarms/mutes", { topic }) }));
   }
 
   acknowledge(topic, field) {
@@ -80,7 +79,7 @@ export class OpenAlarms {
     this.lines = new Map(); // state and field -> line
     this.list = h("div");
     this.muted = h("span", { class: "pill warn", hidden: true, tabindex: -1 });
-    this.mute = h("button", { type: "button", hidden: true, title: "Stop all notifications of this sensor for a while", onclick: () => desk.mute(topic) }, "Mute");
+    this.mute = actionButton("Mute", { hidden: true, title: "Stop all notifications of this sensor for a while", onclick: () => desk.mute(topic) });
     this.element = h("div", { class: "alarms" }, this.list, this.muted, this.mute);
   }
 
@@ -106,7 +105,7 @@ export class OpenAlarms {
 
   line(field) {
     const text = h("span", { class: "alarmed", tabindex: -1 });
-    const button = h("button", { type: "button", title: "Stop the reminders of this alarm", onclick: () => this.desk.acknowledge(this.topic, field) }, "Acknowledge");
+    const button = actionButton("Acknowledge", { title: "Stop the reminders of this alarm", onclick: () => this.desk.acknowledge(this.topic, field) });
     const set = (alarm, hasButton) => {
       put(text, alarmText(alarm));
       hide(button, !hasButton, text);

@@ -31,6 +31,16 @@ export async function get(path) {
   return (await request(path)).json();
 }
 
+// Adds query parameters to a path, except those that are empty, null or false.
+export function withQuery(path, query) {
+  const text = String(new URLSearchParams(Object.entries(query).filter(([, value]) => value || value === 0)));
+  return text ? `${path}?${text}` : path;
+}
+
+export async function getPage(path, query, signal) {
+  return (await request(withQuery(path, query), { signal })).json();
+}
+
 // Like `get`, but gives up if the broker goes silent, because a cut network closes no connection. Use it for polling.
 export async function getPromptly(path, signal) {
   const attempt = new AbortController();

@@ -1,12 +1,16 @@
 // Shows the page for the address, and polls the broker's state, which all pages use.
 
 import { currentAddress } from "./address.js";
+import { AlarmsPage } from "./alarm-page.js";
 import { Problem, getPromptly, setToken } from "./api.js";
+import { ClientPage } from "./client.js";
 import { ClientsPage } from "./clients.js";
-import { DevicesPage } from "./devices.js";
 import { h, put, show } from "./dom.js";
 import { span } from "./format.js";
+import { ForwarderPage, ForwardingPage } from "./forwarding.js";
 import { PATIENCE_MS, isDisconnected, noteDisconnected, noteState, showFreshness } from "./freshness.js";
+import { GroupPage } from "./group.js";
+import { checkPermissions } from "./guard.js";
 import { LogPage } from "./log.js";
 import { Overview } from "./overview.js";
 import { LIVE, Refresher } from "./refresher.js";
@@ -22,7 +26,19 @@ const TICK_MS = 1000;
 const OVERVIEW_POLL_MS = 2000;
 const OTHER_POLL_MS = 5000;
 const RETRY_MS = 1000;
+const PERMISSIONS_MS = 30_000; // a reload can change them
 const SAME_START_MS = 250; // The broker reads its clock and its uptime one after the other.
+
+// By the first level of the address: the page, the page of one of its items, and the link that is marked as current.
+const PAGES = new Map(Object.entries({
+  sensors: { List: SensorsPage },
+  alarms: { List: AlarmsPage },
+  clients: { List: ClientsPage, Item: ClientPage },
+  groups: { Item: GroupPage, link: "clients" },
+  forwarding: { List: ForwardingPage, Item: ForwarderPage },
+  topics: { List: TreePage },
+  log: { Item: LogPage },
+}));
 
 const page = document.getElementById("page");
 const health = document.getElementById("health");
@@ -36,6 +52,7 @@ let chartedMs = -Infinity; // when the overview's charts were last brought up to
 let chartedStartMs = -Infinity; // when the broker started whose counters the charts show
 let ticker;
 const refresher = new Refresher(loadState, pauseMs, LIVE);
+const permissions = new Refresher(checkPermissions, () => PERMISSIONS_MS, LIVE);
 
 function route() {
   // Without a page in the URL, open Sensors if any topic entry has `fields`. That is known from the first state.
@@ -43,7 +60,8 @@ function route() {
     if (!model.state) return;
     history.replaceState(null, "", model.state.has_fields ? "#/sensors" : "#/");
   }
-  const { path, kind, log, topic } = currentAddress();
+  if (currentAddress().kind === "devices") history.replaceState(null, "", location.hash.replace("devices", "sensors"));
+  const { path, kind, name, topic } = currentAddress();
   if (path === shownPath && shown instanceof LogPage) {
     shown.followAddress();
     return;
@@ -51,14 +69,11 @@ function route() {
   shownPath = path;
   if (shown) shown.close();
   page.replaceChildren();
-  if (kind === "log" && log) shown = new LogPage(page, log, topic);
-  else if (kind === "sensors") shown = new SensorsPage(page);
-  else if (kind === "topics") shown = new TreePage(page);
-  else if (kind === "devices") shown = new DevicesPage(page);
-  else shown = kind === "clients" ? new ClientsPage(page) : new Overview(page);
-  const current = shown instanceof Overview ? "#/" : `#/${kind}`;
+  const { List = Overview, Item, link: linked = kind } = PAGES.get(kind) ?? {};
+  shown = name && Item ? new Item(page, name, topic) : new List(page);
+  const current = shown instanceof Overview ? "#/" : `#/${linked}`;
   for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.getAttribute("href") === current ? "page" : null;
-  if (model.state) shown.update(model);
+  if (model.state) shown.update?.(model);
   if (model.state && shown instanceof Overview) refresher.now();
   scrollTo(0, 0);
 }
@@ -115,7 +130,7 @@ function showState(state) {
   else if (state.attention.length) setHealth("needs attention", worst ? "bad" : "warn");
   else setHealth("taking messages", "good");
   put(uptime, `up ${span(state.uptime_seconds)}`);
-  if (shown && location.hash) shown.update(model);
+  if (shown && location.hash) shown.update?.(model);
   else route();
 }
 
@@ -162,6 +177,9 @@ function showFailure(error) {
   chartedMs = -Infinity;
   if (error instanceof Problem && error.status === 401) {
     refresher.stop();
+    permissions.stop();
+    shown?.close();
+    shown = null;
     setHealth("token required", "warn");
     askForToken();
   } else {
@@ -188,3 +206,4 @@ document.addEventListener("visibilitychange", startTicking);
 startTicking();
 route();
 refresher.now();
+permissions.now();

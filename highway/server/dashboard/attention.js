@@ -7,16 +7,22 @@ import { Refresher } from "./refresher.js";
 
 const NAMED = 3; // a summary line names this many topics
 const TITLES = { task: "Failed task", stopped: "Log stopped" }; // for kinds whose own name is too vague as a title
-const OF_CLIENTS = ["stuck", "behind", "missed"];
 const UTC_TIME = /\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z/g;
-// CLI advice, which a link to the Clients page replaces.
-const SESSIONS_COMMAND = /(; see UNACKED in)?: highway sessions (list|show \S+)$/;
+// CLI advice, which a link to a page replaces.
+const COMMAND = /(; see UNACKED in|; see)?: highway (sessions|groups|bridge|sink) (list|show \S+)$/;
 
-// By kind. A page and its API route have the same name and filter, so a line counts exactly the rows to which it links.
+// By kind. The Sensors page and its API route have the same filter, so a line counts exactly the rows to which it links.
 const SUMMARIES = {
-  alarm: { page: "sensors", filter: "alarms=true", one: "sensor has an alarm", many: "sensors have an alarm" },
-  silent: { page: "devices", filter: "state=silent", one: "sensor is silent", many: "sensors are silent" },
+  alarm: { filter: "alarms=true", one: "sensor has an alarm", many: "sensors have an alarm" },
+  silent: { filter: "state=silent", one: "sensor is silent", many: "sensors are silent" },
 };
+
+// The page on which an operator can act on a problem, if there is one.
+function pageFor({ kind, text }) {
+  if (/^(Bridge|Sink) /.test(text)) return "#/forwarding";
+  if (/^Group |^Subscriber \$share\/|highway groups/.test(text)) return "#/clients?tab=groups";
+  return { stuck: "#/clients?state=behind", behind: "#/clients?state=behind", missed: "#/clients" }[kind];
+}
 
 const isSummarised = ({ kind }) => kind in SUMMARIES;
 
@@ -26,25 +32,25 @@ function line({ level, kind }, ...parts) {
 
 // The broker words problems for a terminal, so drop the CLI advice and show local times.
 function problemLine(item) {
-  const text = item.text.replace(SESSIONS_COMMAND, "").replace(UTC_TIME, (time) => toMinute(Date.parse(time)));
+  const text = item.text.replace(COMMAND, "").replace(UTC_TIME, (time) => toMinute(Date.parse(time)));
+  const href = pageFor(item);
   return line(item,
-    OF_CLIENTS.includes(item.kind) ? h("a", { href: "#/clients" }, text) : h("span", {}, text),
+    h("span", {}, text, href ? [" ", h("a", { href }, "Show")] : null),
     item.when_ms ? h("span", { class: "when", title: toMinute(item.when_ms) }, ago(item.when_ms)) : null);
 }
 
 // `total` is undefined until the sensors have been counted.
 function summaryLine(kind, { total, topics = [] } = {}) {
-  const { page, filter, one, many } = SUMMARIES[kind];
+  const { filter, one, many } = SUMMARIES[kind];
   const more = total > topics.length ? ` and ${number(total - topics.length)} more` : "";
   return line({ level: "warning", kind },
-    h("a", { href: `#/${page}?${filter}` }, `${total ? number(total) : "Some"} ${total === 1 ? one : many}`),
+    h("a", { href: `#/sensors?${filter}` }, `${total ? number(total) : "Some"} ${total === 1 ? one : many}`),
     h("span", { class: "named" }, topics.join(", "), more));
 }
 
 async function rowsOf(kind, signal) {
-  const { page, filter } = SUMMARIES[kind];
-  const answer = await (await request(`${page}?${filter}&limit=${NAMED}`, { signal })).json();
-  return { total: answer.total, topics: answer[page].map(({ topic }) => topic) };
+  const answer = await (await request(`sensors?${SUMMARIES[kind].filter}&limit=${NAMED}`, { signal })).json();
+  return { total: answer.total, topics: answer.sensors.map(({ topic }) => topic) };
 }
 
 export class AttentionList {

@@ -1,105 +1,104 @@
-// The page of all clients: their addresses, how far behind they are, and a button to disconnect each.
+// The page of the clients, with tabs for their refusals, the bans and the groups.
 
-import { request } from "./api.js";
+import { BANS, banButton, disconnectButton, dismissButton, liftButton } from "./actions.js";
+import { groupAddress } from "./address.js";
+import { getPage } from "./api.js";
 import { h, put, show } from "./dom.js";
-import { number } from "./format.js";
-import { Guard, checkPermissions } from "./guard.js";
-import { Refresher } from "./refresher.js";
+import { counted, number, span } from "./format.js";
+import { OPEN_CHANGE, needsNote } from "./guard.js";
+import { Outcome, clientLink, muted, tabsOf, timeAgo, waitingCount } from "./parts.js";
+import { clientState, groupState } from "./readers.js";
+import { ROWS, Table, pageOf, plainRow } from "./table.js";
 
-const LIMIT = 100;
-const REFRESH_MS = 5000;
+const ACTIONS = { title: "", class: "actions" };
+const WAITING = { title: "Waiting", sort: "waiting", isDescending: true, isDefault: true, class: "right" };
+
+// Each function returns the options of a tab's Table, with `needs`, the note about its buttons. `say` shows a status.
+const TABS = {
+  clients: (outcome, say) => ({
+    name: "stacked clients", placeholder: "Client, user or address", needs: needsNote("Disconnect needs", OPEN_CHANGE),
+    columns: [{ title: "Client", sort: "client" }, { title: "State" }, { title: "Since", sort: "since", isDescending: true }, { title: "User", sort: "user" }, { title: "Subscriptions", class: "right" }, WAITING, ACTIONS],
+    filters: { state: h("select", { "aria-label": "State" }, h("option", { value: "" }, "all"), ["connected", "offline", "behind"].map((state) => h("option", {}, state))) },
+    async load(query, signal) {
+      const { clients, total, complete } = await getPage("clients", { ...query, limit: ROWS }, signal);
+      say(`${counted(total, "session")}${complete ? "" : "; still counting, so the order may change"}`);
+      return { rows: clients, total, complete };
+    },
+    keyOf: ({ client }) => client,
+    createRow: plainRow((session) => [
+      [clientLink(session.client), session.peer && h("small", { class: "muted" }, session.peer)],
+      clientState(session), timeAgo(session.since_ms), session.user || muted("–"), number(session.subscriptions),
+      waitingCount(session.waiting_messages, session.lag_is_upper_bound),
+      session.online && disconnectButton(outcome, session.client),
+    ]),
+    whyEmpty({ search, state }, complete) {
+      if (!complete) return "Counting\u2026";
+      if (state) return `No client ${search ? "that matches " : ""}is ${state}.`;
+      return search ? "No client matches the search." : "No client is connected or has a session.";
+    },
+  }),
+
+  refusals: (outcome) => ({
+    name: "stacked refusals", placeholder: "Client, reason or address", needs: needsNote("Ban and Dismiss need"),
+    columns: [{ title: "Client", sort: "client" }, { title: "Last refusal", sort: "reason", class: "long" }, { title: "When", sort: "when", isDescending: true, isDefault: true }, ACTIONS],
+    async load(query, signal) {
+      const { refusals, total } = await getPage("refusals", { ...query, limit: ROWS }, signal);
+      return { rows: refusals, total };
+    },
+    keyOf: ({ client }) => client,
+    createRow: plainRow(({ client, peer, reason, when_ms: whenMs, ban }) => [
+      [clientLink(client), h("small", { class: "muted" }, peer)], reason, timeAgo(whenMs), [dismissButton(outcome, client), banButton(outcome, ban)],
+    ]),
+    whyEmpty: ({ search }) => (search ? "No refusal matches the search." : "The broker has refused no connection, publish or subscription."),
+  }),
+
+  groups: () => ({
+    name: "stacked groups", placeholder: "Group or topic",
+    columns: [{ title: "Group", sort: "group" }, { title: "State" }, { title: "Members online", class: "right" }, { title: "Unacknowledged", class: "right" }, { title: "Oldest", sort: "age", isDescending: true, class: "right" }, WAITING],
+    async load(query, signal) {
+      const orders = { waiting: (one) => -one.waiting, group: (one) => one.group, age: (one) => -one.oldest_age_seconds };
+      return pageOf(await getPage("groups", {}, signal), query, (one) => one.group, orders);
+    },
+    keyOf: ({ group }) => group,
+    createRow: plainRow((group) => [
+      [h("a", { href: groupAddress(group.group) }, group.name), h("small", { class: "muted mono" }, group.topic)],
+      groupState(group), `${number(group.members_online)} of ${number(group.members)}`, number(group.unacknowledged),
+      group.oldest_age_seconds ? span(group.oldest_age_seconds) : muted("–"), waitingCount(group.waiting, group.waiting_is_upper_bound),
+    ]),
+    whyEmpty: ({ search }) => (search ? "No group matches the search." : "There are no groups. Clients form one by subscribing to $share/NAME/FILTER."),
+  }),
+
+  bans: (outcome) => ({
+    name: "stacked bans", placeholder: "Name or reason", needs: needsNote("Lift ban needs"),
+    columns: [{ title: "Banned", sort: "name" }, { title: "Reason", class: "long" }, { title: "Since", sort: "since", isDescending: true, isDefault: true }, ACTIONS],
+    async load(query, signal) {
+      return pageOf(await getPage("bans", {}, signal), query, (ban) => `${ban.name}\n${ban.reason}`, { since: (ban) => -ban.since_ms, name: (ban) => ban.name });
+    },
+    keyOf: ({ kind, name }) => `${kind} ${name}`,
+    createRow: plainRow((ban) => [[h("b", {}, ban.name), h("small", { class: "muted" }, BANS[ban.kind].noun)], ban.reason || muted("–"), timeAgo(ban.since_ms), liftButton(outcome, ban)]),
+    whyEmpty: ({ search }) => (search ? "No ban matches the search." : "Nobody is banned."),
+  }),
+};
 
 export class ClientsPage {
   constructor(page) {
     document.title = "Clients · Highway";
-    this.rows = new Map(); // client id -> row
-    this.online = true;
-    this.connected = h("button", { type: "button", "aria-pressed": "true", onclick: () => this.choose(true) });
-    this.offline = h("button", { type: "button", id: "offline", "aria-pressed": "false", onclick: () => this.choose(false) });
-    this.search = h("input", { type: "search", id: "search", class: "wide", "aria-label": "Search", placeholder: "Client, user or address", spellcheck: "false", autocomplete: "off", oninput: () => this.refresher.now() });
-    this.problem = h("p", { class: "problem", role: "alert" });
-    this.body = h("tbody");
-    this.note = h("p", { class: "note", id: "note" });
-    const table = h("table", { class: "stacked clients" },
-      h("thead", {}, h("tr", {},
-        ["Client", "Address", "User"].map((name) => h("th", {}, name)),
-        ["Subscriptions", "Behind", ""].map((name) => h("th", { class: "right" }, name)))),
-      this.body);
-    const guard = new Guard("Disconnect needs", table, ["full token"]);
-    checkPermissions(guard); // once is enough: a changed token makes the page ask for it and reload
-    show(page,
-      h("section", { class: "card" },
-        h("div", { class: "head" }, h("strong", {}, "Clients"), h("div", { class: "group" }, this.connected, this.offline), h("span", { class: "spacer" }), this.search),
-        this.problem, guard.note, guard.element, this.note));
-    this.refresher = new Refresher((signal) => this.load(signal), () => REFRESH_MS);
-    this.refresher.now();
+    const tabs = tabsOf({ clients: "Sessions", refusals: "Refusals", groups: "Groups", bans: "Bans" });
+    const status = h("span", { class: "muted", id: "status" });
+    const outcome = new Outcome(() => this.table.reload());
+    const options = TABS[tabs.current](outcome, (text) => put(status, text));
+    this.table = new Table(options);
+    show(page, h("section", { class: "card" },
+      h("div", { class: "head" }, h("h1", {}, "Clients"), tabs.element, status, h("span", { class: "spacer" }), options.filters?.state, this.table.search),
+      this.table.problem, outcome.element, options.needs, this.table.element));
+    this.table.reload();
   }
 
-  update({ state }) {
-    put(this.connected, `${number(state.clients_connected)} connected`);
-    put(this.offline, `${number(state.sessions - state.clients_connected)} offline`);
-  }
-
-  choose(online) {
-    this.online = online;
-    this.connected.setAttribute("aria-pressed", String(online));
-    this.offline.setAttribute("aria-pressed", String(!online));
-    this.refresher.now();
-  }
-
-  async load(signal) {
-    try {
-      const query = new URLSearchParams({ online: this.online, limit: LIMIT, search: this.search.value.trim() });
-      const response = await request(`sessions?${query}`, { signal });
-      this.set(await response.json());
-      put(this.problem, "");
-    } catch (error) {
-      this.fail(error);
-    }
-  }
-
-  // Keep the elements of existing rows, so that a refresh keeps the focus and the selection.
-  set(sessions) {
-    const rows = new Map(sessions.map((session) => [session.client, this.rows.get(session.client) || this.row(session.client)]));
-    for (const session of sessions) rows.get(session.client).set(session);
-    if ([...rows.keys()].join("\n") !== [...this.rows.keys()].join("\n")) show(this.body, [...rows.values()].map((row) => row.element));
-    this.rows = rows;
-    const none = `No client ${this.search.value.trim() ? "that matches " : ""}is ${this.online ? "connected" : "offline"}.`;
-    put(this.note, sessions.length === LIMIT ? `These are the ${LIMIT} clients furthest behind. Search for others.` : sessions.length ? "" : none);
-  }
-
-  row(client) {
-    const cell = (label, right = false) => h("td", { class: right ? "right" : null, "data-label": label });
-    const [address, user, subscriptions, lag] = [cell("Address"), cell("User"), cell("Subscriptions", true), cell("Behind", true)];
-    const button = h("button", { type: "button", onclick: () => this.disconnect(client) }, "Disconnect");
-    const element = h("tr", { "data-client": client },
-      h("td", { class: "name", title: client }, client), address, user, subscriptions, lag, h("td", { class: "right" }, button));
-    const set = (session) => {
-      put(address, session.peer || "–");
-      put(user, session.user || "–");
-      user.title = session.user || "";
-      put(subscriptions, number(session.subscriptions));
-      put(lag, (session.lag_is_upper_bound ? "≤ " : "") + number(session.lag));
-      button.hidden = !session.online;
-    };
-    return { element, set };
-  }
-
-  async disconnect(client) {
-    if (!confirm(`Disconnect this client? It may connect again at once.\n\n${client.slice(0, 200)}`)) return;
-    try {
-      await request(`disconnect?${new URLSearchParams({ client })}`, { method: "POST" });
-      if (this.body.isConnected) await this.refresher.now();
-    } catch (error) {
-      this.fail(error);
-    }
-  }
-
-  fail(error) {
-    if (error.name !== "AbortError") put(this.problem, error.message);
+  showAges() {
+    this.table.showAges();
   }
 
   close() {
-    this.refresher.stop();
+    this.table.close();
   }
 }

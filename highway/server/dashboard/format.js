@@ -4,6 +4,8 @@ export function number(value) {
   return Math.round(value).toLocaleString("en-US");
 }
 
+export const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+
 export function short(value) {
   if (value < 10_000) return number(value);
   for (const [unit, size] of [["G", 1e9], ["M", 1e6], ["k", 1e3]]) {
@@ -89,6 +91,8 @@ export function day(ms) {
 }
 
 export const toMinute = (ms) => day(ms).slice(0, 16);
+
+export const toSecond = (ms) => day(ms).slice(0, 19);
 
 // Local time as the broker reads it, such as 2026-10-01T08:30:00+02:00.
 export function withOffset(ms) {

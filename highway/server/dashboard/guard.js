@@ -3,12 +3,17 @@
 import { getPromptly, setToken } from "./api.js";
 import { h, show } from "./dom.js";
 
+// The values of `lacks`, in the broker's permissions response, that stop an action. Without a configured token, the
+// broker allows a few changes even if it has logins.
+export const ANY_CHANGE = "full token,configured token";
+export const OPEN_CHANGE = "full token";
+
 function askForAnotherToken() {
   setToken("");
   location.reload();
 }
 
-// The explanation for each value of `lacks` in the broker's permissions response.
+// The explanation for each value of `lacks`.
 const NEEDS = {
   "full token": () => ["the token of ", h("code", {}, "http: token:"), ". This tab has the read-only one. ",
     h("button", { type: "button", onclick: askForAnotherToken }, "Enter another token")],
@@ -16,32 +21,38 @@ const NEEDS = {
     " and run ", h("code", {}, "highway reload"), "."],
 };
 
-let count = 0;
+let lacks = null;
 
-// Disables the buttons in `content` if permissions are missing. Insert `element` in place of `content`, and `note`
-// nearby.
-export class Guard {
-  // `subject` begins the sentence, as in "Publish needs". `lacks` are the keys of NEEDS that stop these buttons.
-  constructor(subject, content, lacks = Object.keys(NEEDS)) {
-    this.subject = subject;
-    this.lacks = lacks;
-    count += 1;
-    this.note = h("div", { class: "needs", id: `needs-${count}`, hidden: true });
-    this.element = h("fieldset", { "aria-describedby": this.note.id }, content);
+function guard(element) {
+  const isStopped = element.dataset.stoppedBy.split(",").includes(lacks);
+  if (element instanceof HTMLButtonElement) {
+    element.disabled = isStopped;
+  } else {
+    element.hidden = !isStopped;
+    show(element, isStopped ? [`${element.dataset.subject} `, ...NEEDS[lacks]()] : []);
   }
+  return element;
+}
 
-  set(lack) {
-    if (lack === this.lack) return;
-    this.lack = lack;
-    const isStopped = this.lacks.includes(lack);
-    this.element.disabled = isStopped;
-    this.note.hidden = !isStopped;
-    show(this.note, isStopped ? [`${this.subject} `, ...NEEDS[lack]()] : []);
-  }
+// A button that changes something at the broker.
+export function actionButton(label, attributes, stoppedBy = ANY_CHANGE) {
+  return guard(h("button", { type: "button", ...attributes, "data-stopped-by": stoppedBy }, label));
+}
+
+// A note that shows while buttons are disabled. `subject` begins its sentence, as in "Publish needs".
+export function needsNote(subject, stoppedBy = ANY_CHANGE) {
+  return guard(h("div", { class: "needs", "data-subject": subject, "data-stopped-by": stoppedBy }));
+}
+
+// Notes for a page with both kinds of buttons. Only the one that names all disabled buttons shows.
+export function needsNotes(allSubject, restrictedSubject) {
+  return [needsNote(allSubject, OPEN_CHANGE), needsNote(restrictedSubject, "configured token")];
 }
 
 // Asks the broker. Without an answer the buttons stay as they are; the page shows the lost connection.
-export async function checkPermissions(...guards) {
-  const permissions = await getPromptly("rights").catch(() => null);
-  if (permissions) guards.forEach((guard) => guard.set(permissions.lacks));
+export async function checkPermissions(signal) {
+  const permissions = await getPromptly("rights", signal).catch(() => null);
+  if (!permissions || permissions.lacks === lacks) return;
+  lacks = permissions.lacks;
+  document.querySelectorAll("[data-stopped-by]").forEach(guard);
 }

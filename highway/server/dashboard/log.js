@@ -123,7 +123,7 @@ export class LogPage {
       Compression: log.ratio === null ? "–" : `${log.ratio.toFixed(1)} : 1`,
       Oldest: log.oldest_ms ? day(log.oldest_ms).slice(0, 19) : "–",
     };
-    show(this.facts, Object.entries(facts).map(([name, value]) => h("div", { class: name === "Topics" ? "wide" : null },
+    show(this.facts, Object.entries(facts).map(([name, value]) => h("div", { class: ["Topics", "On the disk"].includes(name) && "wide" },
       h("dt", {}, name), h("dd", { class: name === "Topics" ? "mono" : null }, value))));
   }
 

@@ -1,12 +1,13 @@
 // Forms to publish a message, and to list and delete retained messages.
 
-import { get, request } from "./api.js";
+import { getPage, request } from "./api.js";
 import { h, put, show } from "./dom.js";
-import { day, number } from "./format.js";
-import { Guard } from "./guard.js";
+import { counted, day, number } from "./format.js";
+import { actionButton, needsNote } from "./guard.js";
 
 const text = (attributes) => h("input", { class: "wide mono", spellcheck: "false", autocomplete: "off", ...attributes });
-const counted = (count) => `${number(count)} retained ${count === 1 ? "message" : "messages"}`;
+const retained = (count) => counted(count, "retained message");
+const ROWS = 100;
 
 // Returns an event handler that shows the sentence which `act` returns, or its error.
 function reporting(outcome, act) {
@@ -30,17 +31,18 @@ export class PublishCard {
     this.qos = h("select", {}, ["0", "1", "2"].map((qos) => h("option", { selected: qos === "1" }, qos)));
     this.retain = h("select", {}, h("option", { value: "false" }, "no"), h("option", { value: "true" }, "yes"));
     const outcome = h("p", { class: "note", role: "status" });
-    this.guard = new Guard("Publish needs", h("button", { class: "main" }, "Publish"));
     this.element = h("section", { class: "card", id: "publish" },
       h("div", { class: "head" }, h("h2", {}, "Publish a message")),
       h("form", { class: "controls", onsubmit: reporting(outcome, () => this.publish()) },
         h("label", {}, "Topic", this.topic), h("label", {}, "Payload", this.payload), h("label", {}, "QoS", this.qos), h("label", {}, "Retain", this.retain),
-        this.guard.element),
-      this.guard.note, outcome);
+        actionButton("Publish", { type: "submit", class: "main" })),
+      needsNote("Publish needs"), outcome);
   }
 
   async publish() {
     const topic = this.topic.value.trim();
+    const isDeletion = this.retain.value === "true" && !this.payload.value;
+    if (isDeletion && !confirm(`An empty retained message deletes the retained message of its topic. Publish it?\n\n${topic}`)) return "Nothing was published.";
     const query = new URLSearchParams({ topic, qos: this.qos.value, retain: this.retain.value });
     await request(`publish?${query}`, { method: "POST", body: this.payload.value });
     return `Published on ${topic}.`;
@@ -52,33 +54,42 @@ export class RetainedCard {
     const outcome = h("p", { class: "note", role: "status" });
     this.listed = null; // the filter and the number of the messages that are shown; only those can be deleted
     this.filter = text({ placeholder: "#", oninput: () => { this.remove.hidden = true; } });
-    this.remove = h("button", { type: "button", hidden: true, onclick: reporting(outcome, () => this.delete()) }, "Delete");
-    this.guard = new Guard("Deleting them needs", this.remove);
+    this.remove = actionButton("Delete", { hidden: true, onclick: reporting(outcome, () => this.delete()) });
+    this.more = h("button", { type: "button", hidden: true, onclick: reporting(outcome, () => this.list(this.listed.topic, this.listed.last)) }, "Show more");
     this.body = h("tbody");
+    this.form = h("form", { class: "controls", onsubmit: reporting(outcome, () => this.list(this.filter.value.trim() || "#")) },
+      h("label", {}, "Topic filter", this.filter), h("button", { class: "main" }, "List"), this.remove);
     this.element = h("section", { class: "card", id: "retained" },
       h("div", { class: "head" }, h("h2", {}, "Retained messages")),
-      h("form", { class: "controls", onsubmit: reporting(outcome, () => this.list()) },
-        h("label", {}, "Topic filter", this.filter), h("button", { class: "main" }, "List"), this.guard.element),
-      this.guard.note, outcome, h("table", { class: "stacked retained" }, this.body));
+      this.form, needsNote("Deleting them needs"), outcome, h("table", { class: "stacked retained" }, this.body), this.more);
   }
 
-  async list() {
-    const topic = this.filter.value.trim() || "#";
-    const { total, messages } = await get(`retained?${new URLSearchParams({ topic })}`);
-    this.listed = { topic, total };
-    this.remove.hidden = !total;
-    show(this.body, messages.map((message) => h("tr", {},
+  // Lists the retained message of one topic, which can then be deleted.
+  open(topic) {
+    this.filter.value = topic;
+    this.form.requestSubmit();
+    this.element.scrollIntoView({ block: "center" });
+  }
+
+  // With `after`, adds the messages that follow that topic.
+  async list(topic, after = "") {
+    const { total, messages } = await getPage("retained", { topic, after, limit: ROWS });
+    this.listed = { topic, total, last: messages.at(-1)?.topic };
+    show(this.body, after ? [...this.body.children] : [], messages.map((message) => h("tr", {},
       h("td", { class: "mono" }, message.topic),
       h("td", { class: "mono", "data-label": "Payload" }, message.payload ?? `binary, ${number(message.bytes)} B`),
       h("td", { class: "muted right", "data-label": "Stored" }, message.timestamp ? day(message.timestamp).slice(0, 19) : "–"))));
-    return `${counted(total)}${total > messages.length ? `; these are the first ${messages.length}` : ""}.`;
+    const shown = this.body.children.length;
+    this.remove.hidden = !total;
+    this.more.hidden = shown >= total || messages.length < ROWS;
+    return `${retained(total)}${total > shown ? `; these are the first ${number(shown)}` : ""}.`;
   }
 
   async delete() {
     const { topic, total } = this.listed;
-    if (!confirm(`Delete ${counted(total)}? Subscribers get an empty message on each topic.\n\n${topic}`)) return "Nothing was deleted.";
+    if (!confirm(`Delete ${retained(total)}? Subscribers get an empty message on each topic.\n\n${topic}`)) return "Nothing was deleted.";
     const { deleted } = await (await request(`retained?${new URLSearchParams({ topic })}`, { method: "DELETE" })).json();
-    await this.list();
-    return `Deleted ${counted(deleted)}.`;
+    await this.list(topic);
+    return `Deleted ${retained(deleted)}.`;
   }
 }

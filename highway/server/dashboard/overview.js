@@ -1,16 +1,16 @@
-// The overview: what needs attention, seven numbers, two charts, the logs and their subscribers.
+// The overview: what needs attention, seven numbers, two charts, the readers that are behind, and the logs.
 
 import { AttentionList } from "./attention.js";
 import { Chart } from "./chart.js";
 import { h, put, show, showChanged, svg } from "./dom.js";
 import { DropList, dropNames } from "./drops.js";
-import { frequency, number, short, size, sizeText, span } from "./format.js";
+import { counted, frequency, number, short, size, sizeText, span } from "./format.js";
 import { incidentNote } from "./gaps.js";
+import { BehindList } from "./readers.js";
 
 const WINDOW_S = 3600;
 const SPARK = 60; // the number of samples in a log's sparkline
 const BUSY = 10; // from this many messages a second, the latest rate is shown instead of the mean
-const MAX_BARS = 40;
 
 class Tile {
   constructor(id, title, { kind = "", href } = {}) {
@@ -54,7 +54,6 @@ function currentRate(latestRate, mean) {
 export class Overview {
   constructor(page) {
     document.title = "Highway";
-    this.lags = new Map(); // reader and log -> [time, lag] some seconds ago
     this.tiles = {
       clients: new Tile("clients", "Clients", { href: "#/clients" }),
       in: new Tile("in", "Messages in", { kind: "in" }),
@@ -71,15 +70,17 @@ export class Overview {
     this.logs = h("tbody");
     this.hidden = h("span", { class: "muted" });
     this.rows = new Map();
-    this.readers = h("div", { class: "readers", id: "readers" });
+    this.behind = new BehindList();
+    this.version = h("p", { class: "note", id: "version" });
     show(page,
       this.attention.element,
       this.commands,
       h("div", { class: "tiles" }, Object.values(this.tiles).map((tile) => tile.element)),
       this.drops.element,
       h("div", { class: "charts" }, this.charts.map((chart) => chart.card)),
+      this.behind.element,
       h("section", { class: "card" },
-        h("div", { class: "head" }, h("h2", {}, "Topics and their logs"), this.hidden),
+        h("div", { class: "head" }, h("h2", {}, "Logs"), this.hidden),
         h("table", { class: "stacked" },
           h("thead", {}, h("tr", {},
             ["Log", "Durability"].map((name) => h("th", {}, name)),
@@ -87,9 +88,7 @@ export class Overview {
             h("th", {}, "Last minute"),
             ["Bytes", "Compression", "Readers", "Losses"].map((name) => h("th", { class: "right" }, name)))),
           this.logs)),
-      h("section", { class: "card" },
-        h("div", { class: "head" }, h("h2", {}, "Subscribers, furthest behind first")),
-        this.readers));
+      this.version);
     for (const chart of this.charts) chart.plot = new Chart(chart.box, { colors: [chart.way], seconds: WINDOW_S });
   }
 
@@ -117,7 +116,8 @@ export class Overview {
     this.drops.set(state.dropped);
     this.updateCommands(state.commands_to_try);
     this.updateLogs(state, logRates);
-    this.updateReaders(state);
+    this.behind.update(state);
+    put(this.version, `Highway ${state.version}${state.nodes ? `, ${counted(state.nodes, "node")}` : ""}`);
   }
 
   updateCommands(commands) {
@@ -188,7 +188,7 @@ export class Overview {
       cells.Rate.title = current.over;
       put(cells.Bytes, sizeText(now.bytes + (now.journal_bytes ?? 0)));
       put(cells.Compression, now.ratio === null ? "–" : `${now.ratio.toFixed(1)} : 1`);
-      put(cells.Readers, now.catchup ? `${now.live} live, ${now.catchup} behind` : `${now.live} live`);
+      put(cells.Readers, number(now.live + now.catchup));
       const top = Math.max(1, ...rates);
       const points = rates.map((value, at) => `${(92 - (rates.length - 1 - at) * (92 / (SPARK - 1))).toFixed(1)} ${(21 - 20 * value / top).toFixed(1)}`);
       line.setAttribute("d", points.length > 1 ? `M${points.join("L")}` : "");
@@ -197,51 +197,13 @@ export class Overview {
     this.logs.append(element);
   }
 
-  updateReaders(state) {
-    const readers = state.readers.filter((one) => one.lag || one.high_watermark > one.log_start_offset);
-    if (!readers.length) {
-      show(this.readers, h("p", { class: "note" }, "There are no subscribers to stored topics"));
-      return;
-    }
-    show(this.readers, readers.slice(0, MAX_BARS).map((reader) => this.reader(reader, state.time_ms)));
-  }
-
-  reader(reader, now) {
-    const range = Math.max(1, reader.high_watermark - reader.log_start_offset);
-    const done = Math.min(1, Math.max(0, (reader.next_offset - reader.log_start_offset) / range));
-    const share = reader.lag ? Math.min(done, 0.995) : 1;
-    const bar = h("i");
-    bar.style.width = `${(share * 100).toFixed(2)}%`;
-    const track = h("div", { class: "track", role: "progressbar", "aria-valuenow": Math.floor(share * 100), "aria-valuemin": 0, "aria-valuemax": 100 }, bar);
-    return h("div", { class: `reader ${reader.state}`, "data-reader": reader.reader },
-      h("span", { class: "name", title: reader.reader }, reader.reader),
-      h("span", { class: "muted" }, reader.log), track,
-      h("span", { class: "left" }, this.left(reader, now)));
-  }
-
-  // The lag, and the time to catch up at the speed of the last ten seconds.
-  left(reader, now) {
-    const key = `${reader.log} ${reader.reader}`;
-    if (!reader.lag) {
-      this.lags.delete(key);
-      return reader.state === "OFFLINE" ? "offline, not behind" : "live";
-    }
-    const behind = `${reader.lag_is_upper_bound ? "≤ " : ""}${number(reader.lag)} behind`;
-    if (reader.state === "OFFLINE") return `offline, ${behind}`;
-    const seen = this.lags.get(key) || this.lags.set(key, []).get(key);
-    if (!seen.length || seen.at(-1)[0] < now) seen.push([now, reader.lag]);
-    while (seen.length > 1 && seen[0][0] < now - 10_000) seen.shift();
-    const [at, lag] = seen[0];
-    const speed = now > at ? (lag - reader.lag) / ((now - at) / 1000) : 0;
-    return speed > 0 ? `${behind}, ${span(reader.lag / speed)} to go` : behind;
-  }
-
   showAges() {
     this.attention.showProblems();
   }
 
   close() {
     this.attention.close();
+    this.behind.close();
     for (const chart of this.charts) chart.plot.close();
   }
 }

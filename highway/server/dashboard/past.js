@@ -2,13 +2,11 @@
 
 import { request } from "./api.js";
 import { h, put, show, showChanged } from "./dom.js";
-import { day, number, span } from "./format.js";
+import { number, span, toSecond } from "./format.js";
 import { alarmWords } from "./states.js";
 
 const OF_ALARMS = "$highway/alarms/"; // alarm topics contain this, even below a gateway's prefix; they have no alarms
 const MOST = 200; // the most alarms requested per topic
-
-const toSecond = (ms) => day(ms).slice(0, 19);
 
 // Returns {alarms, complete}, the newest first. `range` is [first, last] ms, or null for all times.
 export async function alarmsDuring(topics, range, signal) {

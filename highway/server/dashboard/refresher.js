@@ -10,6 +10,8 @@ const MAX_TIMEOUT_FACTOR = 4;
 const VALUES = { minPauseMs: 2000, maxPauseMs: 10_000, timeoutMs: PATIENCE_MS, mustBeCurrent: true };
 // Charts have no maximum pause: a query that takes a minute is repeated after twenty minutes.
 export const CHART = { minPauseMs: 2000, maxPauseMs: Infinity, timeoutMs: 150_000, mustBeCurrent: false };
+// A part of a page that may cost much at a large site, and doesn't decide whether the page is current.
+export const BACKGROUND = { minPauseMs: 2000, maxPauseMs: 30_000, timeoutMs: PATIENCE_MS, mustBeCurrent: false };
 // For cheap loads that use `getPromptly`, and report its timeout themselves.
 export const LIVE = { minPauseMs: 0, maxPauseMs: 0, timeoutMs: 10 * PATIENCE_MS, mustBeCurrent: false };
 

@@ -88,7 +88,7 @@ export class SensorCard {
       device.silent_after_ms && `silent after ${span(device.silent_after_ms / 1000)}`,
       device.online !== null && `client ${device.client} is ${device.online ? "online" : "offline"}`,
       device.refusal && `refused ${ago(device.refusal.when_ms)}: ${device.refusal.reason}`,
-    ] : [this.values.length ? "Not in the list of devices" : "No message on this topic yet"];
+    ] : [this.values.length ? "Not in the list of sensors" : "No message on this topic yet"];
     if (this.pill.title && this.values.length) facts.push("its last messages have no fresh, valid value");
     if (future) facts.push(`${number(future)} dated in the future and left out: check the sensor's clock`);
     if (!complete) facts.push("the search for its last values is incomplete: the chart may have others");

@@ -1,8 +1,10 @@
 // The page of all topics as a tree: the newest message of each, its age, and its numbers of the last hour.
+// Below it are the forms to publish, and to delete retained messages.
 
 import { request } from "./api.js";
 import { h, put, show, svg } from "./dom.js";
 import { day, number, span } from "./format.js";
+import { PublishCard, RetainedCard } from "./messages.js";
 import { outages, thinningMs } from "./outages.js";
 import { Refresher } from "./refresher.js";
 
@@ -22,11 +24,12 @@ class Row {
     this.toggle = h("button", { type: "button", class: "toggle", "aria-expanded": "false", onclick: () => this.open(!this.below) });
     this.name = h("a", { class: "mono" });
     this.count = h("span", { class: "muted count" });
+    this.retained = h("button", { type: "button", class: "mark", hidden: true, title: "Show the retained message, or delete it", onclick: () => level.page.retained.open(this.item.path) }, "retained");
     this.value = h("span", { class: "mono value" });
     this.age = h("span", { class: "muted age" });
     this.line = svg("path");
     this.chart = svg("svg", { class: "spark", viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none" }, this.line);
-    const row = h("div", { class: "row" }, h("span", { class: "name" }, this.toggle, this.name, this.count), this.value, this.age, this.chart);
+    const row = h("div", { class: "row" }, h("span", { class: "name" }, this.toggle, this.name, this.count, this.retained), this.value, this.age, this.chart);
     this.element = h("li", {}, row);
     row.row = this;
     level.page.visible.observe(row);
@@ -40,6 +43,7 @@ class Row {
     this.name.title = path;
     this.toggle.hidden = !topics;
     put(this.count, topics ? `${number(topics)} ${topics === 1 ? "topic" : "topics"}` : "");
+    this.retained.hidden = !item.retained;
     if (!latest) return;
     this.name.href = `#/log/${encodeURIComponent(latest.log)}/${encodeURIComponent(path)}`;
     const payload = latest.payload ?? `binary, ${number(latest.bytes)} B`;
@@ -155,16 +159,15 @@ export class TreePage {
     this.status = h("span", { class: "muted", id: "status" });
     this.problem = h("p", { class: "problem", role: "alert" });
     this.tree = h("div", { class: "tree" });
+    this.retained = new RetainedCard();
     show(page, h("section", { class: "card" },
-      h("div", { class: "head" }, h("strong", {}, "Topics"), this.status, h("span", { class: "spacer" }), this.search),
+      h("div", { class: "head" }, h("h1", {}, "Topics"), this.status, h("span", { class: "spacer" }), this.search),
       this.problem,
       h("div", { class: "row titles" }, h("span", {}, "Topic"), h("span", {}, "Last value"), h("span", { class: "age" }, "Age"), h("span", {}, "Last hour")),
-      this.tree));
+      this.tree), new PublishCard().element, this.retained.element);
     this.refresher = new Refresher((signal) => this.load(signal), () => REFRESH_MS);
     this.start();
   }
-
-  update() {}
 
   showAges() {
     for (const { row } of this.tree.querySelectorAll(".row")) row.showAge();

@@ -1,15 +1,16 @@
 """Alarms: list the open and the past ones, acknowledge them, and mute them."""
 
-import heapq
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from aiohttp import web
 
 from highway.alarms.alarm import Alarm
 from highway.alarms.mutes import MAX_MUTE_MS, Mute, MutedSensors, TooManyMutesError
-from highway.alarms.past import PastQuery, past_alarms
+from highway.alarms.past import PastAlarm, PastQuery, past_alarms
 from highway.broker.access.authorisation import ALARMS, is_alarm
 from highway.broker.extensions.replay_requests import FromKind, parse_from
 from highway.config.units import format_duration, parse_duration
@@ -19,13 +20,16 @@ from highway.turns import in_turns
 from . import models
 from .api import Api, topic_filter_in
 from .last_values import current_fields, describe_values, is_gone, limited, shortened
-from .openapi import COUNT, json_of, list_of, operation, query
+from .listing import Listing, searching, sorting
+from .name_order import order_key
+from .openapi import COUNT, FLAG, json_of, list_of, operation, query
 from .problems import Problem
-from .records import parse_number
+from .records import parse_flag
 
 logger = logging.getLogger("highway.server")
 
 MAX_ROWS = 5000
+_DEFAULT_ROWS = 100
 _CURRENT_VALUES_S = 5.0
 _MAX_FILTER_BYTES = 1024
 _NO_END_MS = 1 << 62
@@ -33,7 +37,20 @@ _TIME = "a time (`@1790000000000`, `2026-11-29T18:00:00Z`), a day in UTC, or how
 _SENSORS_TEXT = "Topic filter of the sensors; those of a gateway have its prefix"
 _SENSORS = query("topic", _SENSORS_TEXT, required=True)
 _ANY_SENSORS = query("topic", f"{_SENSORS_TEXT}; default: all")
-_LIMIT = query("limit", f"Maximum number of alarms; default 100, at most {MAX_ROWS}", COUNT)
+_LIMIT = query("limit", f"Maximum number of alarms; default {_DEFAULT_ROWS}, at most {MAX_ROWS}", COUNT)
+_SKIP = query("skip", "Number of alarms to leave out at the start", COUNT)
+_SEARCH = searching("topic, field or condition")
+# The sort keys of an alarm with the time of its acknowledgement, and of one with the time of its end.
+_OPEN_ORDERS: dict[str, Callable[[tuple[Alarm, int | None]], Any]] = {
+    "urgency": lambda row: (row[1] is not None, not row[0].urgent, -row[0].since_ms, row[0].topic_name),
+    "topic": lambda row: (order_key(row[0].sensor), row[0].field),
+    "since": lambda row: (-row[0].since_ms, row[0].topic_name),
+}
+_PAST_ORDERS: dict[str, Callable[[PastAlarm], Any]] = {
+    "since": lambda past: -past.alarm.since_ms,
+    "topic": lambda past: order_key(past.alarm.sensor),
+    "duration": lambda past: past.alarm.since_ms - past.until_ms,
+}
 
 
 @operation(
@@ -41,24 +58,26 @@ _LIMIT = query("limit", f"Maximum number of alarms; default 100, at most {MAX_RO
     "/api/v1/alarms",
     json_of("Alarms"),
     _ANY_SENSORS,
+    _SEARCH,
+    query("muted", "Only the alarms of muted sensors", FLAG),
+    *sorting(_OPEN_ORDERS),
     _LIMIT,
-    query("skip", "Number of alarms to leave out at the start", COUNT),
+    _SKIP,
     query("current", "With `true`, each alarm has the `current` value of its field"),
 )
 async def open_alarms(api: Api, request: web.Request) -> web.Response:
     """List the open alarms: unacknowledged ones first, and of those the urgent ones, and then the newest."""
-    topic_filter, limit = _sensors_in(request, "#"), _limit_in(request)
-    skip = parse_number(request.query.get("skip", "0"), "skip")
+    topic_filter, listing = _sensors_in(request, "#"), Listing.of(request, _OPEN_ORDERS, _DEFAULT_ROWS, MAX_ROWS)
+    only_muted = parse_flag(request, "muted")
     is_complete = await api.monitor.catch_up()
     board = api.monitor.board
-    found = [(alarm, board.acknowledgements.time_of(alarm)) async for alarm in board.open(topic_filter)]
     muted = MutedSensors(board.mutes.current())
-
-    def rank(row: tuple[Alarm, int | None]) -> tuple[bool, bool, int, bytes]:
-        alarm, acknowledged_ms = row
-        return acknowledged_ms is not None, not alarm.urgent, -alarm.since_ms, alarm.topic_name
-
-    page = heapq.nsmallest(skip + limit, found, key=rank)[skip:]
+    found = [
+        (alarm, board.acknowledgements.time_of(alarm))
+        async for alarm in board.open(topic_filter)
+        if _contains(alarm, listing.search) and (not only_muted or muted.until_ms(alarm.sensor))
+    ]
+    page = await listing.page(found, _OPEN_ORDERS[listing.sort])
     rows = [
         _describe(alarm, acknowledged_ms=acknowledged_ms, muted_until_ms=muted.until_ms(alarm.sensor) or None)
         async for alarm, acknowledged_ms in in_turns(page)
@@ -76,17 +95,28 @@ async def open_alarms(api: Api, request: web.Request) -> web.Response:
     _ANY_SENSORS,
     query("from", f"Only alarms that ended at this time or later: {_TIME}"),
     query("until", f"Only alarms that began before this time: {_TIME}"),
+    _SEARCH,
+    *sorting(_PAST_ORDERS),
     _LIMIT,
+    _SKIP,
 )
 async def ended_alarms(api: Api, request: web.Request) -> web.Response:
-    """List the alarms that have ended, the newest first."""
+    """List the alarms that have ended, the newest first.
+
+    A search, another order and `skip` reach only the newest 5,000 alarms that the other parameters select.
+    """
     from_ms, until_ms = _time_in(api, request, "from", "earliest"), _time_in(api, request, "until", "latest")
-    question = PastQuery(_sensors_in(request, "#"), from_ms, until_ms, _limit_in(request))
+    listing = Listing.of(request, _PAST_ORDERS, _DEFAULT_ROWS, MAX_ROWS)
+    needs_only_newest = listing.sort == "since" and not (listing.search or listing.is_reversed)
+    count = min(listing.stop, MAX_ROWS) if needs_only_newest else MAX_ROWS
+    question = PastQuery(_sensors_in(request, "#"), from_ms, until_ms, count)
     await api.monitor.catch_up()
     async with api.queries:
-        found, is_complete = await past_alarms(api.broker, api.monitor.board.gateways.topic_filters, question)
-    rows = [_describe(alarm, until_ms=ended_ms) async for alarm, ended_ms in in_turns(found)]
-    answer: models.PastAlarms = {"complete": is_complete, "alarms": rows}
+        past, is_complete = await past_alarms(api.broker, api.monitor.board.gateways.topic_filters, question)
+    found = [one async for one in in_turns(past) if _contains(one.alarm, listing.search)]
+    page = await listing.page(found, _PAST_ORDERS[listing.sort])
+    rows = [_describe(alarm, until_ms=ended_ms) async for alarm, ended_ms in in_turns(page)]
+    answer: models.PastAlarms = {"complete": is_complete and len(found) <= listing.stop, "alarms": rows}
     return web.json_response(answer)
 
 
@@ -172,8 +202,8 @@ def _sensors_in(request: web.Request, default: str = "") -> bytes:
     return topic_filter
 
 
-def _limit_in(request: web.Request) -> int:
-    return min(parse_number(request.query.get("limit", "100"), "limit"), MAX_ROWS)
+def _contains(alarm: Alarm, search: str) -> bool:
+    return not search or search in f"{alarm.sensor.decode()}\n{alarm.field} {alarm.condition}".casefold()
 
 
 def _time_in(api: Api, request: web.Request, name: str, default: str) -> int:

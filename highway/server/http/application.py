@@ -19,6 +19,7 @@ from highway.server.reloader import Reloader
 from . import (  # noqa: F401  they fill ROUTES
     alarms,
     bans,
+    clients,
     configuration,
     devices,
     events,

@@ -8,10 +8,9 @@ from highway.broker import Broker
 from highway.broker.devices import Refusal
 from highway.broker.operations import administration
 
-from .lags import lags_of
+from .lags import BRIEF_WAIT_S, lags_of
 
 _STEP_CLIENTS = 50  # clients to summarise in one turn of the event loop
-_LAGS_WAIT_S = 0.2  # short, because the requesting node times out quickly
 
 
 async def refusals(broker: Broker, _: None) -> dict[str, Refusal]:
@@ -36,7 +35,7 @@ async def summaries(broker: Broker, client_ids: list[str]) -> dict[str, dict[str
     """Return client id -> session summary, for the clients with a session on this node."""
     found = {}
     await lags_of(
-        broker, [broker.sessions[one] for one in client_ids if one in broker.sessions], max_wait_s=_LAGS_WAIT_S
+        broker, [broker.sessions[one] for one in client_ids if one in broker.sessions], max_wait_s=BRIEF_WAIT_S
     )
     for number, client_id in enumerate(client_ids):
         if not number % _STEP_CLIENTS:

@@ -2,6 +2,7 @@
 
 import logging
 from collections import Counter
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from aiohttp import web
@@ -15,7 +16,7 @@ from highway.turns import in_turns
 from . import models
 from .api import Api, topic_filter_in
 from .device_bans import ban_for
-from .lags import lags_of
+from .lags import MAX_WAIT_S, lags_of
 from .openapi import COUNT, json_of, operation, query
 from .problems import Problem
 from .records import parse_number
@@ -25,6 +26,7 @@ logger = logging.getLogger("highway.server")
 
 STATES = ("silent", "alarm", "overdue", "refused", "ok")
 _SILENT, _ALARM, _OVERDUE, _REFUSED, _OK = range(len(STATES))
+STATE = query("state", f"Only rows in these states, separated by commas: {', '.join(STATES)}")
 MAX_ROWS = 5000
 _STEP_TOPICS = 500
 # A refusal older than this is still shown, but no longer marks a client as `refused` if it has been active since.
@@ -73,7 +75,7 @@ def _is_current(refusal: Refusal, active_ms: int, now_ms: int) -> bool:
     return refusal.when_ms >= min(active_ms, now_ms - _RECENT_REFUSAL_MS)
 
 
-def _text_of(client_id: str, refusal: Refusal | None) -> str:
+def text_of(client_id: str, refusal: Refusal | None) -> str:
     """Return a client's searchable text, casefolded.
 
     It includes the last refusal, because many devices have a random client id, and are known by their user name or
@@ -83,7 +85,7 @@ def _text_of(client_id: str, refusal: Refusal | None) -> str:
     return text.casefold()
 
 
-async def _last_refusals(api: Api) -> dict[str, Refusal]:
+async def last_refusals(api: Api) -> dict[str, Refusal]:
     """Return the last refusal of each client at any node."""
     refusals = dict(api.broker.core.devices.refusals)
     async for client_id, fields in in_turns(await api.sampler.ask_nodes("refusals")):
@@ -104,7 +106,7 @@ async def _find_topics(api: Api, search: str, refusals: dict[str, Refusal], alar
         for name, device in step:
             without_device.pop(name, None)
             refusal = refusals.get(device.client_id)
-            if not search or search in name.decode().casefold() or search in _text_of(device.client_id, refusal):
+            if not search or search in name.decode().casefold() or search in text_of(device.client_id, refusal):
                 limit_ms = None if rules is None else rules[name].silent_after_ms
                 found[_state(name, device, limit_ms, refusal, commit_ms, alarms)].topics.append(name)
     async for name in in_turns(without_device):
@@ -121,7 +123,7 @@ async def _find_rows(api: Api, search: str, refusals: dict[str, Refusal], alarms
     listed = {device.client_id async for step in api.monitor.devices.in_steps() for _, device in step}
     now_ms = core.clock.now_ms()
     async for client_id in in_turns([*reversed(refusals), *sessions]):
-        if client_id not in listed and search in _text_of(client_id, refusals.get(client_id)):
+        if client_id not in listed and search in text_of(client_id, refusals.get(client_id)):
             listed.add(client_id)
             refusal, session = refusals.get(client_id), sessions.get(client_id)
             active_ms = 0 if session is None else core.storage.time.wall_ms(session.since_ms)
@@ -131,9 +133,11 @@ async def _find_rows(api: Api, search: str, refusals: dict[str, Refusal], alarms
     return found
 
 
-async def topics_by_state(api: Api, search: str, alarms: RowAlarms) -> dict[str, list[bytes]]:
+async def topics_by_state(
+    api: Api, search: str, refusals: dict[str, Refusal], alarms: RowAlarms
+) -> dict[str, list[bytes]]:
     """Return the sensor topics that match the casefolded text `search`, by state."""
-    found = await _find_topics(api, search, await _last_refusals(api), alarms)
+    found = await _find_topics(api, search, refusals, alarms)
 
     def is_sensor(topic: bytes) -> bool:
         is_of_gateway = topic.startswith(b"$SYS/") or is_alarm(topic)  # a gateway's status, or a forwarded alarm
@@ -169,7 +173,7 @@ async def summaries_elsewhere(api: Api, client_ids: list[str]) -> dict[str, dict
     return found
 
 
-async def _clients_of(api: Api, names: list[bytes | str]) -> _Clients:
+async def _clients_of(api: Api, names: list[bytes | str], max_wait_s: float) -> _Clients:
     """Find the clients of the rows `names`, asking other nodes and reading logs where necessary."""
     topics = api.broker.core.devices.topics
     ids = {name: name if isinstance(name, str) else "" for name in names}
@@ -181,7 +185,8 @@ async def _clients_of(api: Api, names: list[bytes | str]) -> _Clients:
     for topic, (client_id, user) in await api.sampler.ask_nodes("publishers", unknown):
         ids[topic.encode()], users[topic.encode()] = client_id, user
     sessions = api.broker.sessions
-    await lags_of(api.broker, {sessions[client_id] for client_id in ids.values() if client_id in sessions})
+    own = {sessions[client_id] for client_id in ids.values() if client_id in sessions}
+    await lags_of(api.broker, own, max_wait_s=max_wait_s)
     absent = {client_id for client_id in ids.values() if client_id and client_id not in api.broker.sessions}
     return _Clients(ids, await summaries_elsewhere(api, list(absent)), users)
 
@@ -225,13 +230,34 @@ def _describe(
     }
 
 
+async def describe_devices(
+    api: Api,
+    page: Sequence[tuple[str, bytes | str]],
+    refusals: dict[str, Refusal],
+    alarms: RowAlarms,
+    max_wait_s: float,
+) -> list[models.Device]:
+    """Return the row of each (state, topic or client id). After `max_wait_s`, `waiting` may be an upper bound."""
+    clients = await _clients_of(api, [name for _, name in page], max_wait_s)
+    return [_describe(api, state, name, clients, refusals, alarms) async for state, name in in_turns(page)]
+
+
+def states_in(request: web.Request) -> Sequence[str]:
+    """Return the states that the query parameter `state` names; by default all. Raises Problem."""
+    text = request.query.get("state")
+    wanted = text.split(",") if text else STATES
+    if not set(wanted) <= set(STATES):
+        raise Problem(400, "no state", f"state={text!r}: the states are {', '.join(STATES)}")
+    return wanted
+
+
 @operation(
     "get",
     "/api/v1/devices",
     json_of("Devices"),
     query("search", "Only rows whose topic, client id or last refusal contains this text, ignoring case"),
     query("topic", "Instead of a search, only the row of this topic name"),
-    query("state", f"Only rows in these states, separated by commas: {', '.join(STATES)}"),
+    STATE,
     query("limit", f"Maximum number of rows; default 100, at most {MAX_ROWS}", COUNT),
     query("skip", "Number of rows to leave out at the start", COUNT),
 )
@@ -240,13 +266,11 @@ async def devices(api: Api, request: web.Request) -> web.Response:
     options = request.query
     limit = min(parse_number(options.get("limit", "100"), "limit"), MAX_ROWS)
     skip = parse_number(options.get("skip", "0"), "skip")
-    wanted = options["state"].split(",") if options.get("state") else STATES
-    if not set(wanted) <= set(STATES):
-        raise Problem(400, "no state", f"state={options['state']!r}: the states are {', '.join(STATES)}")
+    wanted = states_in(request)
     await api.monitor.devices.complete()
     counts: Counter[str] = Counter()
     page: list[tuple[str, bytes | str]] = []
-    refusals, alarms = await _last_refusals(api), await RowAlarms.now(api)
+    refusals, alarms = await last_refusals(api), await RowAlarms.now(api)
     if "topic" in options:
         found = _row_of(api, options["topic"].encode(errors="surrogateescape"), refusals, alarms)
     else:
@@ -257,12 +281,11 @@ async def devices(api: Api, request: web.Request) -> web.Response:
         if state in wanted:
             page += [(state, name) for name in names[skip : skip + limit - len(page)]]
             skip = max(0, skip - len(names))
-    clients = await _clients_of(api, [name for _, name in page])
     answer: models.Devices = {
         "total": sum(counts[state] for state in set(wanted)),
         "states": counts,
         "complete": api.monitor.devices.is_complete,
-        "devices": [_describe(api, state, name, clients, refusals, alarms) async for state, name in in_turns(page)],
+        "devices": await describe_devices(api, page, refusals, alarms, MAX_WAIT_S),
     }
     return web.json_response(answer)
 

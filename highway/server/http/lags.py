@@ -16,6 +16,7 @@ from highway.turns import in_turns
 # After this time, the remaining lags are reported as upper bounds. The current log scan continues in the background, so
 # a later request gets more exact numbers.
 MAX_WAIT_S = 2.0
+BRIEF_WAIT_S = 0.2  # for a page that shows the upper bound first, or another node that times out quickly
 
 
 async def lags_of(broker: Broker, sessions: Iterable[Session], *, max_wait_s: float = MAX_WAIT_S) -> dict[Session, Lag]:

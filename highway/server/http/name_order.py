@@ -1,11 +1,16 @@
-"""The order in which people expect topics: `rack2` before `rack10`, and otherwise by their bytes."""
+"""Sort long lists without delaying clients, and names as people expect: `rack2` before `rack10`, else by their bytes."""
 
 import heapq
 import re
+from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from itertools import islice
+from operator import itemgetter
+from typing import Any, TypeVar
 
 from highway.turns import in_turns
+
+T = TypeVar("T")
 
 _MAX_KNOWN = 10_000
 _NUMBER = re.compile(rb"([0-9]+)")
@@ -49,10 +54,39 @@ def topic_of(entry: bytes) -> bytes:
     return entry.partition(b"\0")[2]
 
 
-async def in_order(topics: list[bytes], start: int = 0, stop: int | None = None) -> list[bytes]:
-    """Return a slice of the sorted topics, yielding to the event loop while sorting."""
+def name_key(name: str) -> str:
+    """Like `order_key`, for a text such as a client id."""
+    return order_key(name.encode()).decode()
+
+
+async def ordered(topics: list[bytes], *, is_reversed: bool = False) -> Iterator[bytes]:
+    """Return the topics in order. Each step of the iterator does some of the sorting, so use it with `in_turns`."""
     starts = range(0, len(topics), _SORTED_AT_ONCE)
     entry_of = _known_sortable if len(topics) <= _MAX_KNOWN else sortable
-    parts = [sorted(map(entry_of, topics[at : at + _SORTED_AT_ONCE]))[:stop] async for at in in_turns(starts)]
-    first = [entry async for entry in in_turns(islice(heapq.merge(*parts), stop))]
-    return list(map(topic_of, first[start:]))
+    parts = [
+        sorted(map(entry_of, topics[at : at + _SORTED_AT_ONCE]), reverse=is_reversed) async for at in in_turns(starts)
+    ]
+    return map(topic_of, heapq.merge(*parts, reverse=is_reversed))
+
+
+async def in_order(
+    topics: list[bytes], start: int = 0, stop: int | None = None, *, is_reversed: bool = False
+) -> list[bytes]:
+    """Return a slice of the sorted topics, yielding to the event loop while sorting."""
+    first = islice(await ordered(topics, is_reversed=is_reversed), _at_most(stop, topics))
+    return [topic async for topic in in_turns(first)][start:]
+
+
+async def first_in_order(rows: Sequence[T], key: Callable[[T], Any], count: int, *, is_reversed: bool) -> list[T]:
+    """Return the first `count` rows in the order of `key`, yielding to the event loop while sorting."""
+    parts = []
+    async for at in in_turns(range(0, len(rows), _SORTED_AT_ONCE)):
+        part = rows[at : at + _SORTED_AT_ONCE]
+        parts.append(sorted(zip(map(key, part), part, strict=True), key=itemgetter(0), reverse=is_reversed)[:count])
+    merged = heapq.merge(*parts, key=itemgetter(0), reverse=is_reversed)
+    return [row async for _, row in in_turns(islice(merged, _at_most(count, rows)))]
+
+
+def _at_most(count: int | None, rows: Sequence[object]) -> int:
+    """Limit a count from a request, which may be too large for `islice` on a 32-bit system."""
+    return len(rows) if count is None else min(count, len(rows))

@@ -16,6 +16,7 @@ from highway.server.reloader import Reloader
 from highway.storage import Cluster
 from highway.tasks import stop_tasks
 
+from .client_ranks import Question, Ranks
 from .device_clients import QUESTIONS
 from .drops import joined_drops
 from .sampler import COUNTERS, HISTORY_INTERVAL, INTERVAL_S, MAX_READERS, Sampler
@@ -54,6 +55,7 @@ class NodeSampler(Sampler):
         self._counting = self._broker.core.tasks.keep("counters of the nodes", counting)
         self._cluster.handlers |= {"counters": self._own_counters, "overview": lambda _: self._compute_state()}
         self._cluster.handlers |= {name: partial(answer, self._broker) for name, answer in QUESTIONS.items()}
+        self._cluster.handlers["client_ranks"] = self._own_ranks
         super().start()
 
     async def close(self) -> None:
@@ -63,13 +65,16 @@ class NodeSampler(Sampler):
     async def _own_counters(self, _: None) -> dict[str, int]:
         return {name: getattr(self._broker.core.counters, name) for name in COUNTERS}
 
+    async def _own_ranks(self, question: Question) -> dict[str, Ranks]:
+        return {"ranks": await self.client_ranks.first(question)}
+
     async def of_all_nodes(self, own: dict[str, Any]) -> dict[str, Any]:
         return await self._others.add_to(own, MAX_READERS)
 
-    async def ask_nodes(self, question: str, names: list[str] | None = None) -> list[tuple[str, Any]]:
-        if names == []:
+    async def ask_nodes(self, question: str, argument: object = None) -> list[tuple[str, Any]]:
+        if argument == []:  # no names
             return []
-        answers, _ = await ask_others(self._cluster, question, names, _ANSWER_S)  # the status reports failed nodes
+        answers, _ = await ask_others(self._cluster, question, argument, _ANSWER_S)  # the status reports failed nodes
         return [item for answer in answers.values() for item in answer.items()]
 
     def _counted(self, name: str) -> int:

@@ -22,6 +22,7 @@ from highway.server.reloader import Reloader
 from highway.storage import RETENTION, SKIPPED, LogTotals
 from highway.tasks import Regular
 
+from .client_ranks import ClientRanks
 from .drops import Drops
 from .mean_rates import Meter
 
@@ -45,6 +46,7 @@ class Sampler:
         self._reloader = reloader
         self._loop = loop
         self.health = health
+        self.client_ranks = ClientRanks(broker)
         # Points of the charts: time in ms, messages received, sent and dropped since the start.
         self.samples: deque[tuple[int, int, int, int]] = deque(maxlen=HISTORY)
         self._ends: deque[tuple[float, dict[str, int]]] = deque(maxlen=RATES + 1)  # (monotonic time, end of each log)
@@ -70,8 +72,8 @@ class Sampler:
         """Return the status or the overview with the figures of the other nodes, if there are any."""
         return own
 
-    async def ask_nodes(self, question: str, names: list[str] | None = None) -> list[tuple[str, Any]]:  # noqa: ARG002
-        """Ask the other cluster nodes one of `device_clients.QUESTIONS`; return the (key, value) pairs they answer.
+    async def ask_nodes(self, question: str, argument: object = None) -> list[tuple[str, Any]]:  # noqa: ARG002
+        """Ask the other cluster nodes about their clients; return the (key, value) pairs that they answer.
 
         A single broker returns []. `NodeSampler` overrides this method.
         """

@@ -3,19 +3,23 @@
 The values come from the logs, so they are the same after a restart and at every node.
 """
 
+from collections.abc import Callable
 from functools import cache, partial
+from typing import Any, cast
 
 from aiohttp import web
 
 from highway.alarms.values.evaluations import Evaluation
 from highway.broker import Broker
+from highway.broker.devices import Device
 from highway.broker.logs.feed import Feed
 from highway.readings.last_values import FieldState, LastValues
 from highway.turns import in_turns
 
 from . import models
 from .api import Api
-from .devices import topics_by_state
+from .devices import STATE, describe_devices, last_refusals, states_in, topics_by_state
+from .lags import BRIEF_WAIT_S
 from .last_values import (
     MAX_SEARCH_S,
     bad_fields,
@@ -27,14 +31,13 @@ from .last_values import (
     only_described,
     shortened,
 )
-from .name_order import in_order
-from .openapi import COUNT, FLAG, json_of, operation, query
-from .records import parse_flag, parse_number
+from .listing import PAGING, Listing, searching, sorting
+from .name_order import first_in_order, in_order, order_key, ordered
+from .openapi import FLAG, json_of, operation, query
+from .records import parse_flag
 from .row_alarms import RowAlarms
 
-DEFAULT_ROWS = 50
-MAX_ROWS = 500
-_STEP_TOPICS = 500
+_ORDERS = ("state", "topic", "last", "client")
 _MAX_OTHER_VALUES = 12  # values to show for a topic without described fields
 
 
@@ -44,25 +47,15 @@ def _values_of(fields: dict[str, FieldState], last: LastValues | None) -> list[m
     return list(map(shortened, values))
 
 
-def _describe(
-    api: Api, topic: bytes, state: str, last: LastValues | None, evaluation: Evaluation | None, alarms: RowAlarms
-) -> models.Sensor:
+def _describe(device: models.Device, last: LastValues | None, evaluation: Evaluation | None) -> models.Sensor:
     fields = current_fields(last, evaluation)
-    has_alarms = any(alarms.of(topic))
-    device, feed = api.broker.core.devices.topics.get(topic), api.broker.router.route(topic).feed
-    return {
-        "topic": topic.decode(),
-        "log": None if feed is None else feed.log.name,
-        "state": state,
-        "last_ms": None if device is None else device.last_ms,
-        "alarms": alarms.on_values(topic) if has_alarms else [],
-        "silence": alarms.silence(topic) if has_alarms else None,
+    values = {
         "pending": describe_pending(evaluation),
         "values": _values_of(fields, last),
         "bad": bad_fields(fields, last),
         "future": 0 if last is None else last.future,
-        "only_changes": feed is not None and api.broker.core.settings.description_of(feed.log.name).only_changes,
     }
+    return cast("models.Sensor", {**device, **values})  # the device of a sensor always has a topic
 
 
 async def _by_urgency(by_state: dict[str, list[bytes]], alarms: set[bytes]) -> list[tuple[str, list[bytes]]]:
@@ -77,62 +70,95 @@ async def _by_urgency(by_state: dict[str, list[bytes]], alarms: set[bytes]) -> l
     return [*with_alarm, *others, ("refused", by_state["refused"]), ("ok", by_state["ok"])]
 
 
-async def _described_first(broker: Broker, topics: list[bytes], start: int, stop: int) -> list[bytes]:
-    """Sort `topics`, and return the slice from `start` to `stop`.
+async def _described_first(broker: Broker, topics: list[bytes], count: int, *, is_reversed: bool) -> list[bytes]:
+    """Return the first `count` topics by name, or the last ones with `is_reversed`.
 
     Topics whose entry has `fields` sort first, so that the sensors aren't lost among discovery topics.
     """
     description_of = cache(broker.core.description_of)
-    described: list[bytes] = []
-    others: list[bytes] = []
-    async for at in in_turns(range(0, len(topics), _STEP_TOPICS)):
-        for topic in topics[at : at + _STEP_TOPICS]:
-            route = broker.router.route_in_use(topic)  # creating a route could evict the route of an active topic
-            feed = broker.logs.find(topic) if route is None else route.feed
-            has_fields = isinstance(feed, Feed) and description_of(feed.log.name).fields
-            (described if has_fields else others).append(topic)
-    found = await in_order(described, start, stop) if start < len(described) else []
-    if stop > len(described):
-        found += await in_order(others, max(0, start - len(described)), stop - len(described))
-    return found
+    if not any(description_of(entry.log).fields for entry in broker.logs.entries):
+        return await in_order(topics, stop=count, is_reversed=is_reversed)
+    first: list[bytes] = []
+    later: list[bytes] = []
+    # Finding a topic's entry is slow, so stop as soon as the page is full.
+    async for topic in in_turns(await ordered(topics, is_reversed=is_reversed)):
+        route = broker.router.route_in_use(topic)  # creating a route could evict the route of an active topic
+        feed = broker.logs.find(topic) if route is None else route.feed
+        has_fields = isinstance(feed, Feed) and bool(description_of(feed.log.name).fields)
+        (later if has_fields == is_reversed else first).append(topic)
+        if len(first) >= count:
+            break
+    return (first + later)[:count]
+
+
+async def _page_by_state(
+    broker: Broker, by_state: dict[str, list[bytes]], alarms: RowAlarms, listing: Listing
+) -> list[tuple[str, bytes]]:
+    groups = await _by_urgency(by_state, alarms.with_wrong_value)
+    page: list[tuple[str, bytes]] = []
+    start, stop = listing.start, listing.stop
+    for state, topics in reversed(groups) if listing.is_reversed else groups:
+        if start < min(stop, len(topics)):
+            first = await _described_first(broker, topics, stop, is_reversed=listing.is_reversed)
+            page += [(state, topic) for topic in first[start:]]
+        start, stop = max(0, start - len(topics)), stop - len(topics)
+    return page
+
+
+async def _page_by_column(
+    broker: Broker, by_state: dict[str, list[bytes]], listing: Listing
+) -> list[tuple[str, bytes]]:
+    devices, unknown = broker.core.devices.topics, Device(b"")
+    keys: dict[str, Callable[[bytes], Any]] = {
+        "topic": order_key,
+        "last": lambda topic: (-devices.get(topic, unknown).last_ms, topic),
+        "client": lambda topic: (devices.get(topic, unknown).client_id, topic),
+    }
+    key, rows = keys[listing.sort], []
+    for state, topics in by_state.items():
+        first = await first_in_order(topics, key, listing.stop, is_reversed=listing.is_reversed)
+        rows += [(state, topic) async for topic in in_turns(first)]
+    return await listing.page(rows, lambda row: key(row[1]))
 
 
 @operation(
     "get",
     "/api/v1/sensors",
     json_of("Sensors"),
-    query("search", "Only rows whose topic, client id or last refusal contains this text, ignoring case"),
+    searching("topic, client id or last refusal"),
     query("alarms", "Only rows with an open alarm on a value, including silent ones", FLAG),
-    query("limit", f"Maximum number of rows; default {DEFAULT_ROWS}, at most {MAX_ROWS}", COUNT),
-    query("skip", "Number of rows to leave out at the start", COUNT),
+    STATE,
+    *sorting(_ORDERS),
+    *PAGING,
 )
 async def sensors(api: Api, request: web.Request) -> web.Response:
     """List the topics with their last values: value alarms first, then by state, described topics first, and by name."""
-    limit = min(parse_number(request.query.get("limit", str(DEFAULT_ROWS)), "limit"), MAX_ROWS)
-    skip = parse_number(request.query.get("skip", "0"), "skip")
+    listing, states = Listing.of(request, _ORDERS), states_in(request)
     await api.monitor.devices.complete()
-    alarms = await RowAlarms.now(api)
-    by_state = await topics_by_state(api, request.query.get("search", "").casefold(), alarms)
+    refusals, alarms = await last_refusals(api), await RowAlarms.now(api)
+    by_state = await topics_by_state(api, listing.search, refusals, alarms)
     if parse_flag(request, "alarms"):
         for state, topics in by_state.items():
             by_state[state] = [topic async for topic in in_turns(topics) if topic in alarms.with_wrong_value]
-    page: dict[bytes, str] = {}
-    for state, topics in await _by_urgency(by_state, alarms.with_wrong_value):
-        if skip < len(topics) and len(page) < limit:
-            page |= dict.fromkeys(await _described_first(api.broker, topics, skip, skip + limit - len(page)), state)
-        skip = max(0, skip - len(topics))
+    wanted = {state: topics if state in states else [] for state, topics in by_state.items()}
+    if listing.sort == "state":
+        page = await _page_by_state(api.broker, wanted, alarms, listing)
+    else:
+        page = await _page_by_column(api.broker, wanted, listing)
+    topics = [topic for _, topic in page]
+    devices = await describe_devices(api, page, refusals, alarms, BRIEF_WAIT_S)
     async with limited(api, MAX_SEARCH_S, "ask for fewer rows"):
-        found = await api.last_values.find(page, partial(is_gone, request))
+        found = await api.last_values.find(topics, partial(is_gone, request))
     has_all_values = api.last_values.is_complete(found)
     last_values = {topic: search.last for topic, search in found.items()}
-    evaluations = await api.monitor.values.evaluations.of(page)
+    evaluations = await api.monitor.values.evaluations.of(topics)
     answer: models.Sensors = {
-        "total": sum(map(len, by_state.values())),
+        "total": sum(map(len, wanted.values())),
         "states": {state: len(topics) for state, topics in by_state.items()},
         "complete": api.monitor.devices.is_complete and has_all_values,
         "sensors": [
-            _describe(api, topic, state, last_values.get(topic), evaluations.get(topic), alarms)
-            async for topic, state in in_turns(page.items())
+            _describe(device, last_values.get(topic), evaluations.get(topic))
+            async for topic, device in in_turns(zip(topics, devices, strict=True))
         ],
     }
     return web.json_response(answer)

@@ -9,16 +9,16 @@ from aiohttp import web
 
 from highway.broker.operations import administration
 from highway.broker.operations.waiting import Choice, NothingToSkipError, skip_unacknowledged, waiting_detail
-from highway.broker.sessions.session import Session
 from highway.broker.sessions.waiting_message import WaitingMessage
 from highway.callbacks import result_of, time_at
 from highway.turns import in_turns
 
 from .api import Api
-from .lags import lags_of
+from .client_ranks import searched_text
+from .lags import BRIEF_WAIT_S, MAX_WAIT_S, lags_of
 from .openapi import COUNT, FLAG, FROM, json_of, list_of, operation, query
 from .problems import Problem
-from .records import parse_number
+from .records import parse_flag, parse_number
 
 
 @operation(
@@ -40,7 +40,7 @@ async def sessions(api: Api, request: web.Request) -> web.Response:
     limit = parse_number(request.query.get("limit", str(len(sessions))), "limit")
     search = request.query.get("search", "").casefold()
     if search:
-        sessions = [session async for session in in_turns(sessions) if search in _names_of(session).casefold()]
+        sessions = [session async for session in in_turns(sessions) if search in searched_text(session)]
     found = [(lag, session) for session, lag in (await lags_of(api.broker, sessions)).items()]
     furthest_behind = heapq.nlargest(limit, found, key=lambda row: row[0].messages)
     # Encode the rows one by one, because encoding all sessions in one call would delay live messages.
@@ -50,11 +50,17 @@ async def sessions(api: Api, request: web.Request) -> web.Response:
     return web.json_response(text=f"[{', '.join(rows)}]")
 
 
-@operation("get", "/api/v1/sessions/{client}", json_of("Session"))
+@operation(
+    "get",
+    "/api/v1/sessions/{client}",
+    json_of("Session"),
+    query("quick", "Answer with upper bounds if counting takes time", FLAG),
+)
 async def session(api: Api, request: web.Request) -> web.Response:
     """Describe one session."""
     client_id = request.match_info["client"]
-    await lags_of(api.broker, [administration.session_of(api.broker, client_id)])
+    max_wait_s = BRIEF_WAIT_S if parse_flag(request, "quick") else MAX_WAIT_S
+    await lags_of(api.broker, [administration.session_of(api.broker, client_id)], max_wait_s=max_wait_s)
     session = administration.session_of(api.broker, client_id)  # look it up again: it may have ended meanwhile
     detail = administration.session_detail(session)
     oldest = [await time_at(cursor.feed.log, at) for cursor, at in administration.unread_batches(session)]
@@ -108,9 +114,3 @@ async def drop_session(api: Api, request: web.Request) -> web.Response:
     """End a session."""
     administration.drop_session(api.broker, request.match_info["client"])
     return web.Response(status=204)
-
-
-def _names_of(session: Session) -> str:
-    """Return the names that a search looks at, one per line."""
-    peer = "" if session.connection is None else session.connection.link.peer
-    return f"{session.client_id}\n{administration.user_of(session) or ''}\n{peer}"

@@ -227,6 +227,10 @@ async def tree(api: Api, request: web.Request) -> web.Response:
         rows, page = await _search(reader.table, options["search"].lower(), options.get("page", b""), limit)
     else:
         rows, page = reader.table.below(options.get("parent"), options.get("page"), limit)
+    core = api.broker.core
+    for row in rows:
+        message = core.retained.get(row["path"].encode())
+        row["retained"] = message is not None and core.unexpired(message.properties, message.stored_ms) is not None
     return web.json_response(
         {
             "topics": len(reader.table),

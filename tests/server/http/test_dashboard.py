@@ -53,7 +53,7 @@ def test_numbers_move_while_messages_are_published(broker: BrokerProcess, show: 
         expect(page.locator("#in .sub")).to_contain_text("since the start")
         reader.messages(500)
         expect(page.locator("#out .sub")).not_to_have_text("0 since the start")
-        expect(page.locator("[data-reader=reader]").first).to_contain_text("live")
+        expect(page.locator("#readers")).to_contain_text("No client or group is behind.")
     assert page.locator(".chart canvas").count() == 2
 
 
@@ -70,16 +70,6 @@ def test_charts_show_the_last_hour_also_after_a_reload(
     shown, value = page.locator(".tip").first.inner_text().split()
     assert value == "2.0"
     assert any(time.strftime("%H:%M:%S", time.localtime(now_ms / 1000 - ago)) == shown for ago in range(3500, 3601))
-
-
-def test_an_offline_session_has_a_bar_with_its_position(broker: BrokerProcess, show: Callable[..., Page]) -> None:
-    with broker.client("sleeper", clean=False) as sleeper:
-        sleeper.subscribe(("plant/#", 1))
-        sleeper.disconnect()
-    publish_all(broker.port, "plant/pump", [b"x"] * 40)
-    bar = show().locator("[data-reader=sleeper]")
-    expect(bar).to_contain_text("offline, 40 behind")
-    assert int(bar.locator("[role=progressbar]").get_attribute("aria-valuenow") or 100) < 100
 
 
 def test_page_of_a_log_follows_replays_and_fetches(broker: BrokerProcess, show: Callable[..., Page]) -> None:
@@ -145,7 +135,6 @@ def test_data_of_clients_is_shown_as_text(broker: BrokerProcess, show: Callable[
         client.ping()
         page = show()
         expect(page.locator("tr[data-log=odd]")).to_contain_text("<b>/#")
-        expect(page.locator(".reader .name", has_text="<img src=x").first).to_be_visible()
         page = show("#/clients")
         expect(page.locator(".clients td", has_text="<img src=x")).to_have_count(2)
         page = show("#/log/odd")
@@ -164,26 +153,28 @@ def test_clients_are_listed_searched_and_disconnected(broker: BrokerProcess, sho
         valve.subscribe(("plant/#", 1), ("door", 0))
         page = show()
         page.click("#clients a")
+        page.get_by_label("State").select_option("connected")
         rows = page.locator(".clients tbody tr")
         expect(rows).to_have_count(2)
         page.fill("#search", "VALV")
         expect(rows).to_have_count(1)
-        expect(rows.locator("td")).to_contain_text(["valve", "127.0.0.1:", "plant", "2", "0", "Disconnect"])
+        expect(rows.locator("td")).to_contain_text(["valve127.0.0.1:", "connected", "plant", "2", "0"])
         page.once("dialog", lambda dialog: dialog.dismiss())
-        page.click("text=Disconnect")
+        page.get_by_role("button", name="Disconnect").click()
         valve.ping()
         page.once("dialog", lambda dialog: dialog.accept())
-        page.click("text=Disconnect")
+        page.get_by_role("button", name="Disconnect").click()
         valve.expect_closed()
-        expect(page.locator("#note")).to_have_text("No client that matches is connected.")
+        expect(page.locator(".empty")).to_have_text("No client that matches is connected.")
         page.fill("#search", "")
+        expect(rows).to_have_count(1)
         page.once("dialog", lambda dialog: dialog.accept())
-        page.click("text=Disconnect")
+        page.get_by_role("button", name="Disconnect").click()
         dots.expect_closed()
     publish_all(broker.port, "plant/pump", [b"x"] * 40)
     page.fill("#search", "valve")
-    page.click("#offline")
-    expect(rows.locator("td")).to_contain_text(["valve", "", "", "2", "40"])
+    page.get_by_label("State").select_option("offline")
+    expect(rows.locator("td")).to_contain_text(["valve", "offline", "2", "40"])
     expect(rows.locator("button")).to_be_hidden()
 
 
@@ -201,9 +192,7 @@ def test_readable_on_a_phone(broker: BrokerProcess, show: Callable[..., Page]) -
     for path, content in (
         ("", "#health"),
         ("#/log/plant", "#replay"),
-        ("#/clients", "#search"),
         ("#/topics", ".tree"),
-        ("#/devices", "#publish"),
     ):
         page = show(path, width=360)
         expect(page.locator("#health")).to_have_text("taking messages")
@@ -362,33 +351,36 @@ def test_topics_are_a_tree_with_last_values_and_charts(tmp_path: Path, show: Cal
         expect(page.locator("#topic")).to_have_value("plant/hall/pump-149/bar")
 
 
-@pytest.mark.parametrize("width", [1280, 360])
-def test_devices_are_listed_and_banned_and_messages_published_and_deleted(tmp_path, show, width):
+def test_messages_are_published_and_deleted_and_a_sensor_is_banned(tmp_path, show):
     port, name = free_port(), HOSTILE.decode()
     with BrokerProcess(tmp_path, http={"port": port}) as broker, broker.client(name) as device:
         device.publish(HOSTILE_TOPIC, b"1")
         device.subscribe((HOSTILE_TOPIC, 0))
-        page = show("#/devices", port=port, width=width)
-        cells = page.locator(".devices tbody td")
+        page = show("#/sensors", port=port, width=360)
+        cells = page.locator(".sensors tbody td")
         expect(cells).to_contain_text([HOSTILE_TOPIC, "ok", "ago", f"{name}online"])
+        page.once("dialog", lambda dialog: dialog.accept("stolen"))
+        page.get_by_role("button", name="Ban").click()
+        expect(cells).to_contain_text(["banned", "refused", "offline"])
+        expect(page.locator("#outcome")).to_contain_text(f"The client id {name} is banned. The device can come back")
+        device.expect_closed()
+        assert page.evaluate("document.documentElement.scrollWidth") <= 360
+        page.get_by_role("button", name="Dismiss").click()
+        expect(page.locator("td > .pill")).not_to_have_text("refused")
+
+        page.click("nav >> text=Topics")
         page.fill("#publish input >> nth=0", HOSTILE_TOPIC)
         page.fill("#publish input >> nth=1", name)
         page.select_option("#publish select >> nth=1", "yes")
         page.click("#publish button")
-        assert device.message().payload == HOSTILE
-        page.click("#retained button.main")
+        page.get_by_role("button", name="retained").click()
         expect(page.locator(".retained td")).to_contain_text([HOSTILE_TOPIC, name])
-        page.once("dialog", lambda dialog: dialog.accept("stolen"))
-        page.get_by_role("button", name="Ban").click()
-        expect(cells).to_contain_text(["refused", "offline", "banned"])
-        expect(page.locator("#outcome")).to_contain_text(f"The client id {name} is banned. The device can come back")
-        device.expect_closed()
-        assert page.evaluate("document.documentElement.scrollWidth") <= width
+        assert page.evaluate("document.documentElement.scrollWidth") <= 360
         assert page.locator("main img, main script").count() == 0
         page.once("dialog", lambda dialog: dialog.accept())
         page.get_by_role("button", name="Delete").click()
         expect(page.locator("#retained p")).to_have_text("Deleted 1 retained message.")
-        expect(page.locator(".retained tr")).to_have_count(0)
+        expect(page.locator(".retained tr, .mark:visible")).to_have_count(0)
 
 
 def test_a_topic_opens_with_stored_messages_and_charts_a_whole_week(tmp_path, show):
@@ -410,9 +402,9 @@ def test_a_topic_opens_with_stored_messages_and_charts_a_whole_week(tmp_path, sh
 
 def test_the_navigation_leads_to_every_page(broker: BrokerProcess, show: Callable[..., Page]) -> None:
     page = show("#/log/plant", width=360)
-    for name, content in (("Clients", "#offline"), ("Devices", "#publish"), ("Topics", ".tree"), ("Overview", "#in")):
+    for name in ("Sensors", "Alarms", "Clients", "Forwarding", "Topics", "Overview"):
         page.locator("nav").get_by_role("link", name=name).press("Enter")
-        expect(page.locator(content)).to_be_visible()
+        expect(page.locator("#in" if name == "Overview" else f"h1:text-is('{name}')")).to_be_visible()
         expect(page.locator("nav [aria-current=page]")).to_have_text(name)
 
 
@@ -432,12 +424,13 @@ def test_buttons_say_which_token_they_need(tmp_path: Path, show: Callable[..., P
     rules = {"anonymous": True, "acl": [{"allow": "publish", "topic": "#"}]}
     with BrokerProcess(tmp_path, http={"port": port}, auth=rules) as broker, broker.client("valve") as valve:
         valve.publish("plant/valve", b"1")
-        page = show("#/devices", port=port)
+        page = show("#/topics", port=port)
         publish = page.get_by_role("button", name="Publish")
         expect(page.locator("#publish .needs")).to_contain_text("Publish needs a token, because this broker has logins")
         expect(publish).to_be_disabled()
-        expect(page.locator(".devices button").first).to_be_disabled()
         expect(page.get_by_role("button", name="List")).to_be_enabled()
+        page.click("nav >> text=Sensors")
+        expect(page.get_by_role("button", name="Ban")).to_be_disabled()
         page.click("nav >> text=Clients")
         expect(page.get_by_role("button", name="Disconnect")).to_be_enabled()
 
@@ -452,4 +445,4 @@ def test_buttons_say_which_token_they_need(tmp_path: Path, show: Callable[..., P
         page.keyboard.press("Enter")
         page.once("dialog", lambda dialog: dialog.accept())
         page.get_by_role("button", name="Disconnect").click()
-        expect(page.locator("#note")).to_have_text("No client is connected.")
+        expect(page.locator(".empty")).to_have_text("No client is connected or has a session.")

@@ -68,7 +68,7 @@ def page(tab, proxy):
         ("", None),
         ("clients", None),
         ("sensors", ".sensors td.right"),
-        ("devices", "[data-label='Last message']"),
+        ("forwarding", None),
         ("topics", "[data-topic='cold/dairy'] .age"),
         ("log/cold/cold%2Fdairy", "#values"),
     ],
@@ -123,15 +123,15 @@ def test_the_overview_never_subtracts_the_counters_of_different_nodes(page):
     def answer_as_an_older_node(route):
         answer = route.fetch().json()
         answer["state"]["uptime_seconds"] += 86_400
-        answer["state"]["publish_dropped"] += 777
+        answer["state"]["publish_sent"] += 777
         route.fulfill(json=answer)
 
     page.goto("/#/")
-    dropped = page.locator(".tile", has_text="Dropped")
-    expect(dropped).to_contain_text("since the start")
+    sent = page.locator("#out")
+    expect(sent).to_contain_text("0 since the start")
     page.route("**/api/v1/overview", answer_as_an_older_node)
-    expect(dropped).to_contain_text("777")
-    assert "since the start" in dropped.inner_text()
+    expect(sent).to_contain_text("777 since the start")
+    assert "in the last seconds" not in sent.inner_text()
     with page.expect_request("**/api/v1/overview?history=true"):  # the first node stays away
         page.clock.fast_forward(12_000)
     page.unroute_all(behavior="ignoreErrors")

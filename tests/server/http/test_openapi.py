@@ -101,7 +101,7 @@ def test_the_models_have_exactly_the_members_of_real_answers(tmp_path):
         "series",
         "values",
     ]
-    paths += ["rights", "sensors", "groups", "groups/{group}"]
+    paths += ["rights", "sensors", "clients", "refusals", "groups", "groups/{group}"]
     with BrokerProcess(tmp_path, bridges=bridges) as broker, broker.client("probe", clean=False) as probe:
         probe.subscribe(("a", 1), ("$share/group/a", 1), ("$replay/soon/a", 0))
         with broker.client("sensor") as sensor:

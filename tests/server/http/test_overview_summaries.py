@@ -41,22 +41,22 @@ def test_each_line_counts_the_rows_to_which_it_links(broker, show):
     expect(page.locator("#in .over")).to_have_text(re.compile(r"mean of last \d"))
     assert page.evaluate("document.documentElement.scrollWidth") <= 360
     page.get_by_role("link", name="4 sensors have an alarm").click()
-    expect(page.locator(".sensors a")).to_have_text(["cold/a", "cold/b", "site7/cellar", "room/0"])
+    expect(page.locator(".sensors a.topic")).to_have_text(["cold/a", "cold/b", "site7/cellar", "room/0"])
     page.get_by_label("Only with alarms").uncheck()
-    expect(page.locator(".sensors a")).to_have_count(16)
+    expect(page.locator(".sensors a.topic")).to_have_count(16)
     page.go_back()
     page.get_by_role("link", name="12 sensors are silent").click()
-    expect(page.locator(".devices td > .pill")).to_have_text(["silent"] * 12)
+    expect(page.locator(".sensors td > .pill")).to_have_text(["silent"] * 12)
 
 
 def test_the_lines_stay_if_the_rows_cannot_be_counted(broker, show, tab):
-    tab.route(re.compile(r"/api/v1/(sensors|devices)\?"), lambda route: route.fulfill(status=503, json={}))
+    tab.route(re.compile(r"/api/v1/sensors\?"), lambda route: route.fulfill(status=503, json={}))
     with tab.expect_response(lambda response: response.status == 503):
         page = show("#/")
     expect(page.locator("#attention a")).to_have_text(["Some sensors have an alarm", "Some sensors are silent"])
 
 
-@pytest.mark.parametrize(("path", "topic"), [("#/sensors", "cold/b"), ("#/devices?state=silent", "room/5")])
+@pytest.mark.parametrize(("path", "topic"), [("#/sensors", "cold/b"), ("#/sensors?state=silent", "room/5")])
 def test_acknowledging_and_muting_keep_the_focus_in_the_row(broker, show, path, topic):
     page = show(path)
     row = page.locator("tr", has_text=topic)
@@ -82,4 +82,6 @@ def test_other_problems_have_local_times_and_links(broker, show):
     page.evaluate(draw, items)
     local = time.strftime("%Y-%m-%d %H:%M", time.localtime(1_748_779_200))
     expect(page.locator("[data-kind=bridge] span")).to_have_text(f"Down since {local}: refused")
-    expect(page.locator("[data-kind=missed] a[href='#/clients']")).to_have_text("The last was a, in log b")
+    expect(page.locator("[data-kind=missed] span:has(a[href='#/clients'])")).to_have_text(
+        "The last was a, in log b Show"
+    )

@@ -185,7 +185,7 @@ def test_the_dashboard_opens_on_rounded_values_with_their_units(broker, show, wi
     expect(page.locator("nav [aria-current=page]")).to_have_text("Sensors")
     expect(page.locator("#status")).to_have_text("1 silent, 2,102 ok")
     expect(page.locator("tbody tr").first).to_have_text(
-        re.compile(r"^yard/gatesilent · .*silenttemp3 °C[\d.]+ \w+ ago$")
+        re.compile(r"^yard/gatesilent · .*silenttemp3 °C[\d.]+ \w+ agogatewayofflineForgetBan$")
     )
     expect(page.locator('[data-topic="hall/north"] .reading')).to_have_text(NORTH_SHOWN)
     assert page.locator(".reading, nav a").evaluate_all(IS_CUT) == []
@@ -261,8 +261,10 @@ def test_an_open_alarm_comes_first_and_shows_on_every_page_until_it_ends(tmp_pat
         page = show("#/", port=port, width=360)
         page.locator("[data-kind=alarm] a").first.click()
         expect(page.locator("tbody tr").first.locator(".alarmed")).to_have_text([words, "temp-3.5 °C"])
-        page.click("nav >> text=Devices")
-        expect(page.locator(".devices tr", has_text="cold/z").locator(".alarmed")).to_have_text(words)
+        page.click("nav >> text=Alarms")
+        expect(page.locator(".alarm-list tr", has_text="cold/z").locator(".alarmed")).to_have_text("temp above -15 °C")
+        page.get_by_role("link", name="cold/z").click()
+        expect(page.locator(".sensors a.topic")).to_have_text(["cold/z"])
         page.get_by_role("link", name="cold/z").click()
         expect(page.locator("#sensor-state")).to_have_text("alarm")
         expect(page.locator(".sensor .alarmed")).to_have_text([words, re.compile("^temp-3.5 °C")])
@@ -300,13 +302,17 @@ def test_every_open_alarm_has_a_row_and_can_be_acknowledged_and_muted(tmp_path, 
         page = show("#/sensors", port=port)
         enter("read_token")
         rows, box = page.locator("tbody tr"), page.locator('[data-topic="cold/box"]')
-        expect(rows.locator("a")).to_have_text(["cold/box", "cold/will", "site7/cellar", "yard/gate", "cold/late"])
+        expect(rows.locator("a.topic")).to_have_text(
+            ["cold/box", "cold/will", "site7/cellar", "yard/gate", "cold/late"]
+        )
         expect(rows.locator(".line > span")).to_contain_text(
             ["temp above -15 °C · began", "temp missing · began", "temp above", "leak equals true", "silent"]
         )
         expect(rows.locator("td > .pill")).to_have_text(["alarm", "alarm", "alarm", "silent", "ok"])
         expect(rows.locator(".good")).to_have_count(0)  # the only `ok` has a value that is an hour old
-        expect(page.locator(".needs")).to_contain_text("Acknowledge and Mute need the token of http: token:")
+        expect(page.locator(".needs")).to_contain_text(
+            "Acknowledge, Mute, Ban, Forget and Dismiss need the token of http: token:"
+        )
         expect(box.get_by_role("button", name="Acknowledge")).to_be_disabled()
         page.click("text=Enter another token")
         enter("token")
@@ -329,7 +335,7 @@ def test_every_open_alarm_has_a_row_and_can_be_acknowledged_and_muted(tmp_path, 
         for topic_filter in ("%2B/box/%23", "yard/%2B"):
             request(broker.data / "admin.sock", f"/api/v1/alarms/mutes?topic={topic_filter}&for=1h", method="POST")
         page.set_viewport_size({"width": 360, "height": 900})
-        box.get_by_role("link").click()
+        box.get_by_role("link", name="cold/box").click()
         expect(page.locator("#values .reading")).to_contain_text(["-8 °C", "3 V"])
         assert page.evaluate("document.documentElement.scrollWidth") <= 360
         for left in (2, 1):

@@ -1,0 +1,86 @@
+// The page of the open, the muted and the past alarms.
+
+import { sensorsAddress } from "./address.js";
+import { AlarmDesk } from "./alarms.js";
+import { getPage } from "./api.js";
+import { h, put, show } from "./dom.js";
+import { ago, number, rounded, span, toMinute } from "./format.js";
+import { actionButton } from "./guard.js";
+import { muted, pill, tabsOf, timeAgo } from "./parts.js";
+import { alarmWords } from "./states.js";
+import { ROWS, Table, plainRow } from "./table.js";
+
+const PAST_REFRESH_MS = 30_000; // the broker reads past alarms from the logs
+const FIRST_COLUMNS = [{ title: "Sensor", sort: "topic" }, { title: "Alarm" }, { title: "Raised by" }];
+const OPEN_COLUMNS = [...FIRST_COLUMNS, { title: "Began", sort: "since", isDescending: true }, { title: "State", sort: "urgency", isDefault: true }, { title: "", class: "actions" }];
+const PAST_COLUMNS = [...FIRST_COLUMNS, { title: "Began", sort: "since", isDescending: true, isDefault: true }, { title: "Lasted", sort: "duration", isDescending: true, class: "right" }];
+const NONE = { open: "No alarm is open.", muted: "No muted sensor has an open alarm.", past: "No alarm has ended yet." };
+
+function firstCells(alarm) {
+  const { topic, value, unit, until_ms: untilMs } = alarm;
+  const shown = typeof value === "number" ? `${rounded(value)} ${unit ?? ""}` : String(value);
+  return [
+    h("a", { class: "mono", href: sensorsAddress(topic) }, topic),
+    h("span", { class: untilMs === null && "alarmed" }, alarmWords(alarm)),
+    value === null ? muted("–") : shown,
+  ];
+}
+
+const pastCells = (alarm) => [...firstCells(alarm), toMinute(alarm.since_ms), span(Math.max(0, alarm.until_ms - alarm.since_ms) / 1000)];
+
+export class AlarmsPage {
+  constructor(page) {
+    document.title = "Alarms · Highway";
+    const tabs = tabsOf({ open: "Open", muted: "Muted", past: "Past" });
+    this.tab = tabs.current;
+    const kind = this.tab === "past"
+      ? { columns: PAST_COLUMNS, load: (query, signal) => this.loadPast(query, signal), createRow: plainRow(pastCells), refreshMs: PAST_REFRESH_MS }
+      : { columns: OPEN_COLUMNS, load: (query, signal) => this.loadOpen(query, signal), createRow: plainRow((alarm) => this.openCells(alarm)) };
+    this.table = new Table({
+      ...kind, name: "stacked alarm-list", placeholder: "Topic, field or condition",
+      keyOf: ({ topic, field, state, since_ms: sinceMs }) => JSON.stringify([topic, field, state, sinceMs]),
+      whyEmpty: ({ search }) => (search ? "No alarm matches the search." : NONE[this.tab]),
+    });
+    this.status = h("span", { class: "muted", id: "status" });
+    this.desk = this.tab === "past" ? null : new AlarmDesk(this.table.element, () => this.table.reload());
+    show(page, h("section", { class: "card" },
+      h("div", { class: "head" }, h("h1", {}, "Alarms"), tabs.element, this.status, h("span", { class: "spacer" }), this.table.search),
+      this.table.problem, (this.desk ?? this.table).element));
+    this.table.reload();
+  }
+
+  async loadOpen(query, signal) {
+    this.desk.refresh();
+    const { alarms, total, complete } = await getPage("alarms", { ...query, muted: this.tab === "muted", limit: ROWS }, signal);
+    put(this.status, `${number(total)} ${this.tab}${complete ? "" : " so far"}`);
+    return { rows: alarms, total, complete };
+  }
+
+  async loadPast(query, signal) {
+    const { alarms, complete } = await getPage("alarms/past", { ...query, limit: ROWS }, signal);
+    const hasMore = !complete && alarms.length === ROWS;
+    put(this.status, complete || hasMore ? "" : "older alarms were not searched");
+    return { rows: alarms, hasMore };
+  }
+
+  openCells(alarm) {
+    const { topic, field, urgent, acknowledged_ms: acknowledgedMs, muted_until_ms: mutedMs } = alarm;
+    const states = [
+      acknowledgedMs === null ? pill(urgent ? "urgent" : "new", "bad") : h("span", { class: "pill", title: ago(acknowledgedMs) }, "acknowledged"),
+      mutedMs && h("span", { class: "pill warn", title: `Until ${toMinute(mutedMs)}` }, "muted"),
+    ];
+    const buttons = [
+      acknowledgedMs === null && actionButton("Acknowledge", { title: "Stop the reminders of this alarm", onclick: () => this.desk.acknowledge(topic, field ?? "") }),
+      !mutedMs && actionButton("Mute", { title: "Stop all notifications of this sensor for a while", onclick: () => this.desk.mute(topic) }),
+    ];
+    return [...firstCells(alarm), timeAgo(alarm.since_ms), states, buttons];
+  }
+
+  showAges() {
+    this.table.showAges();
+  }
+
+  close() {
+    this.table.close();
+  }
+}

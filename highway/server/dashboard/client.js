@@ -1,0 +1,110 @@
+// The page of one client: its session, what waits for it, what blocks it, and what has happened to it.
+
+import { BANS, banButton, disconnectButton, dismissButton, liftButton } from "./actions.js";
+import { groupAddress, sensorsAddress } from "./address.js";
+import { getPage } from "./api.js";
+import { DetailPage, getIfKnown, listCard, messageParts } from "./detail.js";
+import { h } from "./dom.js";
+import { counted, number, span, toMinute, toSecond } from "./format.js";
+import { gapLine } from "./gaps.js";
+import { OPEN_CHANGE, actionButton, needsNotes } from "./guard.js";
+import { card, muted, pill, waitingCount } from "./parts.js";
+import { clientState } from "./readers.js";
+
+const VERSIONS = { 3: "3.1", 4: "3.1.1", 5: "5.0" };
+const WHY_SKIPPED = { denied: "on topics that the client may not read", expired: "expired before delivery", too_large: "larger than the client accepts" };
+const NOT_ADDRESSABLE = { absent: "a browser can't ask for the session of this client id; use `highway sessions show`" };
+
+// The bans that stop a client. A refused client has no session, so only its refusal names the user or the network.
+function bansOf(bans, client, user, refusal) {
+  const isNamed = (words) => refusal?.reason.includes(`${words} is banned`);
+  const applies = { client: (name) => name === client, user: (name) => name === user || isNamed(`user '${name}'`), address: (name) => isNamed(`address ${name}`) };
+  return bans.filter(({ kind, name }) => applies[kind](name));
+}
+
+function subscriptionParts({ filter, qos, no_local: noLocal, paused }) {
+  const name = filter.startsWith("$share/") ? h("a", { class: "mono", href: groupAddress(filter) }, filter) : h("span", { class: "mono" }, filter);
+  return [name, muted(`QoS ${qos}${noLocal ? ", No Local" : ""}`), paused ? h("span", { class: "warned" }, "paused: the client may not read this topic") : null];
+}
+
+const eventParts = ({ when_ms: whenMs, event, count }) => [muted(toSecond(whenMs)), h("span", {}, event, count > 1 ? ` (${number(count)} times)` : "")];
+
+function factsOfSession(session) {
+  const { online, persistent, expires_at_ms: expiresMs } = session;
+  return {
+    Waiting: waitingCount(session.waiting_messages, session.lag_is_upper_bound),
+    "Of these, sent": number(session.unacknowledged),
+    "Oldest unsent": session.lag_seconds ? span(session.lag_seconds) : null,
+    [online ? "Connected since" : "Offline since"]: toMinute(session.since_ms),
+    Address: session.peer,
+    User: session.user,
+    MQTT: VERSIONS[session.protocol] ?? null,
+    "Session ends": online ? (persistent ? null : "with its connection") : expiresMs === null ? "never" : toMinute(expiresMs),
+  };
+}
+
+export class ClientPage extends DetailPage {
+  constructor(page, client) {
+    super(page, client, ["Clients", "#/clients"], needsNotes("These buttons need", "Ban, Lift ban and Dismiss need"));
+  }
+
+  async load(signal) {
+    // A browser removes the segments "." and ".." from a path.
+    const path = /^\.\.?$/.test(this.name) ? null : `sessions/${encodeURIComponent(this.name)}`;
+    const [session, { refusals: [refusal] }] = await Promise.all([
+      path ? getIfKnown(path, { quick: true }, signal) : NOT_ADDRESSABLE,
+      getPage("refusals", { client: this.name }, signal),
+    ]);
+    const bans = session.online ? [] : await getPage("bans", {}, signal);
+    return { session, refusal, bans: bansOf(bans, this.name, session.user, refusal) };
+  }
+
+  describe({ session, refusal, bans }) {
+    const obstacles = [
+      listCard("Banned", bans, (ban) => [h("span", {}, `The ${BANS[ban.kind].noun} ${ban.name}`), muted(ban.reason), h("span", { class: "when" }, liftButton(this.outcome, ban))]),
+      refusal && listCard("Last refusal", [refusal], () => [
+        h("span", { class: "warned" }, refusal.reason), muted(`${toSecond(refusal.when_ms)}, from ${refusal.peer}`),
+        h("span", { class: "when" }, dismissButton(this.outcome, this.name), bans.length ? null : banButton(this.outcome, refusal.ban)),
+      ]),
+    ];
+    const topics = h("a", { href: sensorsAddress(this.name) }, "Its topics");
+    if (session.absent) return { state: pill("no session"), buttons: [topics], cards: [...obstacles, card("Session", h("p", { class: "note" }, session.absent))] };
+    return {
+      state: clientState(session),
+      buttons: [topics, session.online && disconnectButton(this.outcome, this.name)],
+      facts: factsOfSession(session),
+      cards: [
+        ...obstacles, this.stuckCard(session), this.waitingCard(session),
+        listCard("Subscriptions", session.filters, subscriptionParts, "None."),
+        session.missed.length > 0 && card("Gaps", h("ul", { class: "attention" }, session.missed.map(gapLine))),
+        listCard("Not delivered", session.skipped, ({ reason, messages }) => `${counted(messages, "message")}: ${WHY_SKIPPED[reason] ?? reason}`),
+        listCard("History", session.history.toReversed(), eventParts),
+      ],
+    };
+  }
+
+  stuckCard({ stuck, waiting }) {
+    if (!stuck) return null;
+    // An unanswered PUBREL isn't among the waiting messages, and is skipped without naming it.
+    const isListed = waiting.some(({ text }) => text === stuck.text);
+    const lines = [[stuck, isListed, "oldest"], stuck.largest && [stuck.largest, true, "largest"]].filter(Boolean);
+    return card("Stuck",
+      h("p", { class: "problem" }, `${number(stuck.connections)} connections in a row ended without an acknowledgement. If the client can't take a message, skip it.`),
+      h("ul", { class: "lines" }, lines.map(([message, isNamed, which]) => h("li", {}, muted(which), messageParts(message), this.skipButton(message, isNamed)))));
+  }
+
+  waitingCard({ waiting, waiting_messages: total, persistent, groups }) {
+    const partsOf = (message) => [...messageParts(message), message.sent ? pill("sent") : null, message.sent && persistent ? this.skipButton(message, true) : null];
+    const title = total > waiting.length && waiting.length ? `The first ${number(waiting.length)} waiting messages` : "Waiting messages";
+    return listCard(title, waiting, partsOf, total && groups.length ? "The page of each group lists its messages." : "None.");
+  }
+
+  skipButton({ topic, log, offset, text }, isNamed) {
+    const onclick = () => {
+      if (!confirm(`Drop this message for this client? It is disconnected, and never gets the message.\n\n${text}`)) return;
+      const choice = log === null ? { topic } : { log, offset };
+      this.outcome.send("POST", `sessions/${encodeURIComponent(this.name)}/skip`, isNamed ? choice : {}, (answer) => `Skipped ${answer.text}.`);
+    };
+    return h("span", { class: "when" }, actionButton("Skip", { onclick }, OPEN_CHANGE));
+  }
+}

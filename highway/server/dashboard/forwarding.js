@@ -1,0 +1,108 @@
+// The page of all bridges and sinks, and the page of one.
+
+import { forwarderAddress } from "./address.js";
+import { getPage } from "./api.js";
+import { DetailPage, getIfKnown, listCard } from "./detail.js";
+import { h, show } from "./dom.js";
+import { counted, number, rate, sizeText, span } from "./format.js";
+import { OPEN_CHANGE, actionButton, needsNotes } from "./guard.js";
+import { Outcome, card, muted, pill } from "./parts.js";
+import { Table, pageOf, plainRow } from "./table.js";
+
+const COLUMNS = [
+  { title: "Bridge or sink", sort: "name", isDefault: true },
+  { title: "State", sort: "state" },
+  { title: "Backlog", sort: "backlog", isDescending: true, class: "right" },
+  { title: "Oldest", sort: "age", isDescending: true, class: "right" },
+  { title: "Dead letters", sort: "dead", isDescending: true, class: "right" },
+  { title: "Last error", class: "long" },
+  { title: "", class: "actions" },
+];
+const ORDERS = { name: (one) => one.bridge, state: (one) => one.state, backlog: (one) => -one.lag_records, age: (one) => -one.lag_seconds, dead: (one) => -one.set_aside };
+const PILLS = { connected: "good", connecting: "warn", waiting: "warn", paused: "warn", stopped: "bad" };
+
+const needs = () => needsNotes("Pause, Resume and Retry need", "Retry needs");
+const pathOf = (name) => `bridges/${encodeURIComponent(name)}`;
+const ageOf = ({ lag_records: backlog, lag_seconds: seconds }) => (backlog ? span(seconds) : muted("–"));
+const deadLettersOf = ({ set_aside: count }) => h("span", { class: count > 0 && "warned" }, number(count));
+
+// The broker's word `waiting` would be mistaken for waiting messages.
+const stateOf = ({ state, error }) => pill(state === "waiting" ? "not connected" : state, state === "connected" && error ? "warn" : PILLS[state]);
+
+function buttonsOf({ bridge, state, set_aside: deadLetters, waiting }, outcome) {
+  const send = (verb, done) => () => outcome.send("POST", `${pathOf(bridge)}/${verb}`, {}, done);
+  const retry = send("retry", (answer) => `${bridge} sends ${counted(answer.waiting, "message")} again.`);
+  return [
+    deadLetters + waiting > 0 && actionButton("Retry", { onclick: retry, title: "Send the rejected messages and dead letters again" }),
+    state === "paused" || state === "stopped"
+      ? actionButton("Resume", { onclick: send("resume", `${bridge} is resumed.`) }, OPEN_CHANGE)
+      : actionButton("Pause", { onclick: send("pause", `${bridge} is paused. Its messages wait in their logs until retention deletes them.`) }, OPEN_CHANGE),
+  ];
+}
+
+export class ForwardingPage {
+  constructor(page) {
+    document.title = "Forwarding · Highway";
+    const outcome = new Outcome(() => this.table.reload());
+    this.table = new Table({
+      name: "stacked forwarders", columns: COLUMNS, placeholder: "Name, address or error", refreshMs: 3000,
+      load: async (query, signal) => pageOf(await getPage("bridges", {}, signal), query, (one) => [one.bridge, one.address, one.error].join("\n"), ORDERS),
+      keyOf: ({ bridge }) => bridge,
+      createRow: plainRow((one) => [
+        [h("a", { href: forwarderAddress(one.bridge) }, one.bridge), h("small", { class: "muted" }, [one.kind, one.address].filter(Boolean).join(" to "))],
+        stateOf(one), number(one.lag_records), ageOf(one), deadLettersOf(one), one.error ?? muted("–"), buttonsOf(one, outcome),
+      ]),
+      whyEmpty: ({ search }) => (search ? "No bridge or sink matches the search." : "The configuration has no bridges and no sinks. A gateway that sends to this broker is under Clients."),
+    });
+    show(page, h("section", { class: "card" },
+      h("div", { class: "head" }, h("h1", {}, "Forwarding"), h("span", { class: "spacer" }), this.table.search),
+      this.table.problem, outcome.element, needs(), this.table.element));
+    this.table.reload();
+  }
+
+  close() {
+    this.table.close();
+  }
+}
+
+function deadLetterParts({ log, from, to, reason }) {
+  const offsets = from === to ? `offset ${from}` : `offsets ${from} to ${to}`;
+  return [h("span", {}, reason), h("a", { class: "muted", href: `#/log/${encodeURIComponent(log)}` }, `${offsets} of log ${log}`)];
+}
+
+const rejectedParts = ({ topic, reason }) => [h("span", { class: "mono" }, topic), h("span", {}, reason)];
+
+export class ForwarderPage extends DetailPage {
+  constructor(page, name) {
+    super(page, name, ["Forwarding", "#/forwarding"], needs());
+  }
+
+  load(signal) {
+    return getIfKnown(pathOf(this.name), {}, signal);
+  }
+
+  describe(one) {
+    if (one.absent) return { state: pill("unknown"), cards: [card("Bridge or sink", h("p", { class: "note" }, one.absent))] };
+    return {
+      state: stateOf(one),
+      buttons: buttonsOf(one, this.outcome),
+      facts: {
+        [one.kind === "sink" ? "Sink to" : "Bridge to"]: one.address || "–",
+        Backlog: `${number(one.lag_records)}${one.lag_records ? `, ${sizeText(one.lag_bytes)}` : ""}`,
+        Oldest: ageOf(one),
+        Rate: `${rate(one.rate)} /s`,
+        "Caught up in": one.catch_up_seconds === null ? null : span(one.catch_up_seconds),
+        Delivered: number(one.acknowledged),
+        "Dead letters": deadLettersOf(one),
+        Lost: number(one.lost),
+      },
+      cards: [
+        one.error && card("Last error", h("p", { class: "problem" }, one.error)),
+        listCard("Rejected topics, which are retried", one.waiting_topics, rejectedParts),
+        listCard("Dead letters", one.set_aside_offsets, deadLetterParts, one.set_aside ? null : "None."),
+        listCard("Dead letters from the other broker", one.set_aside_incoming ?? [], rejectedParts),
+        listCard("Backlog by log", one.logs, ({ log, lag }) => [h("a", { href: `#/log/${encodeURIComponent(log)}` }, log), h("span", { class: "when" }, counted(lag, "message"))]),
+      ],
+    };
+  }
+}

@@ -1,0 +1,67 @@
+// The page of one group of a shared subscription: its members, its next messages, and what blocks it.
+
+import { disconnectButton } from "./actions.js";
+import { DetailPage, getIfKnown, listCard, messageParts } from "./detail.js";
+import { h } from "./dom.js";
+import { counted, number, span, toSecond } from "./format.js";
+import { actionButton, needsNotes } from "./guard.js";
+import { card, clientLink, muted, pill, waitingCount } from "./parts.js";
+import { groupState } from "./readers.js";
+
+function skippedParts({ log, offset, time_ms: timeMs, deliveries }) {
+  return [muted(toSecond(timeMs)), h("span", {}, `offset ${offset} of log ${log}, ${deliveries ? `after ${number(deliveries)} failed deliveries` : "by an operator"}`)];
+}
+
+export class GroupPage extends DetailPage {
+  constructor(page, group) {
+    super(page, group, ["Groups", "#/clients?tab=groups"], needsNotes("Skip and Disconnect need", "Skip needs"));
+  }
+
+  get path() {
+    return `groups/${encodeURIComponent(this.name)}`;
+  }
+
+  load(signal) {
+    return getIfKnown(this.path, {}, signal);
+  }
+
+  describe(group) {
+    if (group.absent) return { state: pill("no group"), cards: [card("Group", h("p", { class: "note" }, group.absent))] };
+    const nextParts = (message) => [...messageParts(message), message.client === null ? null : h("span", {}, "at ", clientLink(message.client)), this.skipButton(message)];
+    return {
+      state: groupState(group),
+      facts: {
+        Waiting: waitingCount(group.waiting, group.waiting_is_upper_bound),
+        Unacknowledged: number(group.unacknowledged),
+        Oldest: group.oldest_age_seconds ? span(group.oldest_age_seconds) : null,
+        "Members online": `${number(group.members_online)} of ${number(group.members)}`,
+        Subscription: h("span", { class: "mono" }, group.topic),
+        "Skips a message": group.max_deliveries ? `after ${number(group.max_deliveries)} deliveries` : null,
+      },
+      cards: [
+        group.stuck.length > 0 && card("Stuck",
+          h("p", { class: "problem" }, "Members keep disconnecting without acknowledging a message. Repair the members, or skip the message."),
+          h("ul", { class: "lines" }, group.stuck.map((message) => h("li", {}, messageParts(message), muted(counted(message.connections, "failed connection")), this.skipButton(message))))),
+        group.held_back > 0 && card("Held back", h("p", { class: "warned" }, `No online member may read the topics of ${counted(group.held_back, "message")}. Check the access rules.`)),
+        listCard("Next messages", group.next, nextParts, "None."),
+        listCard("Members", group.clients, (member) => this.memberParts(member), "None."),
+        listCard("Skipped messages", group.skipped.toReversed(), skippedParts),
+      ],
+    };
+  }
+
+  memberParts({ client, online, unacknowledged }) {
+    return [
+      clientLink(client), online ? pill("connected", "good") : pill("offline"), muted(`${number(unacknowledged)} unacknowledged`),
+      online ? h("span", { class: "when" }, disconnectButton(this.outcome, client)) : null,
+    ];
+  }
+
+  skipButton({ log, offset, text }) {
+    const onclick = () => {
+      if (!confirm(`Drop this message for the whole group? No member will get it again.\n\n${text}`)) return;
+      this.outcome.send("POST", `${this.path}/skip`, { log, offset }, (answer) => `Skipped ${answer.text}.`);
+    };
+    return h("span", { class: "when" }, actionButton("Skip", { onclick }));
+  }
+}

@@ -1,0 +1,72 @@
+// Small parts that several pages have.
+
+import { clientAddress, currentAddress } from "./address.js";
+import { request, withQuery } from "./api.js";
+import { h, put } from "./dom.js";
+import { ago, day, number } from "./format.js";
+
+export const NAME_CHARS = 200; // a question shows this much of a name
+
+export const muted = (text) => h("span", { class: "muted" }, text);
+
+export const pill = (text, kind = "") => h("span", { class: `pill ${kind}` }, text);
+
+export const timeAgo = (ms) => h("span", { title: day(ms).slice(0, 19) }, ago(ms));
+
+export const clientLink = (client) => h("a", { href: clientAddress(client) }, client);
+
+// A number of waiting messages, marked if it is only an upper bound.
+export function waitingCount(count, isUpperBound) {
+  const title = isUpperBound && "An upper bound: not all are counted, or some may expire or go to other clients";
+  return h("span", { class: "count", title }, `${isUpperBound ? "\u2264 " : ""}${number(count)}`);
+}
+
+export function card(title, ...content) {
+  return h("section", { class: "card" }, h("div", { class: "head" }, h("h2", {}, title)), ...content);
+}
+
+// `entries`: by name, a content. One that is null is left out.
+export function factsOf(entries) {
+  return Object.entries(entries).filter(([, content]) => content !== null).map(([name, content]) => h("div", {}, h("dt", {}, name), h("dd", {}, content)));
+}
+
+// The links to the tabs of the current page, and the name of the current tab. `titles` is by name, the default first.
+export function tabsOf(titles) {
+  const { path, query } = currentAddress();
+  const names = Object.keys(titles);
+  const current = names.find((name) => name === new URLSearchParams(query).get("tab")) ?? names[0];
+  const link = (name) => h("a", { href: name === names[0] ? path : `${path}?tab=${name}`, "aria-current": name === current && "true" }, titles[name]);
+  return { current, element: h("div", { class: "tabs" }, names.map(link)) };
+}
+
+// Sends a page's changes to the broker, and shows how the last one ended.
+export class Outcome {
+  // `reload` refreshes the page's data.
+  constructor(reload) {
+    this.reload = reload;
+    this.element = h("p", { class: "note", role: "status", id: "outcome" });
+  }
+
+  // `done` is the sentence for a success, or a function that makes it from the answer.
+  async send(method, path, query, done) {
+    try {
+      const response = await request(withQuery(path, query), { method });
+      const sentence = typeof done === "function" ? done(await response.json()) : done;
+      const warning = response.headers.get("Warning")?.match(/"(.*)"$/)?.[1];
+      this.say(warning ? `${sentence} Note: ${warning}.` : sentence, "note");
+    } catch (error) {
+      this.fail(error.message);
+    }
+    if (this.element.isConnected) this.reload();
+  }
+
+  fail(text) {
+    this.say(text, "problem");
+    this.element.scrollIntoView({ block: "center" }); // the button may be far down a list
+  }
+
+  say(text, kind) {
+    put(this.element, text);
+    this.element.className = kind;
+  }
+}
