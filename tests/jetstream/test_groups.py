@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from highway.broker.cluster.claims import log_of, node_of
+from highway.broker.cluster.group_cursor import SharedCursor
 from tests.harness import packets
 from tests.jetstream.nodes import Node, add_log, claims_at, join, post, publish_numbers, work
 
@@ -115,3 +116,23 @@ def test_a_backlog_with_qos_0_is_claimed_in_large_batches(server, monkeypatch, a
     node.engine.end()
     assert numbers == list(range(3000))
     assert len(changes) <= 12
+
+
+@pytest.mark.parametrize("has_subscriber", [False, True])
+def test_the_messages_of_another_self_delivering_node_give_a_group_no_turn(pair, has_subscriber, monkeypatch):
+    node, bystander = pair
+    members = join(node, "a"), join(bystander, "b")
+    if has_subscriber:  # then the node decodes and routes all messages
+        bystander.connect("c").send(packets.subscribe(1, ("plant/other", 1)))
+    assert work(pair, *members) == [[], []]
+    turns, advance = [], SharedCursor.advance
+    with monkeypatch.context() as patch:
+        patch.setattr(SharedCursor, "advance", lambda cursor, budget: turns.append(cursor) or advance(cursor, budget))
+        patch.setattr(SharedCursor, "store", lambda _: None)  # a periodic update of the claims wakes all nodes
+        for _ in range(3):
+            publish_numbers(node, 1)
+            bystander.follow()
+    assert [cursor.reader.core.storage for cursor in turns].count(bystander.storage) == 0
+    assert turns
+    publish_numbers(bystander, 2)
+    assert work(pair, *members) == [[0, 0, 0], [0, 1]]

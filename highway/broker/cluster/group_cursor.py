@@ -319,7 +319,34 @@ class SharedCursor(GroupCursor):
     def go_live(self) -> None:
         super().go_live()
         if self._is_writer:
-            self.feed.wake_on_advance(self)  # a self-delivering node must check each new batch for its own messages
+            self.feed.watch(self._check_new)  # a self-delivering node must check each new batch for its own messages
+
+    def suspend(self) -> None:
+        super().suspend()
+        self.feed.unwatch(self._check_new)
+
+    def fall_back(self, offset: int) -> None:
+        if not self._leave_to_others(min(offset, self._taken)):
+            super().fall_back(offset)
+
+    def _check_new(self) -> None:
+        if self.live and self._is_writer and not self._leave_to_others(self._taken):
+            self.wake()
+
+    def _leave_to_others(self, start: int) -> bool:
+        """Pass the messages from `start` on without a turn, if other self-delivering nodes handle all of them.
+
+        Return False if the cursor needs a turn. A node's cost then doesn't grow with the readings of the other nodes.
+        """
+        if not (self.live and self._may_take and self._is_writer) or self._returned or self._postponed:
+            return False
+        end = self.feed.log.high_watermark
+        if start < end:
+            if not all(self._is_of_other_writer(node) for _, _, node in self._runs(start, end)):
+                return False
+            self._taken = max(self._taken, end)
+            self.reader.mark_dirty()
+        return True
 
     def _writes(self) -> bool:
         """Return whether this node should self-deliver: deliver the messages published here without claiming them.
