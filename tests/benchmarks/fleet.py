@@ -85,8 +85,11 @@ def _begin(clients: Clients, running: Running, scale: float, settle_s: float = S
     return Meter(running)
 
 
-def returning(running: Running, scale: float, *, sensors: int = RETURNING_SENSORS) -> Sample:
-    """Let offline sensors reconnect, and get the commands that they have missed and then a live one."""
+def returning(running: Running, scale: float, *, sensors: int = RETURNING_SENSORS, restart: bool = False) -> Sample:
+    """Let offline sensors reconnect, and get the commands that they have missed and then a live one.
+
+    With `restart`, the broker is stopped and started before they return. The start isn't measured.
+    """
     names, deliveries, chance = _sensor_names(sensors, scale), Deliveries(), random.Random(2)
     # The other brokers drop a reading without subscribers, so the noise would only make their preparation longer.
     noise = NOISE * len(names) // MISSED_COMMANDS if running.peer.is_highway else 0
@@ -106,6 +109,12 @@ def returning(running: Running, scale: float, *, sensors: int = RETURNING_SENSOR
             messages += zip(chance.choices(topics, k=noise), chance.choices(READINGS, k=noise), strict=True)
             chance.shuffle(messages)
             service.publish_all(messages)
+        if restart:
+            service.disconnect()
+            running.stop()
+            running.start(prepare=False)
+            clients.begin("the login after the restart")
+            service = clients.connect("service", user=running.peer.service_user)
 
         meter = _begin(clients, running, scale, settle_s=2 if noise else SETTLE_S)
         for number, name in enumerate(names):

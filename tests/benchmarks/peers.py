@@ -79,6 +79,7 @@ class Peer:
     service_user: str | None = SERVICE  # None if all clients have the same permissions
     plugin: str = ""  # a file that it needs besides the executable
     writes_messages: bool = False  # each message that a persistent session wants goes to a file at once
+    stores_sessions: bool = True  # persistent sessions and their messages survive a clean restart
     has_tls_settings: bool = True
     has_shared_subscriptions: bool = True
     has_long_queues: bool = True  # an offline session can keep hundreds of thousands of messages
@@ -389,6 +390,7 @@ AMQTT = Peer(
         "amqtt.yaml": AMQTT_CONF.format(port=port, tls=_for_tls(AMQTT_TLS, certificate))
     },
     share=0.1,
+    stores_sessions=False,
     rules=COMMON_RULES,
     service_user=None,
     has_shared_subscriptions=False,

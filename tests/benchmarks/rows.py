@@ -55,6 +55,7 @@ def amount(running: Running, scale: float, full: int, *, least: int = 1) -> int:
 
 FLEET = "fleet"
 RETURN = "return: 10,000 sensors"
+RESTART_RETURN = "return after a restart: 10,000 sensors"
 WAKE = "wake"
 TLS_WAKE = "wake with TLS"
 PACED = "1,000 pairs (1,000 messages/s)"
@@ -69,6 +70,7 @@ def _fleet_rows() -> list[Row]:
     row = partial(_load_row, FLEET)
     return [
         row(RETURN, fleet.returning),
+        replace(row(RESTART_RETURN, partial(fleet.returning, restart=True)), only=lambda peer: peer.stores_sessions),
         row(WAKE, fleet.wake),
         row("wake (200 cycles/s)", partial(fleet.wake, sensors=100, rate=200)),
         replace(row(TLS_WAKE, partial(fleet.wake, count=5)), tls=True, only=lambda peer: peer.has_tls_settings),
