@@ -7,6 +7,7 @@ counts vary far less than processor time, also on a busy machine. They leave out
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import re
 import socket
@@ -14,7 +15,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -25,10 +26,11 @@ from tests.benchmarks.fleet_clients import Clients
 from tests.benchmarks.peers import Peer, highway
 from tests.benchmarks.running import Running
 
-__all__ = ["Cost", "measure"]
+__all__ = ["COUNTER", "HEADING", "SOCKET", "Cost", "add_report_options", "counting", "measure", "report"]
 
 COUNTER = Path(__file__).with_name("bytecode_counter.py")
 SOCKET = "counter.sock"
+HEADING = f"{'bytecodes':>10} {'calls':>8}  for each"
 COUNT = 1000
 SETTLE_S = 1.5  # BALANCED syncs every second
 
@@ -57,19 +59,29 @@ def measure(load: Load, count: int, python: str | None = None, settle_s: float =
         tempfile.TemporaryDirectory(prefix="highway-bytecodes-") as folder,
         Running(_counted_highway(python), Path(folder)) as running,
         Clients(running.start().port) as clients,
-        socket.socket(socket.AF_UNIX) as counter,
     ):
         work = load(clients, count)
         time.sleep(settle_s)
         clients.begin("the load")
-        counter.connect(f"{folder}/{SOCKET}")
-        with counter.makefile() as answers:
-            answers.readline()
+        with counting(Path(folder)) as costs_of_each:
             work()
             time.sleep(settle_s)
-            counter.shutdown(socket.SHUT_WR)
-            counts = json.load(answers)
-    return [Cost(_short(file), name, bytecodes / count, calls / count) for file, name, bytecodes, calls in counts]
+            return costs_of_each(count)
+
+
+@contextlib.contextmanager
+def counting(folder: Path) -> Iterator[Callable[[int], list[Cost]]]:
+    """Start the counter whose SOCKET is in `folder`. Yield a function that stops it, and divides the counts."""
+
+    def costs_of_each(count: int) -> list[Cost]:
+        counter.shutdown(socket.SHUT_WR)
+        counts = json.load(answers)
+        return [Cost(_short(file), name, bytecodes / count, calls / count) for file, name, bytecodes, calls in counts]
+
+    with socket.socket(socket.AF_UNIX) as counter, counter.makefile() as answers:
+        counter.connect(str(folder / SOCKET))
+        answers.readline()
+        yield costs_of_each
 
 
 def _counted_highway(python: str | None) -> Peer:
@@ -106,11 +118,15 @@ def report(name: str, costs: Sequence[Cost], groups: Sequence[str] = (), top: in
     return lines
 
 
+def add_report_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--by", action="append", choices=GROUPS, default=[], help="list the parts; may be repeated")
+    parser.add_argument("--top", type=int, help="list only this many of the largest parts")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("loads", nargs="*", metavar="LOAD", help=f"{', '.join(LOADS)} (default: all)")
-    parser.add_argument("--by", action="append", choices=GROUPS, default=[], help="list the parts; may be repeated")
-    parser.add_argument("--top", type=int, help="list only this many of the largest parts")
+    add_report_options(parser)
     parser.add_argument("--count", type=int, default=COUNT, help=f"messages, wakes or sensors (default {COUNT})")
     parser.add_argument("--python", type=Path, help="measure the Highway that is installed for this Python")
     options = parser.parse_args()
@@ -118,7 +134,7 @@ def main() -> None:
         parser.error(f"unknown load {unknown[0]!r}: choose from {', '.join(LOADS)}")
     allow_descriptors()
     python = options.python and str(options.python.absolute())
-    print(f"{'bytecodes':>10} {'calls':>8}  for each")  # noqa: T201
+    print(HEADING)  # noqa: T201
     for name in options.loads or LOADS:
         costs = measure(LOADS[name], options.count, python)
         print(*report(name, costs, options.by, options.top), sep="\n", flush=True)  # noqa: T201

@@ -19,7 +19,7 @@ from tests.benchmarks.peers import Peer
 from tests.benchmarks.samples import Sample
 from tests.benchmarks.targets import TARGETS, ratio
 
-__all__ = ["Results", "group_tables", "machine", "markdown_table", "write_report"]
+__all__ = ["Results", "group_tables", "machine", "markdown_table", "with_unit", "write_report"]
 
 # Group -> the file of its chart.
 CHARTS = {
@@ -51,7 +51,7 @@ class Cell:
         return [value for sample in self.samples if (value := getattr(sample, quantity)) is not None]
 
 
-def _with_unit(figure: float, unit: str) -> str:
+def with_unit(figure: float, unit: str) -> str:
     rounded = float(f"{figure:.3g}")
     return f"{rounded:,.10g}{' ' if unit.isalpha() else ''}{unit}"
 
@@ -90,7 +90,7 @@ class Results:
             return "failed" if self.failed(group, row, peer) else "not measured"
         unit = COSTS[quantity][1] if quantity in COSTS else self.units[group, row]
         loop = self.medians(group, row, "loop_cpu_us").get(peer) if quantity == "cpu_us" else None
-        return _with_unit(median, unit) + ("" if loop is None else f" (event loop: {_with_unit(loop, unit)})")
+        return with_unit(median, unit) + ("" if loop is None else f" (event loop: {with_unit(loop, unit)})")
 
     def groups(self) -> dict[str, list[str]]:
         """Return {group: rows} in order."""
