@@ -370,6 +370,8 @@ class Clients:
         if client in self._searches or self.offered.get(client, (asker,))[0] != asker:
             return _AGAIN
         if client not in self._keys and not self.has(wish.client_id):
+            if member is not None:
+                member.store_events(wish.client_id)
             return _NONE
         if member is None or self._is_held(member, wish.client_id):
             return _AGAIN

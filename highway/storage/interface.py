@@ -265,7 +265,10 @@ class ClusterMember(Protocol):
         """Return whether a client's session may still need a message below `ends`, which has an offset per log name."""
 
     def is_connected(self, client_id: str) -> bool:
-        """Return whether a client is connected to this node, or the end of its connection has yet to be stored."""
+        """Return whether a client is connected to this node."""
+
+    def store_events(self, client_id: str) -> None:
+        """Store the connection events that this node still owes for a client, which is logging in at another node."""
 
     def connected_clients(self) -> Iterable[str]:
         """Return the ids of the clients that are connected to this node."""

@@ -186,7 +186,10 @@ class ClusterPeers(Peers):
         return self._handover.may_read_below(client_id, ends)
 
     def is_connected(self, client_id: str) -> bool:
-        return client_id in self._clients or self._clients.events.owes(client_id)
+        return client_id in self._clients
+
+    def store_events(self, client_id: str) -> None:
+        self._clients.events.settle(client_id)
 
     def connected_clients(self) -> Iterable[str]:
         return self._clients

@@ -7,8 +7,8 @@ A client's events alternate, because each event is stored atomically with a key 
 A connect that finds the key stores the missing end first, and a disconnect that doesn't find it stores nothing.
 `reconcile` makes the keys agree with the connected clients: after a start, a node's death, a reload or a full disk.
 
-Events are queued and stored in batches, so no login waits for its event. In a cluster, a node counts as the owner of a
-client while it `owes` an event. Another node then takes the client only after `settle` has stored that event.
+Events are queued and stored in batches, so no login waits for its event. In a cluster, a client that logs in at another
+node makes that node ask all others. Each of them calls `settle` before it answers, so the earlier events come first.
 """
 
 from collections import deque
@@ -98,20 +98,17 @@ class ConnectionEvents:
 
     # Clients that move to another node.
 
-    def owes(self, client_id: str) -> bool:
-        """Return whether this node has yet to store an event of a client that isn't connected here."""
-        if not self.is_on:
-            return False
-        storage, key = self._core.storage, _key(client_id)
-        return client_id in self._queued or (storage.meta.get(key) is not None and storage.keeps(key))
-
     def settle(self, client_id: str) -> None:
         """Store all events of a client that has left this node, or whose node has died."""
-        if self.owes(client_id):
-            mark = self._core.storage.meta.get(_key(client_id))
-            if mark is not None and client_id not in self._queued:
-                self._enqueue(self._missing_end(client_id, mark))
-            self._store(len(self._queue))
+        if not self.is_on:
+            return
+        storage, key = self._core.storage, _key(client_id)
+        if client_id not in self._queued:
+            mark = storage.meta.get(key)
+            if mark is None or not storage.keeps(key):
+                return
+            self._enqueue(self._missing_end(client_id, mark))
+        self._store(len(self._queue))
 
     # Storing.
 
