@@ -37,6 +37,9 @@ class Peers:
         checks both before anything changes. Raises ProtocolError to refuse the client.
         """
 
+    async def wait_for_sessions(self) -> None:
+        """Wait until the session handovers in progress, to or from this node, have finished."""
+
     def end_before_change(self, log: Log) -> int:
         """Return a log's end offset from before any node applied the new topic entries."""
         return log.log_end_offset

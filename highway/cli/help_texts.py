@@ -155,6 +155,8 @@ highway serve
 highway serve -c /etc/highway/highway.yaml
 highway serve --listen 127.0.0.1:1884 --no-http
 highway sessions drop dashboard
+highway sessions drop --user 'acme-*'
+highway sessions drop --user 'acme-*' --apply
 highway sessions list
 highway sessions list --json | jq .lag
 highway sessions reset dashboard --to 2h

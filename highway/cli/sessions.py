@@ -11,6 +11,7 @@ from highway.cli.config_search import broker_options
 from highway.cli.nouns import Noun
 from highway.cli.output import age, json_option, number, print_object, print_objects, span, table
 from highway.cli.positions import POSITION
+from highway.cli.user_sessions import drop_sessions_of
 from highway.clock import SystemClock
 from highway.log_lines import counted, rfc3339
 
@@ -229,16 +230,23 @@ def skip(client: str, offset: int | None, log: str | None, topic: str | None, da
 
 
 @sessions.command()
-@click.argument("client")
+@click.argument("client", required=False)
+@click.option("--user", metavar="PATTERN", help="List the sessions of a user, or of all with a prefix, as in 'acme-*'.")
+@click.option("--apply", "apply_it", is_flag=True, help="Delete the sessions that --user lists.")
 @broker_options
 @json_option
-def drop(client: str, data_dir: Path) -> None:
+def drop(client: str | None, user: str | None, data_dir: Path, *, apply_it: bool) -> None:
     """Delete the session of CLIENT: its subscriptions, positions and unacknowledged messages.
 
     The client is disconnected, and gets a new session when it reconnects.
     """
-    ask(data_dir, "DELETE", f"sessions/{in_path(client)}")
-    print_object({"client": client, "dropped": True}, [f"{client}: dropped"])
+    if client is not None and user is None:
+        ask(data_dir, "DELETE", f"sessions/{in_path(client)}")
+        print_object({"client": client, "dropped": True}, [f"{client}: dropped"])
+    elif user is not None and client is None:
+        drop_sessions_of(user, data_dir, apply_it=apply_it)
+    else:
+        raise click.UsageError("give either CLIENT or --user PATTERN")
 
 
 def _bound(row: dict[str, Any]) -> str:

@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from highway.broker.access.authorisation import USERNAME, AclRule, Permission, User, UserPrefix
+from highway.broker.access.authorisation import USERNAME, AclRule, Permission, User, UserPrefix, parse_user_pattern
 from highway.broker.access.claims import as_text
 from highway.config.advice.rule_warnings import rule_warnings
 from highway.config.advice.token_rules import token_rule_warning
@@ -300,7 +300,7 @@ def acl_rules(document: Document, section: AuthSection) -> tuple[AclRule, ...] |
 def _users_of(rule: AclRuleSection) -> list[User]:
     if not isinstance(rule.user, list):
         return [rule.user]
-    return [UserPrefix(name[:-1]) if name.endswith("*") else name for name in dict.fromkeys(rule.user)]
+    return [parse_user_pattern(name) for name in dict.fromkeys(rule.user)]
 
 
 def warn_of_weak_rules(

@@ -101,6 +101,11 @@ class UserPrefix(NamedTuple):
 User: TypeAlias = str | UserPrefix | None  # the users that a rule applies to; None for all
 
 
+def parse_user_pattern(pattern: str) -> str | UserPrefix:
+    """Return the users that a name such as `anna` or a pattern such as `office-*` means."""
+    return UserPrefix(pattern[:-1]) if pattern.endswith("*") else pattern
+
+
 @dataclass(frozen=True, slots=True, init=False)
 class AclRule:
     """One rule: what it allows or denies, and for which clients; None matches all."""

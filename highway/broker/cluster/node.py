@@ -140,7 +140,7 @@ class ClusterPeers(Peers):
         cluster.answer("catch_up", lambda _, done: core.storage.when_current(partial(done, None)))
         delete_abandoned(self._core, cluster.claims, sessions.groups)
         self._core.storage.on_changes = self._apply_changes
-        self._awaited = SharedAwaitedMessages(core, router, sessions, self._wait_for_sessions)
+        self._awaited = SharedAwaitedMessages(core, router, sessions, self.wait_for_sessions)
         return self._awaited
 
     def export_state(self, state: dict[bytes, bytes]) -> dict[bytes, bytes]:
@@ -194,8 +194,7 @@ class ClusterPeers(Peers):
     def connected_clients(self) -> Iterable[str]:
         return self._clients
 
-    async def _wait_for_sessions(self) -> None:
-        """Wait until the session handovers in progress, to or from this node, have finished."""
+    async def wait_for_sessions(self) -> None:
         # Two nodes may run this method at once, and refuse each other's handover requests meanwhile. Waiting for
         # retries would then deadlock. So wait only for the requests that are already sent.
         cluster = self._cluster

@@ -36,6 +36,7 @@ from . import (  # noqa: F401  they fill ROUTES
     status,
     steps,
     tree,
+    user_sessions,
     users,
 )
 from .api import Api

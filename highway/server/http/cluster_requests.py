@@ -19,7 +19,7 @@ from highway.errors import HighwayError
 from highway.process import socket_address
 from highway.storage import Cluster
 
-from . import cluster_groups
+from . import cluster_groups, user_sessions
 from .nodes import ask_others
 from .problems import Handler, Problem, answer_problems
 from .records import parse_number
@@ -41,6 +41,8 @@ def forward(cluster: Cluster) -> Middleware:
         is_route = request.match_info.http_exception is None
         if _FORWARDED not in request.headers and is_route and request.path.startswith(cluster_groups.PATH):
             return await cluster_groups.answer_for_all(cluster, request)
+        if _FORWARDED not in request.headers and is_route and request.path == user_sessions.PATH:
+            return await user_sessions.answer_for_all(cluster, request)
         if _FORWARDED in request.headers or not _OF_ONE_NODE.match(request.raw_path):
             return await handler(request)
         own = await answer_problems(request, handler)
@@ -94,7 +96,7 @@ def _joined(request: web.Request, lists: list[Any]) -> web.Response:
 
 async def answer_node(socket_path: Path, method: str, path: str) -> dict[str, Any]:
     """Run another node's request against this node's unix socket, and return the response. Raises HighwayError."""
-    is_served = _OF_ONE_NODE.match(path) or path.startswith(cluster_groups.PATH)
+    is_served = _OF_ONE_NODE.match(path) or path.startswith((cluster_groups.PATH, user_sessions.PATH))
     if not is_served and (method, path.partition("?")[0]) != _FORGET:
         raise HighwayError(f"{path} is not served to other nodes")
     url = URL(f"http://localhost{path}", encoded=True)
