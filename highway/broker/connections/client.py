@@ -266,11 +266,11 @@ class Client:
             )
 
     def _ended(self) -> None:
-        if self.is_logging_in and self.login is not None:
+        recipient = self.recipient
+        if recipient is None and self.inbox.is_waiting and self.login is not None:
             self.login.abandon()
         # Inbox, recipient and publisher refer to the client. Break these cycles, so that all are freed immediately.
         self.inbox.close()
-        recipient = self.recipient
         self.recipient = self.publisher = None
         if recipient is not None:
             self._clients.disconnected(self, recipient)

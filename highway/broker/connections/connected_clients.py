@@ -123,7 +123,7 @@ class ConnectedClients(dict[str, Client]):
         if logger.isEnabledFor(logging.DEBUG):
             subject = about(client=client.client_id, peer=client.link.peer, user=client.identity.user)
             logger.debug(event, extra=subject)
-        if self._is_closing or not self._router.has_filters(topic_name):
+        if not self._router.has_filters(topic_name) or self._is_closing:
             return
         now_ms = self._core.clock.now_ms()
         value = {"client": client.client_id, "user": client.identity.user, "peer": client.link.peer, "time_ms": now_ms}
