@@ -39,8 +39,8 @@ class Site(BrokerHarness):
 
     loop_writes = True
 
-    def __init__(self, directory):
-        super().__init__(directory, ENTRIES, acl=RULES)
+    def __init__(self, directory, entries=ENTRIES):
+        super().__init__(directory, entries, acl=RULES)
         self.loop = Loop(self.clock)
         self.connections = Connections(self.broker, self.loop)
         self.poller = Poller(self.loop, self.connections.handle_reads, lambda: 0)
