@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+from highway.broker.cluster.node import PAUSE_S
 from tests.harness.broker_process import wait_until
 from tests.harness.connection_events import (
     ENTRY,
@@ -110,6 +111,17 @@ def test_a_paused_node_adds_no_event_after_the_others_have_taken_over(three):
     wait_until(lambda: len(paused.lines("^highway: ready")) == 2, what="the paused node's return")
     expect_finally(three, "returning", ONLINE, "crash", ONLINE)
     expect_finally(three, "absent", ONLINE, "crash")
+
+
+def test_a_node_that_is_paused_but_not_given_up_stores_why_it_closes_its_connections(three):
+    client = three[1].client("pump", clean=False)
+    expect_reasons(three[0], "pump", ONLINE)
+    three[1].process.send_signal(signal.SIGSTOP)
+    client.expect_silence(PAUSE_S + 0.5)
+    three[1].process.send_signal(signal.SIGCONT)
+    client.expect_closed()
+    assert three[OTHER].client("pump", clean=False).session_present
+    expect_finally(three, "pump", ONLINE, "closed", ONLINE)
 
 
 @pytest.mark.parametrize("stopped", [OLDEST, OTHER], ids=["oldest", "other"])
