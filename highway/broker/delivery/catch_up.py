@@ -265,6 +265,10 @@ class Turn:
             # The arrival order isn't enough here: for messages that are read from a log, it has only the millisecond.
             stop = min(end, self._snapshot.start_in(feed))
             if start >= stop:
+                if cursor.loader.has_result:  # keep what a turn that didn't stop here has read, or it reads for ever
+                    found = find_next(cursor, end, reader.router, logs=len(self._online.behind))
+                    if isinstance(found, RecordBatch):
+                        keep_next(cursor, found)
                 self._online.behind.queue(cursor, self._snapshot.order)
                 return _OTHER_LOG
 

@@ -620,3 +620,21 @@ def test_a_resent_message_of_a_replay_has_the_identifier_of_the_subscription_tha
         (stop,),
         ("balance",),
     )
+
+
+def test_reads_of_two_logs_end_without_a_cache_while_retained_messages_wait():
+    repeat(
+        {"cache_bytes": 0},
+        ("begin", "lamp", 5),
+        ("publish", ["fleet/1/temp", "late/1", "fleet/1/cmd", "late/0"], 2, 1, True),
+        ("publish", ["own/0", "jobs/new", "jobs/pay", "late/0", "late/1", "all"], 0, 1, True),
+        ("run", "commit", "turn", "finish_jobs", "commit"),
+        ("move", "crash", ("late/+", None)),
+        ("connect", "lamp"),
+        ("subscribe", "lamp", "late/#", 1),
+        ("publish", ["late/0", "late/1", "late/own/0"], 1, 1, True),
+        ("wait", 40),
+        ("restart",),
+        ("connect", "lamp"),
+        ("drain", "lamp"),
+    )
