@@ -15,6 +15,7 @@ import subprocess
 import time
 import tomllib
 from collections.abc import Callable, Iterator
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from ha_mqtt_discoverable.sensors import Sensor, SensorInfo, Switch, SwitchInfo
 from paho.mqtt import client as paho, enums as paho_enums
 
 from tests.clients.conftest import CLIENTS
+from tests.harness.access import SiteBroker
 from tests.harness.broker_process import ROOT, BrokerProcess, wait_until
 from tests.harness.commands import highway
 from tests.harness.http import request
@@ -215,6 +217,48 @@ def test_the_flow_of_the_example_shows_old_and_new_readings_once(
         log = tmp_path / "restarted" / "log"
         wait_until(lambda: "84" in shown(), what="the reading that Node-RED has missed")
         assert shown() == ["84"]
+
+
+OVERLAPPING = {"hall": "site/hall/#", "temperatures": "site/+/temp"}
+
+
+def overlapping_flow(directory: Path) -> Path:
+    """Write an MQTT 5 flow with Node-RED's default client id. Each MQTT-in node passes its messages to out/NODE."""
+    server = {"broker": "127.0.0.1", "port": "${MQTT_PORT}", "protocolVersion": "5", "cleansession": True}
+    flow = [{"id": "broker", "type": "mqtt-broker", **server}, {"id": "flow", "type": "tab"}]
+    common = {"z": "flow", "broker": "broker", "qos": "1"}
+    for name, topic_filter in OVERLAPPING.items():
+        flow.append({**common, "id": name, "type": "mqtt in", "topic": topic_filter, "wires": [[f"from {name}"]]})
+        flow.append({**common, "id": f"from {name}", "type": "mqtt out", "topic": f"out/{name}"})
+    path = directory / "flow.json"
+    path.write_text(json.dumps(flow))
+    return path
+
+
+@pytest.mark.parametrize("declines", [True, False])
+def test_node_red_on_mqtt_5_needs_a_listener_without_identifiers_for_overlapping_filters(
+    mqtt_js: str, tmp_path: Path, *, declines: bool
+) -> None:
+    listeners = {"local": {"subscription_identifiers": False} if declines else {}}
+    with (
+        SiteBroker(tmp_path, listeners) as broker,
+        node_red(mqtt_js, broker.port, tmp_path / "node-red", overlapping_flow(tmp_path)),
+    ):
+        watcher = Client(broker.port, "watcher")
+        watcher.subscribe(("out/#", 1))
+        for topic in "site/hall/door", "site/yard/temp":  # each matches one filter
+            watcher.publish(topic, "ready", retain=True)
+            watcher.take()
+        for payload in "20", "21":
+            watcher.publish("site/hall/temp", payload)
+        watcher.publish("site/hall/door", "last")
+        passed = [
+            (one.topic, one.payload) for one in takewhile(lambda one: one.payload != b"last", iter(watcher.take, None))
+        ]
+        watcher.leave()
+    expected = [(f"out/{name}", payload) for name in OVERLAPPING for payload in (b"20", b"21")]
+    assert sorted(passed) == (expected if declines else [])
+    assert len(broker.lines("subscription_identifiers: false")) == (not declines)
 
 
 # Home Assistant.

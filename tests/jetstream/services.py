@@ -22,7 +22,7 @@ class Nodes(list):
         self.follow()
         return self[-count:]
 
-    def end(self):
+    def close(self):
         for node in self:
             node.engine.end()
 
@@ -40,10 +40,14 @@ class Nodes(list):
         """Let each node store its progress, as it does once a second."""
         self.follow()
         for node in self.running:
-            for one in list(node.broker.sessions.groups.values()):
-                node.broker.core.store(one.checkpoint())
+            self.save_at(node)
             node.follow()
         self.follow()
+
+    def save_at(self, node):
+        for one in list(node.broker.sessions.groups.values()):
+            node.broker.core.store(one.checkpoint())
+        node.settle()
 
     def stop(self, node, how="kill"):
         if how == "stop":

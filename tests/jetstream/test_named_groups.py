@@ -15,7 +15,7 @@ from tests.jetstream.services import Nodes
 def nodes(server):
     nodes = Nodes(server)
     yield nodes
-    nodes.end()
+    nodes.close()
 
 
 def ends(nodes, caplog):

@@ -1,0 +1,14 @@
+"""A named group loses no job when its workers are deployed and killed, and the broker too."""
+
+import pytest
+
+from tests.harness.broker_process import BrokerProcess
+from tests.harness.depth import seeds
+from tests.harness.job_ledger import SETTINGS, JobLedger
+
+
+@pytest.mark.parametrize("seed", seeds(2))
+def test_real_workers_finish_every_job(tmp_path, seed):
+    with BrokerProcess(tmp_path, **SETTINGS) as broker:
+        JobLedger([broker], tmp_path, seed).run()
+    assert broker.lines("ERROR|has ended, and") == []
