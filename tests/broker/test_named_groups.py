@@ -7,6 +7,7 @@ import pytest
 from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.settings import TopicEntry
 from highway.storage import Durability
+from highway.storage.log.log import Log
 from highway.stored_keys import GROUP_POSITION, NAMED_GROUP
 from tests.broker.harness import BrokerHarness
 from tests.broker.workers import GROUP, NAMED, configure, group, leave, publish, shown, work, worker
@@ -147,6 +148,26 @@ def test_a_new_name_on_a_delayed_log_gets_only_the_messages_that_are_still_delay
     harness.restart()
     harness.advance(20)
     assert work(worker(harness)) == [1]
+
+
+@pytest.mark.parametrize("stop", ["settle", "kill"])
+def test_a_new_name_keeps_the_jobs_that_come_while_a_delayed_log_is_searched(tmp_path, monkeypatch, stop):
+    entries = (b"jobs/later", "later", Durability.SAFE), *ENTRIES
+    harness = BrokerHarness(tmp_path, entries, delays={"later": 10_000})
+    publish(harness, [0], "jobs/later")
+    harness.advance(20)
+    harness.settings = replace(harness.settings, named_groups=NAMED)
+    searches, search = [], Log.offset_younger_than
+    with monkeypatch.context() as patch:
+        patch.setattr(Log, "offset_younger_than", lambda *arguments: searches.append(arguments))
+        harness.restart()
+        publish(harness, [1])
+        publish(harness, [2], "jobs/later")
+    if stop == "settle":
+        search(*searches.pop())
+    getattr(harness, stop)()
+    harness.advance(20)
+    assert sorted(work(worker(harness))) == [1, 2]
 
 
 def test_the_jobs_of_a_tenant_without_workers_are_held_back(tmp_path):

@@ -141,6 +141,20 @@ def test_jobs_follow_their_topic_to_a_new_log_while_the_group_has_no_members(nod
     assert nodes.work(worker(other, group=name)) == [[*range(4)]]
 
 
+def test_a_name_from_a_start_gets_only_the_messages_that_are_still_delayed(nodes):
+    node, _ = nodes.add(2, named_groups={}, delays={"all": 600_000})
+    publish(node, [0])
+    nodes.restart("stop", named_groups=NAMED)
+    publish(node, [1])
+    member = worker(nodes[1])
+    for one in nodes:
+        one.follow()
+        one.clock.ahead_s += 601
+        one.broker.core.peers._ticked_at += 601
+        one.run_timers()
+    assert nodes.work(member) == [[0, 1]]
+
+
 # Groups that end.
 
 

@@ -12,14 +12,13 @@ With `--allow-trim`, a reload also deletes the other names that the file lacks.
 
 import logging
 from collections.abc import Collection
-from functools import partial
 
-from highway.broker.logs.feed import Feed
 from highway.broker.logs.loader import READ_RETRY_S
-from highway.broker.logs.subscription import Subscription
 from highway.broker.sessions.stored_format import group_key, parse_row
+from highway.coroutines import run, wait_for
 from highway.stored_keys import GROUP_HISTORY, NAMED_GROUP
 
+from .cursor import GroupCursor
 from .failures import Skipped
 from .group import Group
 from .registry import Groups, filter_of
@@ -102,31 +101,30 @@ class GroupNames:
 
     def _add(self, source: bytes) -> None:
         """Name a running group, or begin one with the next messages."""
-        if self._row(source) is None and source not in self._core.settings.named_groups:
-            return  # the name was removed during the wait below
         group = self._groups.get(source)
         if group is None:
-            subscription = Subscription(source, filter_of(source), 2, begun_ms=self._core.time.now_ms())
-            feeds = self._logs.read_by(subscription)
-            if unknown := [feed for feed in feeds if not feed.is_known]:
-                unknown[0].when_known(partial(self._add_after_search, source, unknown[0]))
-                return
-            group = self._groups.create(source, subscription.begun_ms)
+            group = self._groups.create(source, self._core.time.now_ms())
             self._adopt(group)
-            for feed in feeds:
-                group.place(feed, feed.subscription_start)
+            for feed in self._logs.read_by(group.routed):
+                if feed.is_known:
+                    group.place(feed, feed.subscription_start)
+                else:  # don't wait for the search, because messages may be published meanwhile
+                    run(self._include_delayed(group.place(feed, feed.log.log_end_offset)))
         self._adopt(group)
         group.enter_new_logs()
         # A node doesn't rewrite a stored name, because that could undo its removal at another node.
         is_stored = self._row(source) is not None and self._core.storage.cluster is not None
         self._core.store(group.puts() + ([] if is_stored else [*group.name_puts(), (_mark_key(source), bytes(8))]))
 
-    def _add_after_search(self, source: bytes, delayed: Feed) -> None:
-        """Continue `_add` once a delayed log has looked for its visible end, which is where the group begins."""
-        if delayed.is_known:
-            self._add(source)
-        else:
-            self._core.scheduler.call_later(READ_RETRY_S, self._add, source)
+    async def _include_delayed(self, cursor: GroupCursor) -> None:
+        """Move a new group back to the messages that are still delayed, once their log has found the first of them."""
+        feed = cursor.feed
+        await wait_for(feed.when_known)
+        while not feed.is_known:
+            await self._core.sleep(READ_RETRY_S)
+        if cursor.reader.has_cursor(cursor) and feed.subscription_start < cursor.first_unread:
+            await cursor.move(feed.subscription_start)
+            self._core.store(cursor.reader.puts())
 
     def _adopt(self, group: Group) -> None:
         if not group.is_named:
