@@ -151,8 +151,7 @@ class Broker:
             change_entries(self.core, self.router, self.sessions.groups)
         if before.own_prefixes != settings.own_prefixes:
             self.clients.events.reconcile()
-        if before.named_groups.keys() != settings.named_groups.keys():
-            self.group_names.reconfigure(before.named_groups)
+        self.group_names.reconfigure(before.named_groups)
         if (before.max_topic_bytes, before.max_topic_levels) != (settings.max_topic_bytes, settings.max_topic_levels):
             self.router.clear()
         if before.acl != settings.acl:

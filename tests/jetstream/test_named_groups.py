@@ -116,6 +116,15 @@ def test_a_reload_that_removes_the_name_ends_the_group_at_all_nodes_with_one_lin
     assert nodes.work(worker(other)) == [[]]
 
 
+def test_a_reload_of_an_unchanged_file_restores_a_name_that_another_node_has_removed(nodes):
+    node, other = nodes.add(2)
+    configure(node, named_groups={})
+    nodes.settle()
+    configure(other)
+    publish(other, [0])
+    assert nodes.work(worker(node)) == [[0]]
+
+
 def test_removing_the_name_leaves_the_group_to_a_member_at_another_node(nodes, caplog):
     node, other = nodes.add(2)
     busy = worker(other, receive_maximum=1)

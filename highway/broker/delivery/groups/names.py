@@ -83,7 +83,8 @@ class GroupNames:
         configured = self._core.settings.named_groups
         self.remove([source for source in before if source not in configured])
         for source in configured:
-            self._add(source)
+            if source not in before or self._row(source) is None:  # another node may have removed the name
+                self._add(source)
 
     def remove(self, sources: Collection[bytes]) -> None:
         """Make named groups ordinary ones, at all nodes. Those without members end."""
