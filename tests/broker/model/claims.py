@@ -50,6 +50,7 @@ class Claim:
     repeats: float = 0  # how often it may be sent once more; each place that raises this gives the reason
     is_received: bool = False
     is_skipped: bool = False  # by an operator
+    was_in_session: bool = False  # a member of the group that has a persistent session has got it
 
     @property
     def may_be_sent(self):
@@ -64,10 +65,19 @@ class Claim:
             self.repeats -= 1
         self.sent_with = qos
 
+    def owe_again(self, *, is_on_its_way):
+        """Start over after a seek. A copy that is on its way may still arrive, or return to the group."""
+        self.repeats += bool(self.begun_for)
+        self.keeps_topic_order = not is_on_its_way and not self.repeats
+        self.sent_with = None
+        self.is_received = self.is_skipped = self.is_excused = self.is_withdrawn = False
+
     def crashed(self):
         # Positions are stored once a second, and not for each message. Only QoS 2 promises more: [MQTT-4.3.3].
-        if self.repeats or (self.sent_with != 2 and self.levels != {2}):
+        if self.repeats or (self.sent_with != 2 and self.levels - {2}):
             self.repeats = math.inf
+        # A member's session may have stored it as in flight, and the group remembers its skips only in memory.
+        self.is_skipped &= not self.was_in_session
         # The publisher has to send it again.
         self.is_excused |= self.message.is_lost and not self.message.is_acknowledged
 

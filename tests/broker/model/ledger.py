@@ -2,6 +2,7 @@
 
 A session or group is owed a message if some filter of it matches from the publishing until the delivery, paused or not.
 A new subscription is also owed what becomes due later, and a new replay all that is stored. Nothing else may be sent.
+A named group is owed its messages even without members.
 """
 
 import math
@@ -21,6 +22,8 @@ class Ledger:
         self.expiring = []  # the messages that have yet to expire
         self.subscribers = {}
         self.group = Claims("the group")
+        self.is_named = False  # whether the configuration names the group
+        self.skipped_jobs = set()  # by an operator, as (log, offset)
         self.accesses = [Access()]  # the present rules, and for a moment also those before
         self.schedule = Schedule(harness.clock, harness.settings.entries, self.is_stored)
         self.notes = []  # for each step, what was published and sent
@@ -39,7 +42,7 @@ class Ledger:
     def _workers(self):
         return [one for name, one in self.subscribers.items() if name in fleet.WORKERS]
 
-    def _members(self):
+    def members(self):
         return [one for one in self._workers() if fleet.SHARE in one.subscriptions]
 
     def is_stored(self, message):
@@ -57,6 +60,8 @@ class Ledger:
 
     def publish(self, message):
         self.published.append(message)
+        if self.is_named and fleet.matches(fleet.SHARE, message.topic):
+            self.group[message.number] = Claim(message)
         for subscriber in self.subscribers.values():
             self._claim(subscriber, message)
 
@@ -208,12 +213,69 @@ class Ledger:
         in_flight = {claim for subscriber in subscribers for claim in subscriber.in_flight()}
         for claim in claims.values():
             sure = [one.is_sure_of(name) for one in subscribers for name in one.matching(claim.message.topic)]
+            sure += [True] * (claims is self.group and self.is_named)
             if not sure:
                 claims.withdraw(claim, is_in_flight=claim in in_flight)
                 self._has_withdrawn = True
             claim.is_doubtful |= bool(sure) and not any(sure)
             for subscriber in subscribers if claim.may_be_sent or claim in in_flight else ():
                 self._add_options(subscriber, claim)
+
+    # What operators do with the group.
+
+    def _jobs(self):
+        return [message for message in self.published if fleet.matches(fleet.SHARE, message.topic)]
+
+    def set_named(self, is_named, *, at_start):
+        """Note that the configuration names the group or not, after a reload or just before a start."""
+        if is_named and not self.is_named:
+            # At a start, the positions of a group that ended with the last run may still be stored.
+            may_continue = at_start and not any(
+                member.is_sure_of(fleet.SHARE) for member in self.members() if member.name != fleet.TEMP
+            )
+            undue = set(self.schedule.undue())
+            for message in self._jobs():
+                if may_continue or message in undue:
+                    claim = self.group.setdefault(
+                        message.number, Claim(message, is_doubtful=True, keeps_topic_order=False)
+                    )
+                    claim.may_be_due_later = True
+                    if may_continue:
+                        claim.is_doubtful, claim.repeats = True, math.inf
+        self.is_named = is_named
+        self._review_claims(self.group, self._workers())
+        self.apply_denials(self._workers())
+
+    def job_skipped(self, shown):
+        """Note that an operator has skipped a message for the whole group."""
+        self.note("", f"skipped {shown}")
+        *_, message = (one for one in self.published if (one.log, one.offset) == (shown.log, shown.offset))
+        assert shown.topic == message.topic, f"wrong topic: {shown} is {message}"
+        self._drop(self.group.of(message))
+
+    def _drop(self, claim):
+        claim.is_excused = True
+        # A message that a session has stored, as it does with QoS 2 and may have done before a crash, stays there.
+        is_stored = (claim.begun_for and 2 in claim.levels) or (claim.was_in_session and claim.repeats == math.inf)
+        claim.is_skipped = not is_stored
+
+    def group_moved(self, is_wanted):
+        """Note a seek, after which the group is owed exactly the stored messages that `is_wanted` selects."""
+        in_flight = {claim for worker in self._workers() for claim in worker.in_flight()}
+        unread = {claim for worker in self.online(*fleet.WORKERS) for _, claim in worker.unread}
+        for message in self._jobs():
+            claim = self.group.get(message.number)
+            is_undue = not self.schedule.is_due(message)
+            if self.is_stored(message) and (is_wanted(message) or is_undue):
+                self.group[message.number] = claim = claim or Claim(message)
+                claim.owe_again(is_on_its_way=claim in in_flight or claim in unread)
+                claim.is_doubtful = not is_wanted(message)
+            elif claim:
+                self._drop(claim)
+            for worker in self._workers():
+                worker.newest.pop(message.topic, None)
+        self._review_claims(self.group, self._workers())
+        self.apply_denials(self._workers())
 
     # Permissions.
 
@@ -248,11 +310,11 @@ class Ledger:
             self._apply_denials_to_group()
 
     def _apply_denials_to_group(self):
-        members = self._members()
+        members = self.members()
         sure = [member for member in members if member.is_sure_of(fleet.SHARE)]
         for claim in self.group.unreceived():
             topic = claim.message.topic
-            if all(member.is_denied("subscribe", topic) for member in sure):
+            if not self.is_named and all(member.is_denied("subscribe", topic) for member in sure):
                 claim.is_excused |= any(member.allowed(topic) for member in members)
             for worker in self.online(*fleet.WORKERS):
                 if worker.name in claim.begun_for and worker.is_denied("subscribe", topic):
@@ -366,7 +428,7 @@ class Ledger:
                     f"missing: {subscriber.name} did not get {claim.message}"
                 )
             self._check_retained(subscriber)
-        members = [one for one in self._members() if one in subscribers]
+        members = [one for one in self.members() if one in subscribers]
         # A message with QoS 2 stays with the member that has it in flight.
         absent = [one for one in self._workers() if one not in subscribers or self.accesses[0].denials]
         held = {claim for one in absent for claim in one.in_flight()}
@@ -406,7 +468,7 @@ class Ledger:
     def check_reported(self):
         """Check that all that did not arrive was reported, and owe nothing any more."""
         self.look_at_gaps()
-        self.group.check_reported(lambda _: bool(self._members()))
+        self.group.check_reported(lambda _: bool(self.members()))
         for subscriber in self.subscribers.values():
             # In MQTT 5, a notice needs a message to carry it.
             subscriber.claims.check_reported(lambda lost, one=subscriber: one.version == 4 or one.matching(lost.topic))

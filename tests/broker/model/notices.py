@@ -44,7 +44,8 @@ def check_notice(subscriber, notice, logs):
         assert log is None or notice.last < log.log_start_offset, f"false notice: {what}, which is stored"
         return
     if notice.reason == "skipped":
-        offsets = {offset for log, offset in subscriber.skipped if notice.log in (None, log)}
+        skipped = subscriber.skipped | (subscriber.ledger.skipped_jobs if subscriber.name in fleet.WORKERS else set())
+        offsets = {offset for log, offset in skipped if notice.log in (None, log)}
         assert notice.first == notice.last in offsets, f"false notice: {what}, which no operator has skipped"
         return
     assert notice.reason == "unclean-stop", f"false notice: {what}"

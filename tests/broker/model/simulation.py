@@ -4,11 +4,13 @@ Every step is possible in every state, so that any steps can be left out of a fa
 """
 
 import logging
+import math
 from dataclasses import replace
 from functools import partial
 from logging.handlers import BufferingHandler
 
-from highway.broker.operations.waiting import skip_unacknowledged
+from highway.broker.operations import groups
+from highway.broker.operations.waiting import NothingToSkipError, skip_unacknowledged
 from highway.broker.settings import TopicEntry
 from tests.broker.model import fleet
 from tests.broker.model.access import Access
@@ -166,6 +168,48 @@ class Simulation:
             self.ledger.accesses = [access, before]
             self._observe()
             self.ledger.accesses = [access]
+
+    # What operators do with the group.
+
+    def name(self, step, is_named):
+        """Add the group to the configuration or remove it, by the step `reload`, `restart` or `crash`."""
+        self.harness.settings = replace(
+            self.harness.settings, named_groups={fleet.SHARE.encode(): None} if is_named else {}
+        )
+        if is_named:
+            self.ledger.set_named(True, at_start=step != "reload")
+        getattr(self, step)()
+        self.ledger.set_named(is_named, at_start=False)
+
+    def _operate(self, operation, *arguments, **options):
+        """Run an operator's coroutine; return its result, or None if it finds nothing to skip."""
+        results = []
+        self.harness.broker.core.lookups.run(groups.LOOKUPS, partial(operation, *arguments, **options), results.append)
+        self.harness.run_until(lambda: results)
+        if isinstance(results[0], Exception) and not isinstance(results[0], NothingToSkipError):
+            raise results[0]
+        return None if isinstance(results[0], NothingToSkipError) else results[0]
+
+    def skip_job(self, place=None):
+        """Skip the group's oldest message, or the one at a place among those that no member has read."""
+        group, choice = self.harness.broker.sessions.groups.get(fleet.SHARE.encode()), {}
+        if place is not None and (waiting := self.ledger.group.waiting()):
+            message = waiting[place % len(waiting)].message
+            choice = {"log": message.log, "offset": message.offset}
+        if group and (shown := self._operate(groups.skip_message, group, **choice)):
+            self.ledger.skipped_jobs.add((shown.log, shown.offset))
+            self._observe()  # the message may have been sent before it was skipped
+            self.ledger.job_skipped(shown)
+
+    def seek(self, place):
+        """Move the group to `earliest`, to `latest`, or to the last messages of each topic, as with `-2`."""
+        self.settle()
+        broker = self.harness.broker
+        if group := broker.sessions.groups.get(fleet.SHARE.encode()):
+            starts = self._operate(groups.seek_group, broker, group, place)
+            self.ledger.note("", f"moved to {starts}")
+            is_wanted = {"earliest": lambda _: True, "latest": lambda _: False}
+            self.ledger.group_moved(is_wanted.get(place, lambda one: one.offset >= starts.get(one.log, math.inf)))
 
     # The publisher.
 
@@ -402,6 +446,9 @@ class Simulation:
         for name, subscriber in list(self.ledger.subscribers.items()):
             if not subscriber.peer or subscriber.doubted:
                 self.connect(name)
+        if self.ledger.is_named and not self.ledger.members():
+            self.begin(fleet.TEMP, 5)
+            self.subscribe(fleet.TEMP, fleet.SHARE, 1)
         self._drain_when_due()
         if topics := {claim.message.topic for claims in self.ledger.every_claims() for claim in claims.waiting()}:
             self.publish(sorted(topics), 1, len(fleet.WORKERS))  # MQTT 5 notices come with the next message

@@ -220,6 +220,7 @@ class Subscriber:
         if claims is not self.claims and (claim.sent_with is not None or claim.begun_for - {self.name}):
             claim.keeps_topic_order = False  # another member had it, and this one may have got later ones: MQTT 4.8.2
         claim.sent(claims.name, packet.qos)
+        claim.was_in_session |= claims is not self.claims and self.name != fleet.TEMP
         if claims is self.claims and message.number >= self.live_from and claim.permissions == {"subscribe"}:
             self.got_live = message
         if claims is self.claims and not claim.is_received and not claim.was_paused:

@@ -48,6 +48,9 @@ CHANGES = one_of("reload", "reload", "restart", "crash")
 MOVES = st.lists(one_of(*fleet.MOVES), unique=True, max_size=3)
 DENIALS = st.lists(one_of(*fleet.DENIALS), unique=True, max_size=4)
 OFFSETS = one_of(None, None, "with-offset")
+ORDERS = one_of(
+    *(("skip_job", place) for place in (None, 1, -1)), *(("seek", to) for to in ("earliest", "latest", "-2"))
+)
 CONNECTIONS = st.tuples(one_of(100, 1, 3), one_of(0, 2), st.booleans())  # the arguments of `Simulation.connect`
 # How far the broker gets before the next rule; None: until it has nothing to do.
 PROGRESS = st.none() | st.lists(one_of(*ROUND, "finish_last_job"), max_size=8)
@@ -60,6 +63,7 @@ INTERRUPTIONS = st.lists(
             st.tuples(st.just("publish_on_new_topics"), QOS),
             MOVES.map(lambda moves: ("move", "reload", *moves)),
             DENIALS.map(lambda denials: ("deny", *denials)),
+            st.tuples(st.just("name"), st.just("reload"), st.booleans()),
             one_of(("drop",), ("send_connect",), ("crash",), ("restart",), ("wait", 4)),
         ),
     ),
@@ -121,9 +125,14 @@ class Delivery(RuleBasedStateMachine):
             self.do("wait", pause)
             self.do("settle")
 
-    @initialize(setup=SETUPS, clients=st.tuples(*[st.tuples(VERSIONS, QOS, one_of(2, 1, 4, 7))] * len(fleet.FILTERS)))
-    def start(self, setup, clients):
+    @initialize(
+        setup=SETUPS,
+        clients=st.tuples(*[st.tuples(VERSIONS, QOS, one_of(2, 1, 4, 7))] * len(fleet.FILTERS)),
+        is_named=st.booleans(),
+    )
+    def start(self, setup, clients, is_named):
         self.simulation = Simulation(**setup)
+        self.do("name", "reload", is_named)
         for (name, filters), (version, qos, count) in zip(fleet.FILTERS.items(), clients, strict=True):
             self.do("begin", name, version)
             for topic_filter in filters[:count]:
@@ -447,6 +456,45 @@ class Delivery(RuleBasedStateMachine):
             self.go_on(progress)
         self.be_online(workers[2])
         self.do("drain", workers[2])
+
+    @rule(step=CHANGES, is_named=st.booleans(), qos=QOS, progress=PROGRESS)
+    def edit_the_name_of_the_group(self, step, is_named, qos, progress):
+        self.do("publish", list(fleet.JOBS), qos)
+        self.go_on(progress)
+        self.do("name", step, is_named)
+        self.do("publish", list(fleet.JOBS), qos)
+        self.go_on(progress)
+
+    @rule(step=CHANGES, workers=st.permutations(fleet.WORKERS), qos=QOS, between=INTERRUPTIONS, progress=PROGRESS)
+    def scale_a_named_group_to_zero(self, step, workers, qos, between, progress):
+        self.do("name", step, True)
+        self.do("publish", list(fleet.JOBS), qos, 2)
+        for name in workers:
+            self.go_on(progress)
+            self.do("begin", name, 5)
+        self.do("publish", list(fleet.JOBS), qos, 2)
+        self.do("publish_on_new_topics", qos)
+        self.interrupt(workers[0], between)
+        self.be_online(workers[0])
+        self.do("subscribe", workers[0], fleet.SHARE, qos)
+        self.go_on(progress)
+
+    @rule(
+        name=one_of(*fleet.WORKERS),
+        qos=QOS,
+        window=one_of(1, 3, 100),
+        orders=st.lists(ORDERS, min_size=1, max_size=3),
+        between=INTERRUPTIONS,
+        progress=PROGRESS,
+    )
+    def skip_and_seek_in_the_group(self, name, qos, window, orders, between, progress):
+        self.do("connect", name, window)
+        self.do("subscribe", name, fleet.SHARE, qos)
+        self.do("publish", list(fleet.JOBS), qos, 3)
+        for order, interruption in zip(orders, between * 3, strict=False):
+            self.go_on(progress)
+            self.do(*order)
+            self.interrupt(name, [interruption])
 
     @rule(denial=one_of(*fleet.DENIALS[:2]), qos=QOS, names=st.permutations(["archive", fleet.VIEWER]))
     def read_the_same_messages_with_other_permissions(self, denial, qos, names):
