@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import click
 
 from highway.broker.access.authorisation import AclRule, Permission, deciding_rule
+from highway.broker.extensions.replay_requests import parse_special
 from highway.cli.acl_claims import claim_notes, describe, parse_claims, read_token_file
 from highway.cli.admin_socket import check_topic_filter, warn_of_filter
 from highway.cli.config_search import config_option, find_configuration
@@ -21,6 +22,7 @@ from highway.config.mosquitto_acl import MOSQUITTO_OPTIONS, convert_acl
 from highway.config.text_files import read_text
 from highway.errors import ConfigError, ProtocolError
 from highway.mqtt import ReasonCode
+from highway.mqtt.topics import parse_shared
 
 ACTIONS = ("publish", "subscribe", "replay", "fetch")
 _MAX_ACL_BYTES = 16 * 1024 * 1024
@@ -78,8 +80,9 @@ def test(
     """Print whether USER may do ACTION on TOPIC, and the file and line of the rule that decides.
 
     USER "" stands for a client without a user name. With a token or claims, USER can be left out. If TOPIC contains + or
-    #, a single rule must allow all matching topics. Plugins, bans and stored users are not consulted. Exit code 6 when
-    access is denied, or the token is refused.
+    #, a single rule must allow all matching topics. A subscription such as '$replay/2h/plant/#' is tested for the
+    permission that it needs. Plugins, bans and stored users are not consulted. Exit code 6 when access is denied, or
+    the token is refused.
     """
     given = sum(one is not None for one in (token, token_file, claims))
     if given > 1:
@@ -88,6 +91,7 @@ def test(
         raise click.UsageError("give USER ACTION TOPIC, or ACTION TOPIC with --token, --token-file or --claims")
     check_topic_filter(topic)
     warn_of_filter(topic)
+    permission, subject = _needed_permission(action, topic)
     source = find_configuration(config_file)
     settings = source.load()
     if given and settings.auth.tokens is None:
@@ -101,17 +105,35 @@ def test(
         if given:
             client, explanation = _log_in(settings, client, token, claims)
             login = [explanation]
-        verdict = _decide(settings, client, Permission[action.upper()], topic.encode())
+        verdict = _decide(settings, client, permission, subject)
     except ProtocolError as refusal:
         verdict = _Verdict(allowed=False, why=f"the login is refused: {refusal.detail}")
     why = verdict.why if source.path is not None else f"{verdict.why} (built-in configuration; -c FILE tests yours)"
     notes = [*login, *verdict.notes]
+    if subject != topic.encode():
+        notes.insert(0, f"this subscription needs the permission `{permission.name.lower()}` for {subject.decode()!r}")
     found = {"user": client.user, "action": action, "topic": topic, "allowed": verdict.allowed, "rule": verdict.where}
     print_object(
         found | {"configuration": str(source), "reason": why, "notes": notes},
         [f"{'allowed' if verdict.allowed else 'denied'}: {why}", *(f"  {note}" for note in notes)],
     )
     return Exit.SUCCESS if verdict.allowed else Exit.REFUSED
+
+
+def _needed_permission(action: str, topic: str) -> tuple[Permission, bytes]:
+    """Return the permission and the topic that the rules are asked for, without a prefix such as `$share/NAME/`."""
+    permission, subject = Permission[action.upper()], topic.encode()
+    if permission is Permission.PUBLISH:
+        return permission, subject
+    try:
+        if shared := parse_shared(subject):
+            subject = shared.topic_filter
+        request = parse_special(subject, now_ms=0)
+    except ProtocolError as refusal:
+        raise click.UsageError(refusal.detail) from None
+    if request is None:
+        return permission, subject
+    return Permission.REPLAY if request.keyword in (b"$replay", b"$log") else Permission.FETCH, request.topic_filter
 
 
 def _listener_of(settings: Settings, name: str | None, *, has_token: bool) -> str:

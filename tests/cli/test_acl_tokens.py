@@ -83,6 +83,29 @@ def test_a_rule_that_gave_nothing_is_explained(acl_test, claims, request_, note)
     assert note in explanation
 
 
+@pytest.mark.parametrize(
+    ("subscription", "code", "permission", "topic"),
+    [
+        ("$replay/-1/$highway/connections/pump", 0, "replay", "$highway/connections/pump"),
+        ("$log/earliest/+/$highway/connections/pump", 0, "replay", "$highway/connections/pump"),
+        ("$share/workers/c/acme/a/b", 0, "subscribe", "c/acme/a/b"),
+        ("$share/workers/$replay/2h/c/acme/a/b", 6, "replay", "c/acme/a/b"),
+        ("$fetch/7/c/acme/a/b", 6, "fetch", "c/acme/a/b"),
+    ],
+)
+def test_a_subscription_is_tested_for_the_permission_that_it_needs(acl_test, subscription, code, permission, topic):
+    claims = {"sub": "anna", "customer": "acme", "hidden": "key", "https://example.com/devices": ["pump"]}
+    ran = acl_test("--claims", json.dumps(claims), "subscribe", subscription)
+    note = f"  this subscription needs the permission `{permission}` for '{topic}'"
+    assert (ran.code, ran.out.decode().splitlines()[1]) == (code, note)
+
+
+def test_an_invalid_subscription_is_a_usage_error(acl_test):
+    ran = acl_test("--claims", "{}", "subscribe", "$replay/c/acme")
+    assert ran.code == 2
+    assert "<from> is earliest" in ran.err
+
+
 def test_the_guide_shows_the_real_output_and_its_files_give_no_warning(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     page = (ROOT / "docs" / "tokens.md").read_text("utf-8")
