@@ -82,6 +82,7 @@ def show(group: str, data_dir: Path) -> None:
     stuck       a message at which three or more connections have failed
     next        the first ten messages that no member has acknowledged, oldest first
     skipped     the last 20 skipped messages; `highway tail LOG --from OFFSET -C 1` prints one
+    NEXT, END   how far the group has read each log; messages before NEXT may still wait
     """
     found = ask(data_dir, "GET", _path_of(group))
     lines = [f"{label:<14} {text}" for label, text in _facts(found)]

@@ -1,5 +1,6 @@
 """Command groups of the form `highway NOUN VERB`, such as `highway ban list`."""
 
+import inspect
 from collections.abc import Iterable
 from typing import Any
 
@@ -38,7 +39,7 @@ class Noun(SuggestingGroup):
         super().__init__(*args, **options)
         self.listing = listing
         if listing is not None:
-            self.help = f"{self.help}\n\nWithout a command, this runs `{listing}`."
+            self.help = f"{inspect.cleandoc(self.help or '')}\n\nWithout a command, this runs `{listing}`."
             self.subcommand_metavar = "[COMMAND] [ARGS]..."
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

@@ -36,6 +36,10 @@ def test_every_command_has_help_for_itself_and_for_its_options(highway):
                 assert parameter.help, f"{' '.join(words)} {parameter.opts}"
 
 
+def test_the_help_of_a_group_with_a_default_command_is_not_indented_as_source(highway):
+    assert "\n  GROUP is a share name" in highway("groups", "--help").out
+
+
 def test_every_help_ends_with_exit_codes_and_examples_that_parse(highway):
     for words in LEAVES:
         text, name = highway(*words[1:], "--help").out, " ".join(words)
