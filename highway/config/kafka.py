@@ -24,7 +24,7 @@ def _check_server(text: str) -> str:
         raise ValueError(f"{text!r} is not an address: write only HOST:PORT, and set `tls: true` for SSL or SASL_SSL")
     if "," in text:
         raise ValueError(f"{text!r} is not one address: write a list, such as [kafka1:9092, kafka2:9092]")
-    parse_address(text)
+    parse_address(text, example="kafka1:9092")
     return text
 
 

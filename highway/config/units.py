@@ -104,13 +104,13 @@ def is_host(text: str) -> bool:
     return True
 
 
-def parse_address(text: str) -> tuple[str, int]:
-    """Return (host, port) of `127.0.0.1:1883` or `[::1]:1883`. Raises ValueError for anything else."""
+def parse_address(text: str, example: str = "127.0.0.1:1883") -> tuple[str, int]:
+    """Return (host, port) of `127.0.0.1:1883` or `[::1]:1883`. Otherwise, raises ValueError, citing `example`."""
     host, _, port = text.rpartition(":")
     is_bracketed = host.startswith("[") and host.endswith("]")
     is_valid_host = host and is_host(host) and (":" not in host or is_bracketed)
     if not (is_valid_host and port.isascii() and port.isdecimal() and int(port) <= 65_535):
-        raise ValueError(f"{text!r} is not an address: write HOST:PORT, such as 127.0.0.1:1883")
+        raise ValueError(f"{text!r} is not an address: write HOST:PORT, such as {example}")
     return (host[1:-1] if is_bracketed else host), int(port)
 
 

@@ -51,7 +51,7 @@ def test_a_password_is_sent_unencrypted_only_on_request(load, keys, uses_tls):
 @pytest.mark.parametrize(
     ("keys", "expected"),
     [
-        ("topic: a, servers: [kafka]", "servers[0]: 'kafka' is not an address: write HOST:PORT"),
+        ("topic: a, servers: [kafka]", "servers[0]: 'kafka' is not an address: write HOST:PORT, such as kafka1:9092"),
         ("topic: a, servers: ['a:1,b:1']", "is not one address: write a list"),
         ("topic: a, servers: ['SSL://a:1']", "set `tls: true`"),
         ("topic: a, servers: ['me:s3cret@a:1']", "must not contain a login"),
