@@ -1,6 +1,7 @@
 """The output of the commands: JSON, tables, numbers, times and progress."""
 
 import json
+import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -16,6 +17,7 @@ Row = dict[str, Any]
 
 _JSON = "highway.json"  # the key under which click's `Context.meta` stores the --json flag
 _UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"))
+_NUMERIC = re.compile(r"$|-|(?!\d+\.\d+\.)[0-9]")  # an IPv4 address also starts with a digit
 
 # The print functions read --json from the click context, so commands need no parameter for it.
 json_option = click.option(
@@ -57,7 +59,7 @@ def table(rows: Sequence[dict[str, str]]) -> Iterator[str]:
     if not rows:
         return
     columns = {header: [printable(row[header]) for row in rows] for header in rows[0]}
-    right = {header for header, cells in columns.items() if all(cell[:1] in "0123456789-" for cell in cells)}
+    right = {header for header, cells in columns.items() if all(map(_NUMERIC.match, cells))}
     padded = []
     for header, cells in columns.items():
         width = max(map(len, (header, *cells)))
