@@ -16,6 +16,7 @@ MAX_CONTAINERS = 2 * MAX_READINGS  # a map, a list or a CBOR tag takes one byte,
 TOO_DEEP = f"the payload is nested more than {MAX_DEPTH} levels deep"
 TOO_MANY_VALUES = f"the payload has more than {MAX_VALUES:,} values"
 TOO_MANY_CONTAINERS = f"the payload has more than {MAX_CONTAINERS:,} maps, lists and tags"
+CHECK_FORMAT = "check the sink's `format`"
 
 
 class BinaryFormat(JsonFormat):

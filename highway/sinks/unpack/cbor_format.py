@@ -7,7 +7,7 @@ from typing import Any
 
 import cbor2
 
-from .binary_format import MAX_DEPTH, TOO_DEEP, BinaryFormat
+from .binary_format import CHECK_FORMAT, MAX_DEPTH, TOO_DEEP, BinaryFormat
 from .cbor_outline import check_outline
 from .json_values import INVALID_KEY, as_json_values, float32_pattern
 from .readings import UnfitError
@@ -31,7 +31,7 @@ class CborFormat(BinaryFormat):
         except cbor2.CBORDecodeError as error:
             raise UnfitError(_reason_of(error)) from None
         if stream.tell() != len(payload):
-            raise UnfitError("the payload isn't valid CBOR: more bytes follow its first value")
+            raise UnfitError(f"the payload isn't valid CBOR: more bytes follow its first value; {CHECK_FORMAT}")
         return as_json_values(content, payload, _FLOAT32)
 
 
@@ -41,7 +41,7 @@ def _reason_of(error: cbor2.CBORDecodeError) -> str:
         cause = cause.__cause__
     if isinstance(cause, UnfitError):
         return str(cause)
-    return TOO_DEEP if "nesting depth" in str(cause) else "the payload isn't valid CBOR"
+    return TOO_DEEP if "nesting depth" in str(cause) else f"the payload isn't valid CBOR; {CHECK_FORMAT}"
 
 
 # Tags. cbor2 calls a decoder with the tag's content, and with whether that is part of a key.

@@ -6,12 +6,13 @@ from typing import Any
 
 import msgpack
 
-from .binary_format import MAX_CONTAINERS, TOO_DEEP, TOO_MANY_CONTAINERS, BinaryFormat
+from .binary_format import CHECK_FORMAT, MAX_CONTAINERS, TOO_DEEP, TOO_MANY_CONTAINERS, BinaryFormat
 from .json_values import INVALID_KEY, as_json_values, float32_pattern
 from .readings import UnfitError
 
 _FLOAT32 = float32_pattern(b"\xca")
 _AS_UNIX_SECONDS = 1
+_INVALID = "the payload isn't valid MessagePack"
 # msgpack allocates a list for its declared length, which it only compares with the payload's size. Nested lists in
 # 64 KiB could thus reserve 500 MB. Up to this size they reserve less than 3 MB, and need no check in advance.
 _HARMLESS_BYTES = 1024
@@ -34,13 +35,13 @@ class MsgpackFormat(BinaryFormat):
                 object_hook=counter,
             )
         except msgpack.ExtraData:
-            raise UnfitError("the payload isn't valid MessagePack: more bytes follow its first value") from None
+            raise UnfitError(f"{_INVALID}: more bytes follow its first value; {CHECK_FORMAT}") from None
         except msgpack.StackError:
             raise UnfitError(TOO_DEEP) from None
         except TypeError:  # an unhashable key
             raise UnfitError(INVALID_KEY) from None
         except (ValueError, msgpack.OutOfData):
-            raise UnfitError("the payload isn't valid MessagePack") from None
+            raise UnfitError(f"{_INVALID}; {CHECK_FORMAT}") from None
         return as_json_values(content, payload, _FLOAT32)
 
 

@@ -19,6 +19,7 @@ from highway.config.unpack import UnpackSection
 from highway.config.unpack_descriptors import message_class_of
 
 from .binary_format import (
+    CHECK_FORMAT,
     MAX_CONTAINERS,
     MAX_DEPTH,
     MAX_VALUES,
@@ -66,7 +67,8 @@ class ProtobufFormat(BinaryFormat):
         except (DecodeError, UnicodeDecodeError) as error:  # the second comes from the library's pure Python parser
             if "MaxDepth" in str(error):
                 raise UnfitError(TOO_DEEP) from None
-            raise UnfitError(f"the payload isn't a valid {self._class.DESCRIPTOR.full_name}") from None
+            name = self._class.DESCRIPTOR.full_name
+            raise UnfitError(f"the payload isn't a valid {name}; {CHECK_FORMAT} and `message`") from None
         if not message.IsInitialized():
             raise UnfitError(f"the payload lacks a required field of {self._class.DESCRIPTOR.full_name}")
         self._values = self._containers = 0

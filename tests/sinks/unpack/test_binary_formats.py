@@ -89,6 +89,14 @@ def test_text_is_no_reading(name, text):
     assert unpack_with(decoder_of(name), text).reason
 
 
+@pytest.mark.parametrize(
+    ("name", "sent"), [("cbor", "msgpack"), ("msgpack", "cbor"), ("protobuf", "cbor"), ("protobuf", "msgpack")]
+)
+def test_a_payload_in_another_format_is_refused_with_advice(name, sent):
+    payload = ENCODERS[sent]({"probes": [{"id": 1, "temp": 14.2}]})
+    assert "check the sink's `format`" in result_of(name, payload)
+
+
 @pytest.mark.parametrize("name", ["cbor", "msgpack", "protobuf"])
 def test_the_limit_of_depth_is_exact(name):
     assert unpack_with(decoder_of(name), nested(name, MAX_DEPTH)).readings
