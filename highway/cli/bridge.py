@@ -117,8 +117,8 @@ def retry(name: str, data_dir: Path) -> None:
 def seek(name: str, to: str, log: str | None, data_dir: Path) -> None:
     """Move the bridge or sink NAME to another position: back to resend messages, or forward to skip them.
 
-    An offset needs --log if NAME reads several logs. Highway brokers and Parquet sinks discard duplicates. PostgreSQL
-    and other brokers get all the messages again.
+    An offset needs --log if NAME reads several logs. Highway brokers and Parquet sinks discard duplicates. PostgreSQL,
+    Kafka and other brokers get all the messages again.
     """
     found = ask(data_dir, "POST", f"{_path(data_dir, name)}/seek", to=to, log=log)
     print_object(found, [f"{moved}: continues at {offset}" for moved, offset in sorted(found["positions"].items())])
