@@ -40,6 +40,7 @@ _NO_TOPIC = {KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC}  # noq
 _ALL_BROKERS_DOWN = KafkaError._ALL_BROKERS_DOWN  # noqa: SLF001  see above
 # librdkafka's log line for a failed connection. The time at its end is dropped, so that repeated errors are identical.
 _FAILURE = re.compile(r"FAIL .*?\]: (?:\w+://)?(\S+)/(\w+): (.*?)(?: \(after \d+ms in state .*)?", re.DOTALL)
+_CLOSED = ("it has closed the connection", "if that lasts, check `tls`, `certfile` and `username`")
 # Part of a failure's text -> what it means, and what to do. librdkafka's own advice names its settings, not the sink's.
 _ADVICE = {
     "certificate verify failed": (
@@ -48,7 +49,8 @@ _ADVICE = {
     ),
     " alert ": ("it has ended the TLS handshake", "it may need a client certificate (`certfile`) from a CA it trusts"),
     "SSL handshake failed": ("the TLS handshake has failed", "for a port without TLS, set `tls: false`"),
-    "Disconnected": ("it has closed the connection", "if that lasts, check `tls`, `certfile` and `username`"),
+    "Disconnected": _CLOSED,
+    "Broken pipe": _CLOSED,  # the same, noticed while sending
 }
 
 
