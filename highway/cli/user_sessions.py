@@ -26,7 +26,7 @@ def drop_sessions_of(pattern: str, data_dir: Path, *, apply_it: bool) -> None:
 
 
 def _drop(pattern: str, data_dir: Path, expected: int) -> dict[str, Any]:
-    """Repeat the request, which drops a limited number. Stop at `expected`, because clients may keep reconnecting."""
+    """Repeat the request, whose time is limited. Stop at `expected`, because clients may keep reconnecting."""
     dropped: dict[str, Any] = ask(data_dir, "DELETE", _PATH, user=pattern)
     last = dropped
     while last["count"] and dropped["count"] < expected:

@@ -5,6 +5,7 @@ Each node answers for its own sessions, and `answer_for_all` adds up the answers
 
 import asyncio
 import json
+import time
 from collections.abc import Iterable
 from functools import partial
 from http import HTTPStatus
@@ -29,7 +30,7 @@ from .problems import Problem
 
 PATH = "/api/v1/user-sessions"
 MAX_LISTED = 1000
-MAX_DROPPED = 5000  # for each request and node, so that a slow machine answers in time too
+_DROPPING_S = 5.0  # a request then leaves the rest to the next one, so that a slow or busy machine answers in time
 _MOVING_S = 10.0  # how long a request waits for the sessions that move between nodes
 _ANSWER_S = 20.0  # how long it waits for the other nodes
 
@@ -46,7 +47,7 @@ async def user_sessions(api: Api, request: web.Request) -> web.Response:
 async def drop_user_sessions(api: Api, request: web.Request) -> web.Response:
     """End the sessions of some users, and disconnect their clients.
 
-    A request ends at most 5,000 sessions at each node, so repeat it until `count` is 0. The users can still log in.
+    A request stops after about five seconds, so repeat it until `count` is 0. The users can still log in.
     """
     answer = await _visit(api.broker, request, drops=True)
     try:
@@ -67,6 +68,7 @@ async def _visit(broker: Broker, request: web.Request, *, drops: bool) -> web.Re
     await _wait_for_moving_sessions(broker)
     listed: list[models.UserSession] = []
     count = online = 0
+    deadline = time.monotonic() + _DROPPING_S
     async for client_id in in_turns(list(broker.sessions)):
         session = broker.sessions.get(client_id)  # it may have ended, or passed to another user
         if session is None or not _belongs_to(users, user := user_of(session) or ""):
@@ -78,7 +80,7 @@ async def _visit(broker: Broker, request: web.Request, *, drops: bool) -> web.Re
             listed.append({"client": client_id, "user": user, "online": is_online})
         if drops:
             drop_session(broker, client_id)
-            if count == MAX_DROPPED:
+            if time.monotonic() >= deadline:
                 break
     return _answer(count, online, listed)
 

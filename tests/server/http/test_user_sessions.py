@@ -5,9 +5,10 @@ import json
 import pytest
 
 from highway.cli.exits import Exit
-from highway.server.http.user_sessions import MAX_DROPPED, MAX_LISTED
+from highway.server.http.user_sessions import MAX_LISTED
 from tests.harness.access import SiteBroker, add_users
 from tests.harness.broker_process import free_port
+from tests.harness.commands import highway
 from tests.harness.http import ask, request
 from tests.harness.stored_state import copy_session
 
@@ -80,9 +81,19 @@ def test_a_drop_over_tcp_needs_a_token(site):
 
 
 @pytest.mark.slow
-def test_sessions_beyond_the_limits_of_one_request_are_counted_and_dropped(site):
+def test_sessions_beyond_the_list_are_counted_and_dropped(site):
     site.stop()
-    copy_session(site.data, "acme-1", MAX_DROPPED + 1)
+    copy_session(site.data, "acme-1", MAX_LISTED + 1)
     lines = drop(site.start(), "acme-1", "--apply").out.decode().splitlines()
-    assert lines[1 + MAX_LISTED :] == ["and 4,002 more", "5,002 sessions (0 online) dropped"]
+    assert lines[1 + MAX_LISTED :] == ["and 2 more", "1,002 sessions (0 online) dropped"]
     assert len(clients_at(site)) == 4
+
+
+def test_the_command_repeats_a_partial_drop_and_warns_of_clients_that_keep_reconnecting(tmp_path, monkeypatch):
+    def ask_busy_broker(_data_dir, method, _path, **_query):
+        return {"count": 5 if method == "GET" else 2, "online": 1, "sessions": []}
+
+    monkeypatch.setattr("highway.cli.user_sessions.ask", ask_busy_broker)
+    ran = highway("sessions", "drop", "--user", "acme-*", "--apply", "--data-dir", tmp_path)
+    assert ran.out.endswith(b"6 sessions (3 online) dropped\n")
+    assert "these users have 5 sessions again" in ran.err
