@@ -12,6 +12,8 @@ from contextlib import suppress
 
 import paho.mqtt.client as mqtt
 
+if len(sys.argv) < 2:
+    sys.exit(f"usage: {sys.argv[0]} NAME [HOST [PORT [COUNT]]]")
 name = sys.argv[1]
 host, port, count = [*sys.argv[2:], *["127.0.0.1", "1883", "0"][len(sys.argv) - 2 :]]
 left = int(count)  # 0: for ever

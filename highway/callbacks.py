@@ -4,11 +4,12 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Protocol, TypeGuard, TypeVar
+from typing import TypeVar
 
 from highway.errors import OffsetError, StorageError
 from highway.record_fields import COMMIT_MS, OFFSET
 from highway.storage import Log, RecordBatch
+from highway.storage.read_ahead import load_ahead
 from highway.tasks import stop_tasks
 
 T = TypeVar("T")
@@ -50,29 +51,6 @@ async def batch_at(log: Log, offset: int, topics: frozenset[bytes] = frozenset()
         return await result_of(partial(log.load, offset, topics=topics))
     except OffsetError:
         return None
-
-
-class _Scannable(Protocol):
-    """A log that offers `scan`, which is faster than `load` for a single pass over many records."""
-
-    def scan(
-        self, offset: int, topics: frozenset[bytes], done: Callable[[list[RecordBatch] | StorageError], None]
-    ) -> None:
-        """Like `Log.load`, but call `done` with one or more batches, which are neither decoded nor cached."""
-
-
-def _can_scan(log: Log) -> TypeGuard[_Scannable]:
-    return hasattr(log, "scan")  # `isinstance` with a protocol would be as slow as a small read
-
-
-def load_ahead(
-    log: Log, offset: int, topics: frozenset[bytes], done: Callable[[list[RecordBatch] | StorageError], None]
-) -> None:
-    """Like `Log.load`, but for a single pass over many records: call `done` with one or more batches."""
-    if _can_scan(log):
-        log.scan(offset, topics, done)
-    else:
-        log.load(offset, lambda found: done([found] if isinstance(found, RecordBatch) else found), topics)
 
 
 async def scan(

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import click
 
 from highway.broker.access.authorisation import AclRule, Permission, deciding_rule
+from highway.broker.connections.subscribe_operation import permission_for
 from highway.broker.extensions.replay_requests import parse_special
 from highway.cli.acl_claims import claim_notes, describe, parse_claims, read_token_file
 from highway.cli.admin_socket import check_topic_filter, warn_of_filter
@@ -133,7 +134,7 @@ def _needed_permission(action: str, topic: str) -> tuple[Permission, bytes]:
         raise click.UsageError(refusal.detail) from None
     if request is None:
         return permission, subject
-    return Permission.REPLAY if request.keyword in (b"$replay", b"$log") else Permission.FETCH, request.topic_filter
+    return permission_for(request), request.topic_filter
 
 
 def _listener_of(settings: Settings, name: str | None, *, has_token: bool) -> str:

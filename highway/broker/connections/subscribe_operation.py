@@ -623,8 +623,12 @@ def parse_filter(
         special = LogRequest(b"$replay", options.start, inner, is_plain)
     if special is None:
         return shared, None, Question(Permission.SUBSCRIBE, inner, selects=True)
-    permission = Permission.REPLAY if special.keyword in (b"$replay", b"$log") else Permission.FETCH
-    return shared, special, Question(permission, special.topic_filter, selects=True)
+    return shared, special, Question(permission_for(special), special.topic_filter, selects=True)
+
+
+def permission_for(request: LogRequest) -> Permission:
+    """Return the permission that a request to the log needs."""
+    return Permission.REPLAY if request.keyword in (b"$replay", b"$log") else Permission.FETCH
 
 
 def _may_only_replay(permissions: Permissions, topic_filter: bytes) -> bool:
