@@ -55,8 +55,21 @@ class _Verdict(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
+def _check_users(context: click.Context, _: click.Parameter, users: tuple[str, ...]) -> tuple[str, ...]:
+    """Check the number of arguments before ACTION, or click would call a shifted argument a wrong action."""
+    has_login = any(isinstance(context.params.get(name), str | Path) for name in ("token", "token_file", "claims"))
+    if len(users) > 1 or not (users or has_login):
+        raise click.UsageError("give USER ACTION TOPIC, or ACTION TOPIC with --token, --token-file or --claims")
+    return users
+
+
+def _complete_action(_context: click.Context, _: click.Parameter, begun: str) -> list[str]:
+    """Complete ACTION on behalf of USER, to which click attributes every word because it is optional."""
+    return [action for action in ACTIONS if action.startswith(begun)]
+
+
 @acl.command()
-@click.argument("users", nargs=-1, metavar="[USER]")
+@click.argument("users", nargs=-1, metavar="[USER]", callback=_check_users, shell_complete=_complete_action)
 @click.argument("action", type=click.Choice(ACTIONS))
 @click.argument("topic")
 @config_option()
@@ -88,8 +101,6 @@ def test(
     given = sum(one is not None for one in (token, token_file, claims))
     if given > 1:
         raise click.UsageError("give only one of --token, --token-file and --claims")
-    if len(users) > 1 or not (users or given):
-        raise click.UsageError("give USER ACTION TOPIC, or ACTION TOPIC with --token, --token-file or --claims")
     check_topic_filter(topic)
     warn_of_filter(topic)
     permission, subject = _needed_permission(action, topic)

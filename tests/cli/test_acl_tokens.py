@@ -4,7 +4,9 @@ import json
 import shlex
 
 import pytest
+from click.shell_completion import BashComplete
 
+from highway.cli.acl import acl
 from tests.harness.commands import highway
 from tests.harness.guides import ROOT, blocks, commands_of
 from tests.harness.issuer import Issuer, Key
@@ -146,3 +148,16 @@ def test_wrong_usage_is_explained(acl_test, words, message):
     ran = acl_test(*words, "publish", "a")
     assert (ran.code, ran.out) == (2, b"")
     assert message in ran.err
+
+
+@pytest.mark.parametrize("words", [["anna", "publish"], ["anna", "publish", "a", "b"]])
+def test_a_wrong_number_of_arguments_is_not_called_a_wrong_action(acl_test, words):
+    ran = acl_test(*words)
+    assert ran.code == 2
+    assert "give USER ACTION TOPIC" in ran.err
+
+
+@pytest.mark.parametrize("words", [["anna"], ["--token", "a"]])
+def test_the_shell_completes_the_action(words):
+    offered = BashComplete(acl, {}, "acl", "_COMPLETE").get_completions(["test", *words], "p")
+    assert [item.value for item in offered] == ["publish"]
