@@ -8,8 +8,7 @@ from typing import TypeVar
 
 from highway.errors import OffsetError, StorageError
 from highway.record_fields import COMMIT_MS, OFFSET
-from highway.storage import Log, RecordBatch
-from highway.storage.read_ahead import load_ahead
+from highway.storage import Log, RecordBatch, load_ahead
 from highway.tasks import stop_tasks
 
 T = TypeVar("T")

@@ -24,8 +24,7 @@ from highway.broker.turns import let_others_run
 from highway.coroutines import answer_to
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.log_lines import about
-from highway.storage import CORRUPTION, RecordBatch
-from highway.storage.read_ahead import load_ahead
+from highway.storage import CORRUPTION, RecordBatch, load_ahead
 
 from . import backlog as limits
 from .backlog import Backlog, offset_of
