@@ -210,8 +210,18 @@ def test_a_group_that_ends_with_a_backlog_is_logged_with_its_key(unnamed, caplog
     unnamed.advance(2)
     leave(busy) if end == "leave" else getattr(unnamed, end)()
     (line,) = ends(unnamed, caplog)
-    assert f"group {GROUP} has ended, and {'up to ' * (end == 'restart')}480 messages" in line
+    assert f"group {GROUP} has ended, and {'up to ' * (end != 'leave')}480 messages" in line
     assert 'groups: {"workers": {topic: "jobs/#"}}' in line
+
+
+def test_a_crash_does_not_report_the_last_acknowledged_jobs_as_certainly_lost(unnamed, caplog):
+    busy = worker(unnamed)
+    unnamed.advance(2)
+    publish(unnamed, range(3))
+    assert work(busy) == [0, 1, 2]
+    unnamed.kill()
+    (line,) = ends(unnamed, caplog)
+    assert "up to 3 messages" in line
 
 
 def test_a_group_that_ends_with_nothing_of_its_own_waiting_is_not_logged(tmp_path, caplog):

@@ -35,13 +35,13 @@ def load_sessions(groups: Groups) -> dict[str, Session]:
     storage = groups.core.storage
     stored = {key[2:].decode(): value for key, value in storage.meta.items(SESSION) if storage.keeps(key)}
     sessions = _load(groups, stored)
-    # Groups whose members all had clean sessions have ended with a crash.
+    # Groups whose members all had clean sessions have ended with a crash, maybe beyond their stored positions.
     for key, value in storage.meta.items(GROUP_POSITION):
         source, log = key[2:].rsplit(b"\0", 1)
         feed = groups.router.logs.feeds.get(log.decode())
         if source not in groups and feed is not None:
             position, *returned = decode_offsets(value)
-            groups.endings.note(source, feed, Remaining(position, feed.visible_end, returned))
+            groups.endings.note(source, feed, Remaining(position, feed.visible_end, returned, is_exact=False))
     puts: Puts = [
         (key, None)
         for kind in (GROUP_POSITION, GROUP_HISTORY)

@@ -32,7 +32,7 @@ class Remaining(NamedTuple):
     start: int
     end: int
     offsets: Collection[int] = ()
-    is_exact: bool = True  # False if another node may have sent some of these messages already
+    is_exact: bool = True  # False if another node or an earlier run may have sent some of these messages already
 
 
 class Waiting(NamedTuple):
