@@ -59,4 +59,5 @@ def test_a_dead_node_makes_the_command_fail_until_another_one_has_taken_over(thr
     ran = drop(three[1], "--apply")
     assert (ran.code, "repeat the request" in ran.err) == (1, True)
     three[0].client("", **logins["other"]).disconnect()  # this login expels the dead node before its lease expires
-    assert [session["client"] for session in json.loads(drop(three[1], "--apply").out)["sessions"]] == ["pump-2"]
+    assert json.loads(drop(three[1], "--apply").out)["count"] == 3  # the failed command has dropped nothing
+    assert clients_at(three[1]) == ["other-0", "other-1", "other-2"]
