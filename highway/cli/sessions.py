@@ -44,12 +44,12 @@ def _row(session: dict[str, Any]) -> dict[str, str]:
         "SINCE": age(session["since_ms"]),
         "FROM": session["peer"] or "-",
         "SUBSCRIPTIONS": number(session["subscriptions"]),
-        "WAITING": _bound(session) + number(_waiting(session)),
         "LAG": _bound(session) + number(session["lag"]),
         "UNACKED": number(session["inflight"]),
         "OLDEST UNACKED": _where(session["oldest_unacked"]),
         "WINDOW FULL": age(session["window_full_since_ms"]),
         "EXPIRES": _expiry(session),
+        "WAITING": _bound(session) + number(_waiting(session)),
     }
 
 
