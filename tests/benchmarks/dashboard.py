@@ -44,6 +44,7 @@ TOPICS = [
 PAGES = {
     "#/": "#readers li",
     "#/sensors": "tr[data-topic]",
+    "#/sensors?sort=topic": "tr[data-topic]",  # sorts all topics, as the default order does if none has an alarm
     "#/alarms": ".alarm-list tbody tr",
     "#/clients": ".clients tbody tr",
     "#/forwarding": ".forwarders tbody tr",
@@ -57,6 +58,7 @@ TIME_TO_ROWS = """([address, selector]) => new Promise((resolve) => {
   look();
 })"""
 PROBE_S = 0.01
+CONNECTIONS = 500
 BATCH = 1000
 
 
@@ -68,17 +70,16 @@ class Figures(NamedTuple):
 
 def fill(broker: BrokerProcess, size: int) -> None:
     """Create the sessions, the topics and the waiting commands."""
-
-    def sleep(number: int) -> None:
-        with broker.connect() as sensor:
+    for start in range(0, size, CONNECTIONS):
+        sensors = {number: broker.connect() for number in range(start, min(size, start + CONNECTIONS))}
+        for number, sensor in sensors.items():
             subscribe = packets.subscribe(1, (f"commands/{number}", 1))
             sensor.send(packets.connect(f"sensor-{number}", clean=False) + subscribe)
+        for sensor in sensors.values():
             sensor.read_packet()
             sensor.read_packet()
             sensor.reset()  # leaves no socket in TIME_WAIT, which would use up the ports
-
-    with ThreadPoolExecutor(16) as pool:
-        list(pool.map(sleep, range(size)))
+        close_all()
     wait_until(lambda: not ask(broker, "status")["clients_connected"])
     with broker.client("gateway") as gateway:
         for start in range(0, size, BATCH):
@@ -153,7 +154,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="highway-") as folder:
         for name, (first_ms, puback_ms, rate) in measure(Path(folder), size, idle_s):
             say(
-                f"{name:<13} first rows {first_ms:5.0f} ms   longest PUBACK {puback_ms:4.0f} ms   {rate / 1000:.2f} kB/s"
+                f"{name:<20} first rows {first_ms:5.0f} ms   longest PUBACK {puback_ms:4.0f} ms   {rate / 1000:.2f} kB/s"
             )
 
 

@@ -264,6 +264,10 @@ class Refills:
         demand.lowest = min(demand.lowest, cursor.next_offset)
         return False
 
+    def is_refilling(self, feed: Feed) -> bool:
+        """Return whether a pass over a log is running."""
+        return feed in self._demands and self._demands[feed].is_running
+
     def refill(self, feed: Feed, done: Callable[[], None], lowest: int = 0) -> None:
         """Refill a log's backlogs in a new pass, for the positions from `lowest` on. Call `done` even if that fails."""
         demand = self._demands.setdefault(feed, _Demand())

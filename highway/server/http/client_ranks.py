@@ -1,12 +1,13 @@
 """Select and order one node's sessions for the list of clients, quickly however many there are.
 
-Counting the waiting messages of 100,000 sessions takes seconds. Each request therefore counts for a limited time,
-continuing where the last one has stopped, and ranks the other sessions by their earlier counts. At a smaller site,
-each request counts them all. Nothing is counted while nobody asks.
+A request starts a count of all sessions' waiting messages, and waits briefly for it. At a small site, that is enough.
+With 100,000 sessions, the count takes seconds: it continues in the background, requests rank by the counts so far, and
+the next count begins only after a pause. Nothing is counted while nobody asks.
 
 Owner: the event loop.
 """
 
+import asyncio
 from collections.abc import Callable
 from typing import Any, TypedDict
 
@@ -14,14 +15,16 @@ from highway.broker import Broker
 from highway.broker.operations.administration import user_of
 from highway.broker.operations.lag import session_lag, waiting_for
 from highway.broker.sessions.session import Session
-from highway.turns import Turns, in_turns
+from highway.tasks import stop_tasks
+from highway.turns import in_turns
 
 from .name_order import first_in_order, name_key
 
 ORDERS = ("waiting", "client", "user", "since")
 STATES = ("all", "connected", "offline", "behind")
-COUNT_S = 0.25
-_FORGET_S = 60.0  # after this time without a request, the counts are too old to rank by
+WAIT_S = 0.25
+_PAUSE_FACTOR = 10  # the pause after a long count is this multiple of its duration
+_OUTDATED_S = 60.0  # counts that were due this long ago make an answer incomplete
 _STEP_SESSIONS = 500
 
 
@@ -54,19 +57,20 @@ class ClientRanks:
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
-        self._due: list[str] = []  # the client ids that this round has yet to count
-        # Counts above 0 by client id, from this round and the one before. A new round drops those of ended sessions.
-        self._counts: dict[str, int] = {}
-        self._earlier: dict[str, int] = {}
+        self._counts: dict[str, int] = {}  # by client id; only those above 0
+        self._counting: asyncio.Task[None] | None = None
+        self._due_at = float("-inf")  # the monotonic time from which a request starts the next count
         self._has_counted_all = False
-        self._asked_at = float("-inf")
+
+    async def close(self) -> None:
+        await stop_tasks(self._counting)
 
     async def first(self, question: Question) -> Ranks:
         """Return the first of the sessions that a question selects."""
         state, sort = question["state"], question["sort"]
         needs_counts = sort == "waiting" or state == "behind"
         if needs_counts:
-            await self._count_some()
+            await self._update_counts()
         selected = await self._select(state, question["search"])
         key = self._key(sort)
         first = await first_in_order(selected, key, question["count"], is_reversed=question["is_reversed"])
@@ -75,30 +79,34 @@ class ClientRanks:
 
     def note(self, client_id: str, waiting: int) -> None:
         """Remember the number of messages that wait for a session."""
-        self._earlier.pop(client_id, None)
         if waiting:
             self._counts[client_id] = waiting
         else:
             self._counts.pop(client_id, None)
 
-    def _waiting(self, client_id: str) -> int:
-        return self._counts.get(client_id) or self._earlier.get(client_id, 0)
-
-    async def _count_some(self) -> None:
-        sessions, monotonic = self._broker.sessions, self._broker.core.clock.monotonic
-        if monotonic() - self._asked_at > _FORGET_S:
-            self._due, self._counts, self._has_counted_all = [], {}, False
-        self._asked_at = began = monotonic()
-        if not self._due:
-            self._due = list(sessions)
-            self._earlier, self._counts = self._counts, {}
-        turns = Turns()
-        while self._due:
-            if (session := sessions.get(self._due.pop())) is not None:
-                self.note(session.client_id, waiting_for(session, session_lag(session)))
-            await turns.give_way()
-            if self._due and monotonic() - began >= COUNT_S:
+    async def _update_counts(self) -> None:
+        """Start a count if one is due, and wait up to WAIT_S for a running one."""
+        core = self._broker.core
+        if self._counting is None or self._counting.done():
+            overdue_s = core.clock.monotonic() - self._due_at
+            if overdue_s < 0:
                 return
+            self._has_counted_all &= overdue_s < _OUTDATED_S
+            self._counting = core.tasks.start("count waiting messages", self._count_all())
+        await asyncio.wait([self._counting], timeout=WAIT_S)
+
+    async def _count_all(self) -> None:
+        sessions, monotonic = self._broker.sessions, self._broker.core.clock.monotonic
+        began = monotonic()
+        ended = dict(self._counts)
+        async for client_id in in_turns(list(sessions)):
+            if (session := sessions.get(client_id)) is not None:
+                ended.pop(client_id, None)
+                self.note(client_id, waiting_for(session, session_lag(session)))
+        async for client_id in in_turns(ended):
+            self._counts.pop(client_id, None)
+        duration_s = monotonic() - began
+        self._due_at = monotonic() + (_PAUSE_FACTOR * duration_s if duration_s > WAIT_S else 0)
         self._has_counted_all = True
 
     async def _select(self, state: str, search: str) -> list[Session]:
@@ -107,10 +115,15 @@ class ClientRanks:
             "offline": lambda session: session.connection is None,
             "behind": self._is_behind,
         }.get(state)
-        sessions = list(self._broker.sessions.values())
+        sessions = self._broker.sessions
+        if state == "behind":  # usually few of the sessions
+            client_ids = list(self._counts.keys() | {session.client_id for session in sessions.stuck.current()})
+            candidates = [session async for one in in_turns(client_ids) if (session := sessions.get(one)) is not None]
+        else:
+            candidates = list(sessions.values())
         selected: list[Session] = []
-        async for at in in_turns(range(0, len(sessions), _STEP_SESSIONS)):
-            step = sessions[at : at + _STEP_SESSIONS]
+        async for at in in_turns(range(0, len(candidates), _STEP_SESSIONS)):
+            step = candidates[at : at + _STEP_SESSIONS]
             if has_state is not None:
                 step = list(filter(has_state, step))
             selected += [session for session in step if search in searched_text(session)] if search else step
@@ -120,7 +133,7 @@ class ClientRanks:
         """Return whether more waits for a session than the live messages on their way, or the backlog of its group."""
         if session.inflight.stuck_id:
             return True
-        if not self._waiting(session.client_id):
+        if session.client_id not in self._counts:
             return False
         if session.connection is None:
             return any(reader.subscriptions for reader in session.subscriptions.readers)
@@ -129,7 +142,7 @@ class ClientRanks:
     def _key(self, sort: str) -> Callable[[Session], tuple[int | str, str]]:
         """Return the function for the sort keys. They consist of JSON values, so that nodes can exchange them."""
         keys: dict[str, Callable[[Session], tuple[int | str, str]]] = {
-            "waiting": lambda session: (-self._waiting(session.client_id), session.client_id),
+            "waiting": lambda session: (-self._counts.get(session.client_id, 0), session.client_id),
             "client": lambda session: (name_key(session.client_id), session.client_id),
             "user": lambda session: (user_of(session) or "", session.client_id),
             "since": lambda session: (-session.since_ms, session.client_id),

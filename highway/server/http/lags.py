@@ -26,7 +26,9 @@ async def lags_of(broker: Broker, sessions: Iterable[Session], *, max_wait_s: fl
     with suppress(TimeoutError):
         async with asyncio.timeout(max_wait_s):
             for feed in {feed for session in inexact for feed in lags[session].unlisted}:
-                await _refill(broker, feed)
+                # A page polls, and each of its requests would queue another pass behind a long one.
+                if max_wait_s > BRIEF_WAIT_S or not broker.router.refills.is_refilling(feed):
+                    await _refill(broker, feed)
     async for session in in_turns(inexact):
         if broker.sessions.get(session.client_id) is session:  # it may have ended meanwhile
             lags[session] = session_lag(session)

@@ -3,7 +3,7 @@
 import heapq
 import re
 from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import islice
 from operator import itemgetter
 from typing import Any, TypeVar
@@ -33,9 +33,10 @@ _remembered_key = lru_cache(_REMEMBERED_NUMBERS)(_key_of_number)
 def order_key(topic: bytes) -> bytes:
     """Return a topic's unique sort key. The key of `a/b` is the keys of `a` and `b`, joined by a slash."""
     parts = _NUMBER.split(topic)
-    for at in range(1, len(parts), 2):
-        digits = parts[at]
-        parts[at] = _remembered_key(digits) if len(digits) <= _REMEMBERED_DIGITS else _key_of_number(digits)
+    parts[1::2] = [
+        _remembered_key(digits) if len(digits) <= _REMEMBERED_DIGITS else _key_of_number(digits)
+        for digits in parts[1::2]
+    ]
     return b"".join(parts)
 
 
@@ -47,6 +48,12 @@ def sortable(topic: bytes) -> bytes:
 # Cached because the dashboard sorts the same topics every few seconds. Lists of more than _MAX_KNOWN topics bypass the
 # cache, to bound its memory.
 _known_sortable = lru_cache(_MAX_KNOWN)(sortable)
+
+
+def _sortables(topics: list[bytes]) -> Iterator[bytes]:
+    """Return the `sortable` of each topic. One pass over all of them is faster than a call for each."""
+    keys = order_key(b"\0".join(topics)).split(b"\0")
+    return map(b"\0".join, zip(keys, topics, strict=True))
 
 
 def topic_of(entry: bytes) -> bytes:
@@ -62,9 +69,9 @@ def name_key(name: str) -> str:
 async def ordered(topics: list[bytes], *, is_reversed: bool = False) -> Iterator[bytes]:
     """Return the topics in order. Each step of the iterator does some of the sorting, so use it with `in_turns`."""
     starts = range(0, len(topics), _SORTED_AT_ONCE)
-    entry_of = _known_sortable if len(topics) <= _MAX_KNOWN else sortable
+    entries_of = partial(map, _known_sortable) if len(topics) <= _MAX_KNOWN else _sortables
     parts = [
-        sorted(map(entry_of, topics[at : at + _SORTED_AT_ONCE]), reverse=is_reversed) async for at in in_turns(starts)
+        sorted(entries_of(topics[at : at + _SORTED_AT_ONCE]), reverse=is_reversed) async for at in in_turns(starts)
     ]
     return map(topic_of, heapq.merge(*parts, reverse=is_reversed))
 

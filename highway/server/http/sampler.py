@@ -67,6 +67,7 @@ class Sampler:
     async def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
+        await self.client_ranks.close()
 
     async def of_all_nodes(self, own: dict[str, Any]) -> dict[str, Any]:
         """Return the status or the overview with the figures of the other nodes, if there are any."""

@@ -116,7 +116,10 @@ async def _page_by_column(
     }
     key, rows = keys[listing.sort], []
     for state, topics in by_state.items():
-        first = await first_in_order(topics, key, listing.stop, is_reversed=listing.is_reversed)
+        if listing.sort == "topic":  # the same order, but faster
+            first = await in_order(topics, stop=listing.stop, is_reversed=listing.is_reversed)
+        else:
+            first = await first_in_order(topics, key, listing.stop, is_reversed=listing.is_reversed)
         rows += [(state, topic) async for topic in in_turns(first)]
     return await listing.page(rows, lambda row: key(row[1]))
 

@@ -5,8 +5,10 @@ import json
 
 import pytest
 
+from highway.broker.operations import administration
 from highway.server.http import client_ranks
 from highway.server.http.client_ranks import ClientRanks
+from highway.server.http.name_order import in_order
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, wait_until
@@ -83,16 +85,38 @@ def test_a_wrong_parameter_is_a_problem(broker, path):
     assert ask(broker, path)["status"] == 400
 
 
-def test_counting_continues_over_several_requests(tmp_path, monkeypatch):
+def test_a_long_count_continues_in_the_background_and_an_old_one_is_incomplete(tmp_path, monkeypatch):
     harness = BrokerHarness(tmp_path)
     for number in range(3):
         harness.connect(f"c{number}", clean=False).send(packets.subscribe(1, (f"a/{number}", 1)) + packets.DISCONNECT)
         harness.connect("publisher").send(packets.publish(f"a/{number}", b"") * (3 - number) + packets.DISCONNECT)
-    monkeypatch.setattr(client_ranks, "COUNT_S", 0)  # one session in each request
-    ranks = ClientRanks(harness.broker)
+    monkeypatch.setattr(client_ranks, "WAIT_S", 0)
+    ranks, may_count = ClientRanks(harness.broker), asyncio.Event()
     question = {"state": "behind", "search": "", "sort": "waiting", "is_reversed": False, "count": 2}
-    answers = [asyncio.run(ranks.first(question)) for _ in range(4)]
-    assert [(one["total"], one["complete"]) for one in answers] == [(1, False), (2, False), (3, True), (3, True)]
-    assert answers[-1]["first"] == [[-3, "c0"], [-2, "c1"]]
-    harness.advance(61)
-    assert not asyncio.run(ranks.first(question))["complete"]
+    count_all = ranks._count_all
+
+    async def count_slowly():
+        await may_count.wait()
+        may_count.clear()
+        await count_all()
+
+    async def ask_three_times():
+        assert await ranks.first(question) == {"total": 0, "complete": False, "first": []}
+        may_count.set()
+        await ranks._counting
+        harness.advance(61)
+        assert await ranks.first(question) == {"total": 3, "complete": False, "first": [[-3, "c0"], [-2, "c1"]]}
+        administration.drop_session(harness.broker, "c0")
+        may_count.set()
+        await ranks._counting
+        assert await ranks.first(question) == {"total": 2, "complete": True, "first": [[-2, "c1"], [-1, "c2"]]}
+        await ranks.close()
+
+    monkeypatch.setattr(ranks, "_count_all", count_slowly)
+    asyncio.run(ask_three_times())
+
+
+def test_a_long_list_has_the_order_of_a_short_one():
+    topics = [b"rack%d/%02d" % (number // 7, number % 7) for number in range(10_001)]
+    assert asyncio.run(in_order(topics[::-1], 60, 90)) == topics[60:90]
+    assert asyncio.run(in_order(topics, stop=3, is_reversed=True)) == topics[:-4:-1]
