@@ -255,7 +255,7 @@ def sensors(directory: Path) -> None:
             for topic, values in readings.items():
                 sent_s = int(time.time()) - 60 * minutes_ago - rng.randrange(50)
                 gateway.publish(topic, json.dumps({"ts": sent_s, **values}).encode())
-        photograph(port, "sensors", height=605, watch_s=8)
+        photograph(port, "sensors", height=600, watch_s=8)
 
 
 def report(directory: Path) -> None:

@@ -13,6 +13,7 @@ import { ROWS, Table } from "./table.js";
 
 const REFRESH_MS = 3000;
 const OLDER_MS = 60_000; // a value shows its own age if it is this much older than the newest in its row
+const SHOWN_INTERVAL_MS = 1000; // a shorter one is usually that of a gateway's burst
 const COLUMNS = [
   { title: "Topic", sort: "topic" },
   { title: "State", sort: "state", isDefault: true },
@@ -94,7 +95,7 @@ export class SensorsPage {
       openAlarms.set(sensor);
       showChanged(warnings, warningsOf(sensor), refusalOf(sensor), future > 0 && h("div", { class: "muted" }, "readings dated in the future are left out"));
       showChanged(current, values.length ? values.map((value) => valueOf(value, newestMs, alarms)) : muted("no values"));
-      showChanged(age, muted(newestMs === null ? "–" : ago(newestMs)), intervalMs && h("small", { class: "muted" }, `every ${span(intervalMs / 1000)}`));
+      showChanged(age, muted(newestMs === null ? "–" : ago(newestMs)), intervalMs >= SHOWN_INTERVAL_MS && h("small", { class: "muted" }, `every ${span(intervalMs / 1000)}`));
       age.title = lastMs === null ? "" : `Last message: ${day(lastMs)}`;
       showChanged(client, clientOf(sensor));
       showChanged(actions, this.buttonsOf(sensor));
