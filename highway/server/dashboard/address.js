@@ -22,6 +22,7 @@ export function topicAddress(log, topic) {
   return `#/log/${encodeURIComponent(log)}/${encodeURIComponent(topic)}`;
 }
 
+export const messageAddress = (log, offset) => `#/log/${encodeURIComponent(log)}?offset=${offset}`;
 export const clientAddress = (client) => `#/clients/${encodeURIComponent(client)}`;
 export const groupAddress = (group) => `#/groups/${encodeURIComponent(group)}`;
 export const forwarderAddress = (name) => `#/forwarding/${encodeURIComponent(name)}`;

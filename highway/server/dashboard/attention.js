@@ -2,12 +2,11 @@
 
 import { request } from "./api.js";
 import { h, showChanged } from "./dom.js";
-import { ago, number, toMinute } from "./format.js";
+import { ago, number, toMinute, withLocalTimes } from "./format.js";
 import { Refresher } from "./refresher.js";
 
 const NAMED = 3; // a summary line names this many topics
 const TITLES = { task: "Failed task", stopped: "Log stopped" }; // for kinds whose own name is too vague as a title
-const UTC_TIME = /\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z/g;
 // CLI advice, which a link to a page replaces.
 const COMMAND = /(; see UNACKED in|; see)?: highway (sessions|groups|bridge|sink) (list|show \S+)$/;
 
@@ -32,7 +31,7 @@ function line({ level, kind }, ...parts) {
 
 // The broker words problems for a terminal, so drop the CLI advice and show local times.
 function problemLine(item) {
-  const text = item.text.replace(COMMAND, "").replace(UTC_TIME, (time) => toMinute(Date.parse(time)));
+  const text = withLocalTimes(item.text.replace(COMMAND, ""));
   const href = pageFor(item);
   return line(item,
     h("span", {}, text, href ? [" ", h("a", { href }, "Show")] : null),

@@ -5,7 +5,7 @@ import { groupAddress, sensorsAddress } from "./address.js";
 import { getPage } from "./api.js";
 import { DetailPage, getIfKnown, listCard, messageParts } from "./detail.js";
 import { h } from "./dom.js";
-import { counted, number, span, toMinute, toSecond } from "./format.js";
+import { counted, number, span, toMinute, toSecond, withLocalTimes } from "./format.js";
 import { gapLine } from "./gaps.js";
 import { OPEN_CHANGE, actionButton, needsNotes } from "./guard.js";
 import { card, muted, pill, waitingCount } from "./parts.js";
@@ -68,7 +68,7 @@ export class ClientPage extends DetailPage {
       ]),
     ];
     const topics = h("a", { href: sensorsAddress(this.name) }, "Its topics");
-    if (session.absent) return { state: pill("no session"), buttons: [topics], cards: [...obstacles, card("Session", h("p", { class: "note" }, session.absent))] };
+    if (session.absent) return { state: pill("no session"), buttons: [topics], cards: [...obstacles, card("Session", h("p", { class: "note" }, withLocalTimes(session.absent)))] };
     return {
       state: clientState(session),
       buttons: [topics, session.online && disconnectButton(this.outcome, this.name)],

@@ -1,5 +1,6 @@
 // The frame of the page of one client, group, bridge or sink.
 
+import { messageAddress } from "./address.js";
 import { Problem, getPage } from "./api.js";
 import { h, put, show, showChanged } from "./dom.js";
 import { number } from "./format.js";
@@ -24,10 +25,12 @@ export function listCard(title, items, partsOf, ifNone = null) {
   return card(title, h("ul", { class: "lines" }, items.map((item) => h("li", {}, partsOf(item)))));
 }
 
+export const messageLink = (log, offset) => h("a", { href: messageAddress(log, offset), title: "Show this message" }, `offset ${offset} of log ${log}`);
+
 // The topic, size and place of a waiting message. A deleted message has only the broker's words.
 export function messageParts({ topic, payload_bytes: bytes, log, offset, text }) {
   if (topic === null) return [h("span", {}, text)];
-  return [h("span", { class: "mono" }, topic), muted(`${number(bytes)} B, ${log === null ? "retained" : `offset ${offset} of log ${log}`}`)];
+  return [h("span", { class: "mono" }, topic), muted([`${number(bytes)} B, `, log === null ? "retained" : messageLink(log, offset)])];
 }
 
 // A subclass has `load(signal)`, which returns its data, and `describe(data)`, which returns

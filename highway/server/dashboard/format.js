@@ -94,6 +94,9 @@ export const toMinute = (ms) => day(ms).slice(0, 16);
 
 export const toSecond = (ms) => day(ms).slice(0, 19);
 
+// The broker's sentences have times in UTC, and the pages show local time.
+export const withLocalTimes = (text) => text.replace(/\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z/g, (utc) => toMinute(Date.parse(utc)));
+
 // Local time as the broker reads it, such as 2026-10-01T08:30:00+02:00.
 export function withOffset(ms) {
   const minutesAhead = -new Date(ms).getTimezoneOffset();

@@ -1,6 +1,6 @@
 // The page of all bridges and sinks, and the page of one.
 
-import { forwarderAddress } from "./address.js";
+import { forwarderAddress, messageAddress } from "./address.js";
 import { getPage } from "./api.js";
 import { DetailPage, getIfKnown, listCard } from "./detail.js";
 import { h, show } from "./dom.js";
@@ -67,7 +67,7 @@ export class ForwardingPage {
 
 function deadLetterParts({ log, from, to, reason }) {
   const offsets = from === to ? `offset ${from}` : `offsets ${from} to ${to}`;
-  return [h("span", {}, reason), h("a", { class: "muted", href: `#/log/${encodeURIComponent(log)}` }, `${offsets} of log ${log}`)];
+  return [h("span", {}, reason), h("a", { class: "muted", href: messageAddress(log, from) }, `${offsets} of log ${log}`)];
 }
 
 const rejectedParts = ({ topic, reason }) => [h("span", { class: "mono" }, topic), h("span", {}, reason)];

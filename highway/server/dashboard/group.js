@@ -1,7 +1,7 @@
 // The page of one group of a shared subscription: its members, its next messages, and what blocks it.
 
 import { disconnectButton } from "./actions.js";
-import { DetailPage, getIfKnown, listCard, messageParts } from "./detail.js";
+import { DetailPage, getIfKnown, listCard, messageLink, messageParts } from "./detail.js";
 import { h } from "./dom.js";
 import { counted, number, span, toSecond } from "./format.js";
 import { actionButton, needsNotes } from "./guard.js";
@@ -9,7 +9,7 @@ import { card, clientLink, muted, pill, waitingCount } from "./parts.js";
 import { groupState } from "./readers.js";
 
 function skippedParts({ log, offset, time_ms: timeMs, deliveries }) {
-  return [muted(toSecond(timeMs)), h("span", {}, `offset ${offset} of log ${log}, ${deliveries ? `after ${number(deliveries)} failed deliveries` : "by an operator"}`)];
+  return [muted(toSecond(timeMs)), h("span", {}, messageLink(log, offset), `, ${deliveries ? `after ${number(deliveries)} failed deliveries` : "by an operator"}`)];
 }
 
 export class GroupPage extends DetailPage {

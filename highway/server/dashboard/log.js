@@ -1,6 +1,6 @@
 // The page of a log or of one sensor in it: last values, a chart, live tail, replay, and one message by its offset.
 
-import { topicAddress } from "./address.js";
+import { currentAddress, topicAddress } from "./address.js";
 import { Problem, get, records } from "./api.js";
 import { h, put, show } from "./dom.js";
 import { hasWildcard } from "./filters.js";
@@ -36,6 +36,7 @@ export class LogPage {
     this.topic.value = topic;
     this.loadFacts();
     this.follow();
+    this.fetchLinked();
   }
 
   build(page) {
@@ -68,15 +69,16 @@ export class LogPage {
     this.payload = h("pre", { id: "payload", hidden: true });
     const storage = h("section", { class: "card" },
       h("div", { class: "head" }, h("h2", {}, "Log"), h("a", { href: `#/log/${encodeURIComponent(this.name)}` }, h("strong", {}, this.name))), this.facts);
+    this.messages = h("div", { class: "split" },
+      h("section", { class: "card" },
+        h("div", { class: "head" }, h("h2", {}, "Messages"), this.state, h("span", { class: "spacer" }), this.more),
+        h("div", { class: "messages" }, table)),
+      h("section", { class: "card detail" },
+        h("div", { class: "head" }, h("h2", {}, "Message"), h("span", { class: "spacer" }), h("div", { class: "group" }, this.json, this.hexButton)),
+        this.about, this.payload));
     show(page,
       this.sensor ? [this.sensor.element, this.history.element, this.gaps, controls] : [storage, this.gaps, controls, this.history.element],
-      h("div", { class: "split" },
-        h("section", { class: "card" },
-          h("div", { class: "head" }, h("h2", {}, "Messages"), this.state, h("span", { class: "spacer" }), this.more),
-          h("div", { class: "messages" }, table)),
-        h("section", { class: "card detail" },
-          h("div", { class: "head" }, h("h2", {}, "Message"), h("span", { class: "spacer" }), h("div", { class: "group" }, this.json, this.hexButton)),
-          this.about, this.payload)),
+      this.messages,
       this.sensor && storage);
   }
 
@@ -91,6 +93,17 @@ export class LogPage {
 
   followAddress() {
     this.history.followAddress();
+    this.fetchLinked();
+  }
+
+  // Other pages link to one message with `offset=` in the address. It is shown on top, and no live message takes its place.
+  fetchLinked() {
+    const offset = new URLSearchParams(currentAddress().query).get("offset");
+    if (offset === null) return;
+    this.pause();
+    this.messages.parentNode.prepend(this.messages);
+    this.offset.value = offset;
+    this.fetchOne();
   }
 
   get filter() {

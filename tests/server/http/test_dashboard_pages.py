@@ -155,6 +155,22 @@ def test_a_ban_is_lifted_on_the_page_of_the_refused_client(broker, visit):
     expect(page.locator(".empty")).to_have_text("Nobody is banned.")
 
 
+def test_the_page_of_a_client_without_a_session_has_local_times(broker, visit):
+    broker.client("visitor").close()
+    session = card(visit("clients/visitor"), "Session")
+    expect(session).to_contain_text(re.compile(r"; \d{4}-\d\d-\d\d \d\d:\d\d session ended"))
+
+
+def test_a_stuck_job_can_be_read_before_it_is_skipped(visit):
+    page = visit("groups/workers", width=390)
+    card(page, "Stuck").get_by_role("link", name="offset 0 of log jobs").click()
+    expect(page.locator("#payload")).to_have_text("0")
+    expect(page.locator("#payload")).to_be_in_viewport()
+    visit("log/jobs?offset=3")
+    expect(page.locator("#payload")).to_have_text("3")
+    expect(visit("log/jobs?offset=999999").locator("#problem")).to_contain_text("999999")
+
+
 def test_a_stuck_group_is_unblocked_on_its_page(broker, visit):
     page = visit("clients?tab=groups")
     expect(page.locator("tbody td")).to_contain_text(["workers", "stuck", "0 of 0", "12"])
@@ -178,7 +194,9 @@ def test_forwarders_are_paused_resumed_and_retried(broker, visit):
     press(bridge, "Resume")
     expect(bridge.locator(".pill")).to_have_text(re.compile("connect"))
     page.get_by_role("link", name="radio").click()
-    expect(card(page, "Dead letters")).to_contain_text("of log radio")
+    card(page, "Dead letters").get_by_role("link", name="of log radio").click()
+    expect(card(page, "Message")).to_contain_text(re.compile(r"offset \d+ · "))
+    page.go_back()
     press(page, "Retry")
     expect(page.locator("#outcome")).to_have_text("radio sends 1 message again.")
 
