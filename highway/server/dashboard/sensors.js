@@ -71,6 +71,7 @@ export class SensorsPage {
   }
 
   whyEmpty({ search, alarms, state }) {
+    if (search && !alarms && !state) return "No topic matches the search. For a device without a message, see Sessions and Refusals under Clients.";
     if (search) return `No ${state ? "silent " : ""}topic ${alarms ? "with an alarm " : ""}matches the search.`;
     if (alarms) return `No ${state ? "silent " : ""}sensor has an alarm on a value.`;
     if (state) return "No sensor is silent.";

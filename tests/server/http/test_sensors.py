@@ -219,7 +219,7 @@ def test_back_returns_to_the_search_and_its_page(broker, show):
     page = show("#/sensors?skip=9000")
     expect(page.locator("#place")).to_have_text("1 to 50 of 2,103")
     page.fill("#search", "nothing")
-    expect(page.locator(".empty")).to_have_text("No topic matches the search.")
+    expect(page.locator(".empty")).to_have_text(re.compile(r"^No topic matches the search\. .* Refusals under Clients"))
     page.fill("#search", "Plain/3")
     expect(page.locator("#place")).to_have_text("1 to 50 of 111")
     page.get_by_role("button", name="Next").click()
