@@ -392,7 +392,7 @@ class SubscribeOperation:
                 _, flags, _, _, properties, payload = await fetch(feeds, special)
             except OffsetError as error:
                 self._core.counters.offset_not_found += 1
-                raise _no_offset(error.status, feeds, special) from error
+                raise _no_offset(error.status, feeds, special, error.meaning) from error
             except StorageError as error:
                 raise ProtocolError(f"{UNREADABLE}: {error.detail}", REFUSED) from error
             qos = min(granted, flags & FLAG_QOS_MASK)
@@ -594,10 +594,11 @@ class SubscribeOperation:
                 group.came_online(member, recipient)
 
 
-def _no_offset(status: str, feeds: set[Feed], special: LogRequest) -> ProtocolError:
+def _no_offset(status: str, feeds: set[Feed], special: LogRequest, meaning: str = "") -> ProtocolError:
     logs = ", ".join(sorted(repr(feed.log.name) for feed in feeds))
     stored = describe_range(*reach(feeds))
-    error = f"{status}: the topic has no message at offset {special.start.value} of log {logs}: {stored}"
+    why = f" ({meaning})" if meaning else ""
+    error = f"{status}: the topic has no message at offset {special.start.value} of log {logs}{why}: {stored}"
     return ProtocolError(error, ReasonCode.TOPIC_FILTER_INVALID)
 
 

@@ -9,7 +9,7 @@ from highway.broker.sys_topics import Counters
 from highway.server.http.drops import RECENT_S, Drops, joined_drops
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.clock import ManualClock
-from tests.harness.commands import run_at
+from tests.harness.commands import highway, run_at
 from tests.harness.http import ask
 from tests.harness.publisher import publish_all
 
@@ -35,6 +35,7 @@ def test_a_gap_says_whether_a_crash_may_have_lost_messages(tmp_path):
             assert json.loads(run_at(broker, "log", "gaps", log, "--json").out)["may_be_loss"] is may_be_loss
             assert words.encode() in run_at(broker, "log", "gaps", log).out
         assert "nothing was lost" in ask(broker, "logs/plant/records/5")["detail"]
+        assert "nothing was lost" in highway("fetch", "plant/a", "5", "-p", str(broker.port)).err
 
 
 @pytest.mark.slow
