@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from highway.errors import OffsetError, StorageError
 from highway.record_fields import COMMIT_MS, OFFSET
-from highway.storage import Log, RecordBatch, load_ahead
+from highway.storage import Log, RecordBatch
 from highway.tasks import stop_tasks
 
 T = TypeVar("T")
@@ -82,7 +82,7 @@ async def _batches_at(log: Log, offset: int, end: int, topics: frozenset[bytes])
         batches = in_memory
     else:
         with suppress(OffsetError):
-            batches = await result_of(partial(load_ahead, log, max(offset, log.log_start_offset), topics))
+            batches = await result_of(partial(log.scan, offset, topics))
     return [batch for batch in batches if batch.base_offset < end]
 
 

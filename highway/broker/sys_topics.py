@@ -146,6 +146,7 @@ SYS_TOPICS: dict[bytes, Callable[[Counters], int]] = {
     b"highway/publish/dropped/too_large": lambda counters: counters.skipped["too_large"],
     b"highway/publish/dropped/member_left": lambda counters: counters.dropped_member_left,
     b"highway/publish/dropped/unmatched": lambda counters: counters.dropped_unmatched,
+    b"highway/publish/refused_by_clients": lambda counters: counters.refused_by_clients,
     b"highway/publish/denied": lambda counters: counters.acl_denied,
     b"highway/publish/repeated": lambda counters: counters.repeated,
     b"highway/publish/passed_over": lambda counters: counters.skipped["denied"],

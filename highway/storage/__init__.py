@@ -23,7 +23,6 @@ from highway.storage.interface import (
 from highway.storage.log.deletions import AGE, ORDER, SIZE, BeforeRetention
 from highway.storage.log.retention import Deletion
 from highway.storage.log.totals import LogTotals
-from highway.storage.read_ahead import load_ahead
 from highway.storage.recovery.report import LostState, RecoveryReport
 from highway.storage.segment.records import (
     FLAG_QOS_MASK,

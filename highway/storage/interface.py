@@ -185,6 +185,11 @@ class Log(Protocol):
         then try again later.
         """
 
+    def scan(
+        self, offset: int, topics: frozenset[bytes], done: Callable[[list[RecordBatch] | StorageError], None]
+    ) -> None:
+        """Like `load`, but faster for a single pass: `done` gets one or more batches, which needn't be cached."""
+
     def first_match(self, offset: int, topics: frozenset[bytes]) -> int:
         """Return the first offset from `offset` on that may match `topics`, without reading from disk."""
 

@@ -59,5 +59,5 @@ def test_unused_offsets_do_not_shrink_the_lag_in_bytes(admin):
 
 def test_a_session_names_the_restore_as_a_cause_of_unused_offsets(admin):
     (line,) = [line for line in admin("sessions", "show", "away").splitlines() if line.startswith("unused")]
-    assert "after a crash or a restore" in line
+    assert "before a crash or a restore may be lost" in line
     assert "SAFE" not in line

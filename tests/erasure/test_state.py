@@ -70,8 +70,10 @@ def test_each_prefix_has_one_decision_about_erasure():
 
 def test_the_keys_of_an_erased_topic_are_deleted():
     state = keys_of(b"flat/7")
-    assert {key[:2] for key in state} >= DELETED.keys(), "each kind needs an example"
-    assert puts_for(state) == dict.fromkeys(state)
+    of_event = {b"1/flat/7": b'[null,"10.0.0.8:51234"]'}
+    assert {key[:2] for key in state | of_event} >= DELETED.keys(), "each kind needs an example"
+    assert puts_for(state | of_event) == dict.fromkeys(state)
+    assert puts_for(state | of_event, b"$highway/connections/flat%2F7") == dict.fromkeys(of_event)
 
 
 @pytest.mark.parametrize("topic", [b"flat/70", b"flat/7/meter", b"old/flat/7"])

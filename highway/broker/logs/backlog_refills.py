@@ -24,7 +24,7 @@ from highway.broker.turns import let_others_run
 from highway.coroutines import answer_to
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.log_lines import about
-from highway.storage import CORRUPTION, RecordBatch, load_ahead
+from highway.storage import CORRUPTION, RecordBatch
 
 from . import backlog as limits
 from .backlog import Backlog, offset_of
@@ -171,7 +171,7 @@ class _Stage:
         log = self._feed.log
         if (batch := log.read(offset)) is not None:
             return [batch]
-        found: list[RecordBatch] | StorageError = await answer_to(partial(load_ahead, log, offset, topic_filters))
+        found: list[RecordBatch] | StorageError = await answer_to(partial(log.scan, offset, topic_filters))
         if isinstance(found, OffsetNotFoundError):
             return []
         if isinstance(found, StorageError):
