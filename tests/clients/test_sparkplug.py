@@ -67,7 +67,7 @@ def test_applications_that_connect_later_get_the_birth_certificates(kind: str, t
 @pytest.mark.parametrize("kind", ["pysparkplug", "sparkplug-client"])
 def test_edge_nodes_understand_the_rebirth_request_of_the_guide(kind: str, tmp_path: Path) -> None:
     """The specification demands a timestamp, and pysparkplug crashes without one."""
-    (commands,) = blocks((ROOT / "docs" / "devices.md").read_text("utf-8"), "sh")
+    (commands,) = [one for one in blocks((ROOT / "docs" / "devices.md").read_text("utf-8"), "sh") if "Rebirth" in one]
     write, send = commands.replace("GROUP", "plant").replace("NODE", kind).split("highway ")
     *words, file = send.split()
     start_s = int(time.time())

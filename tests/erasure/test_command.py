@@ -27,7 +27,7 @@ FLATS = {
 ERASED = {"logs", "journal", "meta", "DEVICES"}
 NAMED = {"quarantine"}
 WITHOUT_MESSAGES = {"CHECKPOINT.a", "CHECKPOINT.b", "FLOORS", "FORMAT", "LOCK", "POISON", "RESERVE", "SYNCED"}
-WITHOUT_MESSAGES |= {"REFUSALS", "LAST_RUN", "LAST_BACKUP", "last-good.yaml", "admin.sock"}
+WITHOUT_MESSAGES |= {"JWT_KEYS", "REFUSALS", "LAST_RUN", "LAST_BACKUP", "last-good.yaml", "admin.sock"}
 
 
 def publish(client, numbers):

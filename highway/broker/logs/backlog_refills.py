@@ -93,6 +93,10 @@ def _in_stages(feed: Feed, cold: list[_ColdFilter]) -> list[tuple[range, list[_C
     return stages[::-1]
 
 
+def _matching_parts(parts: TopicMap[_Part], topic_name: bytes) -> tuple[_Part, ...]:
+    return tuple(parts.match(topic_name))  # all topics without a match share the empty tuple
+
+
 class _Stage:
     """One sequential read of a log that refills the backlogs of many filters."""
 
@@ -101,10 +105,7 @@ class _Stage:
         self._backlogs = filters.backlogs
         self._feed = feed
         self._parts: TopicMap[_Part] = TopicMap()
-        self._matching: TopicCache[tuple[_Part, ...]] = TopicCache(_MAX_NAMES, self._match)
-
-    def _match(self, topic_name: bytes) -> tuple[_Part, ...]:
-        return tuple(self._parts.match(topic_name))  # all topics without a match share the empty tuple
+        self._matching: TopicCache[tuple[_Part, ...]] = TopicCache(_MAX_NAMES, partial(_matching_parts, self._parts))
 
     async def run(self, cold: list[_ColdFilter], lowest: int) -> None:
         """Refill the backlogs for the positions from `lowest` on. Raises StorageError if the log can't be read."""
