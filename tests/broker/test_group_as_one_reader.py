@@ -255,7 +255,7 @@ def test_the_index_answers_as_if_each_member_was_asked(rules, readings, returnin
         absent.add(number, reading)
     for left in (readings, readings[returning:]):
         for topic in (b"a/a", b"a/b", b"b/a", b"b/b", b"c/b"):
-            expected = any(broker_settings.may_allow(*reading, topic) for reading in left)
+            expected = any(broker_settings.may_allow(*reading[:3], topic, reading.claims) for reading in left)
             assert absent.may_get(broker_settings, topic) == expected
         for number in range(returning):
             absent.discard(number)
