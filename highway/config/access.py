@@ -163,7 +163,7 @@ def _access_at(listener: ListenerSection, common: ListenerAccess) -> ListenerAcc
 def read_access(document: Document, section: AuthSection) -> AuthSettings:
     """Return the settings of `auth:`, with the contents of the files that it names.
 
-    If validation failed anywhere, `section` has only default values. The file names are therefore taken from
+    If `auth` is invalid, `section` has only default values. The file names are therefore taken from
     `document`, so that errors in those files are still reported.
     """
     given = document.tree.get("auth")

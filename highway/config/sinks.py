@@ -386,6 +386,12 @@ def _check_target(document: Document, path: KeyPath, section: SinkSection, key: 
     for unused in ("time_field", "payload") if section.passes_messages else ():
         if getattr(section, unused) is not None:
             document.warn((*path, unused), f"without `columns`, this has no effect on `{key}`: remove it")
-    for number, tag in enumerate(target.tag_columns() or ()):
-        if tag not in section.columns:
-            document.add((*path, key, "tags", number), f"{tag!r} is not in `columns`")
+
+
+def check_tags(document: Document, sinks: Mapping[str, SinkSection]) -> None:
+    """Report tags that aren't columns to `document`. `sinks` is the result of `with_described_columns`."""
+    for name, section in sinks.items():
+        for key, target in section.targets.items():
+            for number, tag in enumerate(target.tag_columns() or ()):
+                if tag not in section.columns:
+                    document.add(("sinks", name, key, "tags", number), f"{tag!r} is not in `columns`")

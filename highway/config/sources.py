@@ -34,12 +34,13 @@ from highway.config.problems import ENVIRONMENT, MAX_PROBLEMS, KeyPath, Mark
 from highway.config.schema import ConfigFile, LogKeys, TopicSection
 from highway.config.secret_files import find_secret_file
 from highway.config.settings import Settings, load_settings
-from highway.config.sinks import Entry, check_sinks, with_described_columns
+from highway.config.sinks import Entry, check_sinks, check_tags, with_described_columns
 from highway.config.spelling import respell
 from highway.config.text_files import TextFileError, read_text
 from highway.config.topic_entries import check_topic_entries
 from highway.config.units import format_duration, parse_address
 from highway.config.unpack_checks import check_unpacking
+from highway.config.valid_parts import ValidParts, valid_parts
 from highway.config.variables import expand
 from highway.config.yaml_loader import Document, Node, load_yaml, plain_scalar
 from highway.errors import ConfigError
@@ -95,14 +96,8 @@ def load_document(source: Source) -> tuple[Settings, Document]:
     Raises ConfigError with every problem that can be found, each as `file:line:column: key.path: what is wrong`.
     """
     document = _read_all(source)
-    model = ConfigFile()
-    try:
-        model = ConfigFile.model_validate(document.tree, context=document.folder)
-    except ValidationError as error:
-        add_model_problems(document, error)
-    if len(document.problems) > MAX_PROBLEMS:
-        document.fail_if_wrong()
-    # The next two checks read the raw document, so they work even if validation failed and `model` has only defaults.
+    model, has_all_entries = _validate(document)
+    # The next two checks read the raw document, so they also cover the invalid parts, which `model` lacks.
     check_listeners(document, refuses_expired=source.refuses_expired)
     check_topic_entries(document)
     for number, entry in enumerate(model.topics):
@@ -111,18 +106,33 @@ def load_document(source: Source) -> tuple[Settings, Document]:
         _check_expiry(document, ("topics", number), entry, model.defaults)
     auth = read_access(document, model.auth)
     check_bridges(document, model.bridges, [entry.topic.encode() for entry in model.topics if entry.expires_after])
-    entries = [
-        Entry(entry.topic, entry.description(), not entry.effective("per_topic", model.defaults))
-        for entry in model.topics
-    ]
-    model = model.model_copy(update={"sinks": with_described_columns(document, model.sinks, entries)})
+    if has_all_entries:
+        entries = [
+            Entry(entry.topic, entry.description(), not entry.effective("per_topic", model.defaults))
+            for entry in model.topics
+        ]
+        model = model.model_copy(update={"sinks": with_described_columns(document, model.sinks, entries)})
     check_sinks(document, model.sinks, model.bridges)
-    check_unpacking(document, model)
+    if has_all_entries:
+        check_tags(document, model.sinks)
+        check_unpacking(document, model)
     check_cluster(document, model)
     document.fail_if_wrong()
     warn_of_likely_mistakes(document, model)
     warn_of_expiry(document, model)
     return load_settings(model, document, auth), document
+
+
+def _validate(document: Document) -> ValidParts:
+    """Report the invalid values to `document`, and return the valid parts. Raises ConfigError if there are too many."""
+    try:
+        parts = ValidParts(ConfigFile.model_validate(document.tree, context=document.folder), has_all_entries=True)
+    except ValidationError as error:
+        add_model_problems(document, error)
+        parts = valid_parts(document, error)
+    if len(document.problems) > MAX_PROBLEMS:
+        document.fail_if_wrong()
+    return parts
 
 
 def find_data_dir(source: Source) -> Path:
