@@ -5,7 +5,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from highway import kernel_clock
+from highway.foundations import kernel_clock
 
 END_OF_TIME_MS = 2**63 - 1  # later than every Unix time
 

@@ -16,8 +16,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 from xdist.remote import Producer
 
-from highway import installed
 from highway.config.schema import LimitsSection
+from highway.foundations import installed
 from highway.tasks import Tasks
 from tests.broker.harness import HARNESSES, BrokerHarness
 from tests.harness.broker_process import BrokerProcess

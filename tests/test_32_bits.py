@@ -5,8 +5,8 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from highway import log_lines
 from highway.cli import export
+from highway.foundations import log_lines
 from highway.readings import times
 from tests.cli.data_directory import stopped
 from tests.harness.commands import highway

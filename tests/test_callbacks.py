@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from highway.callbacks import scan
-from highway.record_fields import OFFSET
+from highway.foundations.callbacks import scan
+from highway.foundations.record_fields import OFFSET
 from highway.server.http.api import Api
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets

@@ -3,7 +3,7 @@
 import gc
 import weakref
 
-from highway.coroutines import answer_to, run
+from highway.foundations.coroutines import answer_to, run
 
 
 def test_the_receiver_of_a_result_is_freed_without_a_garbage_collection():

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from highway import extras
 from highway.errors import StorageError
+from highway.foundations import extras
 from highway.server.engines import jetstream_engine
 
 ROOT = Path(__file__).parents[1]

@@ -9,8 +9,8 @@ import time
 
 import pytest
 
-from highway import kernel_clock
-from highway.kernel_clock import Timex
+from highway.foundations import kernel_clock
+from highway.foundations.kernel_clock import Timex
 
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has adjtimex")
 
@@ -25,7 +25,7 @@ code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step 
 prctl, long = ctypes.CDLL(None).prctl, ctypes.c_long
 assert prctl(38, long(1), long(0), long(0), long(0)) == 0  # PR_SET_NO_NEW_PRIVS
 assert prctl(22, long(2), struct.pack("HP", len(steps), ctypes.addressof(code))) == 0  # PR_SET_SECCOMP
-from highway import kernel_clock
+from highway.foundations import kernel_clock
 print(kernel_clock._adjtimex() is not None, kernel_clock.synchronised_ms())
 """
 CALLS = {"x86_64": ("159", "305"), "aarch64": ("171", "266"), "i686": ("343", "405")}

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.log_lines import (
+from highway.foundations.log_lines import (
     MAX_LINES,
     MAX_WAITING,
     REPEAT_S,

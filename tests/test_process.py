@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.process import socket_address
+from highway.foundations.process import socket_address
 
 
 def test_only_a_long_path_of_a_socket_needs_the_proc_file_system():
@@ -21,7 +21,7 @@ def test_only_a_long_path_of_a_socket_needs_the_proc_file_system():
 
 _THREADS_THAT_ALLOCATE = """
 import ctypes, threading
-from highway.process import share_free_memory
+from highway.foundations.process import share_free_memory
 share_free_memory()
 thread = threading.Thread(target=bytearray, args=(50_000,))
 thread.start()
@@ -41,7 +41,7 @@ def test_threads_share_one_heap_unless_the_operator_chooses_more(chosen, heaps):
 
 _A_TABLE_THAT_IS_FREED = """
 import sys
-from highway.process import resident_bytes, unmap_large_blocks
+from highway.foundations.process import resident_bytes, unmap_large_blocks
 if sys.argv[1] == "True":
     unmap_large_blocks()
 larger = bytearray(20 << 20)

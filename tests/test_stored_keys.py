@@ -5,7 +5,7 @@ from itertools import permutations
 
 import pytest
 
-from highway.stored_keys import TABLE, describe
+from highway.foundations.stored_keys import TABLE, describe
 from tests.harness.broker_process import ROOT
 from tests.harness.stored_state import unknown_keys
 from tests.releases.archives import unpack
@@ -28,7 +28,7 @@ def test_prefixes_have_the_two_bytes_by_which_the_engines_group_keys():
 def test_every_module_takes_its_prefixes_from_the_table():
     modules = (ROOT / "highway").rglob("*.py")
     with_literals = [path for path in modules if LITERAL_PREFIX.search(path.read_text("utf-8"))]
-    assert with_literals == [ROOT / "highway/stored_keys.py"]
+    assert with_literals == [ROOT / "highway/foundations/stored_keys.py"]
 
 
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: str(path.parent.relative_to(RELEASES)))

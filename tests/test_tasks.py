@@ -10,7 +10,7 @@ from itertools import pairwise
 import pytest
 
 from highway import Broker, tasks as tasks_module
-from highway.coroutines import run, wait_for
+from highway.foundations.coroutines import run, wait_for
 from highway.tasks import CALLBACKS, MAX_PAUSE_S, STEADY_S, Tasks, stop_tasks
 from tests.harness import lost_cancellations
 from tests.harness.broker_process import BrokerProcess, free_port

@@ -66,6 +66,7 @@ RANKS = {
     "typos": 0,
     "record_fields": 0,
     "stored_keys": 0,
+    "foundations": -1,  # only its `__init__.py`
 }
 
 # The pure layers must not import these. `socket` and `asyncio` would make them depend on a running event loop.
@@ -98,10 +99,16 @@ def statements_of(path):
     return statements(ast.parse(path.read_text(encoding="utf-8"), str(path)))
 
 
+def layer_at(parts):
+    """Return the layer of a name below `highway`. `migration` and each module of `foundations` are their own layers."""
+    is_own_layer = parts[:2] == ["importing", "migration"] or (parts[0] == "foundations" and len(parts) > 1)
+    return parts[1] if is_own_layer else parts[0]
+
+
 def layer_of(path):
     """Return the layer of a module, or None for `highway` itself and `python -m highway`."""
-    first = path.relative_to(PACKAGE).parts[0].removesuffix(".py")
-    return None if first in ("__init__", "__main__") else first
+    name = ".".join(path.relative_to(PACKAGE).with_suffix("").parts).removesuffix(".__init__")
+    return None if name in ("__init__", "__main__") else layer_at(name.split("."))
 
 
 def is_for_type_checking(node):
@@ -136,7 +143,7 @@ def layer_faults(layer, imported):
     top, _, rest = imported.partition(".")
     if top in FORBIDDEN.get(layer, ()):
         faults.append(f"imports {top}")
-    other = rest.partition(".")[0]
+    other = layer_at(rest.split("."))
     if top == "highway" and other in RANKS and other != layer and RANKS[other] >= RANKS[layer]:
         faults.append(f"imports {other}, which is not below it")
     # Only the public interface, so that another storage engine can replace this one.
@@ -171,6 +178,11 @@ def test_imports_respect_the_layers():
         ("broker", "highway.config"),
         ("broker", "highway.storage.segment.records"),
         ("errors", "highway.clock"),
+        ("coroutines", "asyncio"),
+        ("coroutines", "highway.foundations.turns.Turns"),
+        ("storage", "highway.foundations.callbacks"),
+        ("importing", "highway.importing.migration"),
+        ("migration", "highway.importing.readings"),
     ],
 )
 def test_violations_of_the_layers_are_found(layer, imported):
@@ -324,12 +336,12 @@ MAKES_CONTEXT = re.compile(r"\b(SSLContext\(|create_default_context|_create_\w+_
 
 def test_only_one_module_makes_tls_contexts():
     makers = [name_of(path) for path in MODULES if MAKES_CONTEXT.search(path.read_text(encoding="utf-8"))]
-    assert makers == ["highway/tls.py"]
+    assert makers == ["highway/foundations/tls.py"]
 
 
 MAKES_TASK = re.compile(r"\b(create_task|ensure_future)\b")
 # The modules that wait for the result of each task that they make, with the number of such places.
-AWAITED_TASKS = {"callbacks.py": 2, "bridge/bridge.py": 1, "sinks/notify/sink.py": 1}
+AWAITED_TASKS = {"foundations/callbacks.py": 2, "bridge/bridge.py": 1, "sinks/notify/sink.py": 1}
 
 
 def test_background_tasks_are_started_by_the_helper_that_reports_their_failure():
@@ -352,7 +364,7 @@ def test_functions_stay_short():
 
 def test_no_offset_or_time_ends_at_the_word_size():
     """On 32 bits, `sys.maxsize` is an offset that logs reach, and a time in January 1970. It only suits counts."""
-    counts = {"broker/access/rates.py", "forwarding/readers.py", "process.py", "storage/journal/files.py"}
+    counts = {"broker/access/rates.py", "forwarding/readers.py", "foundations/process.py", "storage/journal/files.py"}
     assert {str(path.relative_to(PACKAGE)) for path in MODULES if "sys.maxsize" in path.read_text("utf-8")} <= counts
 
 
@@ -422,7 +434,7 @@ def test_the_tree_of_the_architecture_has_every_package_and_every_file_at_the_to
         shown.update(folders[-1] / name for name in names.split(", "))
         folders.append(folders[-1] / names)
     packages = {path.parent for path in PACKAGE.glob("*/**/__init__.py")}
-    files = {*PACKAGE.glob("*.py"), PACKAGE / "py.typed"}
+    files = {*PACKAGE.glob("*.py"), *PACKAGE.glob("foundations/[!_]*.py"), PACKAGE / "py.typed"}
     assert sorted(map(name_of, (packages | files) - shown)) == []
     assert [name_of(path) for path in shown if not path.exists()] == []
 

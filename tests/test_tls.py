@@ -22,9 +22,9 @@ from highway.config import Source
 from highway.config.bridges import BridgeSection
 from highway.config.certificates import _shake_hands, make_context
 from highway.errors import ConfigError
+from highway.foundations.tls import client_context, probing_context, server_context
 from highway.mqtt.connect import ConnectPacket
 from highway.server.access.certificate_chains import chain_fault
-from highway.tls import client_context, probing_context, server_context
 from tests.harness.certificates import Authority, tls_section
 from tests.harness.timing import PATIENCE_S
 

@@ -14,8 +14,8 @@ from pydantic_core import from_json, to_json
 
 from highway.broker.access.urgent_state import UrgentState
 from highway.broker.core import Core
-from highway.stored_keys import ACKNOWLEDGEMENT
-from highway.turns import in_steps
+from highway.foundations.stored_keys import ACKNOWLEDGEMENT
+from highway.foundations.turns import in_steps
 
 from .alarm import Alarm
 from .duty import STEP_ALARMS

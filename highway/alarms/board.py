@@ -10,8 +10,8 @@ from itertools import chain
 
 from highway.broker import Broker
 from highway.broker.access.authorisation import ALARMS
+from highway.foundations.turns import in_steps
 from highway.mqtt.topics import has_wildcard
-from highway.turns import in_steps
 
 from .acknowledgements import Acknowledgements
 from .alarm import Alarm, selects

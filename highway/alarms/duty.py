@@ -5,7 +5,7 @@ from contextlib import suppress
 from math import inf, isinf
 
 from highway.broker.core import Core
-from highway.turns import STEP_ITEMS
+from highway.foundations.turns import STEP_ITEMS
 
 _TASK = "=alarms"  # the name of the cluster claim; no bridge or sink can have this name
 STEP_ALARMS = STEP_ITEMS  # alarms handled per turn of the event loop

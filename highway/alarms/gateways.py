@@ -25,10 +25,10 @@ from highway.broker.access.authorisation import ALARMS, is_alarm
 from highway.broker.devices import MAX_TOPICS
 from highway.broker.logs.feed import Feed
 from highway.errors import StorageError
+from highway.foundations.stored_keys import GATEWAY_ALARMS
+from highway.foundations.turns import in_steps
 from highway.mqtt.topics import matches
 from highway.storage import Record
-from highway.stored_keys import GATEWAY_ALARMS
-from highway.turns import in_steps
 
 from .alarm import Alarm, Latest, Subject, selects, sensor_of
 from .duty import STEP_ALARMS, is_in_charge, sleep_until

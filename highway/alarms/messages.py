@@ -8,8 +8,8 @@ from typing import NamedTuple
 from highway.broker.access.authorisation import ALARMS, is_alarm
 from highway.broker.core import Core
 from highway.broker.extensions.bridge_properties import original_time_ms
-from highway.callbacks import scan
-from highway.record_fields import OFFSET, TOPIC
+from highway.foundations.callbacks import scan
+from highway.foundations.record_fields import OFFSET, TOPIC
 from highway.storage import Log, Record
 
 from .alarm import Alarm, parse_alarm

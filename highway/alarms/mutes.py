@@ -17,7 +17,7 @@ from highway.broker.access.urgent_state import UrgentState
 from highway.broker.core import Core
 from highway.broker.topic_tables import TopicMap
 from highway.errors import HighwayError
-from highway.stored_keys import MUTE
+from highway.foundations.stored_keys import MUTE
 
 MAX_MUTES = 1000
 MAX_MUTE_MS = 366 * 86_400_000

@@ -11,9 +11,9 @@ from dataclasses import asdict, dataclass, field
 
 from highway.broker.core import Core
 from highway.broker.extensions.bookmarks import VISIT, VISITED
+from highway.foundations.stored_keys import BRIDGE_FETCHED
 from highway.mqtt import Properties
 from highway.storage import Durability
-from highway.stored_keys import BRIDGE_FETCHED
 
 MAX_BROKERS = 8  # the bridge keeps the bookmarks of this many brokers
 RECENT_VISITS = 3  # several visit ids are kept, because a broker may have accepted a visit whose response was lost

@@ -28,7 +28,8 @@ from highway.config.bridges import BridgeSection, rule_for
 from highway.errors import HighwayError, ProtocolError, StorageError
 from highway.forwarding.filter_periods import Selector
 from highway.forwarding.forwarder import MAX_SHOWN_TOPICS, STEADY_S, TICK_S, Forwarder, StoppedError
-from highway.log_lines import about
+from highway.foundations.log_lines import about
+from highway.foundations.record_fields import COMMIT_MS, TOPIC
 from highway.mqtt import (
     MAX_PACKET_BYTES,
     V5,
@@ -43,7 +44,6 @@ from highway.mqtt import (
     encode_publish,
     publish_first_byte,
 )
-from highway.record_fields import COMMIT_MS, TOPIC
 from highway.storage import Record
 from highway.tasks import stop_tasks
 

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 from highway.config.bridges import BridgeSection
 from highway.config.units import parse_address
 from highway.errors import HighwayError, MqttError
+from highway.foundations.tls import explain
 from highway.mqtt import PINGREQ, ConnackPacket, ConnectPacket, DisconnectPacket, ReasonCode
 from highway.mqtt.client import ClientProtocol
 from highway.mqtt.packets import Packet, PingrespPacket
-from highway.tls import explain
 
 from .http_proxy import open_tunnel
 from .traffic import Traffic

@@ -24,9 +24,9 @@ from highway.errors import ProtocolError
 from highway.forwarding.forwarder import ForwarderCounters
 from highway.forwarding.policy import MQTT_ACCEPTED
 from highway.forwarding.positions import Positions
-from highway.log_lines import about
+from highway.foundations.log_lines import about
+from highway.foundations.stored_keys import BRIDGE_FETCHED
 from highway.storage import KeyValues
-from highway.stored_keys import BRIDGE_FETCHED
 
 from .connection import words
 from .local_client import CANNOT_STORE, FORGOTTEN, Command, LocalClient

@@ -35,7 +35,7 @@ from highway.config.bridges import BridgeSection, rule_for
 from highway.errors import ProtocolError, StorageError
 from highway.forwarding.forwarder import ForwarderCounters
 from highway.forwarding.policy import MQTT_ACCEPTED
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.mqtt import PropertyId, PubackPacket, PublishPacket, encode_properties, publish_properties
 from highway.mqtt.reason_codes import PacketType
 from highway.mqtt.topics import matches

@@ -30,10 +30,10 @@ from highway.config.bridges import BridgeSection, TopicRule, rule_for
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import RangeReader, SourceReader
 from highway.forwarding.sources import LogSource
+from highway.foundations.record_fields import COMMIT_MS, OFFSET
 from highway.mqtt import FIXED_HEADERS, V5, encode_publish, property_block, publish_first_byte
 from highway.mqtt.topics import MAX_TOPIC_BYTES
 from highway.mqtt.wire import encode_binary
-from highway.record_fields import COMMIT_MS, OFFSET
 from highway.storage import FLAG_RETAIN, Record
 
 from .handshake import Peer

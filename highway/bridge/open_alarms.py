@@ -27,13 +27,13 @@ from highway.alarms.open_lists import MAX_PREFIXES, Listed, parse_list
 from highway.broker.access.authorisation import ALARMS
 from highway.broker.devices import MAX_TOPICS
 from highway.broker.message import Message
-from highway.callbacks import result_of
 from highway.config.bridges import TopicRule, rule_for
 from highway.errors import StorageError
 from highway.forwarding.positions import Positions
+from highway.foundations.callbacks import result_of
+from highway.foundations.turns import in_steps
 from highway.mqtt.topics import intersection
 from highway.storage import Durability
-from highway.turns import in_steps
 
 from .local_client import client_prefix
 

@@ -17,7 +17,7 @@ from highway.forwarding.policy import SendFailure
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import NO_END, RangeReader, SourceReader, SourceTrack
 from highway.forwarding.sources import LogSource
-from highway.record_fields import OFFSET, TOPIC
+from highway.foundations.record_fields import OFFSET, TOPIC
 from highway.storage import Record
 
 

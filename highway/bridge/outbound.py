@@ -26,8 +26,8 @@ from highway.forwarding.policy import MQTT_ACCEPTED, MQTT_FAILURES, Action, Send
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import NO_END, SourceReader
 from highway.forwarding.sources import LogSource
+from highway.foundations.record_fields import OFFSET
 from highway.mqtt import PubackPacket, ReasonCode
-from highway.record_fields import OFFSET
 from highway.storage import FLAG_RETAIN, Engine, Record
 
 from .connection import BridgeConnection, ConnectionFailedError, words

@@ -14,7 +14,7 @@ from highway.config.bridges import TopicRule, rule_for
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import SourceTrack
 from highway.forwarding.sources import QueueSource
-from highway.record_fields import FLAGS, OFFSET, PAYLOAD, TOPIC
+from highway.foundations.record_fields import FLAGS, OFFSET, PAYLOAD, TOPIC
 from highway.storage import FLAG_RETAIN, Record
 
 from .messages import retained_now

@@ -20,8 +20,8 @@ from highway.config.bridges import TopicRule, rule_for
 from highway.errors import StorageError
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import SourceTrack
+from highway.foundations.stored_keys import BRIDGE_SENT_VALUES
 from highway.storage import Durability
-from highway.stored_keys import BRIDGE_SENT_VALUES
 
 from .messages import MessageHead
 from .value_records import ValueRecords

@@ -15,9 +15,9 @@ from functools import partial
 
 from highway.broker.core import Core
 from highway.config.bridges import BridgeSection, rule_for
+from highway.foundations.stored_keys import BRIDGE_OUTDATED
 from highway.mqtt import PublishPacket, publish_first_byte
 from highway.storage import Durability
-from highway.stored_keys import BRIDGE_OUTDATED
 
 from .inbound import Inbound
 from .local_client import client_prefix

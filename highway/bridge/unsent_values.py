@@ -10,7 +10,7 @@ from highway.errors import StorageError
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import SourceTrack
 from highway.forwarding.sources import SCAN_RECORDS
-from highway.record_fields import COMMIT_MS
+from highway.foundations.record_fields import COMMIT_MS
 from highway.storage import FLAG_RETAIN, Record
 
 MAX_APPEND_MS = 1000  # a message's commit time is at most this much later than the `stored_ms` of its retained value

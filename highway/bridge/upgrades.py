@@ -13,7 +13,7 @@ from highway.broker.publishing.requests import NO_REQUESTS
 from highway.config.bridges import TopicRule, rule_for
 from highway.forwarding.positions import Positions
 from highway.forwarding.sources import QueueSource
-from highway.stored_keys import OLD_BRIDGE_QUEUE
+from highway.foundations.stored_keys import OLD_BRIDGE_QUEUE
 
 from .queues import RetainedQueue, done_offsets
 from .remote_values import RemoteValues

@@ -14,8 +14,8 @@ from typing import NamedTuple
 from highway.broker.core import Core
 from highway.broker.message import expires, expiry_interval_s
 from highway.config.bridges import BridgeSection, rule_for
+from highway.foundations.stored_keys import BRIDGE_FETCHED_VALUE
 from highway.storage import Durability
-from highway.stored_keys import BRIDGE_FETCHED_VALUE
 
 DIGEST_BYTES = 8
 MAX_EXPIRING = 100_000  # limits the records of expiring values, because each command may have a topic of its own

@@ -19,10 +19,10 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
-from highway.coroutines import answer_to, run, wait_for
 from highway.errors import OffsetError, StorageError
-from highway.log_lines import about, counted
-from highway.record_fields import FLAGS, TOPIC
+from highway.foundations.coroutines import answer_to, run, wait_for
+from highway.foundations.log_lines import about, counted
+from highway.foundations.record_fields import FLAGS, TOPIC
 from highway.storage import AGE, FLAG_QOS_MASK, SIZE, Record, skip_gaps
 
 from .connections.all_sessions import Sessions

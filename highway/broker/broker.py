@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from highway.clock import Clock
-from highway.coroutines import run
+from highway.foundations.coroutines import run
 from highway.storage import Engine
 
 from .access.authentication import Authenticator, Identity

@@ -7,9 +7,9 @@ from functools import partial
 from typing import Any, TypeVar
 
 from highway.clock import Clock
-from highway.coroutines import wait_for
 from highway.descriptions import Description
 from highway.errors import StorageError
+from highway.foundations.coroutines import wait_for
 from highway.storage import Durability, Engine, Times
 from highway.tasks import Tasks
 

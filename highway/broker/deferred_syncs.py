@@ -19,8 +19,8 @@ from typing import Any
 from pydantic_core import from_json
 
 from highway.descriptions import entry_of
+from highway.foundations.stored_keys import GROUP_POSITION, IN_FLIGHT, POSITION, SESSION, SUBSCRIPTION, WILL
 from highway.mqtt.topics import intersection
-from highway.stored_keys import GROUP_POSITION, IN_FLIGHT, POSITION, SESSION, SUBSCRIPTION, WILL
 
 from .core import Core, Puts
 from .message import Message

@@ -4,7 +4,7 @@ These logs exist only in the storage. The broker creates no `Feed` for them, so 
 them.
 """
 
-from highway.stored_keys import HISTORY_LOG_PREFIX
+from highway.foundations.stored_keys import HISTORY_LOG_PREFIX
 
 
 def history_log_of(log: str) -> str:

@@ -2,8 +2,8 @@
 
 from collections.abc import Callable, Sequence
 
+from highway.foundations.stored_keys import GROUP_POSITION
 from highway.storage import KeyValues, Log
-from highway.stored_keys import GROUP_POSITION
 
 from .access.authentication import Login
 from .extensions.generations import Generations

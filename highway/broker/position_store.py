@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import count
 
-from highway.coroutines import run, wait_for
+from highway.foundations.coroutines import run, wait_for
 from highway.storage import Durability
 
 from .connections.connected_clients import ConnectedClients

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from enum import StrEnum
 from typing import NamedTuple
 
-from highway.stored_keys import RECENT_LOSS
+from highway.foundations.stored_keys import RECENT_LOSS
 
 from .core import Core, Puts
 

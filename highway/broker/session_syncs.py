@@ -4,8 +4,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias
 
-from highway.coroutines import answer_to, run, wait_for
 from highway.errors import DiskFullError, StorageError
+from highway.foundations.coroutines import answer_to, run, wait_for
 from highway.storage import Durability, Engine
 
 from .turns import Scheduler

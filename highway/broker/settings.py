@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 from highway.descriptions import Description, entry_of
-from highway.matching import DOLLAR_TOPICS
+from highway.foundations.matching import DOLLAR_TOPICS
 
 from .access.authentication import Identity
 from .access.authorisation import ALARMS, CONNECTIONS, AclRule, Permission, Permissions, RuleIndex, is_reserved

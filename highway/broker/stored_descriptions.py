@@ -14,8 +14,8 @@ from contextlib import suppress
 
 from highway.descriptions import UNDESCRIBED, Description
 from highway.errors import StorageError
+from highway.foundations.stored_keys import DESCRIPTION
 from highway.storage import SAFE, Engine, KeyValues
-from highway.stored_keys import DESCRIPTION
 
 from .history_logs import history_log_of
 

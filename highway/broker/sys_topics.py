@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from highway import __version__
 from highway.clock import Clock
-from highway.process import peak_resident_bytes, resident_bytes
+from highway.foundations.process import peak_resident_bytes, resident_bytes
 
 PREFIX = b"$SYS/broker/"
 

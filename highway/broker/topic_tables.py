@@ -17,7 +17,7 @@ Owner: the event loop. Filters must be valid: the protocol layer checks them whe
 from collections.abc import Callable
 from typing import Any, Generic, TypeAlias, TypeVar
 
-from highway.matching import DOLLAR_TOPICS, is_below
+from highway.foundations.matching import DOLLAR_TOPICS, is_below
 from highway.mqtt.topics import levels_cover
 
 T = TypeVar("T")

@@ -21,8 +21,8 @@ from struct import pack
 from typing import TYPE_CHECKING, Any
 
 from highway.errors import StorageError
+from highway.foundations.stored_keys import OLD_PRODUCER, PRODUCER
 from highway.storage import Durability
-from highway.stored_keys import OLD_PRODUCER, PRODUCER
 
 from .core import Core, Puts
 from .logs.subscription import Subscription

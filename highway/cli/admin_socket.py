@@ -19,10 +19,10 @@ import click
 from highway.cli.exits import USE_SUDO, CommandError, Exit
 from highway.cli.terminal import say
 from highway.errors import ConfigError, MqttError
-from highway.installed import install_root, installed_brokers
+from highway.foundations.installed import install_root, installed_brokers
+from highway.foundations.process import socket_address
+from highway.foundations.typos import character_mistake, filter_mistake, wildcard_remedy
 from highway.mqtt.topics import validate_topic_filter, validate_topic_name
-from highway.process import socket_address
-from highway.typos import character_mistake, filter_mistake, wildcard_remedy
 
 # Duplicated from `highway.server.http`, because importing that package would load the whole broker.
 ADMIN_SOCKET = "admin.sock"

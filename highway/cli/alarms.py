@@ -17,7 +17,7 @@ from highway.cli.positions import TIME
 from highway.cli.terminal import say
 from highway.cli.unknown_topics import remark_if_unknown
 from highway.config.units import parse_duration
-from highway.log_lines import counted, moment_at
+from highway.foundations.log_lines import counted, moment_at
 
 _OPEN_ROWS, _PAST_ROWS = 100, 20
 _ALL_ROWS = 10**9

@@ -39,7 +39,7 @@ from highway.cli.output import json_option, print_object, progress, remark
 from highway.cli.ownership import keeping_owner
 from highway.cli.terminal import say
 from highway.config.last_run import copy_last_run, write_if_changed
-from highway.installed import LAST_BACKUP, installed_broker, installed_with
+from highway.foundations.installed import LAST_BACKUP, installed_broker, installed_with
 from highway.storage import DISK
 from highway.storage.backup.backup import Backup, check_target, create_backup, measure_backup
 from highway.storage.backup.earlier_copies import EarlierCopies, find_earlier_copies

@@ -10,7 +10,7 @@ from highway.cli.admin_socket import ask
 from highway.cli.config_search import broker_options
 from highway.cli.nouns import Noun
 from highway.cli.output import Row, json_option, print_object, print_objects, remark
-from highway.log_lines import counted
+from highway.foundations.log_lines import counted
 
 _reason = click.option("--reason", help="A note that `highway ban list` shows.")
 

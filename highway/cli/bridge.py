@@ -11,7 +11,7 @@ from highway.cli.exits import CommandError, Exit
 from highway.cli.nouns import Noun
 from highway.cli.output import json_option, number, print_object, print_objects, remark, size, span, table
 from highway.cli.positions import POSITION
-from highway.log_lines import counted
+from highway.foundations.log_lines import counted
 
 
 @click.group(cls=Noun)

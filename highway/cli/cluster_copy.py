@@ -18,7 +18,7 @@ from highway.config.last_run import LAST_GOOD
 from highway.errors import ConfigError
 
 if TYPE_CHECKING:
-    from highway.migration import Show
+    from highway.importing.migration import Show
 
 
 def cluster_of(data_dir: Path) -> Settings | None:
@@ -65,7 +65,7 @@ def readable_directory(
     if settings is None:
         yield data_dir
         return
-    from highway.migration import snapshot  # noqa: PLC0415  slow to import
+    from highway.importing.migration import snapshot  # noqa: PLC0415  slow to import
 
     with scratch_directory(parent) as copy:
         asyncio.run(snapshot(settings, copy, show, starts))
@@ -74,6 +74,6 @@ def readable_directory(
 
 def move_to_cluster(directory: Path, settings: Settings) -> None:
     """Copy a data directory to an empty cluster. Raises StorageError."""
-    from highway.migration import in_directory, migrate  # noqa: PLC0415  slow to import
+    from highway.importing.migration import in_directory, migrate  # noqa: PLC0415  slow to import
 
     asyncio.run(migrate(in_directory(settings, directory), settings, progress))

@@ -20,7 +20,7 @@ import click
 
 from highway.cli.exits import CommandError, Exit
 from highway.cli.terminal import say
-from highway.installed import Installed, installed_broker, installed_brokers, installed_with
+from highway.foundations.installed import Installed, installed_broker, installed_brokers, installed_with
 
 if TYPE_CHECKING:
     from highway.config import Source

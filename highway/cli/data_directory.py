@@ -15,16 +15,16 @@ from highway.cli.cluster_copy import cluster_of
 from highway.cli.exits import CommandError, Exit
 from highway.cli.log_or_topic import is_topic, nothing_found, several_logs
 from highway.cli.terminal import say
+from highway.foundations.record_fields import TOPIC
+from highway.foundations.stored_keys import describe
 from highway.mqtt.topics import matches
 from highway.readings.selection import Selection
-from highway.record_fields import TOPIC
 from highway.storage.checking.directory_view import DirectoryView, is_data_directory, look_at
 from highway.storage.checking.findings import Finding, Verification
 from highway.storage.checking.stored_records import iterate_batches, iterate_records
 from highway.storage.log.reader import Lost
 from highway.storage.recovery.log_recovery import RecoveredLog
 from highway.storage.segment.records import Columns, Record
-from highway.stored_keys import describe
 
 
 def check_readable(directory: Path) -> None:

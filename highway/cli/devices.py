@@ -12,8 +12,8 @@ from highway.cli.exits import CommandError, Exit
 from highway.cli.output import Row, age, json_option, number, print_object, print_objects, span, wants_json
 from highway.cli.terminal import say
 from highway.cli.unknown_topics import remark_if_unknown
-from highway.log_lines import counted
-from highway.typos import nearest
+from highway.foundations.log_lines import counted
+from highway.foundations.typos import nearest
 
 _TABLE_ROWS = 100
 _ALL_ROWS = 10**9

@@ -19,7 +19,7 @@ from highway.cli.output import json_option, number, print_object, progress, rema
 from highway.cli.ownership import keeping_owner
 from highway.cli.unknown_topics import below_advice
 from highway.config import Settings
-from highway.log_lines import counted
+from highway.foundations.log_lines import counted
 
 if TYPE_CHECKING:
     from highway.erasure.directory import Erasure

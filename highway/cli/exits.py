@@ -14,7 +14,7 @@ from highway.errors import (
     OffsetError,
     TargetNotEmptyError,
 )
-from highway.log_lines import printable
+from highway.foundations.log_lines import printable
 
 USE_SUDO = "run this command with sudo, or as the broker's user"
 

@@ -45,7 +45,7 @@ from highway.exporting.export import (
     partial_of,
 )
 from highway.exporting.rows import parse_columns
-from highway.extras import install_command
+from highway.foundations.extras import install_command
 from highway.readings.decoding import COMMIT_TIME, FIELD_PATTERN, Column, Decoder, described_columns
 from highway.readings.selection import NO_END, Period, Selection, searched
 from highway.storage import Record

@@ -12,7 +12,7 @@ from highway.cli.exits import CommandError, Exit
 from highway.cli.nouns import Noun
 from highway.cli.output import age, json_option, number, print_object, print_objects, span, table
 from highway.cli.positions import POSITION
-from highway.log_lines import counted, rfc3339
+from highway.foundations.log_lines import counted, rfc3339
 
 
 @click.group(cls=Noun)

@@ -9,6 +9,7 @@ from typing import Any
 from highway.cli.admin_socket import listed
 from highway.cli.output import Row, table
 from highway.descriptions import Description
+from highway.foundations.log_lines import counted, moment_at, rfc3339
 from highway.importing.readings.checked_file import CheckedFile, ImportedSensor, RowLayout
 from highway.importing.readings.fields import Field
 from highway.importing.readings.options import Options
@@ -16,7 +17,6 @@ from highway.importing.readings.plan import ImportPlan
 from highway.importing.readings.removal import Removal
 from highway.importing.readings.spool import Spool
 from highway.importing.readings.table import quoted
-from highway.log_lines import counted, moment_at, rfc3339
 from highway.readings.decoding import WHOLE, FieldReader, listed_fields
 from highway.readings.selection import NO_END
 from highway.readings.values import to_text

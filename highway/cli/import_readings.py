@@ -22,6 +22,7 @@ from highway.cli.terminal import say
 from highway.clock import SystemClock
 from highway.config.text_files import is_special_file, why_unreadable
 from highway.descriptions import Description
+from highway.foundations.log_lines import counted
 from highway.importing.readings.checked_file import CheckedFile, topics_in
 from highway.importing.readings.formats import open_table
 from highway.importing.readings.options import Options, TargetEntry
@@ -30,7 +31,6 @@ from highway.importing.readings.removal import Removal
 from highway.importing.readings.spool import Spool
 from highway.importing.readings.table import Advance, UnusableFileError
 from highway.importing.readings.time_columns import time_names_of
-from highway.log_lines import counted
 from highway.readings.imports import FILE_ID_BYTES
 from highway.readings.selection import Period
 

@@ -13,7 +13,7 @@ from highway.cli.config_search import broker_options
 from highway.cli.nouns import Noun
 from highway.cli.output import json_option, print_object, remark
 from highway.cli.positions import TIME, parse_position
-from highway.log_lines import counted
+from highway.foundations.log_lines import counted
 from highway.readings.times import ISO_8601, UNITS_PER_S
 
 _folder = click.Path(path_type=Path, file_okay=False)

@@ -11,7 +11,7 @@ from highway.cli.config_search import broker_options
 from highway.cli.data_directory import view_of
 from highway.cli.exits import Exit
 from highway.cli.output import json_option, number, print_objects, remark, size, wants_json
-from highway.log_lines import counted, rfc3339
+from highway.foundations.log_lines import counted, rfc3339
 from highway.storage.checking.directory_view import DirectoryView
 from highway.storage.checking.log_check import SegmentCheck, check_segment
 from highway.storage.recovery.log_recovery import RecoveredLog

@@ -29,7 +29,7 @@ from highway.cli.ownership import keeping_owner
 from highway.cli.status import topics
 from highway.cli.terminal import say, shown_data, shown_lines
 from highway.exporting.export import TextOutput, encode_jsonl
-from highway.log_lines import counted, rfc3339
+from highway.foundations.log_lines import counted, rfc3339
 from highway.storage.checking import offline_compaction, offline_repair, verification
 from highway.storage.checking.findings import Finding, Verification
 from highway.storage.checking.offline_compaction import Compaction

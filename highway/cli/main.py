@@ -16,7 +16,7 @@ from highway.cli.nouns import command_first
 from highway.cli.terminal import say, say_lines
 from highway.cli.usage_errors import SuggestingGroup, with_advice
 from highway.errors import ConfigError, HighwayError
-from highway.log_lines import counted
+from highway.foundations.log_lines import counted
 
 # Silence logging by default. Only `serve` prints log lines; other commands report problems in their output.
 logging.getLogger("highway").addHandler(logging.NullHandler())

@@ -12,7 +12,7 @@ from highway.cli.output import json_option, print_object, progress
 from highway.cli.ownership import keeping_owner
 from highway.cli.terminal import say
 from highway.config import Settings, Source
-from highway.migration import migrate as run_migration
+from highway.importing.migration import migrate as run_migration
 
 _config = click.Path(path_type=Path)
 

@@ -25,8 +25,8 @@ from highway.cli.config_search import find_configuration, may_find_file
 from highway.cli.exits import CommandError, Exit
 from highway.cli.output import remark
 from highway.errors import CertificateError, ConfigError
+from highway.foundations.tls import client_context, explain
 from highway.mqtt.wire import MAX_REMAINING_LENGTH
-from highway.tls import client_context, explain
 
 if TYPE_CHECKING:
     from highway.config import Source

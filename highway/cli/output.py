@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from highway.cli.terminal import say
-from highway.log_lines import printable
+from highway.foundations.log_lines import printable
 
 Row = dict[str, Any]
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from highway.cli.terminal import say
-from highway.file_owners import creating_for
+from highway.foundations.file_owners import creating_for
 
 
 class _Entry(NamedTuple):

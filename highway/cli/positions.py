@@ -10,7 +10,7 @@ import click
 from highway.cli.terminal import say
 from highway.clock import SystemClock
 from highway.errors import MqttError
-from highway.log_lines import rfc3339
+from highway.foundations.log_lines import rfc3339
 
 if TYPE_CHECKING:
     from highway.broker.extensions.replay_requests import From

@@ -12,7 +12,7 @@ from highway.cli.admin_socket import ask, listed
 from highway.cli.config_search import broker_options, warn_of_other_file
 from highway.cli.output import json_option, print_object, remark
 from highway.errors import ConfigError
-from highway.installed import installed_brokers
+from highway.foundations.installed import installed_brokers
 
 
 @click.command()

@@ -11,7 +11,7 @@ from highway.cli.exits import CommandError, Exit
 from highway.cli.nouns import Noun
 from highway.cli.output import Row, age, json_option, print_object, print_objects, size
 from highway.cli.unknown_topics import remark_if_unknown
-from highway.log_lines import counted
+from highway.foundations.log_lines import counted
 
 _PAGE_ROWS = "5000"
 _SHOWN_CHARS = 60

@@ -10,7 +10,7 @@ from highway.cli.ownership import keeping_owner
 from highway.config import Settings, Source
 from highway.config.last_run import find_source
 from highway.config.other_log import describe_unmatched
-from highway.log_lines import LogHandler, counted
+from highway.foundations.log_lines import LogHandler, counted
 
 
 @click.command()

@@ -17,7 +17,7 @@ from highway.config.problems import KeyPath, render_path
 from highway.config.sources import load_document
 from highway.config.yaml_loader import Document
 from highway.errors import ConfigError
-from highway.installed import Installed, installed_broker, installed_brokers, installed_with
+from highway.foundations.installed import Installed, installed_broker, installed_brokers, installed_with
 
 _MAX_LINKS = 40  # Linux follows at most this many symbolic links in one path
 

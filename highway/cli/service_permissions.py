@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from highway.installed import Installed, install_root
+from highway.foundations.installed import Installed, install_root
 
 # Earlier folders take precedence, see systemd.unit(5).
 _UNIT_FOLDERS = ("etc", "run", "usr/local/lib", "usr/lib", "lib")

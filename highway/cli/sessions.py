@@ -13,7 +13,7 @@ from highway.cli.output import age, json_option, number, print_object, print_obj
 from highway.cli.positions import POSITION
 from highway.cli.user_sessions import drop_sessions_of
 from highway.clock import SystemClock
-from highway.log_lines import counted, rfc3339
+from highway.foundations.log_lines import counted, rfc3339
 
 
 @click.group(cls=Noun)

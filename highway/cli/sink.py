@@ -12,7 +12,7 @@ from highway.cli.config_search import config_option, find_configuration, find_da
 from highway.cli.exits import CommandError, Exit
 from highway.cli.nouns import Noun
 from highway.cli.output import json_option, print_objects, remark
-from highway.log_lines import counted
+from highway.foundations.log_lines import counted
 
 
 @click.group(cls=Noun)

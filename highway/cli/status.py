@@ -9,7 +9,7 @@ from highway import speedups
 from highway.cli.admin_socket import ask
 from highway.cli.config_search import broker_options
 from highway.cli.output import age, json_option, number, print_object, print_objects, size, span
-from highway.log_lines import counted
+from highway.foundations.log_lines import counted
 
 
 @click.command()

@@ -12,7 +12,7 @@ from highway.cli.output import Row, print_objects
 from highway.cli.terminal import say
 from highway.config.passwords import MAX_STORED_NAMES
 from highway.errors import HighwayError
-from highway.log_lines import counted, rfc3339
+from highway.foundations.log_lines import counted, rfc3339
 
 # Users per request. Half the API's maximum keeps the body within its size limit even with long names.
 _AT_ONCE = MAX_STORED_NAMES // 2

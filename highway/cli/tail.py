@@ -18,7 +18,7 @@ from highway.cli.log_or_topic import is_topic, log_or_topic_argument, nothing_fo
 from highway.cli.output import Row, json_option, print_object, remark
 from highway.cli.positions import POSITION
 from highway.cli.unknown_topics import remark_if_unknown
-from highway.log_lines import rfc3339
+from highway.foundations.log_lines import rfc3339
 
 # Delay before the next request when the log had no new records.
 INTERVAL_S = 0.2

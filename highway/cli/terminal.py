@@ -8,7 +8,7 @@ import sys
 
 import click
 
-from highway.log_lines import printable
+from highway.foundations.log_lines import printable
 
 
 def say(line: str, *, err: bool = False) -> None:

@@ -9,8 +9,8 @@ from highway.cli.exits import CommandError
 from highway.cli.log_or_topic import TOPIC_ADVICE
 from highway.cli.output import remark
 from highway.errors import HighwayError
+from highway.foundations.typos import nearest
 from highway.mqtt.topics import matches
-from highway.typos import nearest
 
 _MAX_ROWS = 200  # maximum devices to fetch; if a search finds more, the "no known topic" note is not printed
 _LIKENESS = 0.8

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import click
 
 from highway.cli.help_texts import commands_with_verb, examples_of
-from highway.typos import character_mistake, nearest
+from highway.foundations.typos import character_mistake, nearest
 
 _LIKENESS = 0.72  # minimum spelling similarity for a suggestion; any lower, and `--topic` would suggest `--open`
 _MAX_EXAMPLES = 4

@@ -6,7 +6,7 @@ from typing import Any
 from highway.cli.admin_socket import ask
 from highway.cli.output import number, print_object, table
 from highway.cli.terminal import say
-from highway.log_lines import counted
+from highway.foundations.log_lines import counted
 
 _PATH = "user-sessions"
 

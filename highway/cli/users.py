@@ -55,8 +55,8 @@ from highway.config.passwords import (
 from highway.config.sources import find_password_file
 from highway.config.text_files import decode_text
 from highway.errors import HighwayError
-from highway.log_lines import counted
-from highway.typos import looks_like_names
+from highway.foundations.log_lines import counted
+from highway.foundations.typos import looks_like_names
 
 _MAX_NAMES_BYTES = 16 * 1024 * 1024
 _MAX_NAMES = 500_000  # about as many as a password file can have

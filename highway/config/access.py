@@ -20,7 +20,7 @@ from highway.config.schema import AclRuleSection, AuthSection, ConfigFile, HttpS
 from highway.config.secret_files import Secret, SecretError, find_secret_file, read_secret, read_token
 from highway.config.tokens import TokenSettings, read_token_settings
 from highway.config.yaml_loader import Document
-from highway.log_lines import counted
+from highway.foundations.log_lines import counted
 
 _AUTH: KeyPath = ("auth",)
 _FLOAT = re.compile(r"-?[0-9]+\.[0-9]+")

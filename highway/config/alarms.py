@@ -5,7 +5,7 @@ from typing import Annotated, Any, Self
 from pydantic import Field, PlainValidator, WithJsonSchema, model_validator
 
 from highway.config.sections import Section, Unit, duration
-from highway.durations import SCHEMA_PATTERN, format_duration, parse_duration
+from highway.foundations.durations import SCHEMA_PATTERN, format_duration, parse_duration
 from highway.readings.values import CONVERTERS, to_number
 
 MAX_TEXT_CHARS = 200  # maximum length of a text value in an alarm or alarm rule

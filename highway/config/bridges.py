@@ -39,8 +39,8 @@ from highway.config.sections import (
 from highway.config.units import format_address, parse_address
 from highway.config.yaml_loader import Document
 from highway.errors import CertificateError, MqttError
+from highway.foundations.tls import client_context
 from highway.mqtt.topics import intersection, matches, validate_topic_name
-from highway.tls import client_context
 
 _WHOLE_TOPIC = "%t"
 _DIRECTIONS = ("out", "in", "both")

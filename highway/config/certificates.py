@@ -12,7 +12,7 @@ from pathlib import Path
 from highway.config.schema import TlsSection
 from highway.config.text_files import TextFileError, read_bytes
 from highway.errors import CertificateError
-from highway.tls import probing_context, server_context
+from highway.foundations.tls import probing_context, server_context
 
 _CERTIFICATE = b"-----BEGIN CERTIFICATE-----"
 _KEY = b"PRIVATE KEY-----"

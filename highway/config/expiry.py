@@ -17,7 +17,7 @@ from highway.config.schema import ConfigFile, TlsSection
 from highway.config.text_files import TextFileError, read_bytes
 from highway.config.yaml_loader import Document
 from highway.errors import CertificateError
-from highway.log_lines import counted, rfc3339
+from highway.foundations.log_lines import counted, rfc3339
 
 _HOUR_S = 3600
 _DAY_S = 86_400

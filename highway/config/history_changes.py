@@ -15,7 +15,7 @@ from highway.config.topic_entries import Coverage
 from highway.config.topic_moves import Move, Route, moved_topics
 from highway.config.units import format_size
 from highway.descriptions import UNDESCRIBED, Description
-from highway.matching import DOLLAR_TOPICS
+from highway.foundations.matching import DOLLAR_TOPICS
 
 
 class HistoryRules(NamedTuple):

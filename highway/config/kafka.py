@@ -10,7 +10,7 @@ from highway.config.sink_kinds import TargetSection
 from highway.config.units import parse_address
 from highway.config.yaml_loader import Document
 from highway.errors import CertificateError
-from highway.tls import client_context
+from highway.foundations.tls import client_context
 
 _TOPIC = r"(?!\.\.?$)[a-zA-Z0-9._-]{1,249}"
 _NO_TOPIC = "is not a Kafka topic: use up to 249 letters, digits, '.', '_' and '-'; MQTT filters belong in `topics`"

@@ -7,7 +7,7 @@ from highway.config.schema import ConfigFile, LogKeys, TopicSection
 from highway.config.topic_entries import ALARMS_LOG, DOLLAR_LOG, OTHER_FILTER, OTHER_LOG
 from highway.config.units import format_duration, format_size
 from highway.config.yaml_loader import Document
-from highway.matching import DOLLAR_TOPICS
+from highway.foundations.matching import DOLLAR_TOPICS
 from highway.storage.settings import DAY_MS, MIB
 
 # The built-in retention of the log `other`. The `defaults` section can raise these limits, but not lower them: in

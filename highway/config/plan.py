@@ -22,7 +22,7 @@ from highway.config.sink_urls import KINDS_WITH_URL, MaskedUrl
 from highway.config.topic_entries import BUILT_IN_LOGS, OTHER_LOG
 from highway.config.topic_moves import moved_topics
 from highway.config.yaml_output import to_tree
-from highway.log_lines import counted, hide_credentials
+from highway.foundations.log_lines import counted, hide_credentials
 from highway.storage import Deletion, LogSettings
 from highway.storage.settings import Durability
 

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from highway.log_lines import HIDDEN, hide_credentials
+from highway.foundations.log_lines import HIDDEN, hide_credentials
 
 KeyPath = tuple[str | int, ...]
 

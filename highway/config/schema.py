@@ -48,7 +48,7 @@ from highway.config.sections import (
 from highway.config.sinks import SinkSection
 from highway.config.tokens import JwtSection
 from highway.config.units import format_address, is_loopback
-from highway.matching import DOLLAR_TOPICS
+from highway.foundations.matching import DOLLAR_TOPICS
 from highway.mqtt import MAX_LEVELS
 from highway.storage.settings import LogSettings, StorageSettings
 

@@ -37,11 +37,11 @@ from highway.config.units import (
     parse_rate,
     parse_size,
 )
-from highway.durations import SCHEMA_PATTERN, format_duration, parse_duration
 from highway.errors import MqttError
+from highway.foundations.durations import SCHEMA_PATTERN, format_duration, parse_duration
+from highway.foundations.tls import server_context
+from highway.foundations.typos import wildcard_remedy
 from highway.mqtt.topics import validate_topic_filter
-from highway.tls import server_context
-from highway.typos import wildcard_remedy
 
 _SIZE_PATTERN = "[0-9]{1,19} ?(B|[kMGT]B|[KMGT]iB)"
 

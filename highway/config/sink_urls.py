@@ -6,7 +6,7 @@ Providers put keys anywhere: `?code=KEY`, `?sig=KEY`, `/hooks/KEY`. So a part is
 import re
 from urllib.parse import SplitResult, quote, unquote, unquote_plus, urlsplit
 
-from highway.log_lines import HIDDEN
+from highway.foundations.log_lines import HIDDEN
 
 # The query parameters whose values are shown, for each kind of sink that has a `url`.
 _HARMLESS = {

@@ -24,10 +24,10 @@ from highway.config.yaml_loader import Document
 from highway.descriptions import Description
 from highway.errors import CertificateError, HighwayError
 from highway.exporting.rows import RESERVED_NAMES
-from highway.extras import install_command
-from highway.log_lines import HIDDEN
+from highway.foundations.extras import install_command
+from highway.foundations.log_lines import HIDDEN
+from highway.foundations.tls import client_context
 from highway.mqtt.topics import intersection
-from highway.tls import client_context
 
 # Matches a line with exactly one URL and no trailing comment.
 _ONE_URL = re.compile(r"[a-zA-Z0-9]{1,32}://(?!.*[\s,]\w+://|.*\s#).*")

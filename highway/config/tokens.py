@@ -13,7 +13,7 @@ from highway.config.text_files import TextFileError, read_text
 from highway.config.units import is_host, is_loopback
 from highway.config.yaml_loader import Document
 from highway.errors import CertificateError, KeySetError
-from highway.tls import client_context
+from highway.foundations.tls import client_context
 
 DISCOVERY_PATH = "/.well-known/openid-configuration"
 # The limit for a key set or a discovery document. A key takes about 2 KiB if it comes with its certificate.

@@ -1,4 +1,6 @@
-"""Sizes and rates with units, such as `64MiB`, `1000/s` and `64KiB/s`. For durations, see `highway.durations`.
+"""Sizes and rates with units, such as `64MiB`, `1000/s` and `64KiB/s`.
+
+For durations, see `highway.foundations.durations`.
 
 A number without a unit is an error, because it could mean MB or MiB. Forms that other tools read in different ways
 (`1e6`, `64M`, `1.500GB`) are errors too. Unambiguous variants such as `1.5GB` and `64 mib` are accepted.
@@ -9,7 +11,7 @@ import re
 from fractions import Fraction
 
 from highway.broker.access.token_bucket import Rate
-from highway.durations import (
+from highway.foundations.durations import (
     AMOUNT,
     form_error,
     format_duration as format_duration,  # noqa: PLC0414  re-exported

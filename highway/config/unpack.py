@@ -12,7 +12,7 @@ from highway.config.sections import FilePath
 from highway.config.sink_kinds import TargetSection
 from highway.config.text_files import TextFileError, read_bytes
 from highway.errors import HighwayError
-from highway.extras import is_installed
+from highway.foundations.extras import is_installed
 from highway.readings.decoding import FIELD_PATTERN
 
 KEY = "$key"

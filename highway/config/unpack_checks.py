@@ -15,7 +15,7 @@ from highway.config.unpack import (
     UnpackSection,
 )
 from highway.config.yaml_loader import Document
-from highway.extras import install_command
+from highway.foundations.extras import install_command
 from highway.mqtt.topics import intersection, matches
 
 _ANY = "\x01"  # replaces a wildcard in sample topics; no real filter has this level

@@ -8,7 +8,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
 from highway.config.unpack import DescriptorsError, UnpackSection
-from highway.typos import nearest
+from highway.foundations.typos import nearest
 
 _PROTOC = "protoc --include_imports --descriptor_set_out=NAME.desc NAME.proto"
 _PROTO_SOURCE = re.compile(rb"\bmessage\s+\w+\s*\{")

@@ -12,7 +12,7 @@ from highway.config.settings import Settings
 from highway.config.sink_urls import KINDS_WITH_URL, MaskedUrl
 from highway.config.variables import escape
 from highway.config.yaml_loader import Document
-from highway.log_lines import hide_credentials
+from highway.foundations.log_lines import hide_credentials
 
 # Prefer libyaml, which is five times faster, because a reload writes YAML while clients publish.
 _DUMPER: Any = getattr(yaml, "CSafeDumper", yaml.SafeDumper)

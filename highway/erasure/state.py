@@ -8,7 +8,6 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeAlias
 
-from highway import stored_keys as keys
 from highway.alarms.silence.device_store import filtered_parts
 from highway.bridge.dead_letters import refused_topics
 from highway.bridge.upgrades import decode_queued
@@ -19,8 +18,9 @@ from highway.broker.publishing.wills import decode_will
 from highway.broker.sessions.inflight import NO_CONTENT, RELEASED, SENT_1, decode_entry, encode_entry
 from highway.broker.sessions.stored_format import decode_delayed
 from highway.config.bridges import TopicRule, rule_for
+from highway.foundations import stored_keys as keys
+from highway.foundations.record_fields import TOPIC
 from highway.mqtt.topics import percent_encoded
-from highway.record_fields import TOPIC
 from highway.storage import KeyValues
 
 from .topics import ErasedTopics

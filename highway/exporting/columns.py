@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 
 from highway.descriptions import SENML, Description
 from highway.errors import HighwayError
+from highway.foundations.typos import nearest
 from highway.readings.decoding import (
     BARE_OR_VALUE,
     WHOLE,
@@ -26,7 +27,6 @@ from highway.readings.decoding import (
 )
 from highway.readings.rare_fields import RARE_EXAMPLES
 from highway.readings.values import CONVERTERS, is_long_integer, is_missing, to_number
-from highway.typos import nearest
 
 from .statements import Use, Uses
 

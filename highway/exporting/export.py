@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from highway.errors import HighwayError
+from highway.foundations.record_fields import COMMIT_MS, OFFSET, PAYLOAD, PROPERTIES
 from highway.readings.decoding import Column, Decoder
 from highway.readings.selection import NO_END
-from highway.record_fields import COMMIT_MS, OFFSET, PAYLOAD, PROPERTIES
 from highway.storage import DISK, replace_file
 from highway.storage.disk.bulk_writes import open_bulk_file
 from highway.storage.segment.records import Record

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from highway.errors import HighwayError
-from highway.log_lines import rfc3339
+from highway.foundations.log_lines import rfc3339
 from highway.readings.decoding import COMMIT_TIME, FIELD_PATTERN, WHOLE, Column, Decoder, as_columns, path_of
 from highway.readings.values import CONVERTERS, to_text
 from highway.storage.segment.records import FLAG_QOS_MASK, FLAG_RETAIN, Record

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from highway.foundations.record_fields import COMMIT_MS, TOPIC
 from highway.mqtt.topics import matches
-from highway.record_fields import COMMIT_MS, TOPIC
 from highway.storage import Record
 
 MAX_CACHED_TOPICS = 65_536

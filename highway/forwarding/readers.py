@@ -15,8 +15,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from operator import itemgetter
 
-from highway.log_lines import about
-from highway.record_fields import OFFSET, TOPIC
+from highway.foundations.log_lines import about
+from highway.foundations.record_fields import OFFSET, TOPIC
 from highway.storage import Gap, Record
 
 from .offsets import OffsetSet

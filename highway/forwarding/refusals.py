@@ -2,7 +2,7 @@
 
 import logging
 
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 
 from .offsets import OffsetSet
 from .policy import Action, SendFailure, action_after

@@ -8,18 +8,18 @@ from typing import Any, NamedTuple, TypeAlias
 from highway.broker.core import Core
 from highway.broker.history_logs import history_log_of
 from highway.broker.logs.feed import Feed
-from highway.callbacks import result_of
 from highway.descriptions import Description
 from highway.errors import OffsetError
+from highway.foundations.callbacks import result_of
+from highway.foundations.record_fields import OFFSET, PAYLOAD, TOPIC
+from highway.foundations.turns import Turns
 from highway.readings.blocks import Block, UnreadableBlockError
 from highway.readings.decoding import Column, described_path
 from highway.readings.runs import Run
 from highway.readings.selection import Period
 from highway.readings.stamping import stamped_readings
 from highway.readings.state import DATED, FOLLOWED, Stamp
-from highway.record_fields import OFFSET, PAYLOAD, TOPIC
 from highway.storage import Log, Record, RecordBatch
-from highway.turns import Turns
 
 from .running import read_coverage
 

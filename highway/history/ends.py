@@ -6,8 +6,8 @@ write that deletes the history's limits (`server/history_holds.py`). It is delet
     key: HISTORY_END + the message log's name      value: the first offset that gets no history, as a decimal number
 """
 
+from highway.foundations.stored_keys import HISTORY_END, HISTORY_LIMITS
 from highway.storage import KeyValues
-from highway.stored_keys import HISTORY_END, HISTORY_LIMITS
 
 
 def end_put(log: str, offset: int | None) -> tuple[bytes, bytes | None]:

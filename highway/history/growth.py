@@ -6,13 +6,13 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate, chain
 from statistics import median
 
-from highway.compression import compress
 from highway.descriptions import Description
-from highway.ranges import subtract
+from highway.foundations.compression import compress
+from highway.foundations.ranges import subtract
+from highway.foundations.record_fields import COMMIT_MS, PAYLOAD
 from highway.readings.blocks import Block, Keys
 from highway.readings.decoding import as_columns
 from highway.readings.selection import NO_END, Period, Selection
-from highway.record_fields import COMMIT_MS, PAYLOAD
 from highway.storage import Columns, Record
 from highway.storage.checking.stored_records import iterate_batches, iterate_records, offset_at, offset_of_last
 from highway.storage.recovery.log_recovery import RecoveredLog

@@ -17,7 +17,7 @@ from highway.broker.logs.feed import messages_between
 from highway.broker.logs.retention_hooks import RetentionHooks
 from highway.broker.recent_losses import Part, loss_puts
 from highway.errors import StorageError
-from highway.log_lines import counted
+from highway.foundations.log_lines import counted
 from highway.storage import AGE, SIZE
 from highway.tasks import stop_tasks
 

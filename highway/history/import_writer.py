@@ -6,7 +6,7 @@ Owner: the event loop.
 from collections.abc import Iterator, Sequence
 from functools import partial
 
-from highway.callbacks import result_of
+from highway.foundations.callbacks import result_of
 from highway.readings.imports import SIGNPOST, SIGNPOST_TOPIC
 from highway.storage import SAFE, Engine, Log
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 from functools import partial
 
 from highway.broker.history_logs import is_history_log
-from highway.callbacks import result_of
+from highway.foundations.callbacks import result_of
 from highway.readings.coverage import Extent
 from highway.readings.marks import Mark, Span
 from highway.storage import Deletion, Engine, Log, skip_gaps

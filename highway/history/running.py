@@ -6,8 +6,8 @@ from highway.broker import Broker
 from highway.broker.core import Core
 from highway.broker.history_logs import history_log_of, is_history_log, message_log_of
 from highway.broker.logs.feed import Feed
-from highway.callbacks import result_of
 from highway.errors import OffsetError
+from highway.foundations.callbacks import result_of
 from highway.readings.coverage import Coverage, Extent, coverage_of
 from highway.readings.marks import MARK_FILTERS, Mark, last_mark_in
 from highway.storage import Log, RecordBatch

@@ -15,8 +15,8 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any
 
-from highway.compression import compress, decompressor
 from highway.descriptions import Description
+from highway.foundations.compression import compress, decompressor
 from highway.readings.block_encoding import Steps
 from highway.readings.blocks import HEAD
 from highway.readings.selection import NO_END, Period, Selection

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from highway.errors import CertificateError, StorageError
+from highway.foundations.tls import client_context
 from highway.storage.settings import StorageSettings
-from highway.tls import client_context
 
 _MAX_FILE_BYTES = 1 << 20
 _JWT = re.compile(rb"BEGIN NATS USER JWT-+\s+([\w.=-]+)")

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from zstandard import FRAME_HEADER, compress, decompress
 
-from highway.stored_keys import SESSION
+from highway.foundations.stored_keys import SESSION
 
 from .client_keys import ClientKeys
 from .errors import ConflictError, MissingStreamError, UnavailableError

@@ -6,8 +6,8 @@ because every node must know whether a group has members.
 
 from collections.abc import Collection, Iterable, Iterator
 
+from highway.foundations.stored_keys import SUBSCRIPTION, Trait, prefixes_with
 from highway.mqtt.topics import SHARE_PREFIX
-from highway.stored_keys import SUBSCRIPTION, Trait, prefixes_with
 
 from .format import Put
 

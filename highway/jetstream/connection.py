@@ -22,9 +22,9 @@ from nats.aio.msg import Msg
 from nats.errors import Error as NatsError, MaxPayloadError, NoRespondersError, SlowConsumerError
 
 from highway.errors import StorageError
-from highway.log_lines import about, hide_credentials
+from highway.foundations.log_lines import about, hide_credentials
+from highway.foundations.tls import client_context, explain
 from highway.tasks import Tasks, stop_tasks
-from highway.tls import client_context, explain
 
 from .access import Access, takes_anyone
 from .errors import NoResponderError, RefusedError, UnavailableError

@@ -40,8 +40,8 @@ from zlib import crc32
 from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError
 
 from highway.errors import StorageError
-from highway.matching import FilterSet, has_wildcard, join_names, split_names
-from highway.record_fields import COMMIT_MS, OFFSET
+from highway.foundations.matching import FilterSet, has_wildcard, join_names, split_names
+from highway.foundations.record_fields import COMMIT_MS, OFFSET
 from highway.storage import Columns, Log, Record, RecordBatch
 from highway.storage.segment.byte_order import from_big_endian, to_big_endian
 from highway.storage.segment.records import SparseBatch

@@ -13,7 +13,8 @@ from functools import partial
 from typing import Any
 
 from highway.errors import DiskFullError, OffsetGapError, OffsetNotFoundError, StorageError
-from highway.ranges import subtract
+from highway.foundations.ranges import subtract
+from highway.foundations.stored_keys import HISTORY_LOG_PREFIX
 from highway.storage import (
     AGE,
     ORDER,
@@ -30,7 +31,6 @@ from highway.storage import (
 )
 from highway.storage.gaps import RETENTION, UNCLEAN_STOP, RecordCounter, add_gap, find_gap, override_gap, pass_gaps
 from highway.storage.segment.records import JoinedBatch, encode_columns
-from highway.stored_keys import HISTORY_LOG_PREFIX
 
 from .errors import UnavailableError
 from .format import Entry, Position, Put, Stored, batches, decode_entry

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from highway.errors import StorageError
-from highway.tls import client_context
+from highway.foundations.tls import client_context
 
 from .access import Access, takes_anyone
 

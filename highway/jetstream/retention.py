@@ -25,7 +25,7 @@ from functools import partial
 from typing import Any
 
 from highway.errors import StorageError
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.storage import AGE
 
 from .cluster import NatsCluster

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from highway.errors import StorageError
-from highway.log_lines import hide_credentials
+from highway.foundations.log_lines import hide_credentials
 
 from .access import NO_FILES, Access
 from .errors import UnavailableError

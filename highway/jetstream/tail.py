@@ -8,7 +8,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Sequence
 from typing import TypeAlias
 
-from highway.matching import has_wildcard
+from highway.foundations.matching import has_wildcard
 from highway.storage import RecordBatch
 
 from .format import Position

@@ -4,7 +4,7 @@ JetStream can search only by the time at which it stored a stream message. That 
 copied by `highway migrate` keep their earlier commit times. Some stream messages contain no records at all.
 """
 
-from highway.log_lines import rfc3339
+from highway.foundations.log_lines import rfc3339
 
 from .format import Stored, decode_entry
 from .link import Link

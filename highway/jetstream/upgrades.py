@@ -13,9 +13,9 @@ from contextlib import suppress
 from typing import Any
 
 from highway.errors import StorageError
+from highway.foundations.stored_keys import COMPARED
 from highway.storage.interface import Arrival, Wish
 from highway.storage.upgrades import content_of, version_of
-from highway.stored_keys import COMPARED
 
 from .client_keys import ClientKeys, is_client_key
 from .errors import MissingStreamError

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from highway.errors import MalformedPacketError, ProtocolError
-from highway.matching import (  # re-exported as part of this module's interface
+from highway.foundations.matching import (  # re-exported as part of this module's interface
     DOLLAR_TOPICS,
     has_wildcard as has_wildcard,  # noqa: PLC0414
     levels_cover as levels_cover,  # noqa: PLC0414

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 import zstandard
 from pydantic_core import from_json
 
-from highway.compression import compressor
+from highway.foundations.compression import compressor
 
 from .blocks import BINARY, DECIMALS, HEAD, JSON, TYPECODES, VERSION, Keys
 from .values import EXACT_IN_FLOAT

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple, TypeAlias
 import zstandard
 from pydantic_core import from_json
 
-from highway.compression import decompressor
 from highway.errors import StorageError
+from highway.foundations.compression import decompressor
 
 from .decoding import BARE_OR_VALUE, FieldPath, FirstOf, Location, value_at
 

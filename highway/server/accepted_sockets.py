@@ -15,7 +15,7 @@ import ssl
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 
 from .connection import Connections, ServerConnection
 from .handshakes import Handshake, HandshakeThreads, explain_failure

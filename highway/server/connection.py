@@ -21,7 +21,7 @@ from highway.broker.large_payloads import LARGE_BYTES
 from highway.broker.sessions.link import UNLIMITED_CREDIT, PacedSender
 from highway.broker.turns import Deliveries
 from highway.errors import MqttError
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.mqtt import V5, ReasonCode
 from highway.mqtt.packet_groups import end_of_packet, group_packets, start_of_payload
 

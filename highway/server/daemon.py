@@ -18,8 +18,8 @@ import uvloop
 from highway.broker import Broker
 from highway.config import Settings, Source
 from highway.errors import NodeExpelledError, StorageError
-from highway.log_lines import LogHandler
-from highway.process import (
+from highway.foundations.log_lines import LogHandler
+from highway.foundations.process import (
     open_file_limit,
     raise_open_file_limit,
     release_free_memory,

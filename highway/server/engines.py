@@ -13,10 +13,10 @@ from highway.broker.extensions.generations import Generations
 from highway.clock import Clock
 from highway.config import Settings
 from highway.errors import StorageError
-from highway.extras import install_command
-from highway.log_lines import hide_credentials
+from highway.foundations.extras import install_command
+from highway.foundations.log_lines import hide_credentials
+from highway.foundations.stored_keys import MIGRATION_MARK
 from highway.storage import Engine, Storage
-from highway.stored_keys import MIGRATION_MARK
 from highway.tasks import Tasks
 
 from .cluster.shared_topics import SharedTopics
@@ -25,7 +25,9 @@ from .upgrades import earlier_generation
 if TYPE_CHECKING:
     from highway.jetstream import JetStream
 
-MIGRATION = MIGRATION_MARK + b"migration"  # key of the mark that `highway migrate` sets; see `highway.migration`
+MIGRATION = (
+    MIGRATION_MARK + b"migration"
+)  # key of the mark that `highway migrate` sets; see `highway.importing.migration`
 
 logger = logging.getLogger("highway.server")
 

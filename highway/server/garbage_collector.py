@@ -20,7 +20,7 @@ from collections.abc import Callable
 from functools import partial
 from time import process_time
 
-from highway.process import release_free_memory, resident_bytes
+from highway.foundations.process import release_free_memory, resident_bytes
 from highway.tasks import Regular, Tasks
 
 logger = logging.getLogger("highway.server")

@@ -9,9 +9,9 @@ from highway.broker.delivery.groups.counting import Waiting
 from highway.broker.delivery.groups.group import Group
 from highway.broker.operations.groups import LOOKUPS, count_waiting, group_detail, known_detail, known_waiting
 from highway.broker.turns import Lookups
-from highway.callbacks import result_of
 from highway.errors import StorageError
-from highway.turns import in_turns
+from highway.foundations.callbacks import result_of
+from highway.foundations.turns import in_turns
 
 T = TypeVar("T")
 

@@ -6,13 +6,13 @@ from functools import partial
 
 from highway.broker.history_logs import is_history_log, message_log_of
 from highway.broker.logs.routing_epochs import stored_epochs
-from highway.callbacks import result_of
 from highway.config import Settings, Source
 from highway.config.history_changes import HistoryRules, StoredHistories, history_warnings
 from highway.config.last_run import LAST_GOOD, LastRun, descriptions_of, read_last_run
 from highway.config.topic_moves import Route
 from highway.descriptions import Description, entry_of
 from highway.errors import StorageError
+from highway.foundations.callbacks import result_of
 from highway.storage import Deletion, Engine
 
 from .cluster.shared_topics import SharedTopics

@@ -28,13 +28,13 @@ from typing import NamedTuple
 
 from highway.broker.history_logs import history_log_of, is_history_log, message_log_of
 from highway.broker.logs.feed import messages_between
-from highway.callbacks import result_of
 from highway.config.history import HistoryLimits, history_limits
 from highway.errors import StorageError
+from highway.foundations.callbacks import result_of
+from highway.foundations.log_lines import rfc3339
+from highway.foundations.stored_keys import HISTORY_LIMITS
 from highway.history.ends import end_put, logs_with_writer, read_end
-from highway.log_lines import rfc3339
 from highway.storage import SAFE, Deletion, Engine, KeyValues, Log, LogSettings
-from highway.stored_keys import HISTORY_LIMITS
 
 logger = logging.getLogger("highway.server")
 

@@ -17,8 +17,8 @@ from highway.config.last_run import descriptions_after, descriptions_of
 from highway.config.plan import unnamed_logs_warnings
 from highway.config.topic_entries import BUILT_IN_LOGS
 from highway.errors import DiskFailedError, NodeExpelledError, StorageError
+from highway.foundations.log_lines import LogHandler
 from highway.history.histories import Histories
-from highway.log_lines import LogHandler
 from highway.metrics import Histogram
 from highway.storage import Engine, Storage
 from highway.tasks import Tasks

@@ -18,8 +18,8 @@ from highway.broker.access.token_bucket import TokenBuckets
 from highway.broker.core import Core
 from highway.broker.memory_budget import LIMIT
 from highway.config.units import format_address
-from highway.log_lines import about
-from highway.process import open_file_limit
+from highway.foundations.log_lines import about
+from highway.foundations.process import open_file_limit
 
 logger = logging.getLogger("highway.server")
 

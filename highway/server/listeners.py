@@ -27,7 +27,7 @@ from highway.config.expiry import ExpiringFile, files_of_listener
 from highway.config.schema import ANY_PATH, UNIX_PEER, ListenerSection
 from highway.config.units import format_address
 from highway.errors import HighwayError
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.mqtt import ReasonCode
 from highway.mqtt.topics import matches
 

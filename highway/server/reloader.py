@@ -34,7 +34,6 @@ from highway.broker.stored_descriptions import (
     with_earlier_keys,
     with_stored_edits,
 )
-from highway.callbacks import result_of
 from highway.config import Settings
 from highway.config.expiry import ExpiringFile, files_of_clients
 from highway.config.last_run import LAST_GOOD, descriptions_after, record_run, write_if_changed
@@ -43,8 +42,9 @@ from highway.config.settings import digests_of
 from highway.config.sources import Source
 from highway.config.yaml_output import to_yaml
 from highway.errors import ConfigError, HighwayError, ReloadRefusedError, StorageError
+from highway.foundations.callbacks import result_of
+from highway.foundations.log_lines import LogHandler, counted
 from highway.history.histories import Histories
-from highway.log_lines import LogHandler, counted
 from highway.metrics import Histogram
 from highway.storage import SAFE, Deletion, LogSettings
 from highway.tasks import stop_tasks

@@ -12,12 +12,12 @@ from dataclasses import replace
 from functools import partial
 
 from highway.broker.history_logs import history_log_of, is_history_log
-from highway.callbacks import result_of
 from highway.config import Settings, Source
 from highway.config.history import higher_limit
 from highway.config.last_run import Kept, LastRun, read_last_run
 from highway.errors import ConfigError, StorageError
-from highway.log_lines import counted
+from highway.foundations.callbacks import result_of
+from highway.foundations.log_lines import counted
 from highway.storage import Deletion, Engine, LogSettings
 
 from .history_holds import waiting_for_writers, without_history_limits

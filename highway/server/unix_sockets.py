@@ -4,8 +4,8 @@ import errno
 import socket
 from pathlib import Path
 
-from highway.file_owners import create_entry
-from highway.process import socket_address
+from highway.foundations.file_owners import create_entry
+from highway.foundations.process import socket_address
 
 # Value of `socket_access` -> mode of the file. A client needs the permission to write.
 SOCKET_MODES = {"owner": 0o600, "group": 0o660, "all": 0o666}

@@ -30,7 +30,7 @@ from websockets.typing import Subprotocol
 
 from highway.config.schema import ANY_PATH, ListenerSection
 from highway.config.units import is_loopback
-from highway.log_lines import hide_credentials
+from highway.foundations.log_lines import hide_credentials
 from highway.mqtt.packet_groups import group_packets
 
 from .connection import Connections, ServerConnection

@@ -20,7 +20,7 @@ from highway.config.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.readers import NO_END, RangeReader, SourceReader, SourceTrack
 from highway.forwarding.window import Window
-from highway.record_fields import OFFSET, PAYLOAD, TOPIC
+from highway.foundations.record_fields import OFFSET, PAYLOAD, TOPIC
 from highway.storage import Record
 
 from .rows import Portion, Row, by_message

@@ -13,7 +13,7 @@ from datetime import datetime
 from http import HTTPStatus
 
 from highway.forwarding.policy import SendFailure
-from highway.record_fields import COMMIT_MS
+from highway.foundations.record_fields import COMMIT_MS
 
 from .rows import Row
 

@@ -36,13 +36,13 @@ from urllib.parse import quote
 
 from highway.broker import Broker
 from highway.broker.logs.feed import Feed
-from highway.callbacks import time_at
 from highway.config.sinks import SinkSection
-from highway.extras import install_command
-from highway.file_owners import create_directory
 from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.readers import RangeReader
-from highway.record_fields import COMMIT_MS, OFFSET, PAYLOAD
+from highway.foundations.callbacks import time_at
+from highway.foundations.extras import install_command
+from highway.foundations.file_owners import create_directory
+from highway.foundations.record_fields import COMMIT_MS, OFFSET, PAYLOAD
 from highway.storage import DISK, Record
 
 from .rows import Row, by_message

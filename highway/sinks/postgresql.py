@@ -20,8 +20,8 @@ from typing import Any
 
 from highway.config.sink_urls import MaskedUrl
 from highway.config.sinks import SinkSection
-from highway.extras import install_command
-from highway.log_lines import rfc3339
+from highway.foundations.extras import install_command
+from highway.foundations.log_lines import rfc3339
 from highway.tasks import CLEANUP_S
 
 from .postgresql_connection import open_connection

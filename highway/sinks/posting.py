@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from highway.config.sink_urls import MaskedUrl
 from highway.config.sinks import PostedSection, SinkSection
-from highway.tls import explain
+from highway.foundations.tls import explain
 
 from .rows import Row
 from .sink import TargetError

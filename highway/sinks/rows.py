@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 
 from highway.config.sinks import SinkSection
 from highway.descriptions import UNDESCRIBED, Description
+from highway.foundations.record_fields import COMMIT_MS, OFFSET, TOPIC
 from highway.mqtt.topics import matches
 from highway.readings.batched_readings import split
 from highway.readings.decoding import COMMIT_TIME, Column, Decoder, as_columns, path_of
-from highway.record_fields import COMMIT_MS, OFFSET, TOPIC
 from highway.storage import Columns, Record
 
 MAX_TOPICS = 65_536  # size of the cache that records whether a topic matches the sink's filters

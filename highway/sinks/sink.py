@@ -10,7 +10,7 @@ from highway.errors import HighwayError
 from highway.forwarding.filter_periods import Selector
 from highway.forwarding.forwarder import Forwarder
 from highway.forwarding.policy import SendFailure
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 
 from .rows import Row, RowMaker
 

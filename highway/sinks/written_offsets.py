@@ -21,7 +21,7 @@ from highway.broker.extensions import generations
 from highway.broker.logs.removed_logs import Removed
 from highway.forwarding.positions import Memory
 from highway.forwarding.readers import RangeReader, SourceTrack
-from highway.record_fields import COMMIT_MS, OFFSET
+from highway.foundations.record_fields import COMMIT_MS, OFFSET
 from highway.storage import Record
 
 from .rows import Row

@@ -3,6 +3,7 @@
 README.md describes its promises and parts, and FORMAT.md the files.
 """
 
+from highway.foundations.stored_keys import COMPARED
 from highway.storage.checkpoint.meta import Meta
 from highway.storage.disk.filesystem import DISK, FileSystem
 from highway.storage.disk.small_files import replace_file
@@ -36,4 +37,3 @@ from highway.storage.segment.records import (
 )
 from highway.storage.settings import BALANCED, FAST, SAFE, Durability, LogSettings, StorageSettings, unconfigured
 from highway.storage.upgrades import content_of, following_put
-from highway.stored_keys import COMPARED

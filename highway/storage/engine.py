@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from highway.clock import Clock
-from highway.coroutines import answer_to, run
 from highway.errors import DataDirectoryError, DiskFailedError, DiskFullError, ReadOnlyError, StorageError
+from highway.foundations.coroutines import answer_to, run
 from highway.storage.checkpoint.checkpoint import LogState
 from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.checkpoint.meta import Meta

@@ -6,7 +6,7 @@ from itertools import accumulate
 from operator import attrgetter
 from typing import NamedTuple
 
-from highway.ranges import subtract
+from highway.foundations.ranges import subtract
 
 CORRUPTION = "corruption"
 RETENTION = "retention"

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from highway.broker.operations import broker_uptime
-from highway.callbacks import result_of
+from highway.foundations.callbacks import result_of
 from highway.history import last_value_cache
 from highway.history.last_value_cache import LastValueCache
 from tests.alarms.cold_store import WatchedSite, cold, shown

@@ -159,7 +159,7 @@ def test_nothing_is_stored_without_rules_and_little_stays_after_them(site):
 
 @pytest.mark.parametrize("log", ["cold", "moved"])
 def test_a_reading_that_waits_for_its_sync_during_a_reload_is_checked_first(site, log, monkeypatch):
-    monkeypatch.setattr("highway.turns._GROWING_MIN_S", 0)
+    monkeypatch.setattr("highway.foundations.turns._GROWING_MIN_S", 0)
     site.reload({**cold(above=10), "durability": "SAFE"})
     site.temps(5)
     probe = site.harness.connect("probe")

@@ -28,7 +28,7 @@ from typing import NamedTuple
 
 import psutil
 
-from highway.process import raise_open_file_limit
+from highway.foundations.process import raise_open_file_limit
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess
 from tests.jetstream.cluster import Cluster

@@ -22,7 +22,7 @@ from typing import NamedTuple
 import psutil
 import yaml
 
-from highway.process import raise_open_file_limit
+from highway.foundations.process import raise_open_file_limit
 from tests.harness import packets
 from tests.harness.access import SiteBroker, serving
 from tests.harness.broker_process import free_port

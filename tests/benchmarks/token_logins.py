@@ -15,7 +15,7 @@ import time
 from itertools import pairwise
 from pathlib import Path
 
-from highway.process import raise_open_file_limit
+from highway.foundations.process import raise_open_file_limit
 from tests.benchmarks.logins import NEW_AND_SUBSCRIBED, SESSION_PRESENT, log_in
 from tests.harness import packets
 from tests.harness.access import SiteBroker, add_users

@@ -8,9 +8,9 @@ import pytest
 from highway.broker.access.authentication import Identity
 from highway.broker.settings import TopicEntry
 from highway.errors import DiskFullError
+from highway.foundations.stored_keys import OPEN_CONNECTION
 from highway.mqtt import ReasonCode
 from highway.storage import Durability
-from highway.stored_keys import OPEN_CONNECTION
 from tests.broker.harness import BrokerHarness, FakeLink
 from tests.broker.workers import configure, leave
 from tests.harness import packets, packets5

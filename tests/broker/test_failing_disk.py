@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from highway.coroutines import wait_for
 from highway.errors import DiskFailedError, DiskFullError, StorageError
+from highway.foundations.coroutines import wait_for
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets, packets5

@@ -14,8 +14,8 @@ from highway.broker.logs.topic_logs import LAST_ENTRIES
 from highway.broker.operations import administration
 from highway.broker.sessions.session import Session, SessionCursor, SessionReader
 from highway.broker.topic_tables import TopicMap
+from highway.foundations.stored_keys import TIME_KEYS
 from highway.storage import Durability
-from highway.stored_keys import TIME_KEYS
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets, packets5
 from tests.harness.line_counter import lines_run

@@ -13,8 +13,8 @@ from highway.broker.logs import router as routing
 from highway.broker.logs.topic_logs import LAST_ENTRIES
 from highway.broker.operations import administration
 from highway.broker.settings import BrokerSettings
+from highway.foundations.stored_keys import TIME_KEYS
 from highway.storage import Durability
-from highway.stored_keys import TIME_KEYS
 from tests.broker.harness import BrokerHarness, FakeClient5
 from tests.harness import packets, packets5
 from tests.harness.authenticator import EveryoneAuthenticator

@@ -6,9 +6,9 @@ import pytest
 
 from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.settings import TopicEntry
+from highway.foundations.stored_keys import GROUP_POSITION, NAMED_GROUP
 from highway.storage import Durability
 from highway.storage.log.log import Log
-from highway.stored_keys import GROUP_POSITION, NAMED_GROUP
 from tests.broker.harness import BrokerHarness
 from tests.broker.workers import GROUP, NAMED, configure, group, leave, publish, shown, work, worker
 from tests.harness import packets5

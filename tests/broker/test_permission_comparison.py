@@ -5,7 +5,7 @@ from itertools import product
 
 from highway.broker.access.authorisation import AclRule, Permission, RuleIndex
 from highway.broker.access.permission_comparison import has_all_permissions
-from highway.matching import DOLLAR_TOPICS
+from highway.foundations.matching import DOLLAR_TOPICS
 
 TOPICS = [b"/".join(levels) for depth in (1, 2, 3) for levels in product((b"a", b"b", b"c"), repeat=depth)]
 TOPICS += [b"$x/a", b"$y"]

@@ -18,7 +18,7 @@ import pytest
 from highway.broker.message import FLAG_PUBLISHER, mark_publisher
 from highway.cli.exits import Exit
 from highway.exporting import export, parquet
-from highway.extras import install_command
+from highway.foundations.extras import install_command
 from tests.cli.data_directory import RunningStorage, flip, open_storage, stopped
 from tests.harness.broker_process import ROOT, wait_until
 

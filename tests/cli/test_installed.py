@@ -9,13 +9,13 @@ from contextlib import contextmanager
 
 import pytest
 
-from highway import installed
 from highway.cli import mqtt_client
 from highway.cli.exits import Exit
 from highway.cli.ownership import keeping_owner
 from highway.config import Source
 from highway.config.last_run import record_run
-from highway.installed import installed_broker
+from highway.foundations import installed
+from highway.foundations.installed import installed_broker
 from tests.cli.data_directory import killed, stopped
 from tests.harness.broker_process import ROOT, BrokerProcess, free_port
 from tests.harness.killed_command import OTHER_USER, give_away

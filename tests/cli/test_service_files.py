@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from highway import installed
 from highway.cli import reload
 from highway.cli.exits import Exit
 from highway.errors import ConfigError
+from highway.foundations import installed
 from tests.harness.broker_process import ROOT
 from tests.harness.certificates import Authority
 

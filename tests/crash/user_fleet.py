@@ -15,7 +15,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from highway.process import raise_open_file_limit
+from highway.foundations.process import raise_open_file_limit
 from tests.harness import packets
 from tests.harness.access import add_users, ask_users
 from tests.harness.broker_process import BrokerProcess

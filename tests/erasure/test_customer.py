@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from highway.stored_keys import OPEN_CONNECTION
+from highway.foundations.stored_keys import OPEN_CONNECTION
 from tests.erasure.traces import files_with
 from tests.harness.access import SiteBroker, add_users
 from tests.harness.connection_events import ENTRY, ONLINE, expect_reasons, stored_events, wait_for_queued_events

@@ -7,10 +7,10 @@ import pytest
 
 from highway.erasure.directory import erase
 from highway.forwarding.offsets import PAGE, OffsetSet
+from highway.foundations.stored_keys import HARMLESS_GAP
 from highway.storage import SAFE, LogSettings
 from highway.storage.checking.offline_compaction import seal
 from highway.storage.journal.files import list_journal
-from highway.stored_keys import HARMLESS_GAP
 from tests.erasure.traces import no_progress
 from tests.storage.harness import DIRECTORY
 from tests.storage.simulated_filesystem import Failure, PowerCut

@@ -4,7 +4,6 @@ import struct
 
 import pytest
 
-from highway import stored_keys
 from highway.alarms.silence.device_file import StoredDevices, decode_lines
 from highway.alarms.silence.device_store import _parts_of
 from highway.alarms.values.open_alarms import open_key
@@ -16,10 +15,11 @@ from highway.broker.message import Message
 from highway.broker.publishing.wills import encode_will
 from highway.broker.sessions.inflight import RELEASED, SENT_1, SENT_2, decode_entry, encode_entry
 from highway.broker.sessions.stored_format import delayed_put, retained_put
-from highway.compression import decompressor
 from highway.config.bridges import TopicRule
 from highway.erasure.state import DELETED, KEPT, SPECIAL, erasing_puts
 from highway.erasure.topics import ErasedTopics
+from highway.foundations import stored_keys
+from highway.foundations.compression import decompressor
 from highway.mqtt import Will
 from highway.storage.checkpoint.meta import Meta
 

@@ -16,7 +16,7 @@ from contextlib import chdir, contextmanager
 from pathlib import Path
 from unittest import mock
 
-from highway import installed
+from highway.foundations import installed
 from tests.harness.broker_process import ROOT, free_port, wait_until
 from tests.harness.commands import highway
 from tests.harness.timing import PATIENCE_S

@@ -4,9 +4,9 @@ import asyncio
 from contextlib import closing
 
 from highway.clock import SystemClock
+from highway.foundations.stored_keys import kind_of
 from highway.storage import DISK, Durability, LogSettings, Storage
 from highway.storage.disk.filesystem import read_only
-from highway.stored_keys import kind_of
 
 
 def unknown_keys(directory):

@@ -7,9 +7,9 @@ from contextlib import AsyncExitStack
 import pytest
 import uvloop
 
-from highway.callbacks import result_of
 from highway.clock import SystemClock
 from highway.config import Source
+from highway.foundations.callbacks import result_of
 from highway.server import lifecycle
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.http import request

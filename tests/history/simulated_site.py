@@ -7,10 +7,10 @@ from functools import partial
 
 from highway.broker import Broker
 from highway.broker.settings import BrokerSettings, TopicEntry
-from highway.callbacks import scan
 from highway.config.history import history_settings
 from highway.config.schema import TopicSection
 from highway.descriptions import Description
+from highway.foundations.callbacks import scan
 from highway.history.histories import Histories
 from highway.history.running import read_coverage
 from highway.readings.blocks import Block

@@ -2,8 +2,8 @@
 
 import pytest
 
+from highway.foundations.turns import GentleTurns
 from highway.history import spans, topic_blocks, writer
-from highway.turns import GentleTurns
 
 
 @pytest.fixture(autouse=True)

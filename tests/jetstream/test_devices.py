@@ -6,7 +6,7 @@ import shutil
 from highway.alarms.silence.device_file import DEVICES, StoredDevices, write_devices
 from highway.alarms.silence.device_store import DeviceStore
 from highway.broker.devices import Device
-from highway.stored_keys import DEVICE_LIST
+from highway.foundations.stored_keys import DEVICE_LIST
 from tests.harness.broker_process import wait_until
 from tests.harness.http import ask, request
 from tests.harness.publisher import publish_all

@@ -36,7 +36,7 @@ def test_a_cluster_takes_an_erased_directory_and_reports_no_loss(new_node, tmp_p
 @pytest.mark.slow
 @pytest.mark.parametrize("runs", [100, 101])
 def test_a_migration_takes_as_many_gaps_as_a_cluster_can_record(new_node, tmp_path, monkeypatch, runs):
-    monkeypatch.setattr("highway.migration.MAX_ERASED_RUNS", 100)
+    monkeypatch.setattr("highway.importing.migration.MAX_ERASED_RUNS", 100)
     (tmp_path / "single").mkdir()
     single, node = BrokerProcess(tmp_path / "single"), new_node()
     harness = StorageHarness(DISK, directory=single.data)

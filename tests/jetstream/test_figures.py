@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from highway.callbacks import result_of
+from highway.foundations.callbacks import result_of
 from highway.server.http.nodes import OtherNodes
 from highway.server.http.sampler import COUNTERS
 from tests.jetstream.harness import JetStreamHarness

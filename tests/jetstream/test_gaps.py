@@ -6,10 +6,10 @@ from functools import partial
 import pytest
 
 from highway.broker.logs.feed import gaps_between
-from highway.callbacks import result_of
 from highway.cli.output import progress
+from highway.foundations.callbacks import result_of
+from highway.importing.migration import _copy_logs
 from highway.jetstream.link import Link
-from highway.migration import _copy_logs
 from highway.storage import RETENTION, SKIPPED, UNCLEAN_STOP
 from tests.jetstream.harness import JetStreamHarness
 

@@ -11,12 +11,12 @@ from types import SimpleNamespace
 import pytest
 
 from highway.errors import RecordTooLargeError, StorageError
+from highway.foundations.log_lines import hide_credentials
 from highway.jetstream import connection, link as link_module
 from highway.jetstream.access import NO_FILES
 from highway.jetstream.errors import UnavailableError
 from highway.jetstream.link import Link
 from highway.jetstream.servers import Servers, holders_of
-from highway.log_lines import hide_credentials
 from highway.storage import Durability, LogSettings
 from tests.harness.broker_process import free_port
 from tests.harness.fault_proxy import FaultProxy

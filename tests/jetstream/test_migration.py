@@ -36,7 +36,7 @@ LOGS = [
 KILLED = """
 import os, signal, sys
 from highway.cli.main import run
-from highway import migration
+from highway.importing import migration
 
 name, left, *words = sys.argv[1:]
 function, left = getattr(migration, name), int(left)

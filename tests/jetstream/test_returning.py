@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from highway.broker.logs.backlog_refills import Refills
+from highway.foundations.matching import matches
 from highway.jetstream import index as index_module, log as log_module
 from highway.jetstream.format import Position
 from highway.jetstream.link import Link
 from highway.jetstream.log import StreamLog
 from highway.jetstream.tail import Tail
-from highway.matching import matches
 from highway.storage import RecordBatch
 from highway.storage.segment.records import encode_columns
 from tests.harness import packets

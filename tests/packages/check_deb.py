@@ -156,9 +156,7 @@ class TestInstalled:
         assert replay(system) == "stored"
 
     def test_the_unit_lets_the_broker_ask_whether_the_clock_is_synchronised(self, system: System) -> None:
-        ask = (
-            "from highway.kernel_clock import Timex, _adjtimex, ctypes; assert _adjtimex()(ctypes.byref(Timex())) >= 0"
-        )
+        ask = "from highway.foundations.kernel_clock import Timex, _adjtimex, ctypes; assert _adjtimex()(ctypes.byref(Timex())) >= 0"
         drop_in = system.root / "etc/systemd/system/highway.service.d/clock.conf"
         drop_in.parent.mkdir()
         drop_in.write_text(f"[Service]\nExecStartPre=/usr/lib/highway/bin/python -c '{ask}'\n")

@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from highway.config.sources import Source
-from highway.process import socket_address
+from highway.foundations.process import socket_address
 from tests.harness.access import SiteBroker, add_users, return_code
 from tests.harness.raw_client import RawClient
 from tests.harness.web_socket import WebSocket, request

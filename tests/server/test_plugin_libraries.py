@@ -4,9 +4,9 @@ import sys
 
 import pytest
 
-from highway import extras
 from highway.config.access import PluginSettings
 from highway.errors import HighwayError
+from highway.foundations import extras
 from highway.server.access.plugins import load_plugin
 
 JWT_PLUGIN = "amqtt.contrib.jwt.UserAuthJwtPlugin"

@@ -8,7 +8,7 @@ import pytest
 from highway.config.sink_kinds import TargetSection
 from highway.config.sink_urls import KINDS_WITH_URL
 from highway.config.sinks import KINDS, SinkSection
-from highway.extras import REQUIREMENTS
+from highway.foundations.extras import REQUIREMENTS
 from highway.sinks.sink import Sink
 from highway.sinks.target import MarkedTarget, Target
 

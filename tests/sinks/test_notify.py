@@ -5,8 +5,8 @@ import threading
 
 import pytest
 
+from highway.foundations.stored_keys import FORWARDING_REFUSALS
 from highway.storage.checking.directory_view import look_at
-from highway.stored_keys import FORWARDING_REFUSALS
 from tests.harness import http
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway

@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 
 from highway.alarms.silence.raised import SilenceAlarms, silence_alarm
-from highway.callbacks import result_of
 from highway.config.sinks import SinkSection
+from highway.foundations.callbacks import result_of
 from highway.sinks.notify.pace import FREE_CHANGES, REPEAT_MS
 from highway.sinks.notify.services import Service
 from highway.sinks.notify.sink import NotifySink

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.log_lines import rfc3339
+from highway.foundations.log_lines import rfc3339
 from tests.bridge.conftest import Bridged
 from tests.harness.commands import highway
 from tests.harness.databases import Influxdb, Postgresql

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from highway.coroutines import run
+from highway.foundations.coroutines import run
 from highway.storage.checkpoint import snapshot
 
 

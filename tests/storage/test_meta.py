@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from crc32c import crc32c
 
-from highway.compression import compress
-from highway.coroutines import run
 from highway.errors import CorruptionError
+from highway.foundations.compression import compress
+from highway.foundations.coroutines import run
 from highway.storage import DISK, Durability
 from highway.storage.checkpoint import packed_values, snapshot
 from highway.storage.checkpoint.checkpointer import Checkpointer

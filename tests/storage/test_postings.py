@@ -10,7 +10,7 @@ from crc32c import crc32c
 from hypothesis import given, strategies as st
 
 from highway.errors import CorruptionError
-from highway.matching import FilterSet, matches
+from highway.foundations.matching import FilterSet, matches
 from highway.storage.segment import postings as topic_postings
 from highway.storage.segment.postings import StoredPostings, TopicPostings
 from highway.storage.segment.search import search_for

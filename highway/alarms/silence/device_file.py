@@ -22,7 +22,7 @@ from itertools import chain, groupby, repeat
 from pathlib import Path
 
 from highway.broker.devices import Device, Refusal
-from highway.ranges import subtract
+from highway.foundations.ranges import subtract
 from highway.storage import DISK, replace_file
 
 logger = logging.getLogger("highway.server")

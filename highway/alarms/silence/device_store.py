@@ -23,11 +23,11 @@ from functools import partial
 from pathlib import Path
 
 from highway.broker.devices import Device
-from highway.callbacks import result_of
-from highway.compression import compress, decompressor
 from highway.errors import StorageError
+from highway.foundations.callbacks import result_of
+from highway.foundations.compression import compress, decompressor
+from highway.foundations.stored_keys import DEVICE_LIST
 from highway.storage import SAFE, Engine, KeyValues
-from highway.stored_keys import DEVICE_LIST
 
 from .device_file import (
     DEVICES,

@@ -11,7 +11,7 @@ Owner: the event loop.
 from highway.broker.core import Core
 from highway.broker.devices import Device
 from highway.broker.topic_tables import TopicMap
-from highway.stored_keys import DEVICE_LIST
+from highway.foundations.stored_keys import DEVICE_LIST
 
 _PREFIX = DEVICE_LIST + b"f\0"
 

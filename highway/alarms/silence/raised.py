@@ -16,7 +16,7 @@ from highway.broker.core import Core
 from highway.broker.devices import Device
 from highway.broker.publishing.dispatcher import Dispatcher
 from highway.config.topic_entries import ALARMS_LOG
-from highway.stored_keys import SILENCE_ALARM
+from highway.foundations.stored_keys import SILENCE_ALARM
 
 _PREFIX = SILENCE_ALARM + b"\0"
 _RAISED = struct.Struct(">qqq")  # the time of the last message, `silent_after`, and the time of the alarm; all in ms

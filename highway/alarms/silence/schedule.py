@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from highway.broker.core import Core
 from highway.broker.topic_tables import TopicCache
-from highway.turns import in_steps
+from highway.foundations.turns import in_steps
 
 from .rules import SilenceRule
 from .sender import AlarmSender, SilenceEvaluation

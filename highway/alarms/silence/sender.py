@@ -14,7 +14,7 @@ from highway.broker import Broker
 from highway.broker.core import Core
 from highway.broker.devices import Device
 from highway.broker.operations.broker_uptime import Uptime
-from highway.callbacks import result_of
+from highway.foundations.callbacks import result_of
 from highway.storage import Durability
 
 from .raised import SilenceAlarms

@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 from highway.alarms.duty import first_store_at
 from highway.broker.core import Core
-from highway.record_fields import COMMIT_MS
+from highway.foundations.record_fields import COMMIT_MS
+from highway.foundations.stored_keys import VALUE_ALARMS
+from highway.foundations.turns import GrowingTurns
 from highway.storage import RETENTION, Gap, Record
-from highway.stored_keys import VALUE_ALARMS
-from highway.turns import GrowingTurns
 
 from .sensors import Sensors
 

@@ -14,7 +14,7 @@ from pydantic_core import from_json
 
 from highway.alarms.kinds import MISSING
 from highway.broker.core import Core
-from highway.stored_keys import VALUE_ALARMS
+from highway.foundations.stored_keys import VALUE_ALARMS
 
 OPEN = VALUE_ALARMS + b"o\0"
 

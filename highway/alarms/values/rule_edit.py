@@ -17,12 +17,12 @@ from highway.alarms.silence.watch import DeviceWatch
 from highway.broker import Broker
 from highway.clock import END_OF_TIME_MS
 from highway.errors import StorageError
+from highway.foundations.turns import GrowingTurns
 from highway.history.backwards import Backwards
 from highway.history.held import HeldSearch, parts_of, search_held
 from highway.history.running import feeds_with_history
 from highway.readings.last_values import FieldState, LastValues
 from highway.readings.state import ORIGIN, WILL
-from highway.turns import GrowingTurns
 
 from .checkpoints import AlarmCheckpoints
 from .epochs import Epoch

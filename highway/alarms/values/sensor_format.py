@@ -12,7 +12,7 @@ from typing import Any
 
 from pydantic_core import from_json, to_json
 
-from highway.compression import compress, decompressor
+from highway.foundations.compression import compress, decompressor
 from highway.readings.state import Sample
 
 from .missing import MissingAlarm

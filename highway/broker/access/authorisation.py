@@ -39,7 +39,7 @@ from weakref import WeakValueDictionary
 from highway.broker.client_caches import ClientCaches
 from highway.broker.small_mappings import NO_ITEMS
 from highway.broker.topic_tables import MAX_NAME_BYTES
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.mqtt.topics import has_wildcard, intersection, matches, split_levels
 
 from .claims import Selected, filters_for, names_in, select

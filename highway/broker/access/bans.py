@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Any
 
+from highway.foundations.stored_keys import BAN
 from highway.storage import Engine
-from highway.stored_keys import BAN
 
 from .urgent_state import UrgentState
 

@@ -23,8 +23,8 @@ from pydantic_core import from_json, to_json
 
 from highway.clock import Clock
 from highway.errors import StorageError
+from highway.foundations.stored_keys import STORED_USER, USED_SECRET
 from highway.storage import Durability, Engine
-from highway.stored_keys import STORED_USER, USED_SECRET
 
 from .urgent_state import UrgentState
 

@@ -15,8 +15,8 @@ from highway.broker.core import Core
 from highway.broker.logs.feed import NO_LIMIT, Feed
 from highway.broker.logs.router import Router
 from highway.broker.turns import let_others_run
-from highway.coroutines import answer_to, run, wait_for
-from highway.stored_keys import MESSAGE_COPY
+from highway.foundations.coroutines import answer_to, run, wait_for
+from highway.foundations.stored_keys import MESSAGE_COPY
 
 from .feed import SharedFeed
 

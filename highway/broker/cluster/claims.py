@@ -36,9 +36,9 @@ from highway.broker.core import Core
 from highway.broker.delivery.groups.counting import Remaining
 from highway.broker.delivery.groups.registry import Groups
 from highway.broker.sessions.stored_format import decode_offsets, encode_offsets, group_key
+from highway.foundations.stored_keys import COMPARED, GROUP_HISTORY, GROUP_POSITION, NAMED_GROUP, SETTLED, SUBSCRIPTION
 from highway.mqtt.topics import SHARE_PREFIX
 from highway.storage import KeyValues, RevisedValues
-from highway.stored_keys import COMPARED, GROUP_HISTORY, GROUP_POSITION, NAMED_GROUP, SETTLED, SUBSCRIPTION
 
 # The prefix of a claims key. The whole key is: prefix, log name, NUL, group identifier.
 GROUPS = COMPARED + b"group\0"

@@ -26,9 +26,9 @@ from highway.broker.delivery.groups.cursor import MAX_HELD_BACK, GroupCursor
 from highway.broker.delivery.groups.group import Group
 from highway.broker.logs.feed import Feed
 from highway.broker.sessions.inflight import SENT_1
-from highway.coroutines import answer_to
 from highway.errors import StorageError
-from highway.record_fields import FLAGS, OFFSET
+from highway.foundations.coroutines import answer_to
+from highway.foundations.record_fields import FLAGS, OFFSET
 from highway.storage import FLAG_QOS_MASK, Record, SharedLog
 
 from .claim_ahead import ClaimAhead

@@ -26,7 +26,7 @@ from highway.broker.delivery.groups.member import Member, OnlineMember
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.router import Router
 from highway.broker.logs.subscription import DENIED, NOTHING, Subscription
-from highway.record_fields import OFFSET
+from highway.foundations.record_fields import OFFSET
 from highway.storage import Record
 
 from .claims import GROUPS, source_of

@@ -21,9 +21,9 @@ from highway.broker.logs.next_messages import tails_of
 from highway.broker.logs.router import Router
 from highway.broker.publishing.dispatcher import Dispatcher
 from highway.broker.sessions.session import Session
-from highway.coroutines import answer_to, run
 from highway.errors import ProtocolError
-from highway.log_lines import about
+from highway.foundations.coroutines import answer_to, run
+from highway.foundations.log_lines import about
 from highway.mqtt import ReasonCode
 from highway.storage import Arrival, Cluster, Wish
 

@@ -24,10 +24,9 @@ from highway.broker.logs.router import Router
 from highway.broker.peers import Peers
 from highway.broker.publishing.dispatcher import Dispatcher
 from highway.broker.publishing.retained import Retained
-from highway.coroutines import answer_to, run, wait_for
 from highway.errors import ProtocolError
-from highway.storage import Cluster, Engine, KeyValues, Log, Wish
-from highway.stored_keys import (
+from highway.foundations.coroutines import answer_to, run, wait_for
+from highway.foundations.stored_keys import (
     BAN,
     DELAYED_RETAINED,
     HARMLESS_GAP,
@@ -37,6 +36,7 @@ from highway.stored_keys import (
     SESSION,
     STORED_USER,
 )
+from highway.storage import Cluster, Engine, KeyValues, Log, Wish
 
 from .awaited_messages import SharedAwaitedMessages
 from .claims import GROUPS, delete_abandoned, from_shared_state, log_of, source_of, to_shared_state

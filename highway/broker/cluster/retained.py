@@ -16,9 +16,9 @@ from highway.broker.logs.feed import Batch, Feed
 from highway.broker.message import Message
 from highway.broker.publishing.retained import Retained
 from highway.broker.sessions.stored_format import decode_delayed, delayed_drop, delayed_put, read_retained, retained_put
-from highway.coroutines import run, wait_for
+from highway.foundations.coroutines import run, wait_for
+from highway.foundations.stored_keys import RETAINED_MESSAGE
 from highway.storage import PLACED
-from highway.stored_keys import RETAINED_MESSAGE
 
 _SETTLE_S = 1.0  # interval for storing retained messages whose delay has passed
 

@@ -11,8 +11,8 @@ from itertools import islice
 from highway.broker.connections.all_sessions import Sessions
 from highway.broker.core import Core
 from highway.errors import StorageError
+from highway.foundations.stored_keys import WILL
 from highway.storage import Cluster, Wish
-from highway.stored_keys import WILL
 
 from .handover import Handover
 

@@ -34,7 +34,7 @@ from highway.broker.logs.router import Router
 from highway.broker.publishing.wills import Wills
 from highway.broker.sessions.session import Session
 from highway.errors import ProtocolError
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.mqtt import ReasonCode
 
 from .all_sessions import Sessions

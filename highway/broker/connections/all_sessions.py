@@ -27,9 +27,9 @@ from highway.broker.sessions.session import Session
 from highway.broker.sessions.stuck import StuckSessions
 from highway.broker.small_mappings import NO_ITEMS, with_item, without
 from highway.broker.topic_tables import TopicCache
-from highway.coroutines import run
+from highway.foundations.coroutines import run
+from highway.foundations.stored_keys import UNRELEASED
 from highway.storage import Durability
-from highway.stored_keys import UNRELEASED
 
 from .stored_sessions import load_sessions
 

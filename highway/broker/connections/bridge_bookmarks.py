@@ -25,12 +25,12 @@ from highway.broker.sessions import positions
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
 from highway.broker.turns import let_others_run
-from highway.coroutines import answer_to
 from highway.errors import OffsetNotFoundError, StorageError
+from highway.foundations.coroutines import answer_to
+from highway.foundations.stored_keys import BOOKMARK_SECRET
 from highway.mqtt import Properties, ReasonCode, SubackPacket, SubscribePacket
 from highway.mqtt.topics import intersection, matches
 from highway.storage import RETENTION, Gap, Log, RecordBatch
-from highway.stored_keys import BOOKMARK_SECRET
 
 # A bookmark names this many of the broker's latest generations (one per start). The restore of an older backup can be
 # detected only by the bookmark's time.

@@ -10,9 +10,9 @@ from highway.broker.logs.router import Router
 from highway.broker.publishing.denials import note_refused_in_bundle
 from highway.broker.publishing.dispatcher import Dispatcher
 from highway.broker.publishing.requests import requests_of
-from highway.coroutines import wait_for
 from highway.errors import ProtocolError, StorageError
-from highway.log_lines import about
+from highway.foundations.coroutines import wait_for
+from highway.foundations.log_lines import about
 from highway.mqtt import PubackPacket, PublishPacket, ReasonCode
 from highway.storage import FAST, SAFE
 

@@ -19,7 +19,7 @@ from highway.broker.access.rates import ClientRates, rate_key
 from highway.broker.core import Core
 from highway.broker.sessions.link import Link
 from highway.broker.sessions.recipient import ANSWER, SOCKET, Recipient
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.mqtt import (
     V5,
     ConnectPacket,

@@ -41,9 +41,9 @@ from highway.broker.publishing.wills import Wills
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
 from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
-from highway.coroutines import answer_to, wait_for
 from highway.errors import NodeExpelledError, ProtocolError, StorageError
-from highway.log_lines import about
+from highway.foundations.coroutines import answer_to, wait_for
+from highway.foundations.log_lines import about
 from highway.mqtt import V5, ConnackPacket, ConnectPacket, Properties, ReasonCode, Will, encode_within
 from highway.mqtt.wire import MAX_REMAINING_LENGTH
 from highway.storage import BALANCED, FAST

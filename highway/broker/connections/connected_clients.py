@@ -15,7 +15,7 @@ from highway.broker.publishing.dispatcher import Dispatcher
 from highway.broker.publishing.wills import Wills
 from highway.broker.sessions.link import host_of
 from highway.broker.sessions.recipient import Recipient
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.mqtt import ReasonCode
 
 from .all_sessions import Sessions

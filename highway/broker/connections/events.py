@@ -22,8 +22,8 @@ from highway.broker.core import Core, Puts
 from highway.broker.publishing.dispatcher import Dispatcher
 from highway.broker.turns import TimerHandle
 from highway.errors import StorageError
+from highway.foundations.stored_keys import OPEN_CONNECTION
 from highway.mqtt.topics import percent_encoded
-from highway.stored_keys import OPEN_CONNECTION
 
 from .client import Client
 from .ending import CRASH, Ending

@@ -19,7 +19,7 @@ from highway.broker.core import Core, serve
 from highway.broker.extensions.bundle import is_bundle
 from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
 from highway.broker.turns import TURN_S
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.mqtt import PUBACK, ConnectPacket, Packet, PublishPacket, ServerProtocol
 
 if TYPE_CHECKING:
@@ -134,7 +134,7 @@ class Inbox:
     # Waiting.
 
     def run(self, task: Coroutine[Any, Any, None], answer: object = None) -> None:
-        """Run a coroutine (see `highway.coroutines`), and handle no further packets until it has ended.
+        """Run a coroutine (see `highway.foundations.coroutines`), and handle no further packets until it has ended.
 
         The coroutine may call `run` itself, but only as its last step. It is dropped if the connection ends. When it is
         resumed, `answer` is the result of its pending `await`.

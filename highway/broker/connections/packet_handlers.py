@@ -17,7 +17,7 @@ from highway.broker.publishing.wills import Wills
 from highway.broker.sessions.inflight import RELEASED, SENT_1, SENT_2
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.mqtt import (
     PINGRESP,
     AckPacket,

@@ -37,8 +37,8 @@ from highway.broker.publishing.requests import NO_REQUESTS, Requests, requests_o
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.settings import TOPIC_ALIAS_MAXIMUM
 from highway.broker.topic_tables import MAX_NAME_BYTES
-from highway.coroutines import wait_for
 from highway.errors import MqttError, ProtocolError, StorageError, UnknownSequenceError
+from highway.foundations.coroutines import wait_for
 from highway.mqtt import (
     PUBACK,
     PUBREC,

@@ -21,9 +21,17 @@ from highway.broker.sessions.retained_snapshot import RetainedSnapshot
 from highway.broker.sessions.session import Session
 from highway.broker.sessions.stored_format import decode_offsets, parse_row
 from highway.broker.upgrades import SessionUpgrade, is_stored_plain
+from highway.foundations.stored_keys import (
+    GROUP_HISTORY,
+    GROUP_POSITION,
+    IN_FLIGHT,
+    POSITION,
+    SESSION,
+    SUBSCRIPTION,
+    UNRELEASED,
+)
 from highway.mqtt.topics import SHARE_PREFIX
 from highway.storage import Durability
-from highway.stored_keys import GROUP_HISTORY, GROUP_POSITION, IN_FLIGHT, POSITION, SESSION, SUBSCRIPTION, UNRELEASED
 
 
 def load_sessions(groups: Groups) -> dict[str, Session]:

@@ -21,8 +21,8 @@ from highway.broker.sessions.notices import NOTICE_TOPICS
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.recipient import ANSWER, Recipient
 from highway.broker.sessions.session import Session
-from highway.coroutines import answer_to, run, wait_for
 from highway.errors import ProtocolError, StorageError
+from highway.foundations.coroutines import answer_to, run, wait_for
 from highway.mqtt import ReasonCode, SubackPacket, SubscribePacket, Subscription as Request
 from highway.storage import BALANCED, FAST
 

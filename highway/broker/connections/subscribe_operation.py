@@ -45,9 +45,10 @@ from highway.broker.sessions.retained_snapshot import RetainedSnapshot
 from highway.broker.sessions.session import Session
 from highway.broker.topic_tables import MAX_NAME_BYTES
 from highway.broker.turns import Cancellable, let_others_run
-from highway.coroutines import answer_to, wait_for
 from highway.errors import OffsetError, OffsetNotFoundError, ProtocolError, StorageError, describe_range
-from highway.log_lines import counted
+from highway.foundations.coroutines import answer_to, wait_for
+from highway.foundations.log_lines import counted
+from highway.foundations.record_fields import COMMIT_MS, OFFSET
 from highway.mqtt import (
     V5,
     ReasonCode,
@@ -58,7 +59,6 @@ from highway.mqtt import (
     parse_shared,
 )
 from highway.mqtt.reason_codes import REASON_CODES, PacketType
-from highway.record_fields import COMMIT_MS, OFFSET
 from highway.storage import FLAG_QOS_MASK, Durability, RecordBatch
 
 from .all_sessions import Sessions

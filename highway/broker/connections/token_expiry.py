@@ -9,8 +9,8 @@ import logging
 from highway.broker.core import Core, serve
 from highway.broker.turns import TimerHandle
 from highway.clock import END_OF_TIME_MS
-from highway.coroutines import run
-from highway.log_lines import about
+from highway.foundations.coroutines import run
+from highway.foundations.log_lines import about
 from highway.mqtt import ReasonCode
 
 from .client import Client

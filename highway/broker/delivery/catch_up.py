@@ -35,7 +35,7 @@ from highway.broker.sessions.online_reader import OnlineReader, online_part
 from highway.broker.sessions.reader import ORDINARY, SessionReader
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.retained_snapshot import RetainedSnapshot
-from highway.record_fields import OFFSET, TOPIC
+from highway.foundations.record_fields import OFFSET, TOPIC
 from highway.storage import Durability, Record, RecordBatch
 
 from .encoding import SLICE_RECORDS, find_slice

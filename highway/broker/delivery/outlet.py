@@ -25,10 +25,10 @@ from highway.broker.sessions.notices import log_of_notice
 from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.positions import postpone
 from highway.broker.sessions.recipient import Recipient
-from highway.log_lines import about
+from highway.foundations.log_lines import about
+from highway.foundations.record_fields import COMMIT_MS, FLAGS, PAYLOAD, PROPERTIES, TOPIC
 from highway.mqtt import V5
 from highway.mqtt.publish_encoder import publish_bytes
-from highway.record_fields import COMMIT_MS, FLAGS, PAYLOAD, PROPERTIES, TOPIC
 from highway.storage import FLAG_QOS_MASK, Durability, Record, pick
 
 from .encoding import Slice, encode_packet

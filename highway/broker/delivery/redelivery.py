@@ -11,8 +11,8 @@ from highway.broker.sessions.online_reader import OnlineReader, online_part
 from highway.broker.sessions.reader import SessionCursor, SessionReader
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
+from highway.foundations.record_fields import OFFSET, TOPIC
 from highway.mqtt import PubrelPacket
-from highway.record_fields import OFFSET, TOPIC
 from highway.storage import FLAG_RETAIN, Durability, Record
 
 from .groups.cursor import GroupCursor

@@ -13,8 +13,8 @@ from highway.broker.logs.loader import READ_RETRY_S
 from highway.broker.sessions.online_reader import OnlineReader
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.session import Session
-from highway.coroutines import answer_to
 from highway.errors import StorageError
+from highway.foundations.coroutines import answer_to
 
 # A future end time is rechecked at least this often, because the wall clock may be adjusted meanwhile.
 MAX_WAIT_S = 60.0

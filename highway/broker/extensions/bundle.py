@@ -29,8 +29,8 @@ from typing import NamedTuple
 
 import zstandard
 
-from highway.compression import compress, decompressor
 from highway.errors import MqttError, ProtocolError
+from highway.foundations.compression import compress, decompressor
 from highway.mqtt import PublishPacket, ReasonCode, check_stored_properties
 from highway.storage import FLAG_RETAIN, MAX_PROPERTIES_BYTES, pick
 

@@ -19,8 +19,8 @@ from bisect import bisect_right
 from contextlib import suppress
 
 from highway.errors import StorageError
+from highway.foundations.stored_keys import GENERATIONS
 from highway.storage import Engine
-from highway.stored_keys import GENERATIONS
 
 # Beyond this number, the oldest generations are merged into the first. Their messages then change identity, so a
 # receiver wouldn't recognise them as duplicates.

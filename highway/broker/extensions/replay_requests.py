@@ -7,7 +7,7 @@
     @1790000000000                the first message at or after that time, Unix milliseconds
     2026-11-29T18:00:00Z          the same as RFC 3339; it may begin with @, too
     2026-11-29                    the same for the start of that day in UTC
-    90s, 1h30m, 7d, 1y            the first message that is at most that old; see `highway.durations`
+    90s, 1h30m, 7d, 1y            the first message that is at most that old; see `highway.foundations.durations`
 
 MQTT, the command line and HTTP use the same grammar. Invalid text is refused with the rule that it breaks. The parser
 never guesses, because a replay from the wrong position would look like lost messages. A `+` is only allowed as a whole
@@ -30,8 +30,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from highway.broker.access.authorisation import is_reserved
-from highway.durations import parse_duration
 from highway.errors import ProtocolError
+from highway.foundations.durations import parse_duration
 from highway.mqtt import Properties, PropertyId
 from highway.mqtt.topics import has_wildcard
 from highway.mqtt.wire import encode_string

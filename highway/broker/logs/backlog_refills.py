@@ -21,9 +21,9 @@ from weakref import WeakKeyDictionary
 from highway.broker.core import Core
 from highway.broker.topic_tables import TopicCache, TopicMap
 from highway.broker.turns import let_others_run
-from highway.coroutines import answer_to
 from highway.errors import OffsetNotFoundError, StorageError
-from highway.log_lines import about
+from highway.foundations.coroutines import answer_to
+from highway.foundations.log_lines import about
 from highway.storage import CORRUPTION, RecordBatch
 
 from . import backlog as limits

@@ -19,7 +19,7 @@ from typing import NamedTuple, Protocol
 
 from highway.broker.core import Puts
 from highway.broker.large_payloads import SharedPayload
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.mqtt.topics import intersection
 from highway.storage import RETENTION, Gap
 

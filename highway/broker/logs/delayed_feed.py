@@ -12,8 +12,8 @@ from functools import partial
 
 from highway.broker.core import Core
 from highway.broker.turns import TURN_S
-from highway.coroutines import answer_to, run
 from highway.errors import StorageError
+from highway.foundations.coroutines import answer_to, run
 from highway.storage import Log, RecordBatch
 
 from .delays import Span

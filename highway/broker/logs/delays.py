@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 from highway.broker.core import Core, Puts
 from highway.broker.settings import TopicEntry
-from highway.log_lines import about
+from highway.foundations.log_lines import about
+from highway.foundations.stored_keys import ENTRIES
 from highway.storage import Log
-from highway.stored_keys import ENTRIES
 
 logger = logging.getLogger("highway.broker")
 

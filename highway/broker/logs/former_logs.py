@@ -26,8 +26,8 @@ from itertools import chain
 from highway.broker.access.authorisation import is_all_reserved
 from highway.broker.core import Puts
 from highway.broker.topic_tables import TopicMap
+from highway.foundations.stored_keys import FORMER_LOG
 from highway.storage import KeyValues
-from highway.stored_keys import FORMER_LOG
 
 from .feed import Feed, FormerLog
 

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from highway.broker.core import Puts
+from highway.foundations.stored_keys import HARMLESS_GAP
 from highway.storage import KeyValues
-from highway.stored_keys import HARMLESS_GAP
 
 from .feed import Feed
 

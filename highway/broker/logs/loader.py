@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from highway.broker.core import Core, serve
 from highway.errors import OffsetNotFoundError, StorageError
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.storage import RecordBatch
 
 from .feed import Feed

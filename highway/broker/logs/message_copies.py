@@ -12,8 +12,8 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from io import BytesIO
 
+from highway.foundations.stored_keys import MESSAGE_COPY
 from highway.storage import KeyValues, Record
-from highway.stored_keys import MESSAGE_COPY
 
 from .feed import Feed
 

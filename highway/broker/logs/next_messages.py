@@ -6,8 +6,8 @@ from heapq import merge
 from itertools import groupby
 
 from highway.broker.large_payloads import LARGE_BYTES
-from highway.matching import FilterSet, join_names
-from highway.record_fields import COMMIT_MS, PAYLOAD
+from highway.foundations.matching import FilterSet, join_names
+from highway.foundations.record_fields import COMMIT_MS, PAYLOAD
 from highway.storage import RecordBatch, skip_gaps
 
 from .backlog import Backlog, offset_of, unpack

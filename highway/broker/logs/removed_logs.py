@@ -14,7 +14,7 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from highway.broker.core import Core, Puts
-from highway.stored_keys import REMOVED_LOG
+from highway.foundations.stored_keys import REMOVED_LOG
 
 from .feed import Feed
 

@@ -18,8 +18,8 @@ from highway.broker.core import Core
 from highway.broker.devices import Device
 from highway.broker.settings import TopicEntry
 from highway.descriptions import entry_of
+from highway.foundations.record_fields import TOPIC
 from highway.mqtt.topics import matches
-from highway.record_fields import TOPIC
 
 from .backlog_refills import Refills
 from .cursor import Reader

@@ -26,9 +26,9 @@ from typing import NamedTuple
 from highway.broker.access.authorisation import BRIDGE_STATES, RESERVED, is_all_reserved
 from highway.broker.core import Puts
 from highway.broker.topic_tables import MAX_NAME_BYTES, TopicMap
+from highway.foundations.stored_keys import ENTRIES
 from highway.mqtt.topics import has_wildcard, levels_cover, split_levels
 from highway.storage import KeyValues
-from highway.stored_keys import ENTRIES
 
 from .feed import FormerLog
 from .filter_cache import FilterCache

@@ -25,10 +25,10 @@ from highway.broker.settings import TopicEntry
 from highway.broker.topic_tables import MAX_NAME_BYTES, TopicMap
 from highway.descriptions import entry_of
 from highway.errors import DiskFullError
-from highway.matching import DOLLAR_TOPICS
+from highway.foundations.matching import DOLLAR_TOPICS
+from highway.foundations.stored_keys import ENTRIES, LOG_FLOOR, LOG_ORIGIN
 from highway.mqtt.topics import has_wildcard, levels_cover, matches, split_levels
 from highway.storage import Durability, Log, skip_gaps
-from highway.stored_keys import ENTRIES, LOG_FLOOR, LOG_ORIGIN
 
 from .delayed_feed import DelayedFeed
 from .delays import Delays

@@ -1,8 +1,8 @@
 """Read what earlier releases have stored about logs. `broker/upgrades.py` converts sessions and producers."""
 
 from highway.broker.core import Puts
+from highway.foundations.stored_keys import OLD_TOPIC_NOTE
 from highway.storage import KeyValues
-from highway.stored_keys import OLD_TOPIC_NOTE
 
 
 def passed_on_topics(meta: KeyValues) -> tuple[list[tuple[bytes, str]], Puts]:

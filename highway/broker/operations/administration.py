@@ -24,7 +24,7 @@ from highway.broker.sessions.positions import start_over
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.session import Session
 from highway.errors import HighwayError
-from highway.log_lines import about, rfc3339
+from highway.foundations.log_lines import about, rfc3339
 from highway.mqtt import ReasonCode
 from highway.storage import RETENTION, SKIPPED, UNCLEAN_STOP, Gap, LogTotals
 

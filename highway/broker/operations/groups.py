@@ -23,9 +23,9 @@ from highway.broker.logs.replay_start import find_starts
 from highway.broker.sessions.inflight import SENT_1
 from highway.broker.sessions.waiting_message import WaitingMessage
 from highway.broker.turns import let_others_run
-from highway.coroutines import answer_to
 from highway.errors import HighwayError, StorageError
-from highway.record_fields import COMMIT_MS, OFFSET
+from highway.foundations.coroutines import answer_to
+from highway.foundations.record_fields import COMMIT_MS, OFFSET
 from highway.storage import SAFE, Record
 
 from .administration import first_kept

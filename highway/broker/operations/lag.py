@@ -21,7 +21,7 @@ from highway.broker.logs.router import Router
 from highway.broker.message import FLAG_PUBLISHER, expires, split_publisher
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.session import Session
-from highway.record_fields import OFFSET, TOPIC
+from highway.foundations.record_fields import OFFSET, TOPIC
 from highway.storage import Record
 
 MAX_EXAMINED = 100  # the most messages to examine per reader and log, so that listing all sessions stays quick

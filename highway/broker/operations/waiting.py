@@ -17,9 +17,9 @@ from highway.broker.sessions.session import Session
 from highway.broker.sessions.stuck import diagnose
 from highway.broker.sessions.waiting_message import WaitingMessage, content_of, describe_all, describe_unacknowledged
 from highway.broker.turns import let_others_run
-from highway.coroutines import answer_to
 from highway.errors import HighwayError, StorageError
-from highway.record_fields import COMMIT_MS, OFFSET, TOPIC
+from highway.foundations.coroutines import answer_to
+from highway.foundations.record_fields import COMMIT_MS, OFFSET, TOPIC
 from highway.storage import SAFE, SKIPPED, Gap, Record, RecordBatch
 
 from .administration import disconnect, session_of

@@ -9,7 +9,7 @@ from highway.broker.access.authorisation import Permission
 from highway.broker.core import Core
 from highway.broker.extensions.bundle import Bundle
 from highway.broker.sessions.recipient import Recipient
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.mqtt import ReasonCode
 
 logger = logging.getLogger("highway.broker")

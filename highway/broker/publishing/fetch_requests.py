@@ -16,10 +16,10 @@ from highway.broker.logs.router import Router
 from highway.broker.message import Message, without_publisher
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.turns import let_others_run
-from highway.coroutines import answer_to
 from highway.errors import OffsetError, OffsetNotFoundError, ProtocolError, StorageError
+from highway.foundations.coroutines import answer_to
+from highway.foundations.record_fields import COMMIT_MS, PAYLOAD, PROPERTIES, TOPIC
 from highway.mqtt import PacketType, Properties, PublishPacket, encode_properties, publish_properties
-from highway.record_fields import COMMIT_MS, PAYLOAD, PROPERTIES, TOPIC
 from highway.storage import Record
 
 OK = "OK"

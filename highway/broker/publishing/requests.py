@@ -37,9 +37,9 @@ from highway.broker.core import Core, Puts
 from highway.broker.topic_tables import TopicCache
 from highway.broker.upgrades import convert_producers, widen_window
 from highway.errors import ProtocolError, UnknownSequenceError
+from highway.foundations.stored_keys import PRODUCER
 from highway.mqtt import ReasonCode, publish_properties
 from highway.storage import Durability
-from highway.stored_keys import PRODUCER
 
 # Maximum number of remembered (log, producer) pairs. Beyond that, one is evicted (see `_forget_one`), and messages that
 # it resends are stored again. 100,000 producers take about 20 MB, or 100 MB if all of them have many gaps.

@@ -19,7 +19,7 @@ from highway.broker.sessions.stored_format import (
     retained_put,
 )
 from highway.broker.topic_tables import deep_bytes
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.storage import FLAG_QOS_MASK, Durability
 
 _EXPIRED_AT_ONCE = 2000  # expired messages to delete per turn; more would block the event loop

@@ -33,11 +33,11 @@ from highway.broker.extensions.bridge_properties import FLAG_WILL
 from highway.broker.memory_budget import LIMIT
 from highway.broker.sessions.session import Session
 from highway.broker.turns import TimerHandle
-from highway.coroutines import run
 from highway.errors import ProtocolError, StorageError
-from highway.log_lines import about
+from highway.foundations.coroutines import run
+from highway.foundations.log_lines import about
+from highway.foundations.stored_keys import WILL
 from highway.mqtt import PublishPacket, Will, publish_first_byte
-from highway.stored_keys import WILL
 
 from .denials import Denial, note_denied
 from .dispatcher import Dispatcher

@@ -22,8 +22,8 @@ from highway.broker.logs.cursor import Cursor
 from highway.broker.memory_budget import USUAL_BYTES
 from highway.broker.message import Message
 from highway.broker.small_mappings import NO_ITEMS
+from highway.foundations.stored_keys import IN_FLIGHT
 from highway.storage import Durability
-from highway.stored_keys import IN_FLIGHT
 
 from .stored_format import packet_key
 

@@ -21,7 +21,7 @@ from typing import Any
 
 from highway.broker.extensions.replay_requests import user_property
 from highway.broker.sys_topics import Counters
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.storage import UNCLEAN_STOP, Gap
 
 from .inflight import Inflight

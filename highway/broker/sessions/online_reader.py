@@ -21,7 +21,7 @@ from highway.broker.logs.subscription import (
     Subscription,
     combine_options,
 )
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.mqtt import V5
 from highway.mqtt.topics import has_wildcard
 from highway.storage import Record

@@ -32,7 +32,7 @@ from highway.broker.logs.feed import Feed
 from highway.broker.logs.loader import Consumer, Loader
 from highway.broker.small_mappings import NO_ITEMS
 from highway.broker.turns import TimerHandle
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 from highway.mqtt import MAX_PACKET_BYTES, V5, ConnectPacket, ReasonCode
 
 from .history import SKIPPED_BECAUSE

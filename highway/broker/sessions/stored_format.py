@@ -25,8 +25,8 @@
                                              with QoS bit 7, client id length u16 and client id of the publisher;
                                              properties, payload
 
-A cluster has no g/ and h/: see `cluster.claims`. `highway.stored_keys` lists all other keys, and `upgrades` has the keys
-and fields that only earlier releases have stored.
+A cluster has no g/ and h/: see `cluster.claims`. `highway.foundations.stored_keys` lists all other keys, and
+`upgrades` has the keys and fields that only earlier releases have stored.
 
 Client ids, log names, filters and sources can't contain a NUL. Each subscription has its own key, so that the cost of a
 SUBSCRIBE does not depend on the number of existing subscriptions.
@@ -43,8 +43,7 @@ from pydantic_core import from_json, to_json
 
 from highway.broker.core import Puts
 from highway.broker.message import Message
-from highway.storage import KeyValues, LostState
-from highway.stored_keys import (
+from highway.foundations.stored_keys import (
     DELAYED_RETAINED,
     GROUP_POSITION,
     HARMLESS_GAP,
@@ -55,6 +54,7 @@ from highway.stored_keys import (
     UNRELEASED,
     describe,
 )
+from highway.storage import KeyValues, LostState
 
 _OFFSET = struct.Struct(">Q")
 _RETAINED = struct.Struct(">BHQ")

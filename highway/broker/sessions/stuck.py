@@ -6,7 +6,7 @@ This is a diagnosis for operators. It changes no delivery.
 import shlex
 from typing import NamedTuple
 
-from highway.coroutines import run
+from highway.foundations.coroutines import run
 
 from .inflight import RELEASED
 from .session import Session

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 from highway.broker.logs.feed import Feed
 from highway.broker.message import Message
-from highway.coroutines import answer_to
-from highway.log_lines import counted
-from highway.record_fields import OFFSET, PAYLOAD, TOPIC
+from highway.foundations.coroutines import answer_to
+from highway.foundations.log_lines import counted
+from highway.foundations.record_fields import OFFSET, PAYLOAD, TOPIC
 from highway.storage import Record, RecordBatch
 
 from .inflight import Entry

@@ -15,17 +15,17 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from highway.broker.history_logs import history_log_of
-from highway.callbacks import batch_at, result_of
 from highway.cli.data_directory import topic_names, topic_test
 from highway.cli.query.logs import Faults, QueriedLogs
 from highway.config import Settings
 from highway.config.last_run import descriptions_of
+from highway.foundations.callbacks import batch_at, result_of
+from highway.foundations.record_fields import OFFSET
 from highway.history.running import last_mark
-from highway.migration import open_cluster
+from highway.importing.migration import open_cluster
 from highway.readings.coverage import Extent
 from highway.readings.marks import Mark
 from highway.readings.selection import Selection
-from highway.record_fields import OFFSET
 from highway.storage import Columns, Engine, Log, RecordBatch
 
 T = TypeVar("T")

@@ -18,7 +18,7 @@ from highway.cli.query.source import Request, SelectedReadings
 from highway.cli.terminal import say
 from highway.cli.unknown_topics import explain_empty_result
 from highway.config.units import parse_size
-from highway.extras import install_command
+from highway.foundations.extras import install_command
 from highway.readings.decoding import Column
 
 _MIN_MEMORY_BYTES = 32 * 1024 * 1024

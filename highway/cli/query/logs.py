@@ -7,11 +7,11 @@ from typing import NamedTuple, Protocol, TypeAlias
 from highway.broker.extensions.replay_requests import From, FromKind
 from highway.cli.data_directory import selected_messages, topic_names, topic_test
 from highway.descriptions import Description
+from highway.foundations.record_fields import OFFSET
 from highway.history.stored import stored_mark
 from highway.readings.coverage import Extent
 from highway.readings.marks import Mark
 from highway.readings.selection import Selection
-from highway.record_fields import OFFSET
 from highway.storage import Columns
 from highway.storage.checking.stored_records import iterate_records, offset_at, offset_of_last
 from highway.storage.log.reader import Lost

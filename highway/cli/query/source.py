@@ -19,8 +19,8 @@ from highway.cli.query.imports import QueriedImports
 from highway.cli.query.logs import DirectoryLog, Faults, QueriedLog, QueriedLogs, offsets_between
 from highway.config.last_run import descriptions_of
 from highway.descriptions import UNDESCRIBED, Description, entry_of
+from highway.foundations.ranges import subtract
 from highway.mqtt.topics import has_wildcard
-from highway.ranges import subtract
 from highway.readings.blocks import Block, UnreadableBlockError, head_of, shape_of
 from highway.readings.coverage import Coverage, coverage_of
 from highway.readings.decoding import Decoder, parse_payload

@@ -11,9 +11,9 @@ from highway.config.problems import KeyPath, Mark, Problem
 from highway.config.schema import ConfigFile, TopicSection
 from highway.config.sinks import PostedSection
 from highway.config.yaml_loader import Document, Node
+from highway.foundations.typos import SEPARATOR, character_mistake, filter_mistake, looks_like_names
 from highway.mqtt.topics import intersection
 from highway.readings.values import to_text
-from highway.typos import SEPARATOR, character_mistake, filter_mistake, looks_like_names
 
 _CONDITION = re.compile(r"^([=<>^!]|not )|\*", re.IGNORECASE)
 _ALTERNATIVES = re.compile(r"[,;|]| (or|and) |\w\w ?/ ?\w\w", re.IGNORECASE)  # matches "on/off", but not "n/a"

@@ -12,7 +12,7 @@ from highway.config.schema import ConfigFile, TopicSection
 from highway.config.sections import Section
 from highway.config.spelling import types_by_key
 from highway.config.yaml_loader import Document
-from highway.typos import ONE_LETTER_OFF, character_mistake, nearest
+from highway.foundations.typos import ONE_LETTER_OFF, character_mistake, nearest
 
 _NAME = "NAME"  # stands for an operator-chosen key in a path, as in listeners.NAME.tls
 _CLOSE = 0.7  # minimum spelling similarity for a suggestion; less similar keys are often wrong guesses

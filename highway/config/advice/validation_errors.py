@@ -10,8 +10,8 @@ from highway.config.advice.yaml_errors import MISSING_SPACE, MISSING_TOPIC, NO_C
 from highway.config.bridges import TOPIC_TAGS
 from highway.config.problems import MAX_PROBLEMS, KeyPath, hide_named_secret, is_secret_name
 from highway.config.yaml_loader import MISSING_VALUE, Document
-from highway.log_lines import HIDDEN, hide_credentials
-from highway.typos import character_mistake
+from highway.foundations.log_lines import HIDDEN, hide_credentials
+from highway.foundations.typos import character_mistake
 
 _SHOWN_LENGTH = 80  # maximum characters of a value to quote in an error
 _MAX_EXPLAINED = 20_000  # above this many errors, report only their count: each one's details take 1 KB of memory

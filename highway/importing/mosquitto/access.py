@@ -11,12 +11,12 @@ from functools import partial
 from highway.config.mosquitto_acl import Rule, convert_acl
 from highway.config.passwords import hash_fault, user_name_fault
 from highway.config.text_files import TextFileError, decode_text, numbered_lines
+from highway.foundations.matching import DOLLAR_TOPICS
 from highway.importing.mosquitto.draft import Commented, Draft, unique_name
 from highway.importing.mosquitto.dynamic_security import DynamicSecurity, read_dynamic_security
 from highway.importing.mosquitto.lines import Line
 from highway.importing.mosquitto.plugins import Plugin, PluginKind
 from highway.importing.mosquitto.roles import RoleRules
-from highway.matching import DOLLAR_TOPICS
 
 _MAX_PASSWORD_BYTES = 64 * 1024 * 1024
 _MAX_ACL_BYTES = 16 * 1024 * 1024

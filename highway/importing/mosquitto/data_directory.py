@@ -18,20 +18,20 @@ from highway.broker.sessions.stored_format import (
     retained_put,
     subscription_key,
 )
-from highway.callbacks import result_of
 from highway.clock import SystemClock
 from highway.config import Settings
 from highway.config.bridges import rule_for
 from highway.config.topic_entries import OTHER_LOG
 from highway.errors import HighwayError
+from highway.foundations.callbacks import result_of
+from highway.foundations.log_lines import counted
+from highway.foundations.stored_keys import FORWARDING_POSITION, IN_FLIGHT, SESSION, UNRELEASED
 from highway.importing.mosquitto.database import Database, Queued, StoredMessage, StoredSession
 from highway.importing.mosquitto.queues import is_logged, positions_of, ranges_of
 from highway.importing.mosquitto.translation import Translation, is_ordinary_filter
-from highway.log_lines import counted
 from highway.mqtt import PropertyId
 from highway.server.engines import close_storage, open_storage
 from highway.storage import FLAG_RETAIN, MAX_PROPERTIES_BYTES, Durability, Engine
-from highway.stored_keys import FORWARDING_POSITION, IN_FLIGHT, SESSION, UNRELEASED
 
 T = TypeVar("T")
 _Put: TypeAlias = tuple[bytes, bytes | None]

@@ -5,9 +5,9 @@ Differences that affect every installation are listed in docs/from-mosquitto.md 
 
 from collections.abc import Iterable
 
+from highway.foundations.log_lines import counted
 from highway.importing.mosquitto.conf_file import ConfFile
 from highway.importing.mosquitto.database import StoredSession
-from highway.log_lines import counted
 
 _SHOWN_SESSIONS = 5
 

@@ -11,9 +11,9 @@ from typing import Any
 from highway.config.text_files import TextFileError, read_bytes
 from highway.config.variables import escape
 from highway.config.yaml_loader import resolve_plain
+from highway.foundations.log_lines import printable
 from highway.importing.mosquitto.conf_file import ConfBlock, ConfFile
 from highway.importing.mosquitto.lines import Line
-from highway.log_lines import printable
 
 _MAX_CERTIFICATE_BYTES = 4 * 1024 * 1024
 _HASHED_NAME = "[0-9a-f]" * 8 + ".[0-9]*"  # in a folder, OpenSSL trusts only certificates with such a name

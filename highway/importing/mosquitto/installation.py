@@ -16,6 +16,7 @@ from highway.config import Settings, Source
 from highway.config.last_run import record_run
 from highway.config.text_files import TextFileError, read_text
 from highway.errors import ConfigError, TargetNotEmptyError
+from highway.foundations.log_lines import counted, printable
 from highway.importing.mosquitto.binary_database import read_database
 from highway.importing.mosquitto.conf_file import ConfFile
 from highway.importing.mosquitto.data_directory import Imported, store_state
@@ -26,7 +27,6 @@ from highway.importing.mosquitto.lines import DECISIONS_HEADING, Line, Report
 from highway.importing.mosquitto.plugins import PluginKind
 from highway.importing.mosquitto.sqlite_database import read_sqlite_database
 from highway.importing.mosquitto.translation import translate
-from highway.log_lines import counted, printable
 from highway.storage import DISK, replace_file
 from highway.storage.disk.layout import content_of
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from highway.config.problems import MAX_PROBLEMS
 from highway.errors import ConfigError
-from highway.log_lines import printable
+from highway.foundations.log_lines import printable
 
 DECISIONS_HEADING = "Decide before the first start:"
 

@@ -11,6 +11,7 @@ from itertools import product
 from typing import NamedTuple
 
 from highway.config.mosquitto_acl import Rule
+from highway.foundations.matching import DOLLAR_TOPICS
 from highway.importing.mosquitto.dynamic_security import (
     LITERAL,
     PATTERN,
@@ -21,7 +22,6 @@ from highway.importing.mosquitto.dynamic_security import (
     Role,
     User,
 )
-from highway.matching import DOLLAR_TOPICS
 from highway.mqtt.topics import has_wildcard, intersection, matches
 
 MAX_RULES = 500_000  # the limit for all users together, counted before redundant rules are removed

@@ -15,6 +15,7 @@ from typing import Any
 
 from highway.config.text_files import is_special_file
 from highway.errors import CorruptionError, HighwayError, MqttError, StorageError
+from highway.foundations.log_lines import printable
 from highway.importing.mosquitto.database import (
     MAX_ITEM_BYTES,
     Database,
@@ -23,7 +24,6 @@ from highway.importing.mosquitto.database import (
     checked_text,
     require,
 )
-from highway.log_lines import printable
 from highway.mqtt import PropertyId
 from highway.mqtt.wire import encode_binary
 

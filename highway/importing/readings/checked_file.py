@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from highway.log_lines import rfc3339
+from highway.foundations.log_lines import rfc3339
 from highway.readings.selection import Period
 
 from .fields import Fields, message_columns

@@ -12,7 +12,7 @@ from datetime import date, datetime, timedelta
 from functools import lru_cache
 from itertools import pairwise
 
-from highway.log_lines import moment_at
+from highway.foundations.log_lines import moment_at
 from highway.readings.times import ISO_8601, UNITS_PER_S, to_time_ms
 
 from .clocks import CLOCK, Timestamp, read_clock, read_iso, read_with_pattern

@@ -8,7 +8,7 @@ from typing import Any
 
 from pydantic_core import to_jsonable_python
 
-from highway.extras import install_command
+from highway.foundations.extras import install_command
 from highway.readings.decoding import MAX_LISTED_DEPTH, MAX_LISTED_ITEMS, parse_payload
 from highway.readings.values import to_json
 

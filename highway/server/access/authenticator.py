@@ -35,11 +35,11 @@ from typing import TYPE_CHECKING, Any
 from highway.broker.access.authentication import Answer, Identity, Login, anonymous_at
 from highway.broker.access.stored_users import StoredUsers
 from highway.broker.connections.client import Client
-from highway.callbacks import result_of
 from highway.clock import Clock
 from highway.config.access import AuthSettings
 from highway.config.tokens import KeySource
 from highway.errors import ProtocolError, StorageError
+from highway.foundations.callbacks import result_of
 from highway.metrics import Histogram
 from highway.mqtt import ReasonCode
 from highway.tasks import Tasks

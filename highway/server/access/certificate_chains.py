@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 
-from highway.tls import probing_context
+from highway.foundations.tls import probing_context
 
 # From RFC 5246: the type and version of a TLS 1.2 handshake record and the maximum record size (6.2.1), and the type of
 # the Certificate message (7.4).

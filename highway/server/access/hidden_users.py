@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from highway.broker.access.stored_users import StoredUsers
 from highway.broker.peers import Peers
 from highway.config.access import AuthSettings
-from highway.stored_keys import STORED_USER
+from highway.foundations.stored_keys import STORED_USER
 
 
 class HiddenUsers:

@@ -18,8 +18,8 @@ from highway.config.text_files import TextFileError, decode_text, read_text
 from highway.config.tokens import DISCOVERY_PATH, MAX_DOCUMENT_BYTES, KeySource, url_fault
 from highway.config.units import format_size, is_loopback
 from highway.errors import CertificateError, KeySetError
-from highway.log_lines import printable
-from highway.tls import client_context, explain
+from highway.foundations.log_lines import printable
+from highway.foundations.tls import client_context, explain
 
 TIMEOUT_S = 5.0  # for each request, including its connection; logins with a new key wait meanwhile
 DISCOVERY_S = 600.0  # how long the discovered URL of the keys is used

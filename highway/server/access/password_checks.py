@@ -28,7 +28,7 @@ from typing import NamedTuple
 
 from highway.broker.access.authentication import Login
 from highway.config.passwords import Passwords, is_fast, verify_password
-from highway.process import lower_thread_priority
+from highway.foundations.process import lower_thread_priority
 
 MAX_THREADS = 4
 

@@ -1,6 +1,6 @@
 """Says how to install the library that a plugin failed to import."""
 
-from highway.extras import install_command, library_advice
+from highway.foundations.extras import install_command, library_advice
 
 # The modules that amqtt's plugins import -> their packages on PyPI.
 _PACKAGES = {

@@ -8,7 +8,7 @@ from highway.broker.access.authentication import Identity
 from highway.clock import SystemClock
 from highway.config import Settings
 from highway.errors import ProtocolError
-from highway.log_lines import rfc3339
+from highway.foundations.log_lines import rfc3339
 
 from .issuer_keys import IssuerKeys
 from .tokens import TokenChecker, read_token, user_name

@@ -26,7 +26,7 @@ from highway.broker.access.claims import select
 from highway.clock import Clock
 from highway.config.tokens import TokenSettings
 from highway.errors import ProtocolError
-from highway.log_lines import rfc3339
+from highway.foundations.log_lines import rfc3339
 from highway.mqtt import ReasonCode
 
 if TYPE_CHECKING:

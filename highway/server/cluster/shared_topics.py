@@ -19,7 +19,6 @@ from functools import partial
 from hashlib import blake2b
 
 from highway.broker.history_logs import history_log_of
-from highway.callbacks import result_of
 from highway.config import Settings
 from highway.config.history import history_limits
 from highway.config.other_log import has_built_in_retention
@@ -29,6 +28,7 @@ from highway.config.settings import to_settings
 from highway.config.topic_entries import OTHER_LOG
 from highway.config.yaml_output import to_tree
 from highway.errors import NodeExpelledError, StorageError
+from highway.foundations.callbacks import result_of
 from highway.server.history_holds import HistoryHolds, waiting_for_writers, without_history_limits
 from highway.storage import Cluster, Durability, Engine, LogSettings, unconfigured
 

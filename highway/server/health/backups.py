@@ -5,8 +5,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from highway.config import Settings
-from highway.installed import BACKUP_TIMER, LAST_BACKUP, enabled_since, installed_broker
-from highway.log_lines import printable
+from highway.foundations.installed import BACKUP_TIMER, LAST_BACKUP, enabled_since, installed_broker
+from highway.foundations.log_lines import printable
 
 _DAY_S = 86_400
 _OVERDUE_DAYS = 2  # tolerates one missed nightly backup, for example because the machine was off

@@ -6,7 +6,7 @@ from highway.broker.core import Core
 from highway.broker.history_logs import is_history_log
 from highway.broker.sessions.stored_format import warning
 from highway.errors import DiskFailedError
-from highway.log_lines import printable
+from highway.foundations.log_lines import printable
 
 from .finding import MAX_NAMED, HealthFinding
 from .kinds import ProblemKind

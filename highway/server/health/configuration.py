@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from highway.log_lines import printable
+from highway.foundations.log_lines import printable
 from highway.server.reloader import Reloader
 
 from .finding import HealthFinding, as_sentence

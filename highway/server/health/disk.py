@@ -8,7 +8,7 @@ from highway.broker.history_logs import history_log_of
 from highway.broker.logs.feed import Feed
 from highway.config import Settings
 from highway.errors import DiskFullError
-from highway.log_lines import counted
+from highway.foundations.log_lines import counted
 from highway.storage import LogTotals
 
 from .backups import backup_space_advice, overdue_backup

@@ -2,7 +2,7 @@
 
 from typing import Any, NamedTuple
 
-from highway.log_lines import printable
+from highway.foundations.log_lines import printable
 
 from .kinds import ProblemKind
 

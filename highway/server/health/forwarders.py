@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from highway.broker import Broker
 from highway.forwarding.forwarder import Forwarder
-from highway.log_lines import counted
+from highway.foundations.log_lines import counted
 from highway.server.bridges import Bridges
 from highway.sinks.sink import Sink
 

@@ -8,7 +8,7 @@ from highway.broker.delivery.groups.cursor import MAX_HELD_BACK
 from highway.broker.delivery.groups.failures import MAX_SKIPPED
 from highway.broker.delivery.groups.group import Group
 from highway.broker.operations import groups as operations
-from highway.log_lines import counted, printable
+from highway.foundations.log_lines import counted, printable
 
 from .finding import MAX_NAMED, HealthFinding, short_name
 from .kinds import ProblemKind

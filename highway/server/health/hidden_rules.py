@@ -15,7 +15,7 @@ from highway.broker.devices import MAX_TOPICS
 from highway.broker.topic_tables import TopicCache, TopicMap
 from highway.config import Settings
 from highway.config.problems import Mark
-from highway.log_lines import printable
+from highway.foundations.log_lines import printable
 from highway.mqtt.topics import intersection
 from highway.server.reloader import Reloader
 

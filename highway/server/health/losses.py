@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 from highway.broker.core import Core
 from highway.broker.recent_losses import Loss, Part, recent_losses
+from highway.foundations.log_lines import counted
 from highway.history.histories import cut_text
-from highway.log_lines import counted
 
 from .finding import HealthFinding, as_sentence
 from .kinds import ProblemKind

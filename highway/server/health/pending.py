@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from highway.broker.core import Core
-from highway.stored_keys import HEALTH_RECEIPT
+from highway.foundations.stored_keys import HEALTH_RECEIPT
 
 _KEY = HEALTH_RECEIPT + b"pending"  # without a NUL, so that it isn't taken for a receipt
 # A problem of an earlier run is over if no check finds it for this long. After a start, the disk forecast and a sink's

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from highway.broker import Broker
 from highway.broker.publishing.copied_sequences import MAX_CLIENTS
-from highway.log_lines import counted
+from highway.foundations.log_lines import counted
 
 from .finding import MAX_NAMED, HealthFinding, short_name
 from .kinds import ProblemKind

@@ -9,7 +9,7 @@ import json
 from collections.abc import Iterator
 
 from highway.broker.core import Core
-from highway.stored_keys import HEALTH_RECEIPT
+from highway.foundations.stored_keys import HEALTH_RECEIPT
 
 from .finding import HealthFinding
 from .kinds import ProblemKind

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from highway.broker.core import Core
-from highway.log_lines import printable
+from highway.foundations.log_lines import printable
 from highway.server.cluster.roster import Roster
 
 from .finding import HealthFinding

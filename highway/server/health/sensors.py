@@ -10,7 +10,7 @@ from highway.alarms.monitor import Monitor
 from highway.alarms.mutes import MutedSensors
 from highway.alarms.values.check import ValueAlarms
 from highway.broker.access.authorisation import ALARMS
-from highway.log_lines import printable, rfc3339
+from highway.foundations.log_lines import printable, rfc3339
 
 from .finding import MAX_NAMED, HealthFinding, short_name
 from .kinds import ProblemKind

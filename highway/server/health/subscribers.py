@@ -11,7 +11,7 @@ from typing import Any
 from highway.broker import Broker
 from highway.broker.operations import administration
 from highway.broker.sessions.stuck import MAX_LISTED
-from highway.log_lines import counted, printable
+from highway.foundations.log_lines import counted, printable
 
 from .finding import MAX_NAMED, HealthFinding, short_name
 from .kinds import ProblemKind

@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 
 from highway.broker import Broker
 from highway.broker.logs.feed import Feed
-from highway.callbacks import batch_at
 from highway.descriptions import Description, entry_of
 from highway.errors import StorageError
-from highway.log_lines import printable
+from highway.foundations.callbacks import batch_at
+from highway.foundations.log_lines import printable
 from highway.readings.decoding import COMMIT_TIME
 from highway.readings.undated import Undated, check_timestamps
 from highway.storage import Columns

@@ -15,7 +15,7 @@ from highway.broker.access.authorisation import ALARMS, is_alarm
 from highway.broker.extensions.replay_requests import FromKind, parse_from
 from highway.config.units import format_duration, parse_duration
 from highway.errors import StorageError
-from highway.turns import in_turns
+from highway.foundations.turns import in_turns
 
 from . import models
 from .api import Api, topic_filter_in

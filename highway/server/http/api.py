@@ -17,15 +17,15 @@ from highway.broker import Broker
 from highway.broker.extensions.replay_requests import From, FromKind, parse_from
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.replay_start import Starts, find_starts
-from highway.callbacks import batch_at, result_of
 from highway.errors import NodeExpelledError, OffsetNotFoundError, StorageError
+from highway.foundations.callbacks import batch_at, result_of
+from highway.foundations.record_fields import OFFSET, TOPIC
+from highway.foundations.turns import in_turns
 from highway.history.last_value_cache import LastValueCache
 from highway.mqtt.topics import has_wildcard, matches, validate_topic_filter
-from highway.record_fields import OFFSET, TOPIC
 from highway.server.group_lookups import GroupLookups
 from highway.server.reloader import Reloader
 from highway.storage import Durability, Record
-from highway.turns import in_turns
 
 from .problems import Problem
 from .sampler import Sampler

@@ -5,7 +5,7 @@ import logging
 from aiohttp import web
 
 from highway.broker.access.bans import KINDS, checked_name
-from highway.turns import in_turns
+from highway.foundations.turns import in_turns
 
 from .api import Api
 from .openapi import json_of, list_of, operation, query

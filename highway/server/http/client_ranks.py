@@ -15,8 +15,8 @@ from highway.broker import Broker
 from highway.broker.operations.administration import user_of
 from highway.broker.operations.lag import session_lag, waiting_for
 from highway.broker.sessions.session import Session
+from highway.foundations.turns import in_turns
 from highway.tasks import stop_tasks
-from highway.turns import in_turns
 
 from .name_order import first_in_order, name_key
 

@@ -8,7 +8,7 @@ from aiohttp import web
 
 from highway.broker.devices import Refusal
 from highway.broker.operations.administration import user_of
-from highway.turns import in_turns
+from highway.foundations.turns import in_turns
 
 from . import client_ranks, device_clients, models
 from .api import Api

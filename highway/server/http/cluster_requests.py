@@ -16,7 +16,7 @@ from aiohttp.typedefs import Middleware
 from yarl import URL
 
 from highway.errors import HighwayError
-from highway.process import socket_address
+from highway.foundations.process import socket_address
 from highway.storage import Cluster
 
 from . import cluster_groups, user_sessions

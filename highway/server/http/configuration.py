@@ -12,10 +12,10 @@ from aiohttp import web
 
 from highway.broker.extensions.replay_requests import FromKind, parse_from
 from highway.broker.history_logs import history_log_of, is_history_log
-from highway.callbacks import result_of
 from highway.config.plan import Plan
 from highway.config.yaml_output import shown_tree
 from highway.errors import CertificateError, ConfigError, HighwayError, ReloadRefusedError
+from highway.foundations.callbacks import result_of
 from highway.storage import Deletion, Log
 
 from .api import Api

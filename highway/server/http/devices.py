@@ -10,8 +10,8 @@ from aiohttp import web
 from highway.broker.access.authorisation import is_alarm
 from highway.broker.devices import MIN_OVERDUE_MS, Device, Refusal
 from highway.broker.operations import administration
+from highway.foundations.turns import in_turns
 from highway.mqtt.topics import matches
-from highway.turns import in_turns
 
 from . import models
 from .api import Api, topic_filter_in

@@ -20,8 +20,8 @@ from aiohttp import web
 
 from highway.broker.logs.feed import Feed
 from highway.errors import StorageError
+from highway.foundations.record_fields import PAYLOAD
 from highway.mqtt.topics import has_wildcard
-from highway.record_fields import PAYLOAD
 from highway.storage import Record
 from highway.tasks import aligned_s
 

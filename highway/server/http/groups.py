@@ -11,7 +11,7 @@ from aiohttp import web
 from highway.broker.delivery.groups.group import Group
 from highway.broker.operations import groups as operations
 from highway.broker.operations.waiting import NothingToSkipError
-from highway.turns import in_turns
+from highway.foundations.turns import in_turns
 
 from .api import Api
 from .openapi import COUNT, FROM, json_of, list_of, operation, query

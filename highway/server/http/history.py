@@ -17,7 +17,8 @@ from aiohttp import web
 from highway.broker.extensions.replay_requests import From, FromKind, parse_from
 from highway.broker.logs.feed import Feed
 from highway.descriptions import Description, entry_of
-from highway.durations import parse_duration
+from highway.foundations.durations import parse_duration
+from highway.foundations.turns import Turns, in_turns
 from highway.history.margins import Margins
 from highway.history.recent import ALL_OFFSETS, RecentSearch
 from highway.history.search import Requester, RunSearch
@@ -39,7 +40,6 @@ from highway.readings.selection import NO_END, Period
 from highway.readings.series import Series
 from highway.readings.state_timeline import StateTimeline
 from highway.readings.times import CLOCK_TOLERANCE_MS
-from highway.turns import Turns, in_turns
 
 from .api import Api, topic_filter_in
 from .last_values import is_gone, limited

@@ -12,8 +12,8 @@ from urllib.parse import quote
 from aiohttp import web
 
 from highway.config.units import format_address
-from highway.log_lines import about
-from highway.typos import nearest
+from highway.foundations.log_lines import about
+from highway.foundations.typos import nearest
 
 from .authorisation import AUTHORISED
 from .openapi import FLAG, PATHS, Schema

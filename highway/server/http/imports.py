@@ -12,14 +12,14 @@ from pydantic import Base64Bytes, TypeAdapter, ValidationError
 from highway.broker.history_logs import history_log_of, is_history_log
 from highway.broker.logs.feed import Feed
 from highway.config.history_space import free_history_bytes
+from highway.foundations.turns import in_turns
+from highway.foundations.typos import nearest
 from highway.history.import_writer import append_imports
 from highway.mqtt.topics import intersection, validate_topic_name
 from highway.readings.blocks import UnreadableBlockError
 from highway.readings.imports import check_record
 from highway.server.history_holds import measured_bytes
 from highway.storage import Engine, Log
-from highway.turns import in_turns
-from highway.typos import nearest
 
 from . import models
 from .api import Api

@@ -11,7 +11,7 @@ from highway.broker import Broker
 from highway.broker.logs.feed import Feed
 from highway.broker.operations.lag import Lag, session_lag
 from highway.broker.sessions.session import Session
-from highway.turns import in_turns
+from highway.foundations.turns import in_turns
 
 # After this time, the remaining lags are reported as upper bounds. The current log scan continues in the background, so
 # a later request gets more exact numbers.

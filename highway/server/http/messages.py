@@ -9,13 +9,13 @@ from aiohttp import web
 
 from highway.broker.message import Message
 from highway.broker.publishing.denials import Denial, note_denied
-from highway.callbacks import result_of
 from highway.errors import MqttError, StorageError
-from highway.log_lines import about
+from highway.foundations.callbacks import result_of
+from highway.foundations.log_lines import about
+from highway.foundations.turns import in_turns
 from highway.mqtt import PublishPacket
 from highway.mqtt.topics import matches, validate_topic_name
 from highway.storage import Durability
-from highway.turns import in_turns
 
 from .api import Api, topic_filter_in
 from .openapi import COUNT, FLAG, TOPIC, json_of, operation, query

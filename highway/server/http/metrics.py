@@ -19,11 +19,11 @@ from highway.broker.logs.feed import Counts, Feed, messages_between
 from highway.broker.operations.groups import group_summary
 from highway.config.problems import render_path
 from highway.config.schema import LimitsSection
+from highway.foundations.turns import in_turns
 from highway.metrics import METRICS, Histogram
 from highway.metrics.table import COUNTER, HISTOGRAM
 from highway.server.reloader import Reloader
 from highway.storage import LogTotals
-from highway.turns import in_turns
 
 from .api import Api
 from .openapi import PLAIN_TEXT, operation

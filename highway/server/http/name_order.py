@@ -8,7 +8,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, TypeVar
 
-from highway.turns import in_turns
+from highway.foundations.turns import in_turns
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ from aiohttp.web_request import BaseRequest
 
 from highway.config.units import format_address
 from highway.errors import HighwayError, MqttError, OffsetError, StorageError
-from highway.log_lines import about
+from highway.foundations.log_lines import about
 
 Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

@@ -11,10 +11,10 @@ from typing import Any
 
 from aiohttp import web
 
-from highway.callbacks import batch_at, result_of
 from highway.errors import OffsetError, OffsetNotFoundError, StorageError
 from highway.exporting.rows import payload_members
-from highway.record_fields import PAYLOAD
+from highway.foundations.callbacks import batch_at, result_of
+from highway.foundations.record_fields import PAYLOAD
 from highway.storage import Record
 
 from .api import Api, log_filter_in

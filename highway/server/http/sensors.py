@@ -13,8 +13,8 @@ from highway.alarms.values.evaluations import Evaluation
 from highway.broker import Broker
 from highway.broker.devices import Device
 from highway.broker.logs.feed import Feed
+from highway.foundations.turns import in_turns
 from highway.readings.last_values import FieldState, LastValues
-from highway.turns import in_turns
 
 from . import models
 from .api import Api

@@ -10,8 +10,8 @@ from aiohttp import web
 from highway.broker.operations import administration
 from highway.broker.operations.waiting import Choice, NothingToSkipError, skip_unacknowledged, waiting_detail
 from highway.broker.sessions.waiting_message import WaitingMessage
-from highway.callbacks import result_of, time_at
-from highway.turns import in_turns
+from highway.foundations.callbacks import result_of, time_at
+from highway.foundations.turns import in_turns
 
 from .api import Api
 from .client_ranks import searched_text

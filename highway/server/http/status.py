@@ -19,7 +19,7 @@ from highway.broker.history_logs import history_log_of
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.replay_start import Starts, find_starts
 from highway.broker.operations import administration
-from highway.callbacks import result_of
+from highway.foundations.callbacks import result_of
 
 from .api import Api, log_filter_in
 from .authorisation import AUTHORISED

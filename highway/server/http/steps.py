@@ -5,10 +5,10 @@ from itertools import chain
 from aiohttp import web
 
 from highway.broker.extensions.replay_requests import FromKind, parse_from
-from highway.durations import has_months_or_years, parse_duration
+from highway.foundations.durations import has_months_or_years, parse_duration
+from highway.foundations.turns import in_turns
 from highway.readings.reducers import Steps
 from highway.readings.times import CALENDAR_STEPS_MS, zone_named
-from highway.turns import in_turns
 
 from .api import Api
 from .openapi import json_of, operation, query

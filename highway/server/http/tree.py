@@ -16,15 +16,15 @@ from aiohttp import web
 
 from highway.broker import Broker
 from highway.broker.logs.feed import Feed
-from highway.callbacks import batch_at, result_of
 from highway.descriptions import UNDESCRIBED, Description
 from highway.errors import OffsetError, StorageError
+from highway.foundations.callbacks import batch_at, result_of
+from highway.foundations.turns import in_turns
 from highway.readings.decoding import FieldReader, main_field
 from highway.readings.stamping import stamped_readings
 from highway.readings.state import EMPTY, ORIGIN
 from highway.readings.times import CLOCK_TOLERANCE_MS
 from highway.storage import RecordBatch, pick
-from highway.turns import in_turns
 
 from .api import Api
 from .name_order import order_key, sortable, topic_of

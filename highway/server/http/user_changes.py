@@ -10,8 +10,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
-from highway.callbacks import result_of
 from highway.errors import StorageError
+from highway.foundations.callbacks import result_of
 from highway.storage import Cluster, Durability
 
 from .api import Api

@@ -11,7 +11,7 @@ from highway.broker.extensions.replay_requests import FromKind, parse_from
 from highway.config.passwords import MAX_STORED_NAMES, secret_fault, stored_name_fault
 from highway.config.units import parse_duration
 from highway.errors import ProtocolError
-from highway.turns import in_turns
+from highway.foundations.turns import in_turns
 
 from .models import UserSecret
 from .problems import Problem

@@ -16,11 +16,11 @@ from aiohttp import web
 from highway.broker import Broker
 from highway.broker.access.authorisation import UserPrefix, parse_user_pattern
 from highway.broker.operations.administration import drop_session, user_of
-from highway.callbacks import result_of
-from highway.coroutines import run
 from highway.errors import StorageError
+from highway.foundations.callbacks import result_of
+from highway.foundations.coroutines import run
+from highway.foundations.turns import in_turns
 from highway.storage import Cluster, Durability
-from highway.turns import in_turns
 
 from . import models
 from .api import Api

@@ -13,10 +13,10 @@ from functools import partial
 from aiohttp import web
 
 from highway.broker.access.stored_users import StoredUsers
-from highway.callbacks import result_of
 from highway.config.passwords import MAX_STORED_NAMES, random_secret
-from highway.coroutines import run
-from highway.turns import in_turns
+from highway.foundations.callbacks import result_of
+from highway.foundations.coroutines import run
+from highway.foundations.turns import in_turns
 
 from .api import Api
 from .models import UserSecret

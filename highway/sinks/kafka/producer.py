@@ -19,7 +19,7 @@ import confluent_kafka
 from confluent_kafka import KafkaError, KafkaException
 
 from highway.config.kafka import KafkaSection
-from highway.log_lines import HIDDEN
+from highway.foundations.log_lines import HIDDEN
 from highway.sinks.sink import TargetError
 
 from .records import KafkaRecord

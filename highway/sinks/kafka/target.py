@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 from highway.config.sinks import SinkSection
 from highway.errors import HighwayError
-from highway.extras import install_command
 from highway.forwarding.policy import SendFailure
+from highway.foundations.extras import install_command
 from highway.sinks.rows import Row, by_message
 from highway.sinks.sink import RefusedError, TargetError
 from highway.sinks.target import Target

@@ -25,7 +25,7 @@ from highway.alarms.duty import STEP_ALARMS
 from highway.alarms.mutes import Mute, MutedSensors
 from highway.broker.core import Core
 from highway.config.sinks import NotifySection
-from highway.turns import in_steps
+from highway.foundations.turns import in_steps
 
 from .pace import NotificationPace, Repeats
 from .summaries import MAX_COUNTED, MAX_LISTED, NotificationSummary

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from highway.alarms.alarm import Alarm
 from highway.alarms.kinds import OK
-from highway.log_lines import moment_at, printable
+from highway.foundations.log_lines import moment_at, printable
 
 MAX_PAYLOAD_CHARS = 1000
 _MAX_NAME_CHARS = 200  # longer topics, field names and values are truncated

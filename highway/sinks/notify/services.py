@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from typing import Any
 from urllib.parse import unquote
 
-from highway.extras import install_command
-from highway.log_lines import HIDDEN, printable
+from highway.foundations.extras import install_command
+from highway.foundations.log_lines import HIDDEN, printable
 from highway.sinks.sink import TargetError
 from highway.sinks.threads import in_own_thread
 

@@ -21,10 +21,10 @@ from highway.config.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.readers import SourceReader
 from highway.forwarding.sources import SCAN_RECORDS
-from highway.record_fields import OFFSET, PAYLOAD, TOPIC
+from highway.foundations.record_fields import OFFSET, PAYLOAD, TOPIC
+from highway.foundations.stored_keys import FORWARDING_REFUSALS
 from highway.sinks.sink import Sink
 from highway.storage import Record
-from highway.stored_keys import FORWARDING_REFUSALS
 
 from .recipients import UrlRecipient
 from .sentences import line_of

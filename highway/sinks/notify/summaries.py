@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from itertools import chain, zip_longest
 
 from highway.alarms.alarm import Alarm
-from highway.log_lines import counted
+from highway.foundations.log_lines import counted
 
 from .sentences import lasting_sentence, sentence_of
 

@@ -20,7 +20,7 @@ from highway.alarms.alarm import Alarm, Latest, Subject
 from highway.alarms.messages import AlarmMessage, AlarmOrder
 from highway.broker.core import Core, Puts
 from highway.forwarding.readers import SourceReader
-from highway.stored_keys import NOTIFICATIONS
+from highway.foundations.stored_keys import NOTIFICATIONS
 
 from .sentences import sentence_of
 from .summaries import MAX_LISTED

@@ -27,8 +27,8 @@ from typing import NamedTuple, TypeAlias
 
 from highway.broker.core import Puts
 from highway.broker.devices import MAX_TOPIC_BYTES
+from highway.foundations.stored_keys import SPARKPLUG_BIRTHS
 from highway.storage import KeyValues
-from highway.stored_keys import SPARKPLUG_BIRTHS
 
 from .readings import ArrivalTime
 

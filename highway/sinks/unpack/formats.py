@@ -2,7 +2,7 @@
 
 from highway.broker.core import Core
 from highway.config.sinks import SinkSection
-from highway.extras import install_command
+from highway.foundations.extras import install_command
 from highway.sinks.sink import TargetError
 
 from .json_format import JsonFormat

@@ -22,15 +22,15 @@ from highway.broker.access.token_bucket import Rate, TokenBucket
 from highway.broker.logs.feed import Feed
 from highway.broker.publishing.append_buffer import MAX_BATCH_BYTES
 from highway.broker.topic_tables import TopicCache
-from highway.callbacks import result_of
 from highway.config.sinks import SinkSection
 from highway.errors import ProtocolError
 from highway.forwarding.filter_periods import MAX_CACHED_TOPICS
 from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.readers import SourceReader, SourceTrack
 from highway.forwarding.sources import SCAN_RECORDS, LogSource
-from highway.log_lines import about
-from highway.record_fields import OFFSET, TOPIC
+from highway.foundations.callbacks import result_of
+from highway.foundations.log_lines import about
+from highway.foundations.record_fields import OFFSET, TOPIC
 from highway.sinks.sink import Sink
 from highway.storage import Record
 

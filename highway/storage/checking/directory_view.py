@@ -11,7 +11,7 @@ from pathlib import Path
 
 from highway.clock import SystemClock
 from highway.errors import CorruptionError, DataDirectoryError
-from highway.ranges import subtract
+from highway.foundations.ranges import subtract
 from highway.storage.checkpoint.checkpoint import Checkpoint, CheckpointSlots
 from highway.storage.disk.filesystem import DISK, FileSystem, hint_for, read_only
 from highway.storage.disk.layout import Layout

@@ -17,7 +17,8 @@ from typing import Protocol, TypeAlias
 
 from highway.clock import SystemClock
 from highway.errors import CorruptionError, StorageError
-from highway.record_fields import TOPIC
+from highway.foundations.record_fields import TOPIC
+from highway.foundations.stored_keys import REPAIR
 from highway.storage.disk.directory_lock import locked
 from highway.storage.disk.filesystem import FileSystem, storage_error
 from highway.storage.disk.layout import Layout
@@ -28,7 +29,6 @@ from highway.storage.maintenance.segment_rewriter import Rewritten, rewrite
 from highway.storage.segment.records import RecordBatch
 from highway.storage.segment.segment import Segment
 from highway.storage.settings import KIB, LogSettings, StorageSettings
-from highway.stored_keys import REPAIR
 
 from .directory_view import DirectoryView, look_at
 from .offline_compaction import seal, write_tails

@@ -24,7 +24,8 @@ from typing import Any
 
 from highway.clock import SystemClock
 from highway.errors import CorruptionError, StorageError
-from highway.ranges import subtract
+from highway.foundations.ranges import subtract
+from highway.foundations.stored_keys import REPAIR
 from highway.storage.checkpoint.checkpoint import CheckpointSlots
 from highway.storage.checkpoint.meta import Meta
 from highway.storage.disk.directory_lock import locked
@@ -41,7 +42,6 @@ from highway.storage.segment.format import SEGMENT_HEADER_BYTES
 from highway.storage.segment.intact_frames import intact_ranges
 from highway.storage.segment.segment import SEGMENT_SUFFIX, Segment
 from highway.storage.settings import StorageSettings
-from highway.stored_keys import REPAIR
 
 from .findings import Finding, Verification
 from .verification import list_files, verify

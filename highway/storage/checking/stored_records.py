@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from operator import attrgetter
 
 from highway.errors import StorageError
-from highway.record_fields import OFFSET
+from highway.foundations.record_fields import OFFSET
 from highway.storage.gaps import skip_gaps
 from highway.storage.log.reader import Lost, find_time, load_at, load_before
 from highway.storage.recovery.log_recovery import RecoveredLog

@@ -16,8 +16,8 @@ Only the loop thread uses this module; the work on files runs in the pool.
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
-from highway.coroutines import answer_to, run, wait_for_all
 from highway.errors import DiskFailedError
+from highway.foundations.coroutines import answer_to, run, wait_for_all
 from highway.storage.core import Core
 from highway.storage.disk.bulk_writes import SMALL_BYTES
 from highway.storage.disk.filesystem import storage_error

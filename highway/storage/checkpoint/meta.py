@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import cast
 
-from highway.stored_keys import Trait, prefixes_with
+from highway.foundations.stored_keys import Trait, prefixes_with
 
 from .packed_values import PackedValues
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from zlib import crc32  # unlike `hash`, it gives each run the same order of keys
 
-from highway.compression import compress, decompressor
+from highway.foundations.compression import compress, decompressor
 
 # With 100,000 keys, a page has 100. Reading one key decompresses its page.
 _PAGES = 1024

@@ -12,8 +12,8 @@ import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from highway.coroutines import answer_to
 from highway.errors import CorruptionError
+from highway.foundations.coroutines import answer_to
 from highway.storage.core import Core
 from highway.storage.journal.format import BlockEntry, RecordsEntry, decode_entries, encode_block, encode_records_head
 from highway.storage.journal.reader import scan_journal

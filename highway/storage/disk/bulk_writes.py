@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal
 
-from highway.file_owners import create_entry
+from highway.foundations.file_owners import create_entry
 
 from .filesystem import DISK, FileSystem
 

@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Any, NoReturn, cast
 
 from highway.errors import DiskFailedError, DiskFullError, OutOfResourcesError
-from highway.file_owners import create_directory, create_entry
-from highway.process import open_file_limit
+from highway.foundations.file_owners import create_directory, create_entry
+from highway.foundations.process import open_file_limit
 
 from .mounts import mount_identity
 

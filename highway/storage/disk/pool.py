@@ -12,8 +12,8 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Protocol, TypeVar
 
-from highway.coroutines import answer_to
-from highway.process import lower_thread_priority
+from highway.foundations.coroutines import answer_to
+from highway.foundations.process import lower_thread_priority
 
 T = TypeVar("T")
 

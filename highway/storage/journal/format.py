@@ -30,8 +30,8 @@ from typing import NamedTuple, TypeAlias
 from crc32c import crc32c
 
 from highway.errors import CorruptionError
+from highway.foundations.stored_keys import BLOCK_COPY
 from highway.storage.segment.records import RecordBatch
-from highway.stored_keys import BLOCK_COPY
 
 _FILE_MAGIC = b"HWJRNL\r\n"  # a transfer that converts line ends breaks it
 _FILE_FORMAT = 1

@@ -14,8 +14,8 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
+from highway.foundations.stored_keys import TIME_KEYS
 from highway.storage.segment.records import Record
-from highway.stored_keys import TIME_KEYS
 
 # Keys in Meta; FORMAT.md describes the values.
 RUNS_KEY = TIME_KEYS + b"runs"

@@ -21,8 +21,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from highway.clock import SETTLING_MS, Clock
-from highway.log_lines import rfc3339
-from highway.stored_keys import TIME_KEYS
+from highway.foundations.log_lines import rfc3339
+from highway.foundations.stored_keys import TIME_KEYS
 
 from .broker_runs import FAR_MS, FIRST_MS, NEVER_MS, TOLERANCE_MS, Boot, Calendar, Run
 

@@ -9,10 +9,10 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from highway.foundations.stored_keys import HISTORY_LOG_PREFIX
 from highway.storage.core import Core
 from highway.storage.disk.small_files import file_size
 from highway.storage.segment.segment import COPY_SUFFIX, Segment
-from highway.stored_keys import HISTORY_LOG_PREFIX
 
 from .log import Log
 from .segment_facts import SegmentFacts

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeAlias
 
-from highway.coroutines import answer_to, wait_for_all
 from highway.errors import DiskFullError, ReadOnlyError
+from highway.foundations.coroutines import answer_to, wait_for_all
 from highway.storage.journal.commit import Committer
 
 # The reasons for deleting messages.

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from highway.coroutines import run
+from highway.foundations.coroutines import run
 from highway.storage.checkpoint.checkpoint import NO_SEGMENT, LogState
 from highway.storage.core import Core
 from highway.storage.disk.filesystem import storage_error

@@ -3,8 +3,8 @@
 from typing import Protocol
 
 from highway.clock import SETTLING_MS
-from highway.coroutines import run
 from highway.errors import StorageError
+from highway.foundations.coroutines import run
 from highway.storage.core import Core
 from highway.storage.disk.pool import Handle
 from highway.storage.settings import LogSettings

@@ -5,12 +5,12 @@ import struct
 from collections.abc import Sequence
 
 from highway.errors import StorageError
+from highway.foundations.stored_keys import REFUSED_DAMAGE
 from highway.storage.checkpoint.meta import Meta
 from highway.storage.disk.filesystem import hint_for, is_full, is_shortage
 from highway.storage.gaps import CORRUPTION, Gap, close_gaps
 from highway.storage.recovery.failed_syncs import SyncError
 from highway.storage.settings import LogSettings
-from highway.stored_keys import REFUSED_DAMAGE
 
 _RANGE = struct.Struct(">QQ")
 _RESTART = "then restart the broker"

@@ -9,7 +9,7 @@ Only the loop thread uses this module.
 
 from functools import partial
 
-from highway.coroutines import answer_to
+from highway.foundations.coroutines import answer_to
 from highway.storage.core import Core
 from highway.storage.journal.format import BlockEntry, block_start, encode_block
 from highway.storage.segment.segment import Segment

@@ -21,8 +21,8 @@ import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from highway.coroutines import run
 from highway.errors import RecordTooLargeError, StorageError
+from highway.foundations.coroutines import run
 from highway.storage.checkpoint.checkpoint import LogState, encode_log_state
 from highway.storage.core import Core
 from highway.storage.gaps import CORRUPTION, SKIPPED, Gap, add_gap, override_gap, pass_gaps, skip_gaps

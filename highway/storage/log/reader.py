@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from highway.errors import CorruptionError
-from highway.matching import has_wildcard
+from highway.foundations.matching import has_wildcard
 from highway.storage.segment.records import RecordBatch
 from highway.storage.segment.search import search_for
 from highway.storage.segment.segment import Segment

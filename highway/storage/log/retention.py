@@ -23,8 +23,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from highway.coroutines import answer_to, run, wait_for_all
 from highway.errors import DiskFullError, StorageError
+from highway.foundations.coroutines import answer_to, run, wait_for_all
 from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.core import Core
 from highway.storage.segment.segment import Segment

@@ -9,8 +9,8 @@ from functools import partial
 from operator import attrgetter
 from typing import Protocol, TypeVar
 
-from highway.coroutines import answer_to
 from highway.errors import OffsetCorruptError, OffsetGapError, OffsetNotFoundError, OutOfResourcesError, StorageError
+from highway.foundations.coroutines import answer_to
 from highway.storage.core import Core
 from highway.storage.disk.filesystem import hint_for, storage_error
 from highway.storage.gaps import CORRUPTION, Gap, find_gap

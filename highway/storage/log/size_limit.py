@@ -12,7 +12,7 @@ import heapq
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
-from highway.stored_keys import HISTORY_LOG_PREFIX
+from highway.foundations.stored_keys import HISTORY_LOG_PREFIX
 
 # Compacted logs lose no segments to the limit. If they fill it, these minimum shares keep the other logs from being
 # emptied.

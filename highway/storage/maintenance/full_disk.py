@@ -21,8 +21,8 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
-from highway.coroutines import answer_to, run, wait_for
 from highway.errors import DiskFullError
+from highway.foundations.coroutines import answer_to, run, wait_for
 from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.core import Core
 from highway.storage.disk.filesystem import NO_INODES, FileSystem, is_full, opened, storage_error

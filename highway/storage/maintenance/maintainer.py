@@ -9,7 +9,7 @@ from contextlib import closing
 from functools import partial
 
 from highway.errors import CorruptionError
-from highway.record_fields import OFFSET
+from highway.foundations.record_fields import OFFSET
 from highway.storage.checkpoint.checkpointer import Checkpointer
 from highway.storage.core import Core
 from highway.storage.disk.filesystem import is_full

@@ -19,7 +19,7 @@ from operator import sub
 from typing import NamedTuple, TypeAlias
 
 from highway.errors import CorruptionError
-from highway.record_fields import COMMIT_MS, OFFSET, TOPIC
+from highway.foundations.record_fields import COMMIT_MS, OFFSET, TOPIC
 from highway.storage.disk.filesystem import FileSystem
 from highway.storage.segment.byte_order import to_big_endian
 from highway.storage.segment.format import CODECS, FRAME_RECORDS, FrameHeader, SegmentHeader

@@ -14,7 +14,7 @@ import errno
 from contextlib import suppress
 
 from highway.errors import CorruptionError
-from highway.ranges import subtract
+from highway.foundations.ranges import subtract
 from highway.storage.disk.filesystem import FileSystem, opened
 from highway.storage.gaps import CORRUPTION, Gap
 from highway.storage.journal.format import BlockEntry, next_block

@@ -12,7 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from highway.errors import CorruptionError
-from highway.record_fields import TOPIC
+from highway.foundations.record_fields import TOPIC
 from highway.storage.checkpoint.checkpoint import NO_SEGMENT, LogState
 from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.layout import log_name

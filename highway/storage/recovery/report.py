@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from highway.errors import CorruptionError
-from highway.log_lines import counted
+from highway.foundations.log_lines import counted
 from highway.storage.gaps import Gap
 
 _MAX_LINES = 50  # a badly damaged directory must not fill the log file

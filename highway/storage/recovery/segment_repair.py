@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from highway.errors import CorruptionError
-from highway.ranges import subtract
+from highway.foundations.ranges import subtract
 from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.layout import Layout
 from highway.storage.disk.small_files import delete_file, read_file

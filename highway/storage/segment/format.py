@@ -30,8 +30,8 @@ from typing import NamedTuple
 import zstandard
 from crc32c import crc32c
 
-from highway.compression import compress, decompressor
 from highway.errors import CorruptionError, DataDirectoryError
+from highway.foundations.compression import compress, decompressor
 
 from .records import RECORD_HEAD_BYTES, RecordBatch, SparseBatch
 

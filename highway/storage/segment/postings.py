@@ -22,7 +22,7 @@ import zstandard
 from crc32c import crc32c
 
 from highway.errors import CorruptionError
-from highway.matching import SEPARATOR, FilterSet, join_names, split_names
+from highway.foundations.matching import SEPARATOR, FilterSet, join_names, split_names
 from highway.speedups import prefer_c
 
 from .byte_order import from_big_endian, to_big_endian

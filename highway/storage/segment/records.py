@@ -24,7 +24,7 @@ from itertools import accumulate, chain, compress, islice, pairwise, repeat
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from highway.errors import CorruptionError
-from highway.record_fields import OFFSET
+from highway.foundations.record_fields import OFFSET
 from highway.speedups import prefer_c
 
 from .byte_order import from_big_endian
@@ -56,7 +56,7 @@ RECORD_HEAD_BYTES = _HEAD.size
 _LENGTH_BYTES = _LENGTH.size
 _FIXED_BYTES = RECORD_HEAD_BYTES - _LENGTH_BYTES  # the size of the record header without its length field
 
-# (offset, flags, commit time in ms, topic, properties, payload): see `highway.record_fields`.
+# (offset, flags, commit time in ms, topic, properties, payload): see `highway.foundations.record_fields`.
 Record: TypeAlias = tuple[int, int, int, bytes, bytes, bytes]
 # `Columns` without the offsets.
 _Fields: TypeAlias = tuple[list[int], list[int], list[bytes], list[bytes], list[bytes]]

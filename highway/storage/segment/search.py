@@ -13,7 +13,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Sequence
 from itertools import chain
 
-from highway.matching import FilterSet
+from highway.foundations.matching import FilterSet
 
 from .postings import Postings, StoredPostings, TopicPostings
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from highway.process import raise_open_file_limit
+from highway.foundations.process import raise_open_file_limit
 from tests.benchmarks import bytecodes
 from tests.benchmarks.cluster.slow_motion import SlowMotion
 from tests.benchmarks.running import cpu_seconds_of

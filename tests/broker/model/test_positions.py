@@ -12,8 +12,8 @@ from dataclasses import replace
 import pytest
 
 from highway.broker.access.authorisation import AclRule, Permission
+from highway.foundations.record_fields import OFFSET, PAYLOAD, TOPIC
 from highway.mqtt.topics import matches
-from highway.record_fields import OFFSET, PAYLOAD, TOPIC
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets

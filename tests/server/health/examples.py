@@ -8,9 +8,10 @@ import os
 import time
 from contextlib import contextmanager
 
-from highway import Broker, installed
+from highway import Broker
 from highway.config.expiry import ExpiringFile, Expiry
 from highway.errors import StorageError
+from highway.foundations import installed
 from highway.server.health.kinds import ProblemKind
 from highway.storage import Gap
 from highway.tasks import Failure, stop_tasks

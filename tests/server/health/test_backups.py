@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-from highway import installed
 from highway.cli.main import run
 from highway.config import Source
+from highway.foundations import installed
 from highway.server.health.backups import overdue_backup
 from tests.cli.data_directory import stopped
 

@@ -16,7 +16,7 @@ from highway.alarms.monitor import Monitor
 from highway.broker import Broker
 from highway.config.expiry import ExpiringFile, Expiry
 from highway.errors import DiskFullError, StorageError
-from highway.installed import LAST_BACKUP
+from highway.foundations.installed import LAST_BACKUP
 from highway.server.health.disk import Disk
 from highway.server.health.findings import Health
 from highway.server.health.subscribers import FAR_BEHIND

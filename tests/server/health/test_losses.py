@@ -4,8 +4,8 @@ import threading
 
 import pytest
 
+from highway.foundations.stored_keys import HEALTH_RECEIPT
 from highway.server.health.kinds import ProblemKind
-from highway.stored_keys import HEALTH_RECEIPT
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.timing import PATIENCE_S
 from tests.server.health import examples

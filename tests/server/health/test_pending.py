@@ -2,6 +2,7 @@
 
 import pytest
 
+from highway.foundations.stored_keys import HEALTH_RECEIPT
 from highway.server.health.finding import HealthFinding
 from highway.server.health.kinds import FAILED_FOR_S, FORECAST_FOR_S, ProblemKind
 from highway.server.health.pending import RETURN_S, PendingProblems
@@ -9,7 +10,6 @@ from highway.server.health.problems import HealthProblems
 from highway.server.health.receipts import Receipts
 from highway.server.health.watch import LOOK_S
 from highway.storage import Durability
-from highway.stored_keys import HEALTH_RECEIPT
 from tests.broker.harness import BrokerHarness
 from tests.harness.broker_process import wait_until
 from tests.server.health.notifications import Phone

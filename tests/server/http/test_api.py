@@ -17,7 +17,7 @@ from urllib.parse import quote
 
 import pytest
 
-from highway.turns import in_turns
+from highway.foundations.turns import in_turns
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.http import Response, request
 from tests.harness.publisher import publish_all

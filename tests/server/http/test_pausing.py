@@ -5,9 +5,9 @@ import time
 
 import pytest
 
+from highway.foundations.stored_keys import FORWARDING_POSITION
 from highway.storage.checking.directory_view import look_at
 from highway.storage.journal.journal import Journal
-from highway.stored_keys import FORWARDING_POSITION
 from tests.harness.http import request
 from tests.server.health.running_site import Site
 

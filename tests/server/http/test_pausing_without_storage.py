@@ -7,9 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from highway.foundations.stored_keys import FORWARDING_POSITION
 from highway.storage.checking.directory_view import look_at
 from highway.storage.journal.journal import Journal
-from highway.stored_keys import FORWARDING_POSITION
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
 from tests.harness.http import request

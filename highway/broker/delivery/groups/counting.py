@@ -14,10 +14,10 @@ from typing import NamedTuple
 from highway.broker.logs.feed import Feed, messages_between
 from highway.broker.logs.message_copies import MessageCopies
 from highway.broker.turns import let_others_run
-from highway.coroutines import answer_to
 from highway.errors import OffsetError, StorageError
+from highway.foundations.coroutines import answer_to
+from highway.foundations.record_fields import COMMIT_MS, OFFSET, TOPIC
 from highway.mqtt.topics import matches
-from highway.record_fields import COMMIT_MS, OFFSET, TOPIC
 from highway.storage import Columns, Record, RecordBatch
 
 # Counting ends after this many messages of a log, so that an abandoned group doesn't make each start read a huge log.

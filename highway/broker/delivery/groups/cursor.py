@@ -15,7 +15,7 @@ from highway.broker.logs.next_messages import find_next, go_live
 from highway.broker.sessions.inflight import STUCK_CONNECTIONS
 from highway.broker.sessions.waiting_message import WaitingMessage
 from highway.broker.small_mappings import NO_ITEMS
-from highway.record_fields import OFFSET, TOPIC
+from highway.foundations.record_fields import OFFSET, TOPIC
 from highway.storage import Record
 
 from .counting import Remaining, Tally

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from highway.broker.core import Core
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.message_copies import MessageCopies
-from highway.log_lines import REPEAT_S, about, counted
+from highway.foundations.log_lines import REPEAT_S, about, counted
 
 from .counting import Remaining, Tally, Waiting, total
 

@@ -45,11 +45,11 @@ from highway.broker.sessions.notices import MAX_NOTICES
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
 from highway.broker.sessions.stored_format import as_json, encode_offsets, group_key
-from highway.log_lines import about, counted
+from highway.foundations.log_lines import about, counted
+from highway.foundations.stored_keys import GROUP_HISTORY, GROUP_POSITION, NAMED_GROUP
 from highway.mqtt import V5
 from highway.mqtt.topics import matches
 from highway.storage import SKIPPED, Durability, Gap, Record
-from highway.stored_keys import GROUP_HISTORY, GROUP_POSITION, NAMED_GROUP
 
 from .counting import Remaining
 from .cursor import TURN_RECORDS, GroupCursor

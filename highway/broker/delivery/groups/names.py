@@ -15,8 +15,8 @@ from collections.abc import Collection
 
 from highway.broker.logs.loader import READ_RETRY_S
 from highway.broker.sessions.stored_format import group_key, parse_row
-from highway.coroutines import run, wait_for
-from highway.stored_keys import GROUP_HISTORY, NAMED_GROUP
+from highway.foundations.coroutines import run, wait_for
+from highway.foundations.stored_keys import GROUP_HISTORY, NAMED_GROUP
 
 from .cursor import GroupCursor
 from .failures import Skipped

@@ -9,7 +9,7 @@ from highway.broker.logs.router import Router
 from highway.broker.logs.subscription import Subscription
 from highway.broker.sessions.inflight import SENT_1, SENT_2, STUCK_CONNECTIONS, Entry
 from highway.broker.sessions.session import Session
-from highway.log_lines import about, counted
+from highway.foundations.log_lines import about, counted
 from highway.storage import Durability
 
 from .cursor import GroupCursor

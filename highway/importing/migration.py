@@ -20,15 +20,17 @@ from itertools import accumulate
 from typing import TYPE_CHECKING, NamedTuple
 
 from highway.alarms.silence.device_store import file_as_state
+from highway.broker.cluster.node import parts_for
 from highway.broker.history_logs import is_history_log
 from highway.broker.logs.feed import messages_between
 from highway.broker.logs.losses import counts_as_lost
 from highway.broker.stored_descriptions import description_puts
-from highway.callbacks import batch_at, result_of
 from highway.clock import SystemClock
 from highway.config.history import FRAME_BYTES
 from highway.config.last_run import LastRun, descriptions_of, read_last_run
 from highway.errors import StorageError, TargetNotEmptyError
+from highway.foundations.callbacks import batch_at, result_of
+from highway.foundations.stored_keys import DESCRIPTION, RETAINED_MESSAGE, SESSION, Trait, describe, prefixes_with
 from highway.server.engines import (
     MIGRATION,
     check_migration,
@@ -46,9 +48,6 @@ from highway.storage.disk.filesystem import read_only
 from highway.storage.disk.layout import Layout
 from highway.storage.segment.format import FRAME_RECORDS
 from highway.storage.segment.records import MAX_DELTA_MS, encode_record
-from highway.stored_keys import DESCRIPTION, RETAINED_MESSAGE, SESSION, Trait, describe, prefixes_with
-
-from .broker.cluster.node import parts_for
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TypeVar
 
 from highway.errors import OffsetError, StorageError
-from highway.record_fields import COMMIT_MS, OFFSET
+from highway.foundations.record_fields import COMMIT_MS, OFFSET
 from highway.storage import Log, RecordBatch
 from highway.tasks import stop_tasks
 

@@ -1,0 +1,1 @@
+"""Small modules that several packages use. Each is a layer of its own."""
