@@ -5,7 +5,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from highway.cli import export
+from highway.cli.commands import export
 from highway.foundations import log_lines
 from highway.readings import times
 from tests.cli.data_directory import stopped

@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from highway.bridge.connection import ConnectionFailedError, connect
-from highway.cli.exits import CommandError
-from highway.cli.mqtt_client import CommandClient, ConnectOptions
+from highway.cli.clients.mqtt_client import CommandClient, ConnectOptions
+from highway.cli.console.exits import CommandError
 from highway.config import Source
 from highway.config.bridges import BridgeSection
 from highway.config.certificates import _shake_hands, make_context

@@ -1,1 +1,1 @@
-"""The command line: one module for each command or group. It parses arguments and prints results."""
+"""The command line, which parses arguments and prints results. `main` finds each command in `commands`."""

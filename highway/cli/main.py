@@ -9,12 +9,12 @@ from collections.abc import Sequence
 import click
 
 from highway import __version__, speedups
-from highway.cli.config_search import RULE, UNUSED_OPTION
-from highway.cli.exits import USE_SUDO, Exit, exit_code_of
-from highway.cli.help_texts import EXIT_CODES, SECTIONS, complete_help
-from highway.cli.nouns import command_first
-from highway.cli.terminal import say, say_lines
-from highway.cli.usage_errors import SuggestingGroup, with_advice
+from highway.cli.console.exits import USE_SUDO, Exit, exit_code_of
+from highway.cli.console.help_texts import EXIT_CODES, SECTIONS, complete_help
+from highway.cli.console.nouns import command_first
+from highway.cli.console.terminal import say, say_lines
+from highway.cli.console.usage_errors import SuggestingGroup, with_advice
+from highway.cli.installation.config_search import RULE, UNUSED_OPTION
 from highway.errors import ConfigError, HighwayError
 from highway.foundations.log_lines import counted
 
@@ -23,8 +23,8 @@ logging.getLogger("highway").addHandler(logging.NullHandler())
 
 # Scripts may call `highway topics`. The help leaves it out, because it is the same as `highway log list`.
 _COMMANDS = sorted(["topics", *(name for names in SECTIONS.values() for name in names)])
-# The commands that aren't defined in a module of the same name.
-_MODULES = {"topics": "status", "query": "query.command"}
+# The commands that aren't defined in a module of the same name in `commands`.
+_MODULES = {"topics": "commands.status", "query": "commands.query.command", "serve": "serve"}
 
 
 def _join_family(command: click.Command, name: str) -> None:
@@ -50,7 +50,7 @@ class _Commands(SuggestingGroup):
         if cmd_name not in _COMMANDS:
             return None
         name = "importing" if cmd_name == "import" else cmd_name  # `import` is a Python keyword
-        module = importlib.import_module(f"highway.cli.{_MODULES.get(name, name)}")
+        module = importlib.import_module("highway.cli." + _MODULES.get(name, f"commands.{name}"))
         command: click.Command = getattr(module, name)
         _join_family(command, f"highway {cmd_name}")
         return command

@@ -5,8 +5,13 @@ from pathlib import Path
 
 import click
 
-from highway.cli.config_search import DEFAULT_DATA_DIR, config_option, other_data_directory, unused_file_hint
-from highway.cli.ownership import keeping_owner
+from highway.cli.installation.config_search import (
+    DEFAULT_DATA_DIR,
+    config_option,
+    other_data_directory,
+    unused_file_hint,
+)
+from highway.cli.installation.ownership import keeping_owner
 from highway.config import Settings, Source
 from highway.config.last_run import find_source
 from highway.config.other_log import describe_unmatched

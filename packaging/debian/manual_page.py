@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import click
 
 from highway import __version__
-from highway.cli.config_search import RULE
-from highway.cli.help_texts import EXIT_CODES, SECTIONS
+from highway.cli.console.help_texts import EXIT_CODES, SECTIONS
+from highway.cli.installation.config_search import RULE
 from highway.cli.main import highway
 
 FILES = {

@@ -26,7 +26,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from highway.cli.disk_benchmark import measure_disk
+from highway.cli.steps.disk_benchmark import measure_disk
 from tests.benchmarks import footprints, peaks
 from tests.benchmarks.curve_load import Bench, Work, subscribe_all, topic_windows
 from tests.benchmarks.curves import LOGS, ONE_LOG, allow_descriptors

@@ -24,7 +24,7 @@ import cbor2
 import msgpack
 import psutil
 
-from highway.cli.load_generator import LoadClient, all_connected
+from highway.cli.steps.load_generator import LoadClient, all_connected
 from highway.config.unpack_descriptors import message_class_of
 from highway.server.garbage_collector import YOUNG_OBJECTS
 from tests.benchmarks.replay import say

@@ -13,9 +13,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from highway.cli import load_generator as load_client
-from highway.cli.disk_benchmark import measure_disk
-from highway.cli.load_generator import LoadError
+from highway.cli.steps import load_generator as load_client
+from highway.cli.steps.disk_benchmark import measure_disk
+from highway.cli.steps.load_generator import LoadError
 from tests.benchmarks.curves import allow_descriptors
 from tests.benchmarks.pages import PAGES, update_pages
 from tests.benchmarks.peers import Peer, all_peers

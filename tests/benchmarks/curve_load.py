@@ -15,8 +15,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NamedTuple, Self
 
-from highway.cli.load_generator import LoadClient, LoadError, PacketCounter, ready
-from highway.cli.mqtt_client import ConnectOptions
+from highway.cli.clients.mqtt_client import ConnectOptions
+from highway.cli.steps.load_generator import LoadClient, LoadError, PacketCounter, ready
 from tests.benchmarks.replay import MIB, cpu_seconds
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess

@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from highway.cli.disk_benchmark import measure_disk
-from highway.cli.load_generator import LoadClient
+from highway.cli.steps.disk_benchmark import measure_disk
+from highway.cli.steps.load_generator import LoadClient
 from tests.benchmarks.charts import bar_chart
 from tests.benchmarks.curve_load import (
     PAYLOAD,

@@ -11,7 +11,7 @@ import struct
 import time
 from collections.abc import Callable, Mapping
 
-from highway.cli.load_generator import LoadError, readings
+from highway.cli.steps.load_generator import LoadError, readings
 from tests.benchmarks.fleet_clients import AT_ONCE, Client, Clients
 from tests.benchmarks.running import Running
 from tests.benchmarks.samples import Meter, Sample

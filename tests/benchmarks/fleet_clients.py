@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Self
 
-from highway.cli.load_generator import LoadError
+from highway.cli.steps.load_generator import LoadError
 from tests.harness import packets
 
 __all__ = ["AT_ONCE", "Client", "Clients"]

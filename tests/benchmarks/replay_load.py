@@ -17,8 +17,8 @@ import time
 from types import TracebackType
 from typing import Self
 
-from highway.cli.load_generator import LoadClient
-from highway.cli.mqtt_client import ConnectOptions
+from highway.cli.clients.mqtt_client import ConnectOptions
+from highway.cli.steps.load_generator import LoadClient
 from tests.harness import packets
 from tests.harness.broker_process import ROOT
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from highway.cli.disk_benchmark import DiskSpeed
+from highway.cli.steps.disk_benchmark import DiskSpeed
 from tests.benchmarks.charts import bar_chart
 from tests.benchmarks.peers import Peer
 from tests.benchmarks.samples import Sample

@@ -14,7 +14,16 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 
-from highway.cli.load_generator import Ingest, LoadClient, LoadError, all_connected, fanout, ingest, quantile, replay
+from highway.cli.steps.load_generator import (
+    Ingest,
+    LoadClient,
+    LoadError,
+    all_connected,
+    fanout,
+    ingest,
+    quantile,
+    replay,
+)
 from tests.benchmarks import fleet
 from tests.benchmarks.peers import Peer
 from tests.benchmarks.running import Running

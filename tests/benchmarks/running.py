@@ -14,8 +14,8 @@ from typing import Self
 
 import psutil
 
-from highway.cli.load_generator import LoadClient, LoadError
-from highway.cli.mqtt_client import ConnectOptions
+from highway.cli.clients.mqtt_client import ConnectOptions
+from highway.cli.steps.load_generator import LoadClient, LoadError
 from tests.benchmarks.peers import Peer
 from tests.harness.broker_process import ROOT, free_port, wait_until
 from tests.harness.certificates import Authority

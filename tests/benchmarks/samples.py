@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from highway.cli.load_generator import quantile
+from highway.cli.steps.load_generator import quantile
 from tests.benchmarks.running import Running
 
 __all__ = ["Meter", "Sample"]

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from highway import __version__
-from highway.cli.load_generator import LoadError
+from highway.cli.steps.load_generator import LoadError
 from tests.benchmarks import compare, peers
 from tests.benchmarks.charts import bar_chart
 from tests.benchmarks.fleet import Deliveries

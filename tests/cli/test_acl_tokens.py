@@ -6,7 +6,7 @@ import shlex
 import pytest
 from click.shell_completion import BashComplete
 
-from highway.cli.acl import acl
+from highway.cli.commands.acl import acl
 from tests.harness.commands import highway
 from tests.harness.guides import ROOT, blocks, commands_of
 from tests.harness.issuer import Issuer, Key

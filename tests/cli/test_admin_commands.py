@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from highway import speedups
-from highway.cli.exits import Exit
+from highway.cli.console.exits import Exit
 from highway.clock import SystemClock
 from tests.harness import packets5
 from tests.harness.broker_process import BrokerProcess
@@ -115,7 +115,7 @@ def test_a_session_shows_its_user_options_and_end(admin, broker, monkeypatch):
 
 def test_the_retention_plan_names_messages_that_are_already_deleted(highway, monkeypatch):
     planned = {"log": "a", "segments": 1, "records": 4, "bytes": 300, "from_offset": 4, "to_offset": 4}
-    monkeypatch.setattr("highway.cli.retention.ask", lambda *_, **__: [planned])
+    monkeypatch.setattr("highway.cli.commands.retention.ask", lambda *_, **__: [planned])
     assert columns(highway("retention", "plan").out)[0]["OFFSETS"] == "already deleted, except for the files"
 
 

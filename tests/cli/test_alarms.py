@@ -5,7 +5,7 @@ import json
 import pytest
 from jsonschema import Draft202012Validator
 
-from highway.cli.exits import Exit
+from highway.cli.console.exits import Exit
 from highway.server.http import application  # noqa: F401  it fills the document
 from highway.server.http.openapi import document
 from tests.harness.broker_process import BrokerProcess, wait_until

@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 from crc32c import crc32c
 
-from highway.cli.exits import Exit
+from highway.cli.console.exits import Exit
 from highway.storage.disk.filesystem import FileSystem
 from tests.cli.data_directory import (
     LOGS,

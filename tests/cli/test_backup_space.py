@@ -12,8 +12,8 @@ from functools import partial
 
 import pytest
 
-from highway.cli import backup as backup_command
-from highway.cli.exits import Exit
+from highway.cli.commands import backup as backup_command
+from highway.cli.console.exits import Exit
 from highway.storage.backup import backup as backup_module
 from highway.storage.backup.backup import measure_backup
 from highway.storage.checking import verification

@@ -8,12 +8,12 @@ import threading
 
 import pytest
 
-from highway.cli import load_generator as load
-from highway.cli.bench import _disk_verdict
-from highway.cli.disk_benchmark import DiskSpeed
-from highway.cli.exits import Exit
-from highway.cli.load_generator import Ingest, LoadError, PacketCounter, fanout, ingest, quantile, readings
-from highway.cli.mqtt_client import ConnectOptions
+from highway.cli.clients.mqtt_client import ConnectOptions
+from highway.cli.commands.bench import _disk_verdict
+from highway.cli.console.exits import Exit
+from highway.cli.steps import load_generator as load
+from highway.cli.steps.disk_benchmark import DiskSpeed
+from highway.cli.steps.load_generator import Ingest, LoadError, PacketCounter, fanout, ingest, quantile, readings
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port
 from tests.harness.certificates import Authority

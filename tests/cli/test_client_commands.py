@@ -7,9 +7,9 @@ import socket
 import click
 import pytest
 
-from highway.cli.exits import Exit
-from highway.cli.positions import POSITION
-from highway.cli.sub import replay_filter
+from highway.cli.commands.sub import replay_filter
+from highway.cli.console.exits import Exit
+from highway.cli.console.positions import POSITION
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from highway.cli.exits import Exit
+from highway.cli.console.exits import Exit
 from highway.config import Source
 from highway.config.last_run import record_run
 from highway.config.schema import ConfigFile

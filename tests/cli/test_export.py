@@ -16,7 +16,7 @@ import pandas as pd
 import pytest
 
 from highway.broker.message import FLAG_PUBLISHER, mark_publisher
-from highway.cli.exits import Exit
+from highway.cli.console.exits import Exit
 from highway.exporting import export, parquet
 from highway.foundations.extras import install_command
 from tests.cli.data_directory import RunningStorage, flip, open_storage, stopped

@@ -13,10 +13,12 @@ from types import SimpleNamespace
 import click
 import pytest
 
-from highway.cli import config_search, main, mqtt_client
-from highway.cli.exits import Exit
-from highway.cli.nouns import Noun
-from highway.cli.positions import POSITION, TIME
+from highway.cli import main
+from highway.cli.clients import mqtt_client
+from highway.cli.console.exits import Exit
+from highway.cli.console.nouns import Noun
+from highway.cli.console.positions import POSITION, TIME
+from highway.cli.installation import config_search
 from highway.config import Source
 from highway.config.last_run import record_run
 from highway.storage import DISK, LogSettings
@@ -257,7 +259,7 @@ def test_gaps_knows_a_log_that_no_checkpoint_has_yet(highway, monkeypatch, tmp_p
     open_storage(tmp_path / "highway-data", LOGS[:1]).close()
     earlier = CheckpointSlots(DISK, tmp_path / "highway-data").load()
     stopped(tmp_path / "highway-data")
-    monkeypatch.setattr("highway.cli.log.CheckpointSlots", lambda *_: SimpleNamespace(load=lambda: earlier))
+    monkeypatch.setattr("highway.cli.commands.log.CheckpointSlots", lambda *_: SimpleNamespace(load=lambda: earlier))
     assert highway("log", "gaps", "control") == (0, "", "nothing to list\n")
 
 
@@ -389,7 +391,9 @@ def test_the_name_of_a_per_topic_entry_is_refused_with_one_of_its_logs(words, ad
 
 
 def test_tail_follows_a_filter_in_all_its_logs_also_in_new_ones(admin, broker, monkeypatch):
-    monkeypatch.setattr("highway.cli.tail._pause", lambda _: publish_all(broker.port, "plant/a2/door", [b"new"]))
+    monkeypatch.setattr(
+        "highway.cli.commands.tail._pause", lambda _: publish_all(broker.port, "plant/a2/door", [b"new"])
+    )
     found = payloads(admin("tail", "plant/#", "-n", "5", "-C", "6", "--json"))
     assert (len(set(found)), found[-1]) == (6, "new")
     assert "plant/a/door 1" in found
@@ -405,7 +409,7 @@ def test_clients_use_the_listener_of_the_configuration_unless_the_usual_port_ans
         return used.value.args[0]
 
     ran_with(tmp_path / "highway.yaml", "listeners: {local: {port: 5}}")
-    monkeypatch.setattr("highway.cli.sub.CommandClient", connect)
+    monkeypatch.setattr("highway.cli.commands.sub.CommandClient", connect)
     with socket.socket() as usual:
         usual.bind(("127.0.0.1", 0))
         monkeypatch.setattr(mqtt_client, "_PORT", usual.getsockname()[1])

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.cli.users import generate
+from highway.cli.commands.users import generate
 from highway.config.passwords import PasswordFileError, generate_secret, is_fast, load_passwords, verify_password
 
 

@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from highway.cli.exits import Exit
+from highway.cli.console.exits import Exit
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.jobs import GROUP, SITE, crash, offsets, publish_jobs, shown, worker
 

@@ -9,9 +9,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from highway.cli import mqtt_client
-from highway.cli.exits import Exit
-from highway.cli.ownership import keeping_owner
+from highway.cli.clients import mqtt_client
+from highway.cli.console.exits import Exit
+from highway.cli.installation.ownership import keeping_owner
 from highway.config import Source
 from highway.config.last_run import record_run
 from highway.foundations import installed

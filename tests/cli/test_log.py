@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from highway.cli.exits import Exit
+from highway.cli.console.exits import Exit
 from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.layout import encode_format
 from highway.storage.segment.format import SegmentHeader

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.cli.exits import Exit
+from highway.cli.console.exits import Exit
 from tests.cli.data_directory import (
     LOGS,
     NO_DATA_DIRECTORY,

@@ -11,7 +11,7 @@ import click
 import pytest
 
 from highway import __version__, speedups
-from highway.cli.exits import CommandError, Exit, exit_code_of
+from highway.cli.console.exits import CommandError, Exit, exit_code_of
 from highway.errors import (
     ConfigError,
     CorruptionError,
@@ -47,7 +47,7 @@ def test_every_help_ends_with_exit_codes_and_examples_that_parse(highway):
         _, found, examples = text.rpartition("Examples:\n")
         lines = [line.strip() for line in examples.splitlines() if name in line]
         assert found
-        assert lines, f"{name}: add an example to highway/cli/help_texts.py"
+        assert lines, f"{name}: add an example to highway/cli/console/help_texts.py"
         for line in lines:
             command = line[line.index(name) :].split("|")[0].split(">")[0].rstrip(')" ')
             arguments = shlex.split(command)[len(words) :]
@@ -95,7 +95,7 @@ def test_errors_are_printed_as_a_sentence_with_an_exit_code(error, code, highway
     def fail(*_, **__):
         raise error
 
-    monkeypatch.setattr("highway.cli.config.load_document", fail)
+    monkeypatch.setattr("highway.cli.commands.config.load_document", fail)
     ran = highway("config", "show")
     assert (ran.code, ran.out) == (code, "")
     assert str(error) in ran.err
@@ -111,7 +111,7 @@ def test_a_command_error_has_its_own_exit_code(highway, monkeypatch):
     def fail(*_, **__):
         raise CommandError("too late", Exit.TIME_OUT)
 
-    monkeypatch.setattr("highway.cli.config.load_document", fail)
+    monkeypatch.setattr("highway.cli.commands.config.load_document", fail)
     assert highway("config", "show") == (Exit.TIME_OUT, "", "Error: too late\n")
 
 
@@ -119,7 +119,7 @@ def test_an_interrupt_prints_no_traceback(highway, monkeypatch):
     def interrupt(*_, **__):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("highway.cli.config.load_document", interrupt)
+    monkeypatch.setattr("highway.cli.commands.config.load_document", interrupt)
     ran = highway("config", "show")
     assert (ran.code, ran.out) == (Exit.FAILURE, "")
     assert ran.err.strip() == "highway: interrupted"
@@ -135,5 +135,5 @@ def test_help_does_not_load_the_commands_the_broker_or_the_models(option):
     code = f"import sys; from highway.cli.main import run; run(['{option}']); print(sorted(sys.modules))"
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert "highway.cli.main" in ran.stdout
-    for module in ("pydantic", "paho", "highway.broker", "highway.cli.status"):
+    for module in ("pydantic", "paho", "highway.broker", "highway.cli.commands.status"):
         assert f"'{module}'" not in ran.stdout

@@ -1,6 +1,6 @@
 """The layout of the commands' tables."""
 
-from highway.cli.output import table
+from highway.cli.console.output import table
 
 
 def test_numbers_are_aligned_to_the_right_and_addresses_to_the_left():

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.cli.ownership import keeping_owner
+from highway.cli.installation.ownership import keeping_owner
 from highway.errors import DataDirectoryError
 from highway.foundations.file_owners import create_directory
 from highway.server.unix_sockets import listen_unix

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from highway.cli.output import progress
+from highway.cli.console.output import progress
 from tests.cli.data_directory import stopped
 from tests.cli.fake_terminal import open_terminal
 

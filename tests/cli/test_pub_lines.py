@@ -8,8 +8,8 @@ import threading
 
 import pytest
 
-from highway.cli.exits import CommandError
-from highway.cli.pub import read_lines
+from highway.cli.commands.pub import read_lines
+from highway.cli.console.exits import CommandError
 
 
 class IdleClient:

@@ -12,7 +12,7 @@ import duckdb
 import pytest
 
 from highway.broker.extensions.bridge_properties import Trail
-from highway.cli.exits import Exit
+from highway.cli.console.exits import Exit
 from highway.exporting import export
 from highway.storage import DISK, LogSettings, StorageSettings
 from tests.harness.broker_process import BrokerProcess

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from highway.cli.exits import Exit
+from highway.cli.console.exits import Exit
 from highway.config import Source
 from highway.config.last_run import LAST_GOOD, record_run
 from highway.config.schema import HttpSection, ListenerSection

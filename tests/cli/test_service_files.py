@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from highway.cli import reload
-from highway.cli.exits import Exit
+from highway.cli.commands import reload
+from highway.cli.console.exits import Exit
 from highway.errors import ConfigError
 from highway.foundations import installed
 from tests.harness.broker_process import ROOT
@@ -143,7 +143,7 @@ def test_other_commands_explain_it_in_the_same_way(highway, machine, monkeypatch
         raise ConfigError(["token can't be read"])
 
     monkeypatch.setattr(reload, "ask", refuse)
-    monkeypatch.setattr("highway.cli.config.ask", refuse)
+    monkeypatch.setattr("highway.cli.commands.config.ask", refuse)
     monkeypatch.setenv("SUDO_USER", "alice")
     (problem,) = json.loads(highway("config", "check", "--json").out)["problems"]
     token = machine / "etc/highway/token"

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
+from highway.cli.console.output import progress
 from highway.cli.main import run
-from highway.cli.output import progress
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.commands import highway
 

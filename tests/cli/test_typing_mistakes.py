@@ -172,7 +172,7 @@ def test_a_query_names_a_misspelt_field(site, highway):
 
 @pytest.mark.parametrize("command", ["export csv", "log dump"])
 def test_an_empty_period_gets_no_warning_and_no_search_of_the_log(command, site, highway, monkeypatch):
-    monkeypatch.delattr("highway.cli.data_directory._has_topic")
+    monkeypatch.delattr("highway.cli.installation.data_directory._has_topic")
     result = highway(*command.split(), "cold", "--topic", "cold/+", "--from", "latest", "--data-dir", site[0])
     assert (result.code, result.err) == (0, "")
 

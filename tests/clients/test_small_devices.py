@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from highway.cli.load_generator import LoadClient, version_for
-from highway.cli.mqtt_client import CommandClient, ConnectOptions
+from highway.cli.clients.mqtt_client import CommandClient, ConnectOptions
+from highway.cli.steps.load_generator import LoadClient, version_for
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.certificates import Authority

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from highway.cli.exits import Exit
+from highway.cli.console.exits import Exit
 from tests.erasure.traces import files_with
 from tests.harness.broker_process import ROOT, BrokerProcess, free_port, wait_until
 from tests.harness.commands import highway, run_at

@@ -8,7 +8,7 @@ from secrets import token_hex
 
 import pytest
 
-from highway.cli.exits import Exit
+from highway.cli.console.exits import Exit
 from highway.descriptions import Description
 from highway.history import search as run_search
 from highway.readings import block_encoding
@@ -262,7 +262,7 @@ async def test_each_message_has_its_columns_in_a_span_that_retention_has_cut(sit
 
 
 def test_a_query_has_the_fields_that_its_sample_lacks(tmp_path, monkeypatch):
-    monkeypatch.setattr("highway.cli.query.source._SAMPLE_READINGS", 1)
+    monkeypatch.setattr("highway.cli.commands.query.source._SAMPLE_READINGS", 1)
     usual = [{"temp": 21}] * 30
     rare = [{"co2": 400}, {"wave": list(range(20))}, [{"n": "lux", "v": 7}], [{"n": "uv", "v": 2}]]
     rare += [{"error": None}, {"error": "E42"}, {"error": None}]

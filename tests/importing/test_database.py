@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from highway.cli.exits import Exit
+from highway.cli.console.exits import Exit
 from highway.cli.main import run
 from highway.clock import SystemClock
 from highway.errors import CorruptionError, HighwayError

@@ -12,8 +12,8 @@ from collections.abc import Callable
 
 import pytest
 
-from highway.cli.exits import Exit
-from highway.cli.mqtt_client import CommandClient
+from highway.cli.clients.mqtt_client import CommandClient
+from highway.cli.console.exits import Exit
 from tests.harness import commands
 from tests.harness.broker_process import ROOT, BrokerProcess, wait_until
 from tests.harness.timing import PATIENCE_S
@@ -60,7 +60,7 @@ def subscriber(broker, tmp_path):
 def _patient_login(monkeypatch):
     """Keep a short `sub -W` from ending the wait for CONNACK and SUBACK. It still ends the wait for messages."""
     monkeypatch.setattr(
-        "highway.cli.sub.CommandClient",
+        "highway.cli.commands.sub.CommandClient",
         lambda where, **options: CommandClient(where, **options | {"timeout_s": PATIENCE_S}),
     )
 

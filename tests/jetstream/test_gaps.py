@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from highway.broker.logs.feed import gaps_between
-from highway.cli.output import progress
+from highway.cli.console.output import progress
 from highway.foundations.callbacks import result_of
 from highway.importing.migration import _copy_logs
 from highway.jetstream.link import Link

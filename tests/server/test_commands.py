@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.cli.exits import Exit
+from highway.cli.console.exits import Exit
 from tests.harness.broker_process import ROOT
 from tests.harness.certificates import Authority
 from tests.harness.timing import PATIENCE_S

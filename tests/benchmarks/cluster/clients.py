@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter, deque
 from typing import cast
 
-from highway.cli.load_generator import LoadError
+from highway.cli.steps.load_generator import LoadError
 from tests.benchmarks.cluster.simulation import WILLS
 from tests.benchmarks.fleet_clients import PUBACK, PUBLISH
 from tests.harness import packets, packets5

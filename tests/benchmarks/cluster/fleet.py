@@ -13,7 +13,7 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
-from highway.cli.load_generator import LoadError
+from highway.cli.steps.load_generator import LoadError
 from tests.benchmarks.cluster.clients import Client, Clients
 from tests.benchmarks.cluster.simulation import COMMANDS, METERS, READINGS, Simulation
 from tests.benchmarks.rows import varied_readings

@@ -12,9 +12,9 @@ import shlex
 import pytest
 import yaml
 
-from highway.cli import import_readings
-from highway.cli.admin_socket import ask
-from highway.cli.exits import CommandError, Exit
+from highway.cli.clients.admin_socket import ask
+from highway.cli.console.exits import CommandError, Exit
+from highway.cli.steps import import_readings
 from highway.importing.readings.options import Options
 from highway.readings.imports import Replacement
 from highway.readings.selection import Period

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from highway.cli.exits import Exit
+from highway.cli.console.exits import Exit
 from highway.server.http.user_sessions import MAX_LISTED
 from tests.harness.access import SiteBroker, add_users
 from tests.harness.broker_process import free_port
@@ -93,7 +93,7 @@ def test_the_command_repeats_a_partial_drop_and_warns_of_clients_that_keep_recon
     def ask_busy_broker(_data_dir, method, _path, **_query):
         return {"count": 5 if method == "GET" else 2, "online": 1, "sessions": []}
 
-    monkeypatch.setattr("highway.cli.user_sessions.ask", ask_busy_broker)
+    monkeypatch.setattr("highway.cli.steps.user_sessions.ask", ask_busy_broker)
     ran = highway("sessions", "drop", "--user", "acme-*", "--apply", "--data-dir", tmp_path)
     assert ran.out.endswith(b"6 sessions (3 online) dropped\n")
     assert "these users have 5 sessions again" in ran.err

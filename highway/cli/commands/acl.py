@@ -1,0 +1,219 @@
+"""`highway acl`: test the access rules, and import those of mosquitto."""
+
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import click
+
+from highway.broker.access.authorisation import AclRule, Permission, deciding_rule
+from highway.broker.connections.subscribe_operation import permission_for
+from highway.broker.extensions.replay_requests import parse_special
+from highway.cli.clients.admin_socket import check_topic_filter, warn_of_filter
+from highway.cli.console.exits import Exit
+from highway.cli.console.nouns import Noun
+from highway.cli.console.output import json_option, print_object
+from highway.cli.console.terminal import print_data, say
+from highway.cli.installation.config_search import config_option, find_configuration
+from highway.cli.steps.acl_claims import claim_notes, describe, parse_claims, read_token_file
+from highway.config import Settings
+from highway.config.mosquitto_acl import MOSQUITTO_OPTIONS, convert_acl
+from highway.config.text_files import read_text
+from highway.errors import ConfigError, ProtocolError
+from highway.mqtt import ReasonCode
+from highway.mqtt.topics import parse_shared
+
+ACTIONS = ("publish", "subscribe", "replay", "fetch")
+_MAX_ACL_BYTES = 16 * 1024 * 1024
+
+
+@click.group(cls=Noun, listing=None)
+def acl() -> None:
+    """Test access rules (ACLs), and import mosquitto ACL files.
+
+    `highway config show` prints the rules, under `auth`.
+    """
+
+
+class _Client(NamedTuple):
+    """The client whose permissions are tested."""
+
+    user: str
+    client_id: str
+    listener: str
+    claims: Mapping[str, Any] | None = None
+
+
+class _Verdict(NamedTuple):
+    """The result of a test."""
+
+    allowed: bool
+    why: str
+    where: str | None = None  # the file and line of the deciding rule
+    notes: tuple[str, ...] = ()
+
+
+def _check_users(context: click.Context, _: click.Parameter, users: tuple[str, ...]) -> tuple[str, ...]:
+    """Check the number of arguments before ACTION, or click would call a shifted argument a wrong action."""
+    has_login = any(isinstance(context.params.get(name), str | Path) for name in ("token", "token_file", "claims"))
+    if len(users) > 1 or not (users or has_login):
+        raise click.UsageError("give USER ACTION TOPIC, or ACTION TOPIC with --token, --token-file or --claims")
+    return users
+
+
+def _complete_action(_context: click.Context, _: click.Parameter, begun: str) -> list[str]:
+    """Complete ACTION on behalf of USER, to which click attributes every word because it is optional."""
+    return [action for action in ACTIONS if action.startswith(begun)]
+
+
+@acl.command()
+@click.argument("users", nargs=-1, metavar="[USER]", callback=_check_users, shell_complete=_complete_action)
+@click.argument("action", type=click.Choice(ACTIONS))
+@click.argument("topic")
+@config_option()
+@click.option("-i", "--id", "client_id", help="Client id, for rules with `client` or %c.  [default: none]")
+@click.option("--listener", help="Name of the client's listener, for rules with `listener`.")
+@click.option("--token", help="Token of `auth.jwt` to verify. It gives the user and the claims.")
+@click.option("--token-file", type=click.Path(path_type=Path), help="Read the token from a file, or from stdin with -.")
+@click.option("--claims", metavar="JSON", help="Claims to test in place of a token. They aren't verified.")
+@json_option
+def test(
+    *,
+    users: tuple[str, ...],
+    action: str,
+    topic: str,
+    config_file: Path | None,
+    client_id: str | None,
+    listener: str | None,
+    token: str | None,
+    token_file: Path | None,
+    claims: str | None,
+) -> int:
+    """Print whether USER may do ACTION on TOPIC, and the file and line of the rule that decides.
+
+    USER "" stands for a client without a user name. With a token or claims, USER can be left out. If TOPIC contains + or
+    #, a single rule must allow all matching topics. A subscription such as '$replay/2h/plant/#' is tested for the
+    permission that it needs. Plugins, bans and stored users are not consulted. Exit code 6 when access is denied, or
+    the token is refused.
+    """
+    given = sum(one is not None for one in (token, token_file, claims))
+    if given > 1:
+        raise click.UsageError("give only one of --token, --token-file and --claims")
+    check_topic_filter(topic)
+    warn_of_filter(topic)
+    permission, subject = _needed_permission(action, topic)
+    source = find_configuration(config_file)
+    settings = source.load()
+    if given and settings.auth.tokens is None:
+        raise click.UsageError(f"{source} has no `auth.jwt`, so the broker accepts no tokens")
+    client = _Client("".join(users), client_id or "", _listener_of(settings, listener, has_token=bool(given)))
+    if token_file is not None:
+        token = read_token_file(token_file)
+
+    login: list[str] = []
+    try:
+        if given:
+            client, explanation = _log_in(settings, client, token, claims)
+            login = [explanation]
+        verdict = _decide(settings, client, permission, subject)
+    except ProtocolError as refusal:
+        verdict = _Verdict(allowed=False, why=f"the login is refused: {refusal.detail}")
+    why = verdict.why if source.path is not None else f"{verdict.why} (built-in configuration; -c FILE tests yours)"
+    notes = [*login, *verdict.notes]
+    if subject != topic.encode():
+        notes.insert(0, f"this subscription needs the permission `{permission.name.lower()}` for {subject.decode()!r}")
+    found = {"user": client.user, "action": action, "topic": topic, "allowed": verdict.allowed, "rule": verdict.where}
+    print_object(
+        found | {"configuration": str(source), "reason": why, "notes": notes},
+        [f"{'allowed' if verdict.allowed else 'denied'}: {why}", *(f"  {note}" for note in notes)],
+    )
+    return Exit.SUCCESS if verdict.allowed else Exit.REFUSED
+
+
+def _needed_permission(action: str, topic: str) -> tuple[Permission, bytes]:
+    """Return the permission and the topic that the rules are asked for, without a prefix such as `$share/NAME/`."""
+    permission, subject = Permission[action.upper()], topic.encode()
+    if permission is Permission.PUBLISH:
+        return permission, subject
+    try:
+        if shared := parse_shared(subject):
+            subject = shared.topic_filter
+        request = parse_special(subject, now_ms=0)
+    except ProtocolError as refusal:
+        raise click.UsageError(refusal.detail) from None
+    if request is None:
+        return permission, subject
+    return permission_for(request), request.topic_filter
+
+
+def _listener_of(settings: Settings, name: str | None, *, has_token: bool) -> str:
+    """Return the listener to test. Raises UsageError if `name` is unknown, or is needed by the rules but missing."""
+    names = list(settings.file.listeners)
+    likely = [one for one in names if not has_token or settings.auth.accepts_tokens_at(one)] or names
+    if name is None and (len(likely) == 1 or not settings.broker.rules_name_listeners):
+        return likely[0]
+    if name is None or name not in names:
+        raise click.UsageError(f"name the client's listener with --listener: one of {', '.join(names)}")
+    return name
+
+
+def _log_in(settings: Settings, client: _Client, token: str | None, claims: str | None) -> tuple[_Client, str]:
+    """Return the client with the user and claims of its token, and a line about them. Raises ProtocolError."""
+    # These modules load PyJWT and aiohttp, which the other commands don't need.
+    from highway.server.access.token_trial import try_claims, try_token  # noqa: PLC0415
+
+    if token is not None:
+        trial = try_token(settings, token.strip().encode(errors="replace"), listener=client.listener)
+    else:
+        trial = try_claims(settings, parse_claims(claims or ""), user=client.user, listener=client.listener)
+    if trial.warning:
+        say(f"warning: {trial.warning}", err=True)
+    if trial.identity is None:
+        raise ProtocolError(trial.explanation, ReasonCode.BAD_USER_NAME_OR_PASSWORD)
+    return client._replace(user=trial.identity.user or "", claims=trial.identity.claims), trial.explanation
+
+
+def _decide(settings: Settings, client: _Client, permission: Permission, topic: bytes) -> _Verdict:
+    rules = settings.broker.acl
+    if rules is None:
+        return _Verdict(allowed=True, why="there are no rules")
+
+    def deciding(among: Iterable[AclRule], name: bytes) -> AclRule | None:
+        user, client_id, listener, claims = client
+        return deciding_rule(among, user or None, client_id, permission, name, listener=listener, claims=claims)
+
+    def applies(rule: AclRule) -> bool:
+        return deciding([replace(rule, topic_filter=b"#")], b"any") is not None
+
+    rule = deciding(rules, topic)
+    allowed = rule is not None and rule.allow
+    why = "no rule matches" if rule is None else describe(rule)
+    if not allowed and permission is Permission.SUBSCRIBE and settings.broker.acl_grants_wide:
+        why += "; the subscription is granted, but gets only messages that a rule allows"
+    notes = tuple(dict.fromkeys(claim_notes(rules, rule, topic, client.claims or {}, applies)))
+    return _Verdict(allowed, why, None if rule is None else rule.where, notes)
+
+
+@acl.command("import")
+@click.argument("file", type=click.Path(path_type=Path))
+def import_(file: Path) -> None:
+    """Convert the mosquitto ACL file FILE to an `auth:` section for Highway.
+
+    The rules are printed in the order in which mosquitto applies them. The command reports each line that grants less
+    access in Highway than in mosquitto. If a line is invalid, no rules are printed, and the exit code is 2.
+    """
+    converted = convert_acl(read_text(file, _MAX_ACL_BYTES, errors="replace"))
+    if converted.errors:
+        raise ConfigError([f"{file}:{number}: {text}" for number, text in converted.errors])
+    for number, text in converted.notes:
+        say(f"{file}:{number}: {text}", err=True)
+    say("auth:")
+    for key, value in MOSQUITTO_OPTIONS.items():
+        say(f"  {key}: {value}")
+    say("  acl:" if converted.rules else "  acl: []")
+    for rule in converted.rules:
+        print_data(f"    - {json.dumps(rule, ensure_ascii=False)}")
+    refused = "subscriptions that are wider than a rule, and clients whose will is denied"
+    say(f"keep {' and '.join(MOSQUITTO_OPTIONS)}: without them Highway refuses {refused}", err=True)

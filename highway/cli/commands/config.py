@@ -1,0 +1,188 @@
+"""`highway config`: check, show and compare configurations."""
+
+import json
+import os
+from dataclasses import replace
+from pathlib import Path
+
+import click
+
+from highway.broker.history_logs import is_history_log
+from highway.cli.clients.admin_socket import ask
+from highway.cli.commands.reload import explaining_permissions, print_plan
+from highway.cli.console.exits import CommandError, Exit
+from highway.cli.console.nouns import Noun
+from highway.cli.console.output import json_option, print_object, remark, wants_json
+from highway.cli.console.terminal import print_data, say
+from highway.cli.installation.config_search import (
+    choose_data_directory,
+    config_option,
+    data_dir_option,
+    find_configuration,
+    find_installed,
+    unused_file_hint,
+    warn_of_other_file,
+)
+from highway.cli.installation.service_files import load_for_service
+from highway.cli.steps.history_sizes import history_sizes
+from highway.config import Source
+from highway.config.other_log import describe_unmatched
+from highway.config.plan import make_plan
+from highway.config.problems import render_path
+from highway.config.schema import json_schema, topics_json_schema
+from highway.config.sources import find_data_dir, load_document, shipped_text
+from highway.config.yaml_output import dump_yaml, origins, shown_tree
+from highway.errors import ConfigError
+
+_file = click.argument("file", required=False, type=click.Path(path_type=Path))
+
+
+@click.group(cls=Noun, listing=None)
+def config() -> None:
+    """Check, show and compare configurations.
+
+    For `check` and `show`, FILE is the same as -c FILE. Environment variables HIGHWAY__* have the same effect as for
+    `highway serve`.
+    """
+
+
+def _find(file: Path | None, config_file: Path | None) -> Source:
+    """Return the configuration that FILE or -c names, or the default that `find_configuration` chooses."""
+    if file is not None and config_file not in (None, file):
+        raise click.UsageError(f"{file} and {config_file} are two configurations; give FILE or -c, not both")
+    return find_configuration(file or config_file)
+
+
+@config.command()
+@_file
+@config_option()
+@json_option
+def check(file: Path | None, config_file: Path | None) -> int:
+    """Check FILE, and print every problem as `file:line:column: key: what is wrong`.
+
+    The command also checks the files that FILE refers to: topic entries, conf.d/, passwords, certificates. Warnings are
+    about settings that are valid but probably a mistake, such as a topic entry that never applies. For an entry with
+    `history`, the command estimates the disk space needed.
+
+    With sudo, the command also checks that the installed service has permission to read these files, and prints a fix.
+    """
+    try:
+        source = _find(file, config_file)
+        settings = load_for_service(replace(source, refuses_expired=True))
+    except ConfigError as error:
+        if not wants_json():
+            raise
+        print_object({"valid": False, "problems": error.problems, "warnings": []}, [])
+        return Exit.USAGE
+    if hint := unused_file_hint(source):
+        remark(hint)
+    for warning in settings.warnings:
+        remark(f"warning: {warning}")
+    for entry in settings.file.topics:
+        if entry.alarms() and entry.silent_after is None:
+            hint = f"hint: the entry {entry.topic} has alarms but no silent_after, so it won't tell of a dead device"
+            remark(f"{hint}; set it only if its devices also send at regular times" if entry.only_changes else hint)
+    addresses = ", ".join(item.address for item in settings.file.listeners.values())
+    logs = ", ".join(log.name for log in settings.logs if not is_history_log(log.name))
+    text = f"{source.path or 'built-in configuration'}: valid; listens on {addresses}; logs: {logs or 'none'}"
+    fields: dict[str, object] = {"valid": True, "problems": [], "warnings": settings.warnings}
+    if sizes := history_sizes(settings):
+        fields["history"] = [one._asdict() for one in sizes]
+    print_object(fields, [text, describe_unmatched(settings.file), *map(str, sizes)])
+    return Exit.SUCCESS
+
+
+@config.command()
+@_file
+@click.option("--effective", is_flag=True, help="Print the origin of each value.")
+@config_option()
+@json_option
+def show(file: Path | None, config_file: Path | None, *, effective: bool) -> None:
+    """Print the whole configuration: FILE, its conf.d/, the environment, and all defaults.
+
+    To use the output as a configuration file, fill in what it shows as (hidden).
+
+    With --effective, each value has a line of its own, with its origin: a
+    place in a file (file:line:column), an environment variable, or the default.
+    """
+    source = _find(file, config_file)
+    if hint := unused_file_hint(source):
+        remark(hint)
+    settings, document = load_document(source)
+    if not effective:
+        tree = shown_tree(settings)
+        print_data(json.dumps(tree, indent=2) if wants_json() else dump_yaml(tree).rstrip())
+        return
+    found, lines = {}, []
+    for path, value, origin in origins(settings, document):
+        key = render_path(path)
+        found[key] = {"value": value, "origin": origin}
+        lines.append(f"{key}: {json.dumps(value, ensure_ascii=False)}  # {origin}")
+    print_object(found, lines)
+
+
+@config.command()
+@_file
+@click.option("--against", type=click.Path(path_type=Path), help="Compare with this file, without a running broker.")
+@config_option()
+@data_dir_option
+@json_option
+def diff(file: Path | None, against: Path | None, config_file: Path | None, data_dir: Path | None) -> None:
+    """Print what `highway reload` would change, one line per key, without changing anything.
+
+    The running broker computes the changes, because only it knows what a shorter retention would delete. The broker
+    reads FILE, which defaults to the file that the broker was started with. The broker is found through -c or
+    --data-dir, or else through FILE.
+    """
+    if against is not None:
+        if data_dir is not None:
+            say("highway: --data-dir has no effect, because --against needs no broker", err=True)
+        if file is not None and config_file not in (None, file):
+            say(f"highway: -c has no effect, because {file} is compared with {against}", err=True)
+        new = find_configuration(file or config_file).load()
+        print_plan(make_plan(Source(against).load(), new).to_json(), nothing="nothing would change")
+        return
+    if file is not None and not (data_dir or config_file):
+        # If FILE's data directory doesn't exist, treat FILE as a draft configuration for the installed broker.
+        is_draft = (
+            find_installed(None) and not find_installed(file) and not os.path.lexists(find_data_dir(Source(file)))
+        )
+        config_file = None if is_draft else file
+    data_dir = choose_data_directory(config_file, data_dir)
+    with explaining_permissions(data_dir, file):
+        plan = ask(data_dir, "POST", "config/plan", file=None if file is None else str(file.absolute()))
+    if file is None:
+        warn_of_other_file(data_dir)
+    print_plan(plan, nothing="nothing would change")
+    if plan["needs_allow_trim"]:
+        remark("highway reload refuses these changes without --allow-trim")
+
+
+@config.command()
+@click.option("--topics", is_flag=True, help="Print the schema of a file of topic entries.")
+def schema(*, topics: bool) -> None:
+    """Print the JSON schema of the configuration file, for editors.
+
+    The example configurations refer to the schema in their first line (yaml-language-server), so that editors can
+    complete and check keys. `highway config init` also writes the schema of topics.yaml. The schema validates each
+    value separately. `highway config check` also finds conflicts between values.
+    """
+    print_data(json.dumps(topics_json_schema() if topics else json_schema(), indent=2))
+
+
+@config.command()
+@click.argument("directory", default=".", type=click.Path(path_type=Path, file_okay=False))
+@click.option("--force", is_flag=True, help="Overwrite existing files.")
+def init(directory: Path, *, force: bool) -> None:
+    """Write highway.yaml and topics.yaml to DIRECTORY, with comments on every key, and their schemas for editors."""
+    texts = {name: shipped_text(name) for name in ("highway.yaml", "topics.yaml")}
+    texts["highway.schema.json"] = json.dumps(json_schema(), indent=2) + "\n"
+    texts["topics.schema.json"] = json.dumps(topics_json_schema(), indent=2) + "\n"
+    present = [name for name in texts if (directory / name).exists()]
+    if present and not force:
+        text = f"{directory} already has {', '.join(present)}; --force overwrites them"
+        raise CommandError(text, Exit.REFUSED)
+    directory.mkdir(parents=True, exist_ok=True)
+    for name, text in texts.items():
+        (directory / name).write_text(text, encoding="utf-8")
+    say(f"wrote {', '.join(texts)} to {directory}; start with: highway serve -c {directory / 'highway.yaml'}")

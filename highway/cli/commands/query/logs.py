@@ -1,0 +1,103 @@
+"""The log interface that queries use, and its implementation for a data directory. For a cluster, see `cluster.py`."""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from typing import NamedTuple, Protocol, TypeAlias
+
+from highway.broker.extensions.replay_requests import From, FromKind
+from highway.cli.installation.data_directory import selected_messages, topic_names, topic_test
+from highway.descriptions import Description
+from highway.foundations.record_fields import OFFSET
+from highway.history.stored import stored_mark
+from highway.readings.coverage import Extent
+from highway.readings.marks import Mark
+from highway.readings.selection import Selection
+from highway.storage import Columns
+from highway.storage.checking.stored_records import iterate_records, offset_at, offset_of_last
+from highway.storage.log.reader import Lost
+from highway.storage.recovery.log_recovery import RecoveredLog
+
+Faults: TypeAlias = dict[tuple[str, int], str]  # read error messages, keyed by (log, offset) to avoid repeats
+
+
+class QueriedLog(Protocol):
+    """A log as it was when the query began. The methods raise StorageError if the storage fails."""
+
+    name: str
+    extent: Extent
+    end: int
+    wall_ms: Callable[[int], int]  # converts a commit time to wall-clock time
+
+    def offset_at(self, time_ms: int) -> int:
+        """Return the offset of the first record stored at or after `time_ms` (Unix milliseconds)."""
+
+    def first_of_last(self, count: int, topic_filter: str | None, until: int) -> int:
+        """Return the offset of the first of the last `count` matching records below the offset `until`.
+
+        If `topic_filter` is None, the caller must pass `self.end` as `until`.
+        """
+
+    def select(self, selection: Selection, faults: Faults) -> Iterator[Columns]:
+        """Yield the selected readings, a batch at a time. Record unreadable ranges in `faults`."""
+
+    def last_mark(self, faults: Faults) -> Mark | None:
+        """Return a history log's last mark, which records how far its message log has been copied."""
+
+
+def offsets_between(log: QueriedLog, start: From, until: From, topic_filter: str | None) -> range:
+    """Return the offsets between two positions. For the last n records, only those that match the filter count."""
+    end = min(_offset_of(log, until, None, log.end), log.end)
+    first = _offset_of(log, start, topic_filter, log.end if topic_filter is None else end)
+    return range(min(max(first, log.extent.start), end), end)
+
+
+def _offset_of(log: QueriedLog, position: From, topic_filter: str | None, end: int) -> int:
+    match position.kind:
+        case FromKind.EARLIEST:
+            return log.extent.start
+        case FromKind.LATEST:
+            return log.end
+        case FromKind.OFFSET:
+            return position.value
+        case FromKind.LAST:
+            return log.first_of_last(position.value, topic_filter, end)
+        case FromKind.TIME:
+            return log.offset_at(position.value)
+
+
+class QueriedLogs(NamedTuple):
+    """All logs of a broker or a cluster."""
+
+    logs: Mapping[str, QueriedLog]
+    descriptions: Mapping[str, Description]  # payload descriptions, keyed by the topic entry's log name
+
+
+class DirectoryLog:
+    """A `QueriedLog` in a data directory."""
+
+    def __init__(self, log: RecoveredLog) -> None:
+        self._log = log
+        self.name = log.state.name
+        self.extent = Extent(log.state.log_start, log.state.gaps)
+        self.end = log.end
+        self.wall_ms: Callable[[int], int] = log.calendar.wall_ms
+
+    def offset_at(self, time_ms: int) -> int:
+        return offset_at(self._log, time_ms)
+
+    def first_of_last(self, count: int, topic_filter: str | None, until: int) -> int:
+        if topic_filter is None:
+            return offset_of_last(self._log, count)
+        records = iterate_records(self._log, 0, until, lambda _: None, topic_names(topic_filter))
+        last = deque((record[OFFSET] for record in filter(topic_test(topic_filter), records)), maxlen=count)
+        return last[0] if last else until
+
+    def select(self, selection: Selection, faults: Faults) -> Iterator[Columns]:
+        return selected_messages(self._log, selection, lambda lost: self._note(lost, faults))
+
+    def last_mark(self, faults: Faults) -> Mark | None:
+        return stored_mark(self._log, lambda lost: self._note(lost, faults))
+
+    def _note(self, lost: Lost, faults: Faults) -> None:
+        first, end, error = lost
+        faults[self.name, first] = f"log {self.name}: offsets {first}..{end - 1} can't be read: {error}"

@@ -1,0 +1,127 @@
+"""Print the result of `highway query`, or save it as a file."""
+
+from __future__ import annotations
+
+import base64
+import json
+import math
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import datetime
+from decimal import Decimal
+from itertools import chain, islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from highway.cli.console.exits import CommandError, Exit
+from highway.cli.console.output import table
+from highway.cli.console.terminal import print_data, say
+from highway.exporting.csv_text import encode_rows
+from highway.readings.values import to_text
+from highway.storage.disk.bulk_writes import open_bulk_file
+
+if TYPE_CHECKING:
+    from highway.exporting.sql import Result
+
+MAX_TABLE_ROWS = 10_000  # a table is held in memory, to align its columns
+FILE_FORMATS = {".csv": "csv", ".jsonl": "json", ".parquet": "parquet"}
+
+
+def print_result(result: Result, form: str) -> None:
+    """Print the rows as a table, as csv or as json."""
+    if form == "table":
+        _print_table(result)
+        return
+    for lines in _ENCODERS[form](result):
+        print_data(lines, end=b"")
+
+
+def save_result(result: Result, path: Path) -> None:
+    """Write the rows in the format of the path's suffix. The file appears, or is replaced, only when it is complete."""
+    form = FILE_FORMATS[path.suffix.lower()]
+    partial = path.with_name(f"{path.name}.partial")
+    try:
+        if form == "parquet":
+            _save_parquet(result, partial, path)
+        else:
+            with open_bulk_file(partial, "wb") as file:
+                file.writelines(_ENCODERS[form](result))
+            partial.replace(path)
+    except OSError as error:
+        raise CommandError(f"{path} can't be written: {error.strerror or error}") from error
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+def _save_parquet(result: Result, partial: Path, path: Path) -> None:
+    from pyarrow import ArrowException  # noqa: PLC0415  optional, and slow to import
+
+    from highway.exporting.parquet import DurableFile  # noqa: PLC0415
+
+    try:
+        with closing(DurableFile(partial)) as file:
+            for rows in result.tables:
+                file.write(rows.rename_columns(_distinct(result.names)))
+            file.complete(path)
+    except ArrowException as error:  # for a type such as INTERVAL
+        raise CommandError(f"a column can't be written to Parquet; cast it to text ({error})", Exit.USAGE) from error
+
+
+def _plain(value: Any) -> Any:
+    """Convert a DuckDB value to a JSON-compatible value."""
+    match value:
+        case None | str() | int():
+            return value
+        case float():
+            return value if math.isfinite(value) else None
+        case datetime():
+            return value.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        case Decimal():
+            return int(value) if value == int(value) else float(value)
+        case bytes():
+            return base64.b64encode(value).decode()
+        case list() | tuple():
+            return list(map(_plain, value))
+        case dict():
+            return {str(key): _plain(item) for key, item in value.items()}
+    return str(value)
+
+
+def _distinct(names: list[str]) -> list[str]:
+    """Make duplicate column names unique by appending underscores."""
+    keys: list[str] = []
+    for name in names:
+        key = name
+        while key in keys:
+            key += "_"
+        keys.append(key)
+    return keys
+
+
+def _csv_lines(result: Result) -> Iterator[bytes]:
+    yield encode_rows([result.names])
+    for rows in result.batches:
+        yield encode_rows(map(_plain, row) for row in rows)
+
+
+def _json_lines(result: Result) -> Iterator[bytes]:
+    keys = _distinct(result.names)
+    for rows in result.batches:
+        yield "".join(json.dumps(dict(zip(keys, map(_plain, row), strict=True))) + "\n" for row in rows).encode()
+
+
+def _print_table(result: Result) -> None:
+    keys, rows = _distinct(result.names), chain.from_iterable(result.batches)
+    shown = [
+        {key: to_text(_plain(value)) or "" for key, value in zip(keys, row, strict=True)}
+        for row in islice(rows, MAX_TABLE_ROWS)
+    ]
+    for line in table(shown):
+        say(line)
+    if not shown:
+        say("no rows", err=True)
+    elif next(rows, None) is not None:
+        say(f"highway: these are the first {MAX_TABLE_ROWS:,} rows; --format csv prints all", err=True)
+
+
+_ENCODERS = {"csv": _csv_lines, "json": _json_lines}

@@ -1,0 +1,72 @@
+"""`highway retained`: list and delete the retained messages of the running broker."""
+
+import sys
+from pathlib import Path
+
+import click
+
+from highway.cli.clients.admin_socket import ask, check_topic_filter
+from highway.cli.console.exits import CommandError, Exit
+from highway.cli.console.nouns import Noun
+from highway.cli.console.output import Row, age, json_option, print_object, print_objects, size
+from highway.cli.console.unknown_topics import remark_if_unknown
+from highway.cli.installation.config_search import broker_options
+from highway.foundations.log_lines import counted
+
+_PAGE_ROWS = "5000"
+_SHOWN_CHARS = 60
+
+
+@click.group(cls=Noun)
+def retained() -> None:
+    """List and delete the retained messages of the running broker."""
+
+
+@retained.command("list")
+@click.argument("topic_filter", metavar="[FILTER]", default="#")
+@broker_options
+@json_option
+def list_(topic_filter: str, data_dir: Path) -> None:
+    """List the retained messages whose topics match FILTER, with the start of each payload."""
+    check_topic_filter(topic_filter)
+    rows: list[Row] = []
+    after = None
+    while page := ask(data_dir, "GET", "retained", topic=topic_filter, limit=_PAGE_ROWS, after=after)["messages"]:
+        rows += page
+        after = page[-1]["topic"]
+    print_objects(rows, _row, "no retained messages")
+    if not rows:
+        remark_if_unknown(data_dir, topic_filter)
+
+
+@retained.command()
+@click.argument("topic_filter", metavar="FILTER")
+@click.option("--apply", "apply_it", is_flag=True, help="Delete without confirmation.")
+@broker_options
+@json_option
+def rm(topic_filter: str, data_dir: Path, *, apply_it: bool) -> None:
+    """Delete the retained messages whose topics match FILTER. Subscribers get an empty message on each topic.
+
+    Without --apply, the command asks for confirmation. In a script, omitting --apply only prints the number of matching
+    messages.
+    """
+    check_topic_filter(topic_filter)
+    total = ask(data_dir, "GET", "retained", topic=topic_filter, limit="0")["total"]
+    if not total:
+        remark_if_unknown(data_dir, topic_filter)
+    if not apply_it:
+        matching = counted(total, "retained message")
+        if not sys.stdin.isatty() or not click.confirm(f"Delete {matching}?", err=True):
+            raise CommandError(f"nothing was deleted; --apply deletes {matching}", Exit.REFUSED)
+    found = ask(data_dir, "DELETE", "retained", topic=topic_filter)
+    print_object(found, [f"{counted(found['deleted'], 'retained message')} deleted"])
+
+
+def _row(message: Row) -> dict[str, str]:
+    return {
+        "TOPIC": message["topic"],
+        "AGE": age(message["timestamp"]),
+        "QOS": str(message["qos"]),
+        "SIZE": size(message["bytes"]),
+        "PAYLOAD": message.get("payload", "(binary)")[:_SHOWN_CHARS],
+    }

@@ -1,0 +1,79 @@
+"""Let the commands for data directories work on a cluster, through a temporary copy of its data."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from highway.cli.console.output import progress
+from highway.config import Settings, Source
+from highway.config.last_run import LAST_GOOD
+from highway.errors import ConfigError
+
+if TYPE_CHECKING:
+    from highway.importing.migration import Show
+
+
+def cluster_of(data_dir: Path) -> Settings | None:
+    """Return the settings of the node that -c or --data-dir names; None if it is a single broker."""
+    settings = settings_of(data_dir)
+    return settings if settings is not None and settings.storage.engine == "jetstream" else None
+
+
+def settings_of(data_dir: Path) -> Settings | None:
+    """Return the settings of the broker that -c or --data-dir names.
+
+    If the configuration can't be loaded, return None for a single broker, and raise ConfigError for a cluster node.
+    """
+    given = click.get_current_context().params
+    file = given["config_file"] if given["config_file"] and not given["data_dir"] else data_dir / LAST_GOOD
+    try:
+        return Source(file).load()
+    except ConfigError:
+        # Commands can read a single broker's directory without its settings. For a cluster node they must fail, because
+        # its directory may hold stale data from before a migration.
+        with suppress(OSError):
+            if re.search(rb"""(?m)^[^#\n]*engine["']?:\s*["']?jetstream""", file.read_bytes()):
+                raise
+        return None
+
+
+@contextmanager
+def scratch_directory(parent: Path) -> Iterator[Path]:
+    """Yield a path for a temporary data directory in `parent`. /tmp is avoided because it may be in memory."""
+    parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix="highway-copy-", dir=parent) as folder:
+        yield Path(folder) / "data"
+
+
+@contextmanager
+def readable_directory(
+    data_dir: Path, parent: Path, starts: Mapping[str, int] | None = None, show: Show = progress
+) -> Iterator[Path]:
+    """Yield `data_dir` or, for a cluster node, a temporary copy of the cluster's data in `parent`.
+
+    `starts` and `show` are passed to `migration.snapshot`.
+    """
+    settings = cluster_of(data_dir)
+    if settings is None:
+        yield data_dir
+        return
+    from highway.importing.migration import snapshot  # noqa: PLC0415  slow to import
+
+    with scratch_directory(parent) as copy:
+        asyncio.run(snapshot(settings, copy, show, starts))
+        yield copy
+
+
+def move_to_cluster(directory: Path, settings: Settings) -> None:
+    """Copy a data directory to an empty cluster. Raises StorageError."""
+    from highway.importing.migration import in_directory, migrate  # noqa: PLC0415  slow to import
+
+    asyncio.run(migrate(in_directory(settings, directory), settings, progress))

@@ -1,0 +1,119 @@
+"""`highway users --stored`: manage the users that a running broker stores, through its admin socket."""
+
+import csv
+import sys
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+from highway.cli.clients.admin_socket import ask, listed
+from highway.cli.console.exits import CommandError, Exit
+from highway.cli.console.output import Row, print_objects
+from highway.cli.console.terminal import say
+from highway.config.passwords import MAX_STORED_NAMES
+from highway.errors import HighwayError
+from highway.foundations.log_lines import counted, rfc3339
+
+# Users per request. Half the API's maximum keeps the body within its size limit even with long names.
+_AT_ONCE = MAX_STORED_NAMES // 2
+
+
+def stored_users(data_dir: Path) -> dict[str, Row]:
+    """Return all stored users by name."""
+    return {user["name"]: user for user in ask(data_dir, "GET", "users")}
+
+
+def give_secrets(data_dir: Path, new: Sequence[str], existing: Sequence[str], until: str | None) -> None:
+    """Create `new` users, rotate the `existing` users' secrets, and print the secrets as CSV once stored."""
+    heading, answers = [("user", "secret")], []
+    for users in _change(data_dir, new, existing, until):
+        rows = [(user["name"], user["secret"]) for user in users]
+        try:
+            csv.writer(sys.stdout, lineterminator="\n").writerows(heading + rows)
+            sys.stdout.flush()
+        except (OSError, UnicodeError) as error:
+            raise HighwayError(f"can't print the secrets; repeat the command with --replace: {error}") from error
+        heading = []
+        answers += users
+    _report(len(new), f"{counted(len(existing), 'secret')} rotated" if existing else "", answers, until)
+
+
+def set_secrets(data_dir: Path, secrets: Mapping[str, str], until: str | None) -> list[str]:
+    """Set each named user's secret. Create the users that don't exist, and return their names."""
+    known = stored_users(data_dir)
+    new = [{"name": name, "secret": secret} for name, secret in secrets.items() if name not in known]
+    existing = [{"name": name, "secret": secret} for name, secret in secrets.items() if name in known]
+    # The change takes several requests. Try them all as a dry run first, so that a refusal leaves nothing half done.
+    list(_change(data_dir, new, existing, until, dry_run="true"))
+    answers = [user for users in _change(data_dir, new, existing, until) for user in users]
+    _report(len(new), f"{counted(len(existing), 'secret')} set" if existing else "", answers, until)
+    return [user["name"] for user in new]
+
+
+def _change(
+    data_dir: Path, new: Sequence[object], existing: Sequence[object], until: str | None, dry_run: str | None = None
+) -> Iterator[list[Row]]:
+    """Send the requests that create users and rotate secrets, and yield each response."""
+    # Rotate first: only these requests include `until`, so an invalid time is rejected before any user is created.
+    for part in _parts(existing):
+        yield ask(data_dir, "POST", "users/rotate", body=part, old_until=until, dry_run=dry_run)
+    for part in _parts(new):
+        yield ask(data_dir, "POST", "users", body=part, dry_run=dry_run)
+
+
+def _report(made: int, rotation: str, answers: Sequence[Row], until: str | None) -> None:
+    """Print how many users were created (`made`) or given new secrets, and when the old secrets expire."""
+    if made:
+        say(f"{counted(made, 'user')} stored", err=True)
+    # `earlier_than_asked` is missing if the running broker is still version 0.4.0.
+    earlier = {user["name"]: user["old_until_ms"] for user in answers if user.get("earlier_than_asked")}
+    if rotation:
+        end = "" if until is None or earlier else f", or until {until}"
+        say(f"{rotation}; an old one works until the new one is used{end}", err=True)
+    if earlier:
+        first, last = _time(min(earlier.values())), _time(max(earlier.values()))
+        when = first if first == last else f"{first} to {last}"
+        why = "a rotation can't extend a deadline, so the old secret ends earlier than asked"
+        say(f"warning: {why} ({when}) for {counted(len(earlier), 'user')}: {listed(earlier)}", err=True)
+
+
+def warn_of_ended_secrets(users: Iterable[Row]) -> None:
+    """Warn of users whose old secret had already expired, because a new rotation doesn't make it valid again."""
+    now_ms = time.time() * 1000
+    deadlines = {user["name"]: user["old_until_ms"] for user in users if user["old_until_ms"] is not None}
+    if late := [name for name, until_ms in deadlines.items() if until_ms <= now_ms]:
+        what = f"{counted(len(late), 'user')} missed an earlier deadline, and that secret stays invalid"
+        say(f"warning: {what}: {listed(late)}; `highway users set --stored` gives a kept secret back", err=True)
+
+
+def remove_stored(data_dir: Path, names: Sequence[str]) -> None:
+    """Remove users. Raises CommandError, after removing the others, if one doesn't exist."""
+    answers = [ask(data_dir, "DELETE", "users", body=part) for part in _parts(names)]
+    say(f"{counted(sum(answer['removed'] for answer in answers), 'stored user')} removed", err=True)
+    if in_files := [name for answer in answers for name in answer["in_password_file"]]:
+        say(f"warning: a password file still lets these log in: {listed(in_files)}", err=True)
+    if unknown := [name for answer in answers for name in answer["unknown"]]:
+        raise CommandError(f"there is no such stored user: {listed(unknown)}", Exit.NOT_FOUND)
+
+
+def _parts(users: Sequence[object]) -> Iterator[Sequence[object]]:
+    return (users[start : start + _AT_ONCE] for start in range(0, len(users), _AT_ONCE))
+
+
+def list_stored(data_dir: Path) -> None:
+    """Print the stored users. The JSON key `user` repeats the name, to match the output for a password file."""
+    print_objects([{"user": user["name"], **user} for user in ask(data_dir, "GET", "users")], _row, "no stored users")
+
+
+def _row(user: Row) -> dict[str, str]:
+    state = "current"
+    if user["in_password_file"]:
+        state = "a password file has this name"
+    elif user["rotating"]:
+        end = "" if user["old_until_ms"] is None else f"; the old one is valid until {_time(user['old_until_ms'])}"
+        state = f"new one of {_time(user['rotated_ms'])} not used yet{end}"
+    return {"USER": user["name"], "SINCE": _time(user["since_ms"]), "SECRET": state}
+
+
+def _time(time_ms: int) -> str:
+    return rfc3339(time_ms)[:19] + "Z"
