@@ -175,7 +175,7 @@ REPEATED = {
     "tell gateways the time": "highway.broker.connections.gateway_clocks.GatewayClocks.tell",
     "look for breaks": "highway.broker.operations.broker_uptime.Uptime._look_for_break",
     "retention": "highway.storage.engine.Storage._reap",
-    "take samples": "highway.server.http.sampler.Sampler._metered",
+    "take samples": "highway.server.http.measurements.sampler.Sampler._metered",
 }
 INTERVALS = (
     "highway.tasks.FIRST_PAUSE_S",
@@ -184,7 +184,7 @@ INTERVALS = (
     "highway.broker.broker._FIRST_EXPIRY_S",
     "highway.broker.broker.CHECK_INTERVAL_S",
     "highway.broker.operations.broker_uptime._TICK_S",
-    "highway.server.http.sampler.INTERVAL_S",
+    "highway.server.http.measurements.sampler.INTERVAL_S",
 )
 
 
@@ -247,7 +247,7 @@ def test_single_tasks_threads_and_callbacks_are_shown_but_not_at_another_broker(
         get(healthy, "/api/v1/devices")  # it has loaded its own
         patch.setattr("highway.alarms.silence.device_store.read_devices", fail)
         patch.setattr("highway.server.health.disk.Disk.measure", fail_once_in_another(healthy))
-        patch.setattr("highway.server.http.tree._Reader._run", fail_later)
+        patch.setattr("highway.server.http.routes.tree._Reader._run", fail_later)
         patch.setattr("highway.broker.broker.Wills.start", lambda *_: asyncio.get_running_loop().call_soon(fail))
         with Broker({"http": {"port": 0}}) as broker:
             get(broker, "/api/v1/tree")

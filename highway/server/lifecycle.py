@@ -34,7 +34,7 @@ from .health.problems import HealthProblems
 from .health.watch import HealthWatch
 from .history_check import check_histories, logs_with_messages
 from .history_holds import HistoryHolds
-from .http.node_server import NodeHttpServer
+from .http.cluster.node_server import NodeHttpServer
 from .http.server import ADMIN_SOCKET, HttpServer
 from .listeners import Listeners
 from .reloader import Reloader

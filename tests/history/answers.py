@@ -9,8 +9,8 @@ from urllib.parse import urlencode
 from aiohttp.test_utils import make_mocked_request
 
 from highway.config.last_run import LAST_RUN
-from highway.server.http import history
 from highway.server.http.api import Api
+from highway.server.http.routes import history
 from tests.harness.commands import highway
 from tests.history.simulated_site import LOG
 

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from highway.foundations.callbacks import result_of
-from highway.server.http.nodes import OtherNodes
-from highway.server.http.sampler import COUNTERS
+from highway.server.http.cluster.nodes import OtherNodes
+from highway.server.http.measurements.sampler import COUNTERS
 from tests.jetstream.harness import JetStreamHarness
 
 

@@ -44,7 +44,7 @@ def test_the_tasks_of_a_node_start_again(server, monkeypatch, task_failures):
         "retention": "highway.jetstream.retention.StreamReaper._check_regularly",
         "watch the lease": "highway.broker.cluster.node.ClusterPeers._tick",
         "watch the topics of the cluster": "highway.server.reloader.Reloader._watch_cluster",
-        "counters of the nodes": "highway.server.http.nodes.OtherNodes.keep_counting",
+        "counters of the nodes": "highway.server.http.cluster.nodes.OtherNodes.keep_counting",
     }
     monkeypatch.setattr("highway.tasks.FIRST_PAUSE_S", 0.05)
     for target in planted.values():

@@ -27,8 +27,8 @@ from highway.server.group_lookups import GroupLookups
 from highway.server.reloader import Reloader
 from highway.storage import Durability, Record
 
+from .measurements.sampler import Sampler
 from .problems import Problem
-from .sampler import Sampler
 
 MAX_QUERIES = 4  # concurrent history queries; further queries wait
 _OUTAGE_POLL_S = 0.2  # the storage has no callback for the start of an outage
@@ -63,9 +63,9 @@ class Api:
     reloader: Reloader
     sampler: Sampler
     monitor: Monitor
-    tree: Any = None  # the log reader of `tree.py`, while it runs
+    tree: Any = None  # the log reader of `routes/tree.py`, while it runs
     queries: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_QUERIES))
-    users_lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # see `user_changes.py`
+    users_lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # see `routes/user_changes.py`
 
     @cached_property
     def last_values(self) -> LastValueCache:

@@ -16,7 +16,14 @@ from aiohttp import web
 from highway.server.limits import max_http_connections
 from highway.server.reloader import Reloader
 
-from . import (  # noqa: F401  they fill ROUTES
+from .api import Api
+from .authorisation import authorise, is_over_tcp
+from .compressed import compress_answers
+from .ignored_parameters import name_ignored_parameters
+from .measurements.sampler import Sampler
+from .openapi import ROUTES
+from .problems import HEADERS, HttpProtocol, answer_problems
+from .routes import (  # noqa: F401  they fill ROUTES
     alarms,
     bans,
     clients,
@@ -39,13 +46,6 @@ from . import (  # noqa: F401  they fill ROUTES
     user_sessions,
     users,
 )
-from .api import Api
-from .authorisation import authorise, is_over_tcp
-from .compressed import compress_answers
-from .ignored_parameters import name_ignored_parameters
-from .openapi import ROUTES
-from .problems import HEADERS, HttpProtocol, answer_problems
-from .sampler import Sampler
 
 DASHBOARD = Path(__file__).parents[1] / "dashboard"
 

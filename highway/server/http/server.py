@@ -29,7 +29,7 @@ from highway.server.reloader import Reloader
 from highway.server.unix_sockets import SOCKET_MODES, listen_unix
 from highway.tasks import stop_tasks
 
-from .sampler import Sampler
+from .measurements.sampler import Sampler
 
 if TYPE_CHECKING:
     from .application import Application

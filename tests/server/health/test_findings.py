@@ -20,8 +20,8 @@ from highway.foundations.installed import LAST_BACKUP
 from highway.server.health.disk import Disk
 from highway.server.health.findings import Health
 from highway.server.health.subscribers import FAR_BEHIND
-from highway.server.http.metrics import _storage
-from highway.server.http.sampler import Sampler
+from highway.server.http.measurements.sampler import Sampler
+from highway.server.http.routes.metrics import _storage
 from highway.server.reloader import Reloader, ReloadFailure
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets

@@ -44,7 +44,7 @@ def listed(data, *words):
 def test_a_silent_sensor_needs_attention_until_it_sends_or_is_forgotten(tmp_path, monkeypatch):
     monkeypatch.setattr(watching, "CHECK_S", 0.01)
     monkeypatch.setattr(watching, "_BLOCK_OFFSETS", 1)
-    monkeypatch.setattr("highway.server.http.devices.MAX_ROWS", 2)
+    monkeypatch.setattr("highway.server.http.routes.devices.MAX_ROWS", 2)
     last_ms, socket = store_yesterday(tmp_path), tmp_path / "admin.sock"
     broker = Broker({"topics": TOPICS, "storage": SMALL_FILES}, data_dir=tmp_path)
     with broker, RawClient.connected(broker.port, "probe") as probe:

@@ -9,7 +9,7 @@ from highway.broker.operations import groups as operations
 from highway.errors import StorageError
 from highway.server import group_lookups
 from highway.server.group_lookups import GroupLookups
-from highway.server.http.metrics import MAX_GROUP_BYTES, MAX_UNNAMED_GROUPS
+from highway.server.http.routes.metrics import MAX_GROUP_BYTES, MAX_UNNAMED_GROUPS
 from tests.broker import workers
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets5

@@ -20,7 +20,7 @@ from highway.readings.decoding import parse_payload
 from highway.readings.reducers import Thinned
 from highway.readings.runs import Parsed, Run
 from highway.readings.series import Series
-from highway.server.http import history as handlers
+from highway.server.http.routes import history as handlers
 from highway.storage import RecordBatch
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.http import request

@@ -6,9 +6,9 @@ import json
 import pytest
 
 from highway.broker.operations import administration
-from highway.server.http import client_ranks
-from highway.server.http.client_ranks import ClientRanks
-from highway.server.http.name_order import in_order
+from highway.server.http.lists import client_ranks
+from highway.server.http.lists.client_ranks import ClientRanks
+from highway.server.http.lists.name_order import in_order
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, wait_until

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from highway.broker.sys_topics import Counters
-from highway.server.http.drops import RECENT_S, Drops, joined_drops
+from highway.server.http.measurements.drops import RECENT_S, Drops, joined_drops
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.clock import ManualClock
 from tests.harness.commands import highway, run_at

@@ -2,7 +2,7 @@
 
 import pytest
 
-from highway.server.http.mean_rates import Meter
+from highway.server.http.measurements.mean_rates import Meter
 
 
 def rates(arrivals: dict[int, int], seconds: int) -> list[float]:

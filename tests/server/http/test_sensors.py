@@ -9,7 +9,7 @@ import time
 import pytest
 from playwright.sync_api import expect
 
-from highway.server.http.name_order import in_order
+from highway.server.http.lists.name_order import in_order
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.commands import highway

@@ -11,8 +11,8 @@ from urllib.parse import urlencode
 import pytest
 
 import highway
-from highway.server.http import tree
-from highway.server.http.tree import TopicTable
+from highway.server.http.routes import tree
+from highway.server.http.routes.tree import TopicTable
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.http import request
 from tests.harness.publisher import publish_all

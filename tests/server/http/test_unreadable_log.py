@@ -16,9 +16,9 @@ from aiohttp.test_utils import TestClient, TestServer
 from highway.errors import StorageError
 from highway.server.http import api as api_module
 from highway.server.http.api import Api
-from highway.server.http.events import events
 from highway.server.http.problems import answer_problems
-from highway.server.http.records import record, records
+from highway.server.http.routes.events import events
+from highway.server.http.routes.records import record, records
 from highway.storage.disk.filesystem import FileSystem
 from highway.storage.log import search
 from highway.storage.log.reader import Loaded

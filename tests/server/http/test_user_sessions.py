@@ -5,7 +5,7 @@ import json
 import pytest
 
 from highway.cli.console.exits import Exit
-from highway.server.http.user_sessions import MAX_LISTED
+from highway.server.http.routes.user_sessions import MAX_LISTED
 from tests.harness.access import SiteBroker, add_users
 from tests.harness.broker_process import free_port
 from tests.harness.commands import highway

@@ -1,0 +1,1 @@
+"""How one node of a cluster answers HTTP requests for all nodes."""

@@ -1,0 +1,114 @@
+"""Answer requests about sessions, groups, devices, bridges and sinks for all nodes of a cluster.
+
+The receiving node authorises a request, and forwards it. Each other node passes the request to its own unix socket.
+"""
+
+import heapq
+import json
+import re
+from http import HTTPStatus
+from operator import itemgetter
+from pathlib import Path
+from typing import Any
+
+from aiohttp import ClientError, ClientSession, UnixConnector, web
+from aiohttp.typedefs import Middleware
+from yarl import URL
+
+from highway.errors import HighwayError
+from highway.foundations.process import socket_address
+from highway.server.http.problems import Handler, Problem, answer_problems
+from highway.server.http.routes import user_sessions
+from highway.server.http.routes.records import parse_number
+from highway.storage import Cluster
+
+from . import cluster_groups
+from .nodes import ask_others
+
+_LISTS = ("/api/v1/sessions", "/api/v1/bridges")
+_OF_ONE_NODE = re.compile(r"/api/v1/(?:sessions|bridges|disconnect)(?:[/?]|$)")
+_FORGET = ("DELETE", "/api/v1/devices")
+_FORWARDED = "Highway-Forwarded"  # a request with this header is answered locally, and not forwarded again
+_ANSWER_S = 10.0
+
+
+def forward(cluster: Cluster) -> Middleware:
+    """Return the middleware that merges the lists of all nodes, and forwards a request that gets a 404 on this node."""
+
+    @web.middleware
+    async def forwarded(request: web.Request, handler: Handler) -> web.StreamResponse:
+        if _FORWARDED not in request.headers and (request.method, request.path) == _FORGET:
+            return await _forget_everywhere(cluster, request, handler)
+        is_route = request.match_info.http_exception is None
+        if _FORWARDED not in request.headers and is_route and request.path.startswith(cluster_groups.PATH):
+            return await cluster_groups.answer_for_all(cluster, request)
+        if _FORWARDED not in request.headers and is_route and request.path == user_sessions.PATH:
+            return await user_sessions.answer_for_all(cluster, request)
+        if _FORWARDED in request.headers or not _OF_ONE_NODE.match(request.raw_path):
+            return await handler(request)
+        own = await answer_problems(request, handler)
+        is_list = request.path in _LISTS and request.method == "GET"
+        if own.status != (HTTPStatus.OK if is_list else HTTPStatus.NOT_FOUND):
+            return own
+        answers, silent = await ask_others(cluster, "http", [request.method, request.raw_path], _ANSWER_S)
+        found = [answer for answer in answers.values() if answer["status"] != HTTPStatus.NOT_FOUND]
+        if is_list:  # omit nodes that don't answer; the status reports them
+            assert isinstance(own, web.Response)
+            return _joined(request, [own.text, *(one["text"] for one in found if one["status"] == HTTPStatus.OK)])
+        if found:
+            return web.Response(**found[0])
+        if silent:
+            raise Problem(503, "a node doesn't answer", f"{silent[0]}; try again when another one has taken over")
+        return own
+
+    return forwarded
+
+
+async def _forget_everywhere(cluster: Cluster, request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Run `DELETE /api/v1/devices` on every node.
+
+    Every node is needed: a refusal is known only to the node that refused the client, and only the node in charge of
+    alarms can clear a device's alarms.
+    """
+    # Send the `topic` and `client` parameters as separate requests. Each count is the maximum over all nodes, and the
+    # topics and the refusal may be on different nodes.
+    queries = [{key: request.query[key]} for key in ("topic", "client") if key in request.query]
+    deleted = 0
+    for part in [request.clone(rel_url=request.rel_url.with_query(query)) for query in queries] or [request]:
+        own = await answer_problems(part, handler)
+        if own.status != HTTPStatus.OK:
+            return own
+        assert isinstance(own, web.Response)
+        answers, silent = await ask_others(cluster, "http", [part.method, part.raw_path], _ANSWER_S)
+        if silent:
+            raise Problem(503, "a node doesn't answer", f"{silent[0]}; the others have done it, so repeat it later")
+        texts: list[Any] = [own.text, *(one["text"] for one in answers.values() if one["status"] == HTTPStatus.OK)]
+        deleted += max(json.loads(text)["deleted"] for text in texts)
+    return web.json_response({"deleted": deleted})
+
+
+def _joined(request: web.Request, lists: list[Any]) -> web.Response:
+    rows = [row for text in lists for row in json.loads(text)]
+    if request.path.endswith("bridges"):
+        return web.json_response(sorted(rows, key=itemgetter("bridge")))
+    limit = parse_number(request.query.get("limit", str(len(rows))), "limit")
+    return web.json_response(heapq.nlargest(limit, rows, key=itemgetter("lag")))
+
+
+async def answer_node(socket_path: Path, method: str, path: str) -> dict[str, Any]:
+    """Run another node's request against this node's unix socket, and return the response. Raises HighwayError."""
+    is_served = _OF_ONE_NODE.match(path) or path.startswith((cluster_groups.PATH, user_sessions.PATH))
+    if not is_served and (method, path.partition("?")[0]) != _FORGET:
+        raise HighwayError(f"{path} is not served to other nodes")
+    url = URL(f"http://localhost{path}", encoded=True)
+    try:
+        with socket_address(socket_path) as address:
+            async with (
+                ClientSession(connector=UnixConnector(address)) as session,
+                session.request(method, url, headers={_FORWARDED: "1"}) as answer,
+            ):
+                headers = {"Warning": answer.headers["Warning"]} if "Warning" in answer.headers else {}
+                text = await answer.text()
+                return {"status": answer.status, "text": text, "content_type": answer.content_type, "headers": headers}
+    except (ClientError, OSError) as error:
+        raise HighwayError(f"its socket doesn't answer ({error})") from error

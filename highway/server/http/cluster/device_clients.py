@@ -1,0 +1,53 @@
+"""Answer other cluster nodes' queries about this node's clients. Those nodes use the answers in the device list."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from highway.broker import Broker
+from highway.broker.devices import Refusal
+from highway.broker.operations import administration
+from highway.server.http.measurements.lags import BRIEF_WAIT_S, lags_of
+
+_STEP_CLIENTS = 50  # clients to summarise in one turn of the event loop
+
+
+async def refusals(broker: Broker, _: None) -> dict[str, Refusal]:
+    """Return the last refusal of each client."""
+    return dict(broker.core.devices.refusals)
+
+
+async def publishers(broker: Broker, topics: list[str]) -> dict[str, tuple[str, str | None]]:
+    """Return topic -> (client id, user) of its last publisher on this node. Topics without one are omitted."""
+    devices = {topic: broker.core.devices.topics.get(topic.encode()) for topic in topics}
+    return {topic: (device.client_id, device.user) for topic, device in devices.items() if device and device.client_id}
+
+
+async def active_times(broker: Broker, client_ids: list[str]) -> dict[str, int]:
+    """Return client id -> time of its last connect or disconnect, for the clients with a session on this node."""
+    wall_ms = broker.core.storage.time.wall_ms
+    sessions = {client_id: broker.sessions.get(client_id) for client_id in client_ids}
+    return {client_id: wall_ms(session.since_ms) for client_id, session in sessions.items() if session is not None}
+
+
+async def summaries(broker: Broker, client_ids: list[str]) -> dict[str, dict[str, Any]]:
+    """Return client id -> session summary, for the clients with a session on this node."""
+    found = {}
+    await lags_of(
+        broker, [broker.sessions[one] for one in client_ids if one in broker.sessions], max_wait_s=BRIEF_WAIT_S
+    )
+    for number, client_id in enumerate(client_ids):
+        if not number % _STEP_CLIENTS:
+            await asyncio.sleep(0)
+        session = broker.sessions.get(client_id)
+        if session is not None:
+            found[client_id] = administration.session_summary(session)
+    return found
+
+
+QUESTIONS: dict[str, Callable[[Broker, Any], Awaitable[Any]]] = {
+    "refusals": refusals,
+    "publishers": publishers,
+    "active_times": active_times,
+    "summaries": summaries,
+}

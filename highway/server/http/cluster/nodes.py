@@ -1,0 +1,143 @@
+"""What the other nodes of a cluster add to the status and to the dashboard. Owner: the event loop."""
+
+import asyncio
+import heapq
+import re
+from collections import Counter
+from functools import partial
+from operator import itemgetter
+from typing import Any
+
+from highway.errors import StorageError
+from highway.server.health.finding import HealthFinding
+from highway.server.health.findings import Health
+from highway.server.health.kinds import ProblemKind
+from highway.server.http.lists.client_ranks import Question, Ranks
+from highway.server.http.measurements.drops import joined_drops
+from highway.server.http.measurements.sampler import COUNTERS, HISTORY_INTERVAL, INTERVAL_S, MAX_READERS, Sampler
+from highway.server.reloader import Reloader
+from highway.storage import Cluster
+from highway.tasks import stop_tasks
+
+from .device_clients import QUESTIONS
+
+_SUMMED = ("clients_connected", "sessions", "subscriptions", "backlog_bytes", "connections", "at_risk_bytes")
+_ANSWER_S = 2.0
+# The time at the end of a health problem's text. It differs between nodes, so it is ignored when removing duplicates.
+_TIME_IN_TEXT = re.compile(r"(?: for \d+ s| is from \S+)$")
+
+
+async def ask_others(cluster: Cluster, name: str, argument: object, seconds: float) -> tuple[dict[str, Any], list[str]]:
+    """Call a handler on all other nodes; return the results by node, and an error text for each failed call."""
+    answers, silent = {}, []
+
+    async def ask(node: str) -> None:
+        try:
+            answers[node] = await cluster.call(node, name, argument, seconds)
+        except StorageError as error:
+            silent.append(str(error))
+
+    await asyncio.gather(*map(ask, cluster.others()))
+    return answers, silent
+
+
+class NodeSampler(Sampler):
+    """A `Sampler` for a cluster node, which adds the figures of the other nodes to its own."""
+
+    def __init__(self, cluster: Cluster, reloader: Reloader, health: Health, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(reloader.broker, reloader, health, loop)
+        self._cluster = cluster
+        self._others = OtherNodes(cluster)
+        self._counting: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        counting = partial(self._others.keep_counting, HISTORY_INTERVAL * INTERVAL_S)
+        self._counting = self._broker.core.tasks.keep("counters of the nodes", counting)
+        self._cluster.handlers |= {"counters": self._own_counters, "overview": lambda _: self._compute_state()}
+        self._cluster.handlers |= {name: partial(answer, self._broker) for name, answer in QUESTIONS.items()}
+        self._cluster.handlers["client_ranks"] = self._own_ranks
+        super().start()
+
+    async def close(self) -> None:
+        await super().close()
+        await stop_tasks(self._counting)
+
+    async def _own_counters(self, _: None) -> dict[str, int]:
+        return {name: getattr(self._broker.core.counters, name) for name in COUNTERS}
+
+    async def _own_ranks(self, question: Question) -> dict[str, Ranks]:
+        return {"ranks": await self.client_ranks.first(question)}
+
+    async def of_all_nodes(self, own: dict[str, Any]) -> dict[str, Any]:
+        return await self._others.add_to(own, MAX_READERS)
+
+    async def ask_nodes(self, question: str, argument: object = None) -> list[tuple[str, Any]]:
+        if argument == []:  # no names
+            return []
+        answers, _ = await ask_others(self._cluster, question, argument, _ANSWER_S)  # the status reports failed nodes
+        return [item for answer in answers.values() for item in answer.items()]
+
+    def _counted(self, name: str) -> int:
+        return super()._counted(name) + self._others.counted[name]
+
+
+class OtherNodes:
+    """The figures of the other nodes."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        # The other nodes' message counts since this node first asked. They never decrease.
+        self.counted: Counter[str] = Counter()
+        self._cluster = cluster
+        self._last: dict[str, dict[str, int]] = {}  # the counters of each node
+
+    async def keep_counting(self, interval_s: float) -> None:
+        """Update `counted`. Never returns."""
+        while True:
+            self._count((await ask_others(self._cluster, "counters", None, _ANSWER_S))[0])
+            await asyncio.sleep(interval_s)
+
+    def _count(self, answers: dict[str, Any]) -> None:
+        for node, counters in answers.items():
+            last = self._last.setdefault(node, {name: counters[name] for name in COUNTERS})
+            for name in COUNTERS:
+                new = max(0, counters[name] - last[name])  # answers may overtake each other
+                last[name] += new
+                self.counted[name] += new
+
+    async def add_to(self, own: dict[str, Any], max_readers: int) -> dict[str, Any]:
+        """Merge this node's status or overview with the figures of the other nodes."""
+        answers, silent = await ask_others(self._cluster, "overview", None, _ANSWER_S)
+        self._count(answers)
+        nodes = [own, *answers.values()]
+        joined = own | {name: sum(node[name] for node in nodes) for name in _SUMMED if name in own}
+        joined |= {name: own[name] + self.counted[name] for name in COUNTERS}
+        joined["nodes"] = len(nodes)
+        missing = [
+            HealthFinding(ProblemKind.MISSING_FIGURES, f"Figures are missing: {why}").as_json() for why in silent
+        ]
+        joined["attention"] = [*_distinct_problems(nodes), *missing]
+        if "readers" in own:
+            readers = [reader for node in nodes for reader in node["readers"]]
+            joined["readers"] = heapq.nlargest(max_readers, readers, key=itemgetter("lag"))
+            joined["dropped"] = joined_drops(row for node in nodes for row in node.get("dropped", ()))
+            joined["logs"] = _with_all_readers(own["logs"], nodes)
+        return joined
+
+
+def _distinct_problems(nodes: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return each problem once, in the words of the first node that has it; errors first."""
+    items: dict[str, dict[str, Any]] = {}
+    for node in nodes:
+        for item in node["attention"]:
+            problem = "outage" if item["kind"] == "outage" else _TIME_IN_TEXT.sub("", item["text"])
+            items.setdefault(problem, item)
+    return sorted(items.values(), key=lambda item: item["level"] != "error")
+
+
+def _with_all_readers(logs: list[dict[str, Any]], nodes: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    readers = {log["log"]: Counter(live=0, catchup=0) for log in logs}
+    for node in nodes:
+        for log in node["logs"]:
+            if log["log"] in readers:
+                readers[log["log"]].update(live=log["live"], catchup=log["catchup"])
+    return [{**log, **readers[log["log"]]} for log in logs]

@@ -1,0 +1,1 @@
+"""The rows of the API's lists, and how they are searched, sorted and paged."""

@@ -1,0 +1,25 @@
+"""Choose the ban that the device list offers for blocking a device."""
+
+from ipaddress import ip_address
+
+from highway.broker.connections.connect import ASSIGNED_PREFIX
+from highway.server.http import models
+
+
+def ban_for(user: str | None, client_id: str, peer: str | None) -> models.BanSubject | None:
+    """Choose what to ban: the user, else the client id, else the address; None if none of them is usable.
+
+    This order prefers what the device can change least easily. `user` is a name that a login has verified. `peer` is
+    the device's last address and port, if known.
+    """
+    if user:
+        return {"kind": "user", "name": user}
+    host = (peer or "").rpartition(":")[0]
+    # Skip ids that the broker assigned. Also skip an id that is just the address, which is how a client is listed if it
+    # was refused before sending its id.
+    if client_id and client_id != host and not client_id.startswith(ASSIGNED_PREFIX):
+        return {"kind": "client", "name": client_id}
+    try:
+        return {"kind": "address", "name": str(ip_address(host.strip("[]").partition("%")[0]))}
+    except ValueError:
+        return None  # no IP address is known, as with a Unix socket

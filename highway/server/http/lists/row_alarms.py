@@ -1,0 +1,70 @@
+"""The open alarms for the device and sensor lists, including alarms that gateways have raised."""
+
+from collections import defaultdict
+from collections.abc import Iterator
+
+from highway.alarms.alarm import Alarm
+from highway.alarms.kinds import SILENT
+from highway.server.http import models
+from highway.server.http.api import Api
+
+
+class RowAlarms:
+    """The open alarms, as one request sees them. Details are computed only for the rows that are shown."""
+
+    def __init__(self, api: Api, of_gateways: dict[bytes, list[Alarm]]) -> None:
+        self._board = api.monitor.board
+        self._of_gateways = of_gateways
+        wrong_elsewhere = (topic for topic, alarms in of_gateways.items() if any(one.state != SILENT for one in alarms))
+        self.with_wrong_value = {*api.monitor.values.open, *wrong_elsewhere}  # includes alarms for missing values
+        self.silent_elsewhere = {
+            topic for topic, alarms in of_gateways.items() if any(one.state == SILENT for one in alarms)
+        }
+
+    @classmethod
+    async def now(cls, api: Api) -> "RowAlarms":
+        """Read the gateways' new alarm messages, and return the open alarms.
+
+        The topics of the known devices are used to discover the gateways' topic prefixes.
+        """
+        gateways = api.monitor.board.gateways
+        await gateways.catch_up(api.broker.core.devices.topics)
+        of_gateways: defaultdict[bytes, list[Alarm]] = defaultdict(list)
+        async for alarm in gateways.open(b"#"):
+            of_gateways[alarm.sensor].append(alarm)
+        return cls(api, dict(of_gateways))
+
+    def topics(self) -> list[bytes]:
+        """Return all topics that have an open alarm."""
+        return list(dict.fromkeys([*self._board.own_sensors(), *self._of_gateways]))
+
+    def of(self, topic: bytes) -> Iterator[Alarm]:
+        yield from self._board.own(topic)
+        yield from self._of_gateways.get(topic, ())
+
+    def on_values(self, topic: bytes) -> list[models.OpenAlarm]:
+        """Return the alarms on the values of a topic, as the API shows them."""
+        return [
+            {
+                "field": alarm.field,
+                "state": alarm.state,
+                "condition": alarm.condition,
+                "no_data": alarm.kind.no_data,
+                "value": alarm.value,
+                "limit": alarm.limit,
+                "since": alarm.since_ms,
+                "unit": alarm.unit,
+                "urgent": alarm.urgent,
+                "acknowledged_ms": self._board.acknowledgements.time_of(alarm),
+            }
+            for alarm in self.of(topic)
+            if alarm.state != SILENT
+        ]
+
+    def silence(self, topic: bytes) -> models.Silence | None:
+        """Return the alarm for the silence of a topic, as the API shows it."""
+        alarm = next((alarm for alarm in self.of(topic) if alarm.state == SILENT), None)
+        if alarm is None:
+            return None
+        acknowledged_ms = self._board.acknowledgements.time_of(alarm)
+        return {"since": alarm.since_ms, "urgent": alarm.urgent, "acknowledged_ms": acknowledged_ms}

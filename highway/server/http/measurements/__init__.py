@@ -1,0 +1,1 @@
+"""What the API measures: samples, rates, lags and dropped messages."""

@@ -1,0 +1,55 @@
+"""Bans: list them, add one, or lift one."""
+
+import logging
+
+from aiohttp import web
+
+from highway.broker.access.bans import KINDS, checked_name
+from highway.foundations.turns import in_turns
+from highway.server.http.api import Api
+from highway.server.http.openapi import json_of, list_of, operation, query
+from highway.server.http.problems import Problem
+
+logger = logging.getLogger("highway.server")
+
+_KIND = query("kind", "What is banned", {"enum": list(KINDS)}, required=True)
+_NAME = query("name", "User name, client id, IP address or network", required=True)
+
+
+@operation("get", "/api/v1/bans", list_of("Ban"))
+async def bans(api: Api, _: web.Request) -> web.Response:
+    """List the bans."""
+    return web.json_response([ban async for ban in in_turns(api.broker.admission.bans)])
+
+
+@operation("post", "/api/v1/bans", json_of("Ban"), _KIND, _NAME, query("reason", "A note for other operators"))
+async def add_ban(api: Api, request: web.Request) -> web.Response:
+    """Refuse a user, client id or address, and close its connections; its sessions stay."""
+    kind, name = _subject_of(request)
+    admission, reason, now_ms = api.broker.admission, request.query.get("reason", ""), api.broker.core.clock.now_ms()
+    admission.bans.add(kind, name, reason, now_ms)
+    logger.info("banned: %s=%r reason=%r", kind, name, reason)
+    count = admission.disconnect_banned()
+    await api.synced()
+    return web.json_response({"kind": kind, "name": name, "reason": reason, "since_ms": now_ms, "disconnected": count})
+
+
+@operation("delete", "/api/v1/bans", None, _KIND, _NAME)
+async def lift_ban(api: Api, request: web.Request) -> web.Response:
+    """Lift a ban."""
+    kind, name = _subject_of(request)
+    stored = api.broker.admission.bans
+    if not stored.has(kind, name):
+        raise Problem(404, "no such ban", f"there is no ban of {kind} {name!r}; `highway ban list` shows all")
+    stored.remove(kind, name)
+    logger.info("ban lifted: %s=%r", kind, name)
+    await api.synced()
+    return web.Response(status=204)
+
+
+def _subject_of(request: web.Request) -> tuple[str, str]:
+    kind = request.query.get("kind", "")
+    try:
+        return kind, checked_name(kind, request.query.get("name", ""))
+    except ValueError as error:
+        raise Problem(400, "bad ban", str(error)) from error

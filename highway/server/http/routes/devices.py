@@ -1,0 +1,312 @@
+"""The device list, silent devices first: a row for each topic, and for each client that has no topic."""
+
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from aiohttp import web
+
+from highway.broker.access.authorisation import is_alarm
+from highway.broker.devices import MIN_OVERDUE_MS, Device, Refusal
+from highway.broker.operations import administration
+from highway.foundations.turns import in_turns
+from highway.mqtt.topics import matches
+from highway.server.http import models
+from highway.server.http.api import Api, topic_filter_in
+from highway.server.http.lists.device_bans import ban_for
+from highway.server.http.lists.row_alarms import RowAlarms
+from highway.server.http.measurements.lags import MAX_WAIT_S, lags_of
+from highway.server.http.openapi import COUNT, json_of, operation, query
+from highway.server.http.problems import Problem
+
+from .records import parse_number
+
+logger = logging.getLogger("highway.server")
+
+STATES = ("silent", "alarm", "overdue", "refused", "ok")
+_SILENT, _ALARM, _OVERDUE, _REFUSED, _OK = range(len(STATES))
+STATE = query("state", f"Only rows in these states, separated by commas: {', '.join(STATES)}")
+MAX_ROWS = 5000
+_STEP_TOPICS = 500
+# A refusal older than this is still shown, but no longer marks a client as `refused` if it has been active since.
+_RECENT_REFUSAL_MS = 3_600_000
+
+
+class _Rows(NamedTuple):
+    """The rows of the device list that have the same state: topics, and ids of clients without a topic."""
+
+    topics: list[bytes]
+    clients: list[str]
+
+
+class _Clients(NamedTuple):
+    """Client details for the rows on one page of the device list."""
+
+    ids: dict[bytes | str, str]  # client id by row name (a topic or a client id); "" if unknown
+    elsewhere: dict[str, dict[str, Any]]  # the summaries of sessions at other nodes
+    users: dict[bytes | str, str | None]  # the user name of each topic's last publisher
+
+
+def _state(
+    topic: bytes, device: Device, limit_ms: int | None, refusal: Refusal | None, commit_ms: int, alarms: RowAlarms
+) -> int:
+    age_ms = commit_ms - device.heard_ms
+    if topic in alarms.silent_elsewhere:
+        return _SILENT
+    if limit_ms is not None:
+        if age_ms > limit_ms:
+            return _SILENT
+    elif age_ms > MIN_OVERDUE_MS:  # a cheap check first, because `overdue_after_ms` is slow
+        overdue_ms = device.overdue_after_ms
+        if overdue_ms is not None and age_ms > overdue_ms:
+            return _OVERDUE
+    if topic in alarms.with_wrong_value:
+        return _ALARM
+    return _REFUSED if refusal is not None and _is_current(refusal, device.last_ms, device.last_ms + age_ms) else _OK
+
+
+def _state_without_device(topic: bytes, alarms: RowAlarms) -> int:
+    """Return the state of a topic that is known only by its open alarm."""
+    return _ALARM if topic in alarms.with_wrong_value else _SILENT
+
+
+def _is_current(refusal: Refusal, active_ms: int, now_ms: int) -> bool:
+    return refusal.when_ms >= min(active_ms, now_ms - _RECENT_REFUSAL_MS)
+
+
+def text_of(client_id: str, refusal: Refusal | None) -> str:
+    """Return a client's searchable text, casefolded.
+
+    It includes the last refusal, because many devices have a random client id, and are known by their user name or
+    address.
+    """
+    text = client_id if refusal is None else f"{client_id}\n{refusal.reason}\n{refusal.peer}"
+    return text.casefold()
+
+
+async def last_refusals(api: Api) -> dict[str, Refusal]:
+    """Return the last refusal of each client at any node."""
+    refusals = dict(api.broker.core.devices.refusals)
+    async for client_id, fields in in_turns(await api.sampler.ask_nodes("refusals")):
+        refusal = Refusal(*fields)
+        if client_id not in refusals or refusals[client_id].when_ms < refusal.when_ms:
+            refusals[client_id] = refusal
+    return refusals
+
+
+async def _find_topics(api: Api, search: str, refusals: dict[str, Refusal], alarms: RowAlarms) -> list[_Rows]:
+    """Return the topics whose name, client id or last refusal contains `search`, grouped in the order of STATES."""
+    watch = api.monitor.devices
+    rules, commit_ms = watch.rules(), api.broker.core.time.now_ms()
+    found = [_Rows([], []) for _ in STATES]
+    # A topic can have an alarm but no device: a Last Will creates no device, and a gateway may forward only alarms.
+    without_device = dict.fromkeys(alarms.topics())
+    async for step in watch.in_steps():
+        for name, device in step:
+            without_device.pop(name, None)
+            refusal = refusals.get(device.client_id)
+            if not search or search in name.decode().casefold() or search in text_of(device.client_id, refusal):
+                limit_ms = None if rules is None else rules[name].silent_after_ms
+                found[_state(name, device, limit_ms, refusal, commit_ms, alarms)].topics.append(name)
+    async for name in in_turns(without_device):
+        if search in name.decode().casefold():
+            found[_state_without_device(name, alarms)].topics.append(name)
+    return found
+
+
+async def _find_rows(api: Api, search: str, refusals: dict[str, Refusal], alarms: RowAlarms) -> list[_Rows]:
+    """Return the result of `_find_topics`, with the matching clients that have no topic."""
+    sessions, core = api.broker.sessions, api.broker.core
+    active_elsewhere = dict(await api.sampler.ask_nodes("active_times", list(refusals)))
+    found = await _find_topics(api, search, refusals, alarms)
+    listed = {device.client_id async for step in api.monitor.devices.in_steps() for _, device in step}
+    now_ms = core.clock.now_ms()
+    async for client_id in in_turns([*reversed(refusals), *sessions]):
+        if client_id not in listed and search in text_of(client_id, refusals.get(client_id)):
+            listed.add(client_id)
+            refusal, session = refusals.get(client_id), sessions.get(client_id)
+            active_ms = 0 if session is None else core.storage.time.wall_ms(session.since_ms)
+            active_ms = max(active_ms, active_elsewhere.get(client_id, 0))
+            is_refused = refusal is not None and _is_current(refusal, active_ms, now_ms)
+            found[_REFUSED if is_refused else _OK].clients.append(client_id)
+    return found
+
+
+async def topics_by_state(
+    api: Api, search: str, refusals: dict[str, Refusal], alarms: RowAlarms
+) -> dict[str, list[bytes]]:
+    """Return the sensor topics that match the casefolded text `search`, by state."""
+    found = await _find_topics(api, search, refusals, alarms)
+
+    def is_sensor(topic: bytes) -> bool:
+        is_of_gateway = topic.startswith(b"$SYS/") or is_alarm(topic)  # a gateway's status, or a forwarded alarm
+        return not is_of_gateway or any(alarms.of(topic))
+
+    sensors: dict[str, list[bytes]] = {state: [] for state in STATES}
+    for state, rows in zip(STATES, found, strict=True):
+        async for start in in_turns(range(0, len(rows.topics), _STEP_TOPICS)):
+            step = rows.topics[start : start + _STEP_TOPICS]
+            may_have_others = b"$" in b"".join(step)
+            sensors[state] += filter(is_sensor, step) if may_have_others else step
+    return sensors
+
+
+def _row_of(api: Api, topic: bytes, refusals: dict[str, Refusal], alarms: RowAlarms) -> list[_Rows]:
+    """Like `_find_rows`, but look up one topic without scanning the others."""
+    found = [_Rows([], []) for _ in STATES]
+    rules, device = api.monitor.devices.rules(), api.broker.core.devices.topics.get(topic)
+    if device is not None:
+        limit_ms = None if rules is None else rules[topic].silent_after_ms
+        refusal, commit_ms = refusals.get(device.client_id), api.broker.core.time.now_ms()
+        found[_state(topic, device, limit_ms, refusal, commit_ms, alarms)].topics.append(topic)
+    elif any(alarms.of(topic)):
+        found[_state_without_device(topic, alarms)].topics.append(topic)
+    return found
+
+
+async def summaries_elsewhere(api: Api, client_ids: list[str]) -> dict[str, dict[str, Any]]:
+    """Return the summaries of the sessions that are at other nodes, by client id."""
+    found = dict(await api.sampler.ask_nodes("summaries", client_ids))
+    for summary in found.values():  # a node of an earlier release sends only the two parts
+        summary.setdefault("waiting_messages", summary["lag"] + summary["unacknowledged"])
+    return found
+
+
+async def _clients_of(api: Api, names: list[bytes | str], max_wait_s: float) -> _Clients:
+    """Find the clients of the rows `names`, asking other nodes and reading logs where necessary."""
+    topics = api.broker.core.devices.topics
+    ids = {name: name if isinstance(name, str) else "" for name in names}
+    ids |= {name: topics[name].client_id for name in names if isinstance(name, bytes) and name in topics}
+    unknown = [name.decode() for name in names if isinstance(name, bytes) and not ids[name]]
+    users: dict[bytes | str, str | None] = {
+        name: topics[name].user for name in names if isinstance(name, bytes) and name in topics
+    }
+    for topic, (client_id, user) in await api.sampler.ask_nodes("publishers", unknown):
+        ids[topic.encode()], users[topic.encode()] = client_id, user
+    sessions = api.broker.sessions
+    own = {sessions[client_id] for client_id in ids.values() if client_id in sessions}
+    await lags_of(api.broker, own, max_wait_s=max_wait_s)
+    absent = {client_id for client_id in ids.values() if client_id and client_id not in api.broker.sessions}
+    return _Clients(ids, await summaries_elsewhere(api, list(absent)), users)
+
+
+def _describe(
+    api: Api, state: str, name: bytes | str, clients: _Clients, refusals: dict[str, Refusal], alarms: RowAlarms
+) -> models.Device:
+    """Return the row of a topic (bytes) or of a client id."""
+    known, rules = api.broker.core.devices, api.monitor.devices.rules()
+    topic = name if isinstance(name, bytes) else b""
+    device = known.topics.get(topic)
+    client_id = clients.ids[name]
+    session, refusal = api.broker.sessions.get(client_id), refusals.get(client_id)
+    summary = clients.elsewhere.get(client_id, {}) if session is None else administration.session_summary(session)
+    feed = api.broker.router.route(topic).feed if topic else None
+    # Prefer the last publisher's user, because the session may belong to a later client with the same id.
+    publisher = clients.users.get(name)
+    checked_user = publisher or (summary.get("user") if api.broker.core.settings.checks_names else None)
+    peer = summary.get("peer") or (None if refusal is None else refusal.peer)
+    sink_ids = map(api.reloader.bridges.client_id_of, api.reloader.settings.file.sinks)
+    has_connection = client_id and client_id not in sink_ids
+    return {
+        "topic": topic.decode() or None,
+        "log": None if feed is None else feed.log.name,
+        "state": state,
+        "last_ms": None if device is None else device.last_ms,
+        "interval_ms": None if device is None else device.interval_ms,
+        "silent_after_ms": rules[topic].silent_after_ms if topic and rules is not None else None,
+        "alarms": alarms.on_values(topic),
+        "silence": alarms.silence(topic),
+        "only_changes": feed is not None and api.broker.core.settings.description_of(feed.log.name).only_changes,
+        "client": client_id or None,
+        "user": publisher or summary.get("user"),
+        "online": summary.get("online", False) if has_connection else None,
+        "waiting": summary.get("waiting_messages", 0),
+        "waiting_is_upper_bound": summary.get("lag_is_upper_bound", False),
+        "refusal": None
+        if refusal is None
+        else {"when_ms": refusal.when_ms, "reason": refusal.reason, "peer": refusal.peer},
+        "ban": ban_for(checked_user, client_id, peer),
+    }
+
+
+async def describe_devices(
+    api: Api,
+    page: Sequence[tuple[str, bytes | str]],
+    refusals: dict[str, Refusal],
+    alarms: RowAlarms,
+    max_wait_s: float,
+) -> list[models.Device]:
+    """Return the row of each (state, topic or client id). After `max_wait_s`, `waiting` may be an upper bound."""
+    clients = await _clients_of(api, [name for _, name in page], max_wait_s)
+    return [_describe(api, state, name, clients, refusals, alarms) async for state, name in in_turns(page)]
+
+
+def states_in(request: web.Request) -> Sequence[str]:
+    """Return the states that the query parameter `state` names; by default all. Raises Problem."""
+    text = request.query.get("state")
+    wanted = text.split(",") if text else STATES
+    if not set(wanted) <= set(STATES):
+        raise Problem(400, "no state", f"state={text!r}: the states are {', '.join(STATES)}")
+    return wanted
+
+
+@operation(
+    "get",
+    "/api/v1/devices",
+    json_of("Devices"),
+    query("search", "Only rows whose topic, client id or last refusal contains this text, ignoring case"),
+    query("topic", "Instead of a search, only the row of this topic name"),
+    STATE,
+    query("limit", f"Maximum number of rows; default 100, at most {MAX_ROWS}", COUNT),
+    query("skip", "Number of rows to leave out at the start", COUNT),
+)
+async def devices(api: Api, request: web.Request) -> web.Response:
+    """List the topics and clients, silent ones first, with their last message and their last refusal."""
+    options = request.query
+    limit = min(parse_number(options.get("limit", "100"), "limit"), MAX_ROWS)
+    skip = parse_number(options.get("skip", "0"), "skip")
+    wanted = states_in(request)
+    await api.monitor.devices.complete()
+    counts: Counter[str] = Counter()
+    page: list[tuple[str, bytes | str]] = []
+    refusals, alarms = await last_refusals(api), await RowAlarms.now(api)
+    if "topic" in options:
+        found = _row_of(api, options["topic"].encode(errors="surrogateescape"), refusals, alarms)
+    else:
+        found = await _find_rows(api, options.get("search", "").casefold(), refusals, alarms)
+    for state, rows in zip(STATES, found, strict=True):
+        names: list[bytes | str] = [*rows.topics, *rows.clients]
+        counts[state] = len(names)
+        if state in wanted:
+            page += [(state, name) for name in names[skip : skip + limit - len(page)]]
+            skip = max(0, skip - len(names))
+    answer: models.Devices = {
+        "total": sum(counts[state] for state in set(wanted)),
+        "states": counts,
+        "complete": api.monitor.devices.is_complete,
+        "devices": await describe_devices(api, page, refusals, alarms, MAX_WAIT_S),
+    }
+    return web.json_response(answer)
+
+
+@operation(
+    "delete", "/api/v1/devices", json_of("Deleted"), query("topic", "Topic filter"), query("client", "Client id")
+)
+async def forget_devices(api: Api, request: web.Request) -> web.Response:
+    """Remove topics from the list until their next message, or the last refusal of a client; stored messages stay."""
+    known, watch = api.broker.core.devices, api.monitor.devices
+    await watch.loaded()
+    count = 0
+    if "topic" in request.query or "client" not in request.query:
+        topic_filter = topic_filter_in(request)
+        without_device = [name for name in api.monitor.values.open if name not in known.topics]
+        count = sum(matches(topic_filter, name) for name in without_device)
+        count += await watch.forget(topic_filter)
+        await api.monitor.values.forget(topic_filter)
+        count += await api.monitor.board.gateways.forget(topic_filter)
+        logger.info("devices forgotten by an operator: filter=%r topics=%d", topic_filter.decode(), count)
+    if known.forget_refusal(request.query.get("client", "")):
+        count += 1
+        await watch.store()
+    return web.json_response({"deleted": count})

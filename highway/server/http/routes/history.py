@@ -1,0 +1,388 @@
+"""Time series of the values of topics, for charts.
+
+A query has limits for its memory and its time, ends when its client disconnects, and lets the event loop serve MQTT
+clients after each millisecond.
+"""
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import aclosing, contextmanager
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from aiohttp import web
+
+from highway.broker.extensions.replay_requests import From, FromKind, parse_from
+from highway.broker.logs.feed import Feed
+from highway.descriptions import Description, entry_of
+from highway.foundations.durations import parse_duration
+from highway.foundations.turns import Turns, in_turns
+from highway.history.margins import Margins
+from highway.history.recent import ALL_OFFSETS, RecentSearch
+from highway.history.search import Requester, RunSearch
+from highway.mqtt.topics import has_wildcard
+from highway.readings.counters import Consumption, Increase
+from highway.readings.decoding import COMMIT_TIME, FIELD_PATTERN, charted_fields
+from highway.readings.reducers import (
+    AGGREGATES,
+    CONSUMPTION,
+    INCREASE,
+    Reducer,
+    Stepped,
+    Thinned,
+    ThinnedChanges,
+    Unthinned,
+)
+from highway.readings.runs import Run
+from highway.readings.selection import NO_END, Period
+from highway.readings.series import Series
+from highway.readings.state_timeline import StateTimeline
+from highway.readings.times import CLOCK_TOLERANCE_MS
+from highway.server.http.api import Api, topic_filter_in
+from highway.server.http.lists.name_order import in_order
+from highway.server.http.openapi import COUNT, FLAG, FROM, json_of, list_of, operation, query
+from highway.server.http.problems import Problem
+
+from .last_values import is_gone, limited
+from .records import parse_flag, parse_number
+from .steps import STEP_FORMS, TIME_ZONE, steps_in
+
+MAX_POINTS = 10_000  # per series, in a query without a step
+MAX_SERIES = 10_000
+MAX_INTERVALS = 250_000  # total for all series of a query; an interval takes about 200 bytes
+# Limits the total size of the topic and field names in a response, where each point may repeat them.
+MAX_TOPIC_BYTES = 32 * 1024 * 1024
+MAX_QUERY_S = 60.0
+_LOOK_BACK_MS = 86_400_000  # how far before the range to search for a counter's previous reading
+_CONSUMPTION_LOOK_BACK = "100d"  # long enough to reach the adjacent reading of a meter that is read once a quarter
+_ENCODED_POINTS = 250  # points to encode in one turn of the event loop
+_ASK_FOR_LESS = "use a longer step, fewer points, a shorter range or a narrower filter; or `highway query`"
+_ASK_FOR_FEWER_READINGS = "use a shorter range or a narrower filter; or `highway query`"
+# Advice after a timeout. It doesn't mention `step` or `points`, because neither changes how much is read.
+_READ_LESS = f"give the topic entry `history`, with which a year is quick; or {_ASK_FOR_FEWER_READINGS}"
+# A reading may arrive any time after its timestamp, so a range that ends in the past is read up to the log's end.
+_READ_LESS_OF_THE_PAST = (
+    "all later messages are searched for backfill too: give the topic entry `history`, "
+    f"or add `time_field={COMMIT_TIME}` to the API request to select messages by the time when they were stored"
+)
+
+_PARAMETERS = (
+    query("topic", "Topic name, or a filter with wildcards: each topic is a series of its own", required=True),
+    query(
+        "field",
+        "Field of the payload, such as `gps.lat`, or `.` for a bare value; default: the first number of the topic",
+    ),
+    query("from", f"{FROM}; default `earliest`"),
+    query("until", "End, exclusive, in the same form; default: the current end, without readings dated in the future"),
+    query(
+        "points",
+        "Without `step` and `aggregate`: maximum number of points of a series, or `all`; default 1000",
+        {"anyOf": [COUNT, {"enum": ["all"]}]},
+    ),
+    query("step", f"One point for each step: {STEP_FORMS}"),
+    TIME_ZONE,
+    query(
+        "aggregate",
+        "Value of a step, or of the whole range; default `mean`. The growth of a counter between two readings goes to "
+        "the later reading's step with `increase`, and is shared in proportion to time with `consumption`",
+        {"enum": list(AGGREGATES)},
+    ),
+    query(
+        "look_back",
+        "For `increase`: how far before `from` to search for a reading; at least a day and a step. "
+        f"For `consumption`: how far on each side of the range; default `{_CONSUMPTION_LOOK_BACK}`",
+    ),
+    query("time_field", "Field with the time of a reading, or `$commit_ms`; default: that of the topic entry"),
+)
+_STATES = query(
+    "states",
+    "Also return when a text or boolean field had which value; of the aggregates, only `last` has states",
+    FLAG,
+)
+
+
+class _Query:
+    """One request for history, and the series that it has found."""
+
+    def __init__(self, api: Api, request: web.Request, *, with_states: bool = False) -> None:
+        """Check the parameters. Raises Problem or MqttError."""
+        options, now_ms = request.query, api.broker.core.clock.now_ms()
+        self._api, self._request = api, request
+        self.topic_filter = topic_filter_in(request)
+        self._start = parse_from(options.get("from", "earliest").encode(errors="replace"), now_ms)
+        self._end = parse_from(options.get("until", "latest").encode(errors="replace"), now_ms)
+        self.period = Period.between(self._start, self._end)
+        self._field, self._time_field = _field_in(request, "field"), _field_in(request, "time_field")
+        points = options.get("points", "1000")
+        self._most = None if points == "all" else min(parse_number(points, "points"), MAX_POINTS)
+        self._steps = steps_in(request)
+        self.step_ms = self._steps.length_ms
+        self._aggregate = options.get("aggregate") or ("mean" if self.step_ms else None)
+        if self._aggregate not in (None, *AGGREGATES):
+            raise Problem(400, "no aggregate", f"aggregate={self._aggregate!r} is none of {', '.join(AGGREGATES)}")
+        self._longest_look_back_ms = _look_back_in(request, self._aggregate)
+        self._with_states = with_states and self._aggregate in (None, "last")
+        self._counts_messages = self._aggregate == "count" and self._field is None
+        self._horizon_ms = now_ms + CLOCK_TOLERANCE_MS
+        self._default_fields: dict[bytes, str | None] = {}
+        self._start_over()
+
+    def _start_over(self) -> None:
+        self.series: dict[bytes, Series] = {}
+        self.future = 0  # readings that are dated in the future
+        self.undated = 0  # messages without a valid time in the time field
+        self.damaged = 0  # unreadable history blocks
+        self._intervals = 0
+        self._topic_bytes = 0
+
+    async def run(self) -> None:
+        """Read the logs. Raises Problem at a limit, and if the client has disconnected."""
+        async with limited(self._api, MAX_QUERY_S, self._timeout_advice()):
+            look_back_ms = max(_LOOK_BACK_MS, self.step_ms or 0)
+            search = await self._read(look_back_ms)
+            if self._field is None and not self._counts_messages and await self._has_wrong_fields(search):
+                await self._read(look_back_ms)
+            # Search further back only if a counter has no reading before the range yet, as after a long outage.
+            may_look_further = self._start.kind is FromKind.TIME and self._longest_look_back_ms > look_back_ms
+            if may_look_further and any(found.lacks_earlier_reading for found in self.series.values()):
+                await self._read(self._longest_look_back_ms)
+
+    def _timeout_advice(self) -> str:
+        """Return how to read less. A shorter range hardly helps if most of the searched time lies after the range."""
+        from_ms, until_ms = self.period
+        searched_after_ms = 0 if self._time_field == COMMIT_TIME else self._api.broker.core.clock.now_ms() - until_ms
+        return _READ_LESS_OF_THE_PAST if searched_after_ms > until_ms - from_ms else _READ_LESS
+
+    async def _read(self, look_back_ms: int) -> RunSearch:
+        """Rebuild all series from the logs, and return the search that found their readings."""
+        start, end = self._searched(look_back_ms)
+        requester = Requester(partial(is_gone, self._request), partial(self._api.starts, self._request))
+        while True:
+            self._start_over()
+            margins = Margins(self.period, Period.between(start, end)) if self._aggregate == CONSUMPTION else None
+            search = RunSearch(
+                self._api.broker, requester, self.topic_filter, start, end, self._time_field, margins=margins
+            )
+            async with aclosing(search.runs()) as runs:
+                async for topic, run, description in runs:
+                    self._add_outside(topic, run, description, margins)
+                    self._add(topic, run.within(*self.period), description)
+            if not search.is_outdated:
+                self.damaged = search.damaged
+                self.series = {
+                    topic: found for topic, found in self.series.items() if found.messages or found.has_numbers
+                }
+                return search
+
+    def _searched(self, increase_look_back_ms: int) -> tuple[From, From]:
+        """Return the range to read, widened to include a counter's adjacent readings. Only time bounds are widened."""
+        start, end = self._start, self._end
+        margin_ms = self._longest_look_back_ms if self._aggregate == CONSUMPTION else increase_look_back_ms
+        if self._aggregate in (INCREASE, CONSUMPTION) and start.kind is FromKind.TIME:
+            start = From(FromKind.TIME, max(0, start.value - margin_ms))
+        if self._aggregate == CONSUMPTION and end.kind is FromKind.TIME:
+            # Don't let the margin extend into the future. Future-dated readings count only if `until` includes them.
+            last_ms = max(end.value, min(end.value + margin_ms, self._horizon_ms))
+            end = From(FromKind.TIME, last_ms + 1)
+        return start, end
+
+    async def _has_wrong_fields(self, search: RunSearch) -> bool:
+        """Determine each topic's default field; return whether a series used another field and must be read again.
+
+        The topics are known only once the range has been read. The first read therefore guesses each field from the
+        topic's first message, which is usually right.
+        """
+        guessed = {topic: found.field for topic, found in self.series.items() if found.field is not None}
+        newest = RecentSearch(self._api.broker, partial(is_gone, self._request), with_numbers=guessed)
+        recent = await newest.run(dict.fromkeys(search.feeds, ALL_OFFSETS), self.series)
+        lacking = [topic for topic in self.series if topic not in recent or not recent[topic].default_field.has_numbers]
+        recent |= await search.newest_in_blocks(lacking)
+        async for topic, readings in in_turns(recent.items()):
+            found = self.series[topic]
+            # The topic entry's first field stays the default if the range has numbers for it, even if the newest
+            # messages lack the field.
+            if not found.has_numbers or [found.field] != charted_fields(readings.description)[:1]:
+                found.field = readings.default_field.name
+            self._default_fields[topic] = found.field
+        has_unread_states = False
+        async for topic, found in in_turns(self.series.items()):
+            if state := found.default_state:
+                found.field = self._default_fields[topic] = state
+                has_unread_states |= topic not in guessed
+        return has_unread_states or any(self.series[topic].field != field for topic, field in guessed.items())
+
+    def _add_outside(self, topic: bytes, run: Run, description: Description, margins: Margins | None) -> None:
+        """Add those readings of a run that lie before or after the range."""
+        from_ms, until_ms = self.period
+        if from_ms <= run.times[0] and run.times[-1] < until_ms:
+            return
+        found = self.series.get(topic) or self._begin_series(topic, description)
+        size = found.size
+        if run.times[0] < from_ms:
+            found.add_outside(run.within(0, from_ms), description, is_earlier=True)
+        if run.times[-1] >= until_ms:
+            found.add_outside(run.within(until_ms, NO_END), description, is_earlier=False)
+        self._check_limits(topic, found, found.size - size)
+        if margins is not None:
+            assert isinstance(found.reduced, Consumption)
+            margins.narrow(topic, found.reduced.before, found.reduced.after)
+
+    def _add(self, topic: bytes, run: Run, description: Description) -> None:
+        self.undated += run.undated
+        present = run.within(0, self._horizon_ms + 1)
+        self.future += len(run.times) - len(present.times)
+        if self.period.until_ms == NO_END:  # future readings, such as forecasts, need an explicit `until`
+            run = present
+        if not run.times:
+            return
+        found = self.series.get(topic) or self._begin_series(topic, description)
+        before = found.size
+        with _finite_sums(topic):
+            found.add(run, description)
+        self._check_limits(topic, found, found.size - before)
+
+    def _check_limits(self, topic: bytes, found: Series, added: int) -> None:
+        """Add a series' growth, `added` intervals, to the query's totals. Raises Problem if a limit is exceeded."""
+        self._intervals += added
+        if self._aggregate == INCREASE and self._intervals > MAX_INTERVALS:
+            raise Problem(422, "too much", f"there are too many readings for `increase`; {_ASK_FOR_FEWER_READINGS}")
+        if self._aggregate == CONSUMPTION and self._intervals > MAX_INTERVALS:
+            advice = "use a shorter range, a narrower filter or a longer step"
+            raise Problem(422, "too much", f"there are too many readings or steps for `consumption`; {advice}")
+        self._topic_bytes += added * (len(topic) + len(found.field or ""))
+        if self._intervals > MAX_INTERVALS or self._topic_bytes > MAX_TOPIC_BYTES:
+            raise Problem(422, "too much", f"the answer would have too many points; {_ASK_FOR_LESS}")
+
+    def _begin_series(self, topic: bytes, description: Description) -> Series:
+        if len(self.series) >= MAX_SERIES:
+            raise Problem(422, "too much", f"more than {MAX_SERIES:,} topics match; use a narrower filter")
+        field = self._field or self._default_fields.get(topic)
+        points = self._new_points(holds=description.only_changes)
+        timeline = StateTimeline(self._new_points(holds=True)) if self._with_states else None
+        self.series[topic] = Series(points, field, self._counts_messages, self._horizon_ms, timeline)
+        self._topic_bytes += len(topic)
+        return self.series[topic]
+
+    def _new_points(self, *, holds: bool) -> Reducer:
+        """Create the reducer for one series. With `holds`, each value applies until the next value."""
+        if self._aggregate == INCREASE:
+            return Increase(self._steps)
+        if self._aggregate == CONSUMPTION:
+            return Consumption(self._steps, self.period)
+        if self._aggregate:
+            return Stepped(self._steps, self._aggregate)
+        if self._most is None:
+            return Unthinned()
+        if holds:
+            return ThinnedChanges(max(1, self._most // 3))
+        return Thinned(max(1, self._most // 2))
+
+
+@contextmanager
+def _finite_sums(topic: bytes) -> Iterator[None]:
+    try:
+        yield
+    except OverflowError:
+        raise Problem(422, "too much", f"a sum of {topic.decode()} is beyond 1e308; ask for `max`") from None
+
+
+def _field_in(request: web.Request, name: str) -> str | None:
+    field = request.query.get(name)
+    if field and not re.fullmatch(FIELD_PATTERN, field):
+        raise Problem(400, "no field", f"{name}={field!r} is not a field: write speed_kmh, gps.lat, axles.0 or .")
+    return field or None
+
+
+def _look_back_in(request: web.Request, aggregate: str | None) -> int:
+    default = _CONSUMPTION_LOOK_BACK if aggregate == CONSUMPTION else "0s"
+    try:
+        return parse_duration(request.query.get("look_back") or default)
+    except ValueError as error:
+        raise Problem(400, "no duration", f"look_back: {error}") from None
+
+
+async def _encoded(items: Iterator[dict[str, Any]], turns: Turns) -> list[str]:
+    """Return items as parts of a JSON list. Encoding all of them at once would delay MQTT clients."""
+    parts = []
+    while some := list(islice(items, _ENCODED_POINTS)):
+        parts.append(json.dumps(some)[1:-1])
+        await turns.give_way()
+    return parts
+
+
+async def _encoded_points(topic: bytes, found: Series, members: dict[str, Any], turns: Turns) -> list[str]:
+    with _finite_sums(topic):
+        points = ({"time": time_ms, "value": value, **members} for value, time_ms in found.reduced.points())
+        return await _encoded(points, turns)
+
+
+def _how_to_draw(api: Api, topic: bytes, field: str | None) -> dict[str, Any]:
+    """Return a field's chart settings from the current topic entry: `only_changes`, and the alarm thresholds."""
+    place = api.broker.logs.find(topic)
+    log = None if place is None else entry_of(place.log.name if isinstance(place, Feed) else place.name)
+    entry = next((entry for entry in api.reloader.settings.file.topics if entry.log == log), None)
+    if entry is None:
+        return {"only_changes": False, "limits": {}}
+    described = api.broker.core.description_of(entry.log).field(field or "")
+    alarm = None if described is None else entry.alarms().get(described.name)
+    limits = {} if alarm is None else {"above": alarm.above, "below": alarm.below}
+    return {"only_changes": entry.only_changes, "limits": {key: one for key, one in limits.items() if one is not None}}
+
+
+def _with_lists(members: dict[str, Any], lists: dict[str, list[str]]) -> str:
+    """Encode `members` as a JSON object, and add `lists`, whose items are already encoded."""
+    encoded = "".join(f', "{name}": [{", ".join(parts)}]' for name, parts in lists.items())
+    return f"{json.dumps(members).removesuffix('}')}{encoded}}}"
+
+
+@operation("get", "/api/v1/history", list_of("Point"), *_PARAMETERS)
+async def history(api: Api, request: web.Request) -> web.Response:
+    """Return the numbers of topics over time: one for each step, or the lowest and the highest of each interval."""
+    asked = _Query(api, request)
+    await asked.run()
+    parts, turns = [], Turns()
+    for topic in sorted(asked.series):
+        found = asked.series[topic]
+        names: dict[str, str | None] = {"topic": topic.decode()} if has_wildcard(asked.topic_filter) else {}
+        names["field"] = found.field
+        if found.field in found.units:
+            names["unit"] = found.units[found.field]
+        parts += await _encoded_points(topic, found, names, turns)
+    unconverted = asked.undated + sum(found.unconverted for found in asked.series.values())
+    headers = {"Highway-Unconverted": str(unconverted), "Highway-Damaged": str(asked.damaged)}
+    return web.json_response(text=f"[{', '.join(parts)}]", headers=headers)
+
+
+@operation("get", "/api/v1/series", json_of("History"), *_PARAMETERS, _STATES)
+async def series(api: Api, request: web.Request) -> web.Response:
+    """Return the same points as `history` by topic, with the fields of each topic and the messages without a number."""
+    asked = _Query(api, request, with_states=parse_flag(request, "states"))
+    await asked.run()
+    parts, turns = [], Turns()
+    async for topic in in_turns(await in_order(list(asked.series))):
+        found = asked.series[topic]
+        members = {
+            "topic": topic.decode(),
+            "field": found.field,
+            "unit": found.units.get(found.field or ""),
+            "fields": found.fields,
+            "units": found.units,
+            "messages": found.messages,
+            "missing": found.missing,
+            "unconverted": found.unconverted,
+            "last": None if found.last is None else str(found.last[0]),
+            **_how_to_draw(api, topic, found.field),
+        }
+        lists = {"points": await _encoded_points(topic, found, {}, turns)}
+        if found.timeline is not None and found.timeline.readings:
+            members["messages_with_state"] = found.timeline.readings
+            states = ({"time": time_ms, "text": text} for text, time_ms in found.timeline.states())
+            lists["states"] = await _encoded(states, turns)
+        parts.append(_with_lists(members, lists))
+    from_ms, until_ms = asked.period
+    until_ms = api.broker.core.clock.now_ms() if until_ms == NO_END else until_ms
+    counts = {"undated": asked.undated, "future": asked.future, "damaged": asked.damaged}
+    whole = {"from_ms": from_ms or None, "until_ms": until_ms, "step_ms": asked.step_ms, **counts}
+    return web.json_response(text=_with_lists(whole, {"series": parts}))

@@ -1,0 +1,157 @@
+"""Publish a message, and list or delete retained messages. MQTT clients' access rules don't apply to operators."""
+
+import heapq
+import logging
+from contextlib import suppress
+from functools import partial
+
+from aiohttp import web
+
+from highway.broker.message import Message
+from highway.broker.publishing.denials import Denial, note_denied
+from highway.errors import MqttError, StorageError
+from highway.foundations.callbacks import result_of
+from highway.foundations.log_lines import about
+from highway.foundations.turns import in_turns
+from highway.mqtt import PublishPacket
+from highway.mqtt.topics import matches, validate_topic_name
+from highway.server.http.api import Api, topic_filter_in
+from highway.server.http.openapi import COUNT, FLAG, TOPIC, json_of, operation, query
+from highway.server.http.problems import Problem
+from highway.storage import Durability
+
+from .records import PREVIEW_BYTES, parse_number, preview_members
+
+logger = logging.getLogger("highway.server")
+
+MAX_ROWS = 5000
+_PUBLISH = 0x30  # the first byte of the packet, without flags
+_QOS = ("0", "1", "2")
+
+
+def _is_accepted(api: Api, topic_name: bytes) -> bool:
+    """Return whether a client with all permissions could publish on a topic. Raises MqttError and StorageError."""
+    return api.broker.dispatcher.route(topic_name) is not None
+
+
+def _publish(api: Api, topic_name: bytes, payload: bytes, qos: int, *, retain: bool) -> None:
+    """Publish a message. Raises StorageError if its log doesn't take it."""
+    dispatcher = api.broker.dispatcher
+    failures: list[object] = []
+    dispatcher.buffer.watch_failures(failures.append)
+    try:
+        dispatcher.publish(PublishPacket(topic_name, _PUBLISH | qos << 1 | retain, payload), [])
+    finally:
+        dispatcher.buffer.unwatch_failures(failures.append)
+    if failures:
+        raise StorageError(f"the message on {topic_name.decode()!r} can't be stored", "`highway status` says why")
+
+
+async def _synced(api: Api) -> None:
+    await result_of(partial(api.broker.core.storage.after, Durability.SAFE))
+
+
+@operation(
+    "post",
+    "/api/v1/publish",
+    None,
+    query("topic", "Topic name", required=True),
+    query("qos", "Default 1", {"enum": list(_QOS)}),
+    query("retain", "Default `false`", FLAG),
+    body={"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}},
+)
+async def publish(api: Api, request: web.Request) -> web.Response:
+    """Publish the body as a message, and answer when it is synced."""
+    topic_name = request.query.get("topic", "").encode(errors="surrogateescape")
+    validate_topic_name(topic_name)
+    qos, retain = request.query.get("qos", "1"), request.query.get("retain", "false")
+    if qos not in _QOS or retain not in FLAG["enum"]:
+        raise Problem(400, "bad request", f"{qos=}, {retain=}: qos must be 0, 1 or 2, and retain true or false")
+    most = api.broker.core.settings.max_packet_bytes
+    payload = bytearray()
+    async for chunk in request.content.iter_any():
+        payload += chunk
+        if len(topic_name) + len(payload) > most:
+            raise Problem(413, "too large", f"the message has more than {most:,} bytes (limits.max_packet)")
+    if not _is_accepted(api, topic_name):
+        note_denied(api.broker.core, Denial.UNMATCHED, topic_name)
+        raise Problem(403, "not accepted", f"{topic_name.decode()!r} is reserved, or no topic entry matches it")
+    _publish(api, topic_name, bytes(payload), int(qos), retain=retain == "true")
+    api.broker.core.counters.publish_received += 1
+    logger.info("published by an operator", extra=about(topic=topic_name))
+    await _synced(api)
+    return web.Response(status=204)
+
+
+async def _retained(api: Api, topic_filter: bytes) -> list[Message]:
+    """Return the retained messages that match a filter and have not expired."""
+    core = api.broker.core
+    return [
+        message
+        async for message in in_turns(list(core.retained.values()))
+        if matches(topic_filter, message.topic_name)
+        and core.unexpired(message.properties, message.stored_ms) is not None
+    ]
+
+
+@operation(
+    "get",
+    "/api/v1/retained",
+    json_of("RetainedMessages"),
+    TOPIC,
+    query("limit", f"Maximum number; default 100, at most {MAX_ROWS}", COUNT),
+    query("after", "The last topic of the page before"),
+)
+async def retained(api: Api, request: web.Request) -> web.Response:
+    """List retained messages in the order of their topics, with the start of each payload."""
+    limit = min(parse_number(request.query.get("limit", "100"), "limit"), MAX_ROWS)
+    after = request.query.get("after", "").encode(errors="surrogateescape")
+    found, wall_ms = await _retained(api, topic_filter_in(request, "#")), api.broker.core.storage.time.wall_ms
+    page: list[Message] = []
+    async for start in in_turns(range(0, len(found), MAX_ROWS)):
+        later = [message for message in found[start : start + MAX_ROWS] if message.topic_name > after]
+        page = heapq.nsmallest(limit, page + later)
+    messages = [
+        {
+            "topic": message.topic_name.decode(),
+            "qos": message.qos,
+            "timestamp": wall_ms(message.stored_ms) if message.stored_ms else None,
+            "bytes": len(message.payload),
+            **preview_members(message.payload[:PREVIEW_BYTES], len(message.payload)),
+        }
+        async for message in in_turns(page)
+    ]
+    return web.json_response({"total": len(found), "messages": messages})
+
+
+def _is_statistic(message: Message) -> bool:
+    """Return whether a message is a `$SYS` statistic, which the broker refreshes regularly and never stores."""
+    return message.topic_name.startswith(b"$SYS/") and not message.stored_ms
+
+
+def _delete(api: Api, topic_name: bytes) -> None:
+    """Delete a retained message by publishing an empty one; delete it directly if that fails or is delayed."""
+    dispatcher = api.broker.dispatcher
+    with suppress(MqttError, StorageError):
+        route = dispatcher.route(topic_name)
+        if route is not None and route.feed is not None:
+            _publish(api, topic_name, b"", 1, retain=True)
+            if not route.feed.is_delayed:
+                return
+    dispatcher.delete_retained(topic_name)
+
+
+@operation("delete", "/api/v1/retained", json_of("Deleted"), query("topic", "Topic filter", required=True))
+async def delete_retained(api: Api, request: web.Request) -> web.Response:
+    """Delete retained messages as a client does, by an empty one on each topic, which subscribers and bridges get."""
+    topic_filter = topic_filter_in(request)
+    count = 0
+    async for message in in_turns(await _retained(api, topic_filter)):
+        topic_name = message.topic_name
+        # Keep a newer retained message that has arrived since the list was made.
+        if api.broker.core.retained.get(topic_name) is message and not _is_statistic(message):
+            _delete(api, topic_name)
+            count += 1
+    logger.info("retained messages deleted by an operator: filter=%r messages=%d", topic_filter.decode(), count)
+    await _synced(api)
+    return web.json_response({"deleted": count})

@@ -1,0 +1,15 @@
+"""`/api/v1/rights`: which changes a caller may make, so that the dashboard can say what a button needs."""
+
+from aiohttp import web
+
+from highway.server.http import models
+from highway.server.http.api import Api
+from highway.server.http.authorisation import LACKS
+from highway.server.http.openapi import json_of, operation
+
+
+@operation("get", "/api/v1/rights", json_of("Rights"))
+async def rights(_api: Api, request: web.Request) -> web.Response:
+    """Tell what the caller lacks to make changes."""
+    answer: models.Rights = {"lacks": request.get(LACKS)}
+    return web.json_response(answer)

@@ -1,0 +1,167 @@
+"""The list of sensors: a row for each topic that has a device or an open alarm, with its last values, alarms first.
+
+The values come from the logs, so they are the same after a restart and at every node.
+"""
+
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any, cast
+
+from aiohttp import web
+
+from highway.alarms.values.evaluations import Evaluation
+from highway.broker import Broker
+from highway.broker.devices import Device
+from highway.broker.logs.feed import Feed
+from highway.foundations.turns import in_turns
+from highway.readings.last_values import FieldState, LastValues
+from highway.server.http import models
+from highway.server.http.api import Api
+from highway.server.http.lists.listing import PAGING, Listing, searching, sorting
+from highway.server.http.lists.name_order import first_in_order, in_order, order_key, ordered
+from highway.server.http.lists.row_alarms import RowAlarms
+from highway.server.http.measurements.lags import BRIEF_WAIT_S
+from highway.server.http.openapi import FLAG, json_of, operation, query
+
+from .devices import STATE, describe_devices, last_refusals, states_in, topics_by_state
+from .last_values import (
+    MAX_SEARCH_S,
+    bad_fields,
+    current_fields,
+    describe_pending,
+    describe_values,
+    is_gone,
+    limited,
+    only_described,
+    shortened,
+)
+from .records import parse_flag
+
+_ORDERS = ("state", "topic", "last", "client")
+_MAX_OTHER_VALUES = 12  # values to show for a topic without described fields
+
+
+def _values_of(fields: dict[str, FieldState], last: LastValues | None) -> list[models.LastValue]:
+    """Return the values of the described fields in the entry's order, or else the first few undescribed values."""
+    values = describe_values(only_described(fields, last)) or describe_values(fields)[:_MAX_OTHER_VALUES]
+    return list(map(shortened, values))
+
+
+def _describe(device: models.Device, last: LastValues | None, evaluation: Evaluation | None) -> models.Sensor:
+    fields = current_fields(last, evaluation)
+    values = {
+        "pending": describe_pending(evaluation),
+        "values": _values_of(fields, last),
+        "bad": bad_fields(fields, last),
+        "future": 0 if last is None else last.future,
+    }
+    return cast("models.Sensor", {**device, **values})  # the device of a sensor always has a topic
+
+
+async def _by_urgency(by_state: dict[str, list[bytes]], alarms: set[bytes]) -> list[tuple[str, list[bytes]]]:
+    """Return (state, topics) groups, most urgent first.
+
+    Topics with value alarms come first, so that the silent sensors of an outage can't hide a warm freezer.
+    """
+    with_alarm, others = [("alarm", by_state["alarm"])], []
+    for state in ("silent", "overdue"):  # a topic in these states may have a value alarm too
+        with_alarm.append((state, [topic async for topic in in_turns(by_state[state]) if topic in alarms]))
+        others.append((state, [topic async for topic in in_turns(by_state[state]) if topic not in alarms]))
+    return [*with_alarm, *others, ("refused", by_state["refused"]), ("ok", by_state["ok"])]
+
+
+async def _described_first(broker: Broker, topics: list[bytes], count: int, *, is_reversed: bool) -> list[bytes]:
+    """Return the first `count` topics by name, or the last ones with `is_reversed`.
+
+    Topics whose entry has `fields` sort first, so that the sensors aren't lost among discovery topics.
+    """
+    description_of = cache(broker.core.description_of)
+    if not any(description_of(entry.log).fields for entry in broker.logs.entries):
+        return await in_order(topics, stop=count, is_reversed=is_reversed)
+    first: list[bytes] = []
+    later: list[bytes] = []
+    # Finding a topic's entry is slow, so stop as soon as the page is full.
+    async for topic in in_turns(await ordered(topics, is_reversed=is_reversed)):
+        route = broker.router.route_in_use(topic)  # creating a route could evict the route of an active topic
+        feed = broker.logs.find(topic) if route is None else route.feed
+        has_fields = isinstance(feed, Feed) and bool(description_of(feed.log.name).fields)
+        (later if has_fields == is_reversed else first).append(topic)
+        if len(first) >= count:
+            break
+    return (first + later)[:count]
+
+
+async def _page_by_state(
+    broker: Broker, by_state: dict[str, list[bytes]], alarms: RowAlarms, listing: Listing
+) -> list[tuple[str, bytes]]:
+    groups = await _by_urgency(by_state, alarms.with_wrong_value)
+    page: list[tuple[str, bytes]] = []
+    start, stop = listing.start, listing.stop
+    for state, topics in reversed(groups) if listing.is_reversed else groups:
+        if start < min(stop, len(topics)):
+            first = await _described_first(broker, topics, stop, is_reversed=listing.is_reversed)
+            page += [(state, topic) for topic in first[start:]]
+        start, stop = max(0, start - len(topics)), stop - len(topics)
+    return page
+
+
+async def _page_by_column(
+    broker: Broker, by_state: dict[str, list[bytes]], listing: Listing
+) -> list[tuple[str, bytes]]:
+    devices, unknown = broker.core.devices.topics, Device(b"")
+    keys: dict[str, Callable[[bytes], Any]] = {
+        "topic": order_key,
+        "last": lambda topic: (-devices.get(topic, unknown).last_ms, topic),
+        "client": lambda topic: (devices.get(topic, unknown).client_id, topic),
+    }
+    key, rows = keys[listing.sort], []
+    for state, topics in by_state.items():
+        if listing.sort == "topic":  # the same order, but faster
+            first = await in_order(topics, stop=listing.stop, is_reversed=listing.is_reversed)
+        else:
+            first = await first_in_order(topics, key, listing.stop, is_reversed=listing.is_reversed)
+        rows += [(state, topic) async for topic in in_turns(first)]
+    return await listing.page(rows, lambda row: key(row[1]))
+
+
+@operation(
+    "get",
+    "/api/v1/sensors",
+    json_of("Sensors"),
+    searching("topic, client id or last refusal"),
+    query("alarms", "Only rows with an open alarm on a value, including silent ones", FLAG),
+    STATE,
+    *sorting(_ORDERS),
+    *PAGING,
+)
+async def sensors(api: Api, request: web.Request) -> web.Response:
+    """List the topics with their last values: value alarms first, then by state, described topics first, and by name."""
+    listing, states = Listing.of(request, _ORDERS), states_in(request)
+    await api.monitor.devices.complete()
+    refusals, alarms = await last_refusals(api), await RowAlarms.now(api)
+    by_state = await topics_by_state(api, listing.search, refusals, alarms)
+    if parse_flag(request, "alarms"):
+        for state, topics in by_state.items():
+            by_state[state] = [topic async for topic in in_turns(topics) if topic in alarms.with_wrong_value]
+    wanted = {state: topics if state in states else [] for state, topics in by_state.items()}
+    if listing.sort == "state":
+        page = await _page_by_state(api.broker, wanted, alarms, listing)
+    else:
+        page = await _page_by_column(api.broker, wanted, listing)
+    topics = [topic for _, topic in page]
+    devices = await describe_devices(api, page, refusals, alarms, BRIEF_WAIT_S)
+    async with limited(api, MAX_SEARCH_S, "ask for fewer rows"):
+        found = await api.last_values.find(topics, partial(is_gone, request))
+    has_all_values = api.last_values.is_complete(found)
+    last_values = {topic: search.last for topic, search in found.items()}
+    evaluations = await api.monitor.values.evaluations.of(topics)
+    answer: models.Sensors = {
+        "total": sum(map(len, wanted.values())),
+        "states": {state: len(topics) for state, topics in by_state.items()},
+        "complete": api.monitor.devices.is_complete and has_all_values,
+        "sensors": [
+            _describe(device, last_values.get(topic), evaluations.get(topic))
+            async for topic, device in in_turns(zip(topics, devices, strict=True))
+        ],
+    }
+    return web.json_response(answer)

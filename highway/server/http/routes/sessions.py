@@ -1,0 +1,116 @@
+"""Sessions: list them, show one, move its positions, skip a message, disconnect its client, or end it."""
+
+import heapq
+import json
+from functools import partial
+from typing import Any
+
+from aiohttp import web
+
+from highway.broker.operations import administration
+from highway.broker.operations.waiting import Choice, NothingToSkipError, skip_unacknowledged, waiting_detail
+from highway.broker.sessions.waiting_message import WaitingMessage
+from highway.foundations.callbacks import result_of, time_at
+from highway.foundations.turns import in_turns
+from highway.server.http.api import Api
+from highway.server.http.lists.client_ranks import searched_text
+from highway.server.http.measurements.lags import BRIEF_WAIT_S, MAX_WAIT_S, lags_of
+from highway.server.http.openapi import COUNT, FLAG, FROM, json_of, list_of, operation, query
+from highway.server.http.problems import Problem
+
+from .records import parse_flag, parse_number
+
+
+@operation(
+    "get",
+    "/api/v1/sessions",
+    list_of("Session"),
+    query("online", "Only sessions whose client is connected (`true`) or not (`false`)", FLAG),
+    query("search", "Only sessions whose client id, user name or address contains this text, ignoring case"),
+    query("limit", "Maximum number", COUNT),
+)
+async def sessions(api: Api, request: web.Request) -> web.Response:
+    """List every session, the furthest behind first."""
+    online = {"true": True, "false": False}.get(request.query.get("online", ""))
+    sessions = [
+        session
+        for session in api.broker.sessions.values()
+        if online is None or online == (session.connection is not None)
+    ]
+    limit = parse_number(request.query.get("limit", str(len(sessions))), "limit")
+    search = request.query.get("search", "").casefold()
+    if search:
+        sessions = [session async for session in in_turns(sessions) if search in searched_text(session)]
+    found = [(lag, session) for session, lag in (await lags_of(api.broker, sessions)).items()]
+    furthest_behind = heapq.nlargest(limit, found, key=lambda row: row[0].messages)
+    # Encode the rows one by one, because encoding all sessions in one call would delay live messages.
+    rows = [
+        json.dumps(administration.session_summary(session, lag)) async for lag, session in in_turns(furthest_behind)
+    ]
+    return web.json_response(text=f"[{', '.join(rows)}]")
+
+
+@operation(
+    "get",
+    "/api/v1/sessions/{client}",
+    json_of("Session"),
+    query("quick", "Answer with upper bounds if counting takes time", FLAG),
+)
+async def session(api: Api, request: web.Request) -> web.Response:
+    """Describe one session."""
+    client_id = request.match_info["client"]
+    max_wait_s = BRIEF_WAIT_S if parse_flag(request, "quick") else MAX_WAIT_S
+    await lags_of(api.broker, [administration.session_of(api.broker, client_id)], max_wait_s=max_wait_s)
+    session = administration.session_of(api.broker, client_id)  # look it up again: it may have ended meanwhile
+    detail = administration.session_detail(session)
+    oldest = [await time_at(cursor.feed.log, at) for cursor, at in administration.unread_batches(session)]
+    known = [time_ms for time_ms in oldest if time_ms is not None]
+    detail["lag_seconds"] = round(api.broker.core.storage.time.age_ms(min(known)) / 1000, 3) if known else 0.0
+    look_up = partial(api.broker.core.lookups.run, "operator", partial(waiting_detail, session))
+    waiting: dict[str, Any] = await result_of(look_up)
+    return web.json_response(detail | waiting)
+
+
+@operation("post", "/api/v1/sessions/{client}/reset", json_of("Moved"), query("to", FROM, required=True))
+async def reset_session(api: Api, request: web.Request) -> web.Response:
+    """Move the positions of a session's subscriptions; shared ones and replays stay."""
+    client, text = request.match_info["client"], request.query.get("to", "")
+    positions: dict[str, int] = await result_of(partial(administration.reset_session, api.broker, client, text))
+    return web.json_response({"client": client, "positions": positions})
+
+
+@operation(
+    "post",
+    "/api/v1/sessions/{client}/skip",
+    json_of("SkippedMessage"),
+    query("offset", "Skip the unacknowledged message with this offset", COUNT),
+    query("log", "The log of that offset, if the session reads several"),
+    query("topic", "Skip the largest unacknowledged message on this topic, such as a retained one"),
+)
+async def skip_message(api: Api, request: web.Request) -> web.Response:
+    """Disconnect a client, and drop one unacknowledged message for this session only; by default the oldest."""
+    client = request.match_info["client"]
+    offset = parse_number(request.query["offset"], "offset") if "offset" in request.query else None
+    choice = Choice(request.query.get("topic"), request.query.get("log"), offset)
+    skip = partial(api.broker.core.lookups.run, "operator", partial(skip_unacknowledged, api.broker, client, choice))
+    try:
+        message: WaitingMessage = await result_of(skip)
+    except NothingToSkipError as error:
+        raise Problem(409, "nothing to skip", str(error)) from error
+    return web.json_response({"client": client, **message.as_json()})
+
+
+@operation("post", "/api/v1/disconnect", None, query("client", "Client id", required=True))
+async def disconnect(api: Api, request: web.Request) -> web.Response:
+    """Close the connection of a client; its session stays."""
+    # The client id isn't part of the path, since browsers remove the segments "." and "..", which are valid client
+    # ids.
+    administration.disconnect(api.broker, request.query.get("client", ""))
+    return web.Response(status=204)
+
+
+@operation("delete", "/api/v1/sessions/{client}")
+async def drop_session(api: Api, request: web.Request) -> web.Response:
+    """End a session."""
+    administration.drop_session(api.broker, request.match_info["client"])
+    return web.Response(status=204)

@@ -1,0 +1,74 @@
+"""The steps of a time series: their parameters, and the route that lists them for the rows of a table."""
+
+from itertools import chain
+
+from aiohttp import web
+
+from highway.broker.extensions.replay_requests import FromKind, parse_from
+from highway.foundations.durations import has_months_or_years, parse_duration
+from highway.foundations.turns import in_turns
+from highway.readings.reducers import Steps
+from highway.readings.times import CALENDAR_STEPS_MS, zone_named
+from highway.server.http.api import Api
+from highway.server.http.openapi import json_of, operation, query
+from highway.server.http.problems import Problem
+
+MAX_STEPS = 110_000  # a year in steps of five minutes
+STEP_FORMS = "a duration such as `15m`, or `week` or `month` for calendar weeks (from Monday) and months"
+TIME_ZONE = query("time_zone", "Zone in which steps begin at midnight, such as `Europe/Berlin`; default UTC")
+
+
+def steps_in(request: web.Request) -> Steps:
+    """Return the steps that `step` and `time_zone` ask for. Raises Problem."""
+    try:
+        zone = zone_named(request.query.get("time_zone") or None)
+    except ValueError as error:
+        raise Problem(400, "no time zone", f"time_zone: {error}") from None
+    step = request.query.get("step", "")
+    if step in CALENDAR_STEPS_MS:
+        return Steps(CALENDAR_STEPS_MS[step], zone, calendar_unit=step)
+    return Steps(_parse_length(step) if step else None, zone)
+
+
+def _parse_length(text: str) -> int:
+    try:
+        step_ms = parse_duration(text)
+    except ValueError as error:
+        raise Problem(400, "no step", f"step: {error}; for calendar steps, write week or month") from None
+    if step_ms <= 0:
+        raise Problem(400, "no step", "step must be at least 1ms")
+    if has_months_or_years(text):
+        advice = "write step=month for calendar months, or write days, such as 30d"
+        raise Problem(400, "no step", f"step={text} wouldn't follow the calendar: {advice}")
+    return step_ms
+
+
+def _time_in(request: web.Request, name: str, now_ms: int) -> int:
+    position = parse_from(request.query.get(name, "latest").encode(errors="replace"), now_ms)
+    if position.kind is not FromKind.TIME:
+        raise Problem(400, "no time", f"{name} must be a time, such as 7d or @2026-10-01T00:00:00Z")
+    return position.value
+
+
+@operation(
+    "get",
+    "/api/v1/steps",
+    json_of("StepStarts"),
+    query("from", "Start, as a time or an age", required=True),
+    query("until", "End, exclusive, in the same form", required=True),
+    query("step", f"Length of a step: {STEP_FORMS}", required=True),
+    TIME_ZONE,
+)
+async def step_starts(api: Api, request: web.Request) -> web.Response:
+    """List the start of every step of a range. A series omits the steps that have no readings."""
+    now_ms = api.broker.core.clock.now_ms()
+    span = range(_time_in(request, "from", now_ms), _time_in(request, "until", now_ms))
+    steps = steps_in(request)
+    if steps.length_ms is None:
+        raise Problem(400, "no step", f"step is missing: write {STEP_FORMS}")
+    if span.stop - span.start > MAX_STEPS * steps.length_ms:
+        raise Problem(422, "too much", f"there are more than {MAX_STEPS:,} steps; use a longer step or a shorter range")
+    # Sample twice per step, so that short steps aren't missed: February, and the day on which summer time begins.
+    samples = chain(span[:: max(1, steps.length_ms // 2)], span[-1:])
+    starts = dict.fromkeys([steps.start_of(time_ms) async for time_ms in in_turns(samples)])
+    return web.json_response({"starts": sorted(starts)})

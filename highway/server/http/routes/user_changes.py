@@ -1,0 +1,69 @@
+"""Let only one request at a time change the stored users, even across the nodes of a cluster.
+
+Otherwise two requests could answer with different secrets for one new user, of which only one is stored. And a rotation
+could bring back a user that is being removed.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+
+from highway.errors import StorageError
+from highway.foundations.callbacks import result_of
+from highway.server.http.api import Api
+from highway.server.http.problems import Problem
+from highway.storage import Cluster, Durability
+
+_TASK = "=users"  # the name of the cluster-wide claim; no bridge or sink can have this name
+_CLAIM_S = 25.0  # how long to wait for the claim; longer than the lease of a node that has died during a change
+_RETRY_S = 0.1
+
+
+@asynccontextmanager
+async def changing_users(api: Api) -> AsyncIterator[None]:
+    """Serialise a change of the stored users across requests and nodes.
+
+    The `with` block starts once this node has loaded all earlier changes. On exit, wait until the block's changes are
+    durable, then ask the other nodes to load them.
+    """
+    storage = api.broker.core.storage
+    async with api.users_lock, _among_nodes(storage.cluster, api.users_lock):
+        yield
+        try:
+            await result_of(partial(storage.after, Durability.SAFE))
+        except StorageError as error:
+            why = f"the change is in effect, but a restart may undo it, so repeat it later: {error}"
+            raise Problem(503, "storage error", why) from error
+
+
+@asynccontextmanager
+async def _among_nodes(cluster: Cluster | None, lock: asyncio.Lock) -> AsyncIterator[None]:
+    if cluster is None:
+        yield
+        return
+    try:
+        deadline = time.monotonic() + _CLAIM_S
+        while not await cluster.claim(_TASK):  # a successful claim also loads the previous holder's changes
+            if time.monotonic() > deadline:
+                raise Problem(503, "another node is busy", "another node is changing users; try again")
+            await asyncio.sleep(_RETRY_S)
+        yield
+        # Have the other nodes load the change now. A node that doesn't answer gets it from the NATS servers later.
+        await result_of(partial(cluster.ask_any, "catch_up", None))
+    finally:
+        try:
+            await cluster.resign(_TASK)
+        except StorageError:
+            cluster.start(_resign_later(cluster, lock))
+
+
+async def _resign_later(cluster: Cluster, lock: asyncio.Lock) -> None:
+    """Retry releasing the claim until the NATS servers answer, so that other nodes can change users again."""
+    while True:
+        await asyncio.sleep(1)
+        with suppress(StorageError):
+            async with lock:
+                await cluster.resign(_TASK)
+            return

@@ -1,0 +1,102 @@
+"""Parse a request that changes stored users: the user names, any secrets, and the query parameters.
+
+The error for an invalid secret quotes neither the secret nor its user name, because the two may have been swapped.
+"""
+
+import json
+
+from aiohttp import web
+
+from highway.broker.extensions.replay_requests import FromKind, parse_from
+from highway.config.passwords import MAX_STORED_NAMES, secret_fault, stored_name_fault
+from highway.config.units import parse_duration
+from highway.errors import ProtocolError
+from highway.foundations.turns import in_turns
+from highway.server.http.models import UserSecret
+from highway.server.http.problems import Problem
+
+from .records import parse_flag
+
+_MAX_BODY_BYTES = 4 * 1024 * 1024
+_MAX_TIME_MS = 2**48
+
+
+async def users_in(request: web.Request, *parameters: str) -> dict[str, str | None]:
+    """Return the user names of a request, each mapped to its given secret or None. Raises Problem.
+
+    `parameters` are the query parameters that are allowed besides `name`.
+    """
+    for key in request.query:
+        if key not in ("name", *parameters) or len(request.query.getall(key)) > 1:
+            raise Problem(400, "bad parameter", f"the parameter {key[:80]!r} is unknown here, or is given twice")
+    try:
+        body = await request.clone(client_max_size=_MAX_BODY_BYTES).read()
+    except web.HTTPRequestEntityTooLarge:
+        raise Problem(413, "too many names", "the body has more than 4 MiB; send several requests") from None
+    if bool(body) == ("name" in request.query):
+        raise Problem(400, "bad names", "give either the parameter `name`, or a JSON list of names as the body")
+    users: dict[str, str | None] = {}
+    async for entry in in_turns(_list_in(body) if body else [request.query["name"]]):
+        number = len(users) + 1
+        name, secret = (entry, None) if isinstance(entry, str) else _name_and_secret(entry, number)
+        if fault := "this name is given twice" if name in users else stored_name_fault(name):
+            raise Problem(400, "bad names", f"name {number}, {name[:80]!r}: {fault}")
+        users[name] = secret
+    return users
+
+
+def _list_in(body: bytes) -> list[object]:
+    try:
+        entries = json.loads(body)
+    except (ValueError, RecursionError):
+        entries = None
+    if not isinstance(entries, list):
+        raise Problem(400, "bad names", 'the body must be a JSON list of names, such as ["probe-7", "probe-8"]')
+    if len(entries) > MAX_STORED_NAMES:
+        raise Problem(
+            413, "too many names", f"the list has more than {MAX_STORED_NAMES:,} names; send several requests"
+        )
+    return entries
+
+
+def _name_and_secret(entry: object, number: int) -> tuple[str, str]:
+    members = entry if isinstance(entry, dict) else {}
+    name, secret = members.get("name"), members.get("secret")
+    # Accept all members of `UserSecret`, so that a program can send back an earlier response unchanged.
+    has_unknown_member = not members.keys() <= UserSecret.__annotations__.keys()
+    if not isinstance(name, str) or not isinstance(secret, str) or has_unknown_member:
+        raise Problem(400, "bad names", f"entry {number} must be a name, or an object with only `name` and `secret`")
+    if fault := secret_fault(secret):
+        raise Problem(400, "bad secret", f"entry {number}: {fault}")
+    return name, secret
+
+
+def is_dry_run(request: web.Request) -> bool:
+    """Return whether a request only asks if it would be refused. Raises Problem."""
+    return parse_flag(request, "dry_run")
+
+
+def old_until_ms(request: web.Request, now_ms: int) -> int | None:
+    """Return the Unix milliseconds that the parameter `old_until` means. Raises Problem."""
+    text = request.query.get("old_until")
+    if text is None:
+        return None
+    try:
+        until_ms = now_ms + (0 if text == "now" else parse_duration(text))
+    except ValueError:
+        until_ms = _date_ms(text)
+    # A time in the past is probably a mistake, such as seconds instead of milliseconds, and would lock devices out.
+    if not now_ms <= until_ms < _MAX_TIME_MS:
+        forms = "`now`, a duration such as 30d, or a time in the future such as 2027-03-01 or 2027-03-01T12:00:00Z"
+        raise Problem(400, "bad time", f"old_until: {text[:80]!r} is not {forms}")
+    return until_ms
+
+
+def _date_ms(text: str) -> int:
+    """Return the Unix milliseconds of a day or a time, and 0 for any other text."""
+    try:
+        # URL decoding turns the + of a UTC offset into a space.
+        found = parse_from(text.replace(" ", "+").encode(errors="replace"), 0)
+    except ProtocolError:
+        return 0
+    return found.value if found.kind is FromKind.TIME else 0

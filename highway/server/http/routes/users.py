@@ -1,0 +1,194 @@
+"""The stored users: list them, create them, give them new secrets, remove them.
+
+A request names one user in `name`, or many as a JSON list in its body. A list entry may include a secret that the
+broker generated earlier, to recover secrets that a restored backup lacks. The whole list is checked before anything
+changes.
+"""
+
+import json
+import logging
+from collections.abc import AsyncIterator, Callable, Mapping
+from functools import partial
+
+from aiohttp import web
+
+from highway.broker.access.stored_users import StoredUsers
+from highway.config.passwords import MAX_STORED_NAMES, random_secret
+from highway.foundations.callbacks import result_of
+from highway.foundations.coroutines import run
+from highway.foundations.turns import in_turns
+from highway.server.http.api import Api
+from highway.server.http.models import UserSecret
+from highway.server.http.openapi import FLAG, TEXT, Schema, json_of, list_of, operation, query
+from highway.server.http.problems import Problem
+
+from .user_changes import changing_users
+from .user_requests import is_dry_run, old_until_ms, users_in
+
+logger = logging.getLogger("highway.server")
+
+_GROUP = 50  # users that are stored and logged together; NATS servers limit the size of one change
+
+
+def _list_body(entry: Schema) -> Schema:
+    return {"application/json": {"schema": {"type": "array", "items": entry, "maxItems": MAX_STORED_NAMES}}}
+
+
+_NAME = query("name", "The user; leave it out if the body has a list")
+_UNTIL = query(
+    "old_until", "When the old secrets end at the latest: `now`, `30d`, `2027-03-01` or `2027-03-01T12:00:00Z`"
+)
+_DRY_RUN = query("dry_run", "Only check the request, and answer with an empty list", FLAG)
+_SECRET, _SECRET_LIST = (describe("UserSecret")["application/json"]["schema"] for describe in (json_of, list_of))
+_SECRETS: Schema = {"application/json": {"schema": {"oneOf": [_SECRET, _SECRET_LIST]}}}
+_NAMES = _list_body(TEXT)
+_NAMES_OR_SECRETS = _list_body({"oneOf": [TEXT, _SECRET]})
+
+
+@operation("get", "/api/v1/users", list_of("User"))
+async def users(api: Api, _: web.Request) -> web.Response:
+    """List the stored users, and which of them haven't used their new secret yet."""
+    auth = api.reloader.settings.auth
+    rows = [
+        json.dumps({**user._asdict(), "in_password_file": auth.has_in_files(user.name)})
+        async for user in in_turns(_stored_users(api))
+    ]
+    return web.json_response(text=f"[{', '.join(rows)}]")
+
+
+@operation("post", "/api/v1/users", _SECRETS, _NAME, _DRY_RUN, body=_NAMES_OR_SECRETS)
+async def add_users(api: Api, request: web.Request) -> web.Response:
+    """Create users, and return their secrets, which can't be read again.
+
+    If any name in a list is refused, nothing changes. If the response is lost, repeat the request. A 409 then lists the
+    names already created in `users`: rotate those, and create the others.
+
+    After a restore, the list may contain objects from earlier responses, to set those secrets again. Only their `name`
+    and `secret` are used.
+    """
+    stored, given = _stored_users(api), await users_in(request, "dry_run")
+    names = list(given)
+    async with changing_users(api):
+        await _refuse_names_of_files(api, names)
+        if existing := await _those(names, stored.__contains__):
+            remedy = "a rotation (POST /api/v1/users/rotate) gives a new secret"
+            raise _refusal(409, "user exists", f"there is already a stored user {_some(existing)}; {remedy}", existing)
+        if is_dry_run(request):
+            return web.json_response([])
+        rows = await _give_secrets(api, given, stored.add, "users made")
+    return await _answer(request, rows)
+
+
+@operation("post", "/api/v1/users/rotate", _SECRETS, _NAME, _UNTIL, _DRY_RUN, body=_NAMES_OR_SECRETS)
+async def rotate_users(api: Api, request: web.Request) -> web.Response:
+    """Give users new secrets; an old one works until the new one is used.
+
+    The body is the same as for creating users. A later rotation can shorten the `old_until` deadline, but not extend
+    it. The response has the effective deadline in `old_until_ms`, and `earlier_than_asked` is true if that is earlier
+    than requested.
+    """
+    stored, given = _stored_users(api), await users_in(request, "old_until", "dry_run")
+    names, until_ms = list(given), old_until_ms(request, api.broker.core.clock.now_ms())
+    async with changing_users(api):
+        await _refuse_names_of_files(api, names)
+        if unknown := await _those(names, lambda name: name not in stored):
+            raise _no_such_user(unknown)
+        if is_dry_run(request):
+            return web.json_response([])
+        end = "" if until_ms is None else f", the old ones end at @{until_ms} at the latest"
+        rows = await _give_secrets(api, given, partial(stored.rotate, until_ms=until_ms), f"secrets rotated{end}")
+        async for row in in_turns(rows):
+            holds_ms = row["old_until_ms"] = stored[row["name"]].old_until_ms
+            row["earlier_than_asked"] = holds_ms is not None and (until_ms is None or holds_ms < until_ms)
+    return await _answer(request, rows)
+
+
+@operation("delete", "/api/v1/users", json_of("RemovedUsers"), _NAME, body=_NAMES)
+async def remove_users(api: Api, request: web.Request) -> web.Response:
+    """Remove users, and close their connections; their sessions stay.
+
+    Unknown names in a list are skipped, so the request is safe to repeat.
+    """
+    stored, names = _stored_users(api), list(await users_in(request))
+    async with changing_users(api):
+        unknown = await _those(names, lambda name: name not in stored)
+        await _refuse_names_of_files(api, unknown)
+        if unknown and "name" in request.query:  # in a list, unknown names are allowed, so that retries succeed
+            raise _no_such_user(unknown)
+        removed = await _those(names, stored.__contains__)
+        async for group in _groups(removed):
+            stored.remove(group)
+            _note_change(api, "users removed", group)
+        await result_of(partial(run, api.broker.admission.disconnect_removed(set(removed))))
+    in_files = await _those(removed, api.reloader.settings.auth.has_in_files)
+    return web.json_response({"removed": len(removed), "unknown": unknown, "in_password_file": in_files})
+
+
+# Checking a request.
+
+
+def _stored_users(api: Api) -> StoredUsers:
+    """Return the stored users. Raises Problem if `auth.password_file` isn't set, because they can't log in then."""
+    if api.reloader.settings.auth.passwords is None:
+        raise Problem(
+            409,
+            "no password file",
+            "stored users log in at the listeners that use `auth: password_file:`, and the configuration has no such "
+            "key; name a file there, which may be empty, and run `highway reload`",
+        )
+    return api.reloader.stored_users
+
+
+async def _those(names: list[str], condition: Callable[[str], bool]) -> list[str]:
+    return [name async for name in in_turns(names) if condition(name)]
+
+
+async def _refuse_names_of_files(api: Api, names: list[str]) -> None:
+    if found := await _those(names, api.reloader.settings.auth.has_in_files):
+        why = f"a password file has the user {_some(found)}; `highway users` without --stored changes that file"
+        raise _refusal(409, "user of a password file", why, found)
+
+
+def _no_such_user(names: list[str]) -> Problem:
+    why = f"there is no stored user {_some(names)}; `highway users --stored` shows all"
+    return _refusal(404, "no such user", why, names)
+
+
+def _refusal(status: int, title: str, why: str, names: list[str]) -> Problem:
+    return Problem(status, title, f"nothing was changed: {why}", users=names)
+
+
+def _some(names: list[str]) -> str:
+    return f"{names[0]!r} (and {len(names) - 1:,} more of these names)" if len(names) > 1 else repr(names[0])
+
+
+# Changing.
+
+
+def _groups(names: list[str]) -> AsyncIterator[list[str]]:
+    return in_turns(names[start : start + _GROUP] for start in range(0, len(names), _GROUP))
+
+
+async def _give_secrets(
+    api: Api, given: Mapping[str, str | None], store: Callable[[dict[str, str]], None], event: str
+) -> list[UserSecret]:
+    """Store the given secret for each name, or a new one if none is given; return the names with their secrets."""
+    if (fault := api.broker.core.storage.fault) is not None:  # fail now, before any secret is changed
+        raise Problem(503, "storage error", f"nothing was changed: {fault}")
+    rows: list[UserSecret] = []
+    async for group in _groups(list(given)):
+        secrets = {name: given[name] or random_secret() for name in group}
+        store(secrets)
+        _note_change(api, event, group)
+        rows += [UserSecret(name=name, secret=secret) for name, secret in secrets.items()]
+    return rows
+
+
+def _note_change(api: Api, event: str, names: list[str]) -> None:
+    api.reloader.hidden_users.note_changed(names)
+    logger.info("%s:" + " %r" * len(names), event, *names)  # noqa: G003  the log shortens a long argument
+
+
+async def _answer(request: web.Request, rows: list[UserSecret]) -> web.Response:
+    texts = [json.dumps(row) async for row in in_turns(rows)]
+    return web.json_response(text=texts[0] if "name" in request.query else f"[{', '.join(texts)}]")
