@@ -19,8 +19,8 @@ from highway.bridge.connection import ConnectionFailedError, connect
 from highway.cli.clients.mqtt_client import CommandClient, ConnectOptions
 from highway.cli.console.exits import CommandError
 from highway.config import Source
-from highway.config.bridges import BridgeSection
-from highway.config.certificates import _shake_hands, make_context
+from highway.config.forwarders.bridges import BridgeSection
+from highway.config.tls.certificates import _shake_hands, make_context
 from highway.errors import ConfigError
 from highway.foundations.tls import client_context, probing_context, server_context
 from highway.mqtt.connect import ConnectPacket

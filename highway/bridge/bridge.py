@@ -24,7 +24,7 @@ from highway.broker.extensions.bridge_properties import (
     number_in,
 )
 from highway.broker.message import Message
-from highway.config.bridges import BridgeSection, rule_for
+from highway.config.forwarders.bridges import BridgeSection, rule_for
 from highway.errors import HighwayError, ProtocolError, StorageError
 from highway.forwarding.filter_periods import Selector
 from highway.forwarding.forwarder import MAX_SHOWN_TOPICS, STEADY_S, TICK_S, Forwarder, StoppedError

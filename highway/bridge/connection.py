@@ -10,8 +10,8 @@ import time
 from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING
 
-from highway.config.bridges import BridgeSection
-from highway.config.units import parse_address
+from highway.config.files.units import parse_address
+from highway.config.forwarders.bridges import BridgeSection
 from highway.errors import HighwayError, MqttError
 from highway.foundations.tls import explain
 from highway.mqtt import PINGREQ, ConnackPacket, ConnectPacket, DisconnectPacket, ReasonCode

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from highway.broker import Broker
 from highway.broker.extensions.bridge_properties import RESTORING, identity
-from highway.config.bridges import TopicRule, rule_for
+from highway.config.forwarders.bridges import TopicRule, rule_for
 from highway.errors import ProtocolError
 from highway.forwarding.forwarder import ForwarderCounters
 from highway.forwarding.policy import MQTT_ACCEPTED

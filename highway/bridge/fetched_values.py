@@ -10,7 +10,7 @@ broker is therefore treated as a possible new retained value if its topic has ha
 from collections import OrderedDict
 
 from highway.broker import Broker
-from highway.config.bridges import BridgeSection, rule_for
+from highway.config.forwarders.bridges import BridgeSection, rule_for
 
 from .local_client import Command, client_prefix
 from .messages import retained_now

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 from highway.broker.extensions.ages import CLOCK
 from highway.broker.extensions.bridge_properties import VERSION, has_version_3, number_in
-from highway.config.bridges import BridgeSection
+from highway.config.forwarders.bridges import BridgeSection
 from highway.mqtt import MAX_PACKET_BYTES, V5, ConnackPacket, ConnectPacket, Properties, PropertyId, ReasonCode
 
 from .connection import BridgeConnection, ConnectionFailedError, InvalidAnswerError, NoAnswerError, connect

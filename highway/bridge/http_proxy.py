@@ -7,8 +7,8 @@ from http import HTTPStatus
 from http.client import responses
 from urllib.parse import quote
 
-from highway.config.bridges import BridgeProxySection
-from highway.config.units import format_address, parse_address
+from highway.config.files.units import format_address, parse_address
+from highway.config.forwarders.bridges import BridgeProxySection
 
 MAX_RESPONSE_BYTES = 64 * 1024
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] +([1-5][0-9][0-9])\b")

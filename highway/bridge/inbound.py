@@ -31,7 +31,7 @@ from highway.broker.extensions.bridge_properties import (
 )
 from highway.broker.logs.losses import counts_as_lost
 from highway.broker.message import remaining
-from highway.config.bridges import BridgeSection, rule_for
+from highway.config.forwarders.bridges import BridgeSection, rule_for
 from highway.errors import ProtocolError, StorageError
 from highway.forwarding.forwarder import ForwarderCounters
 from highway.forwarding.policy import MQTT_ACCEPTED

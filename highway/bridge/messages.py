@@ -26,7 +26,7 @@ from highway.broker.extensions.generations import Generations
 from highway.broker.extensions.stamps import Stamp, StampWriter
 from highway.broker.message import Message, expires, remaining, split_publisher
 from highway.broker.publishing.requests import MAX_PRODUCER_BYTES, WINDOW, block_producer
-from highway.config.bridges import BridgeSection, TopicRule, rule_for
+from highway.config.forwarders.bridges import BridgeSection, TopicRule, rule_for
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import RangeReader, SourceReader
 from highway.forwarding.sources import LogSource

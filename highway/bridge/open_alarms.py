@@ -27,7 +27,7 @@ from highway.alarms.open_lists import MAX_PREFIXES, Listed, parse_list
 from highway.broker.access.authorisation import ALARMS
 from highway.broker.devices import MAX_TOPICS
 from highway.broker.message import Message
-from highway.config.bridges import TopicRule, rule_for
+from highway.config.forwarders.bridges import TopicRule, rule_for
 from highway.errors import StorageError
 from highway.forwarding.positions import Positions
 from highway.foundations.callbacks import result_of

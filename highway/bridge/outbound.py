@@ -20,7 +20,7 @@ from highway.broker.extensions import stamps
 from highway.broker.extensions.bridge_properties import RESTORING
 from highway.broker.extensions.bundle import MAX_BUNDLE_BYTES
 from highway.broker.publishing.requests import WINDOW
-from highway.config.bridges import BridgeSection
+from highway.config.forwarders.bridges import BridgeSection
 from highway.forwarding.forwarder import ForwarderCounters
 from highway.forwarding.policy import MQTT_ACCEPTED, MQTT_FAILURES, Action, SendFailure, action_after
 from highway.forwarding.positions import Positions

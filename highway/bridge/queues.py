@@ -10,7 +10,7 @@ from highway.broker import Broker
 from highway.broker.extensions.bridge_properties import RESTORING
 from highway.broker.message import FLAG_PUBLISHER, Message, mark_publisher
 from highway.broker.publishing import sparkplug_births
-from highway.config.bridges import TopicRule, rule_for
+from highway.config.forwarders.bridges import TopicRule, rule_for
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import SourceTrack
 from highway.forwarding.sources import QueueSource

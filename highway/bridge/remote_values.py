@@ -16,7 +16,7 @@ from typing import NamedTuple
 from highway.broker.core import Puts
 from highway.broker.extensions.bridge_properties import RESTORING
 from highway.broker.message import expires
-from highway.config.bridges import TopicRule, rule_for
+from highway.config.forwarders.bridges import TopicRule, rule_for
 from highway.errors import StorageError
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import SourceTrack

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from highway.broker.core import Core
-from highway.config.bridges import BridgeSection, rule_for
+from highway.config.forwarders.bridges import BridgeSection, rule_for
 from highway.foundations.stored_keys import BRIDGE_OUTDATED
 from highway.mqtt import PublishPacket, publish_first_byte
 from highway.storage import Durability

@@ -16,7 +16,7 @@ from itertools import cycle
 from highway.broker.access.token_bucket import Rate, TokenBucket
 from highway.broker.extensions.bookmarks import BOOKMARK, REFUSED, VISIT, follows_retained
 from highway.broker.logs.losses import counts_as_lost
-from highway.config.bridges import BridgeSection
+from highway.config.forwarders.bridges import BridgeSection
 from highway.forwarding.policy import Backoff
 from highway.forwarding.positions import Positions
 from highway.mqtt import (

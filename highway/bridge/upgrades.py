@@ -10,7 +10,7 @@ from highway.broker import Broker
 from highway.broker.logs.feed import Feed
 from highway.broker.message import expires
 from highway.broker.publishing.requests import NO_REQUESTS
-from highway.config.bridges import TopicRule, rule_for
+from highway.config.forwarders.bridges import TopicRule, rule_for
 from highway.forwarding.positions import Positions
 from highway.forwarding.sources import QueueSource
 from highway.foundations.stored_keys import OLD_BRIDGE_QUEUE

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from highway.broker.core import Core
 from highway.broker.message import expires, expiry_interval_s
-from highway.config.bridges import BridgeSection, rule_for
+from highway.config.forwarders.bridges import BridgeSection, rule_for
 from highway.foundations.stored_keys import BRIDGE_FETCHED_VALUE
 from highway.storage import Durability
 

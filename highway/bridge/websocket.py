@@ -7,7 +7,7 @@ from websockets.protocol import State
 from websockets.typing import Subprotocol
 from websockets.uri import WebSocketURI
 
-from highway.config.units import parse_address
+from highway.config.files.units import parse_address
 from highway.errors import MqttError
 
 WEBSOCKET_PATH = "/mqtt"

@@ -14,7 +14,7 @@ from highway.cli.installation.config_search import (
 from highway.cli.installation.ownership import keeping_owner
 from highway.config import Settings, Source
 from highway.config.last_run import find_source
-from highway.config.other_log import describe_unmatched
+from highway.config.topics.other_log import describe_unmatched
 from highway.foundations.log_lines import LogHandler, counted
 
 

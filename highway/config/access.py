@@ -14,12 +14,12 @@ from highway.broker.access.authorisation import USERNAME, AclRule, Permission, U
 from highway.broker.access.claims import as_text
 from highway.config.advice.rule_warnings import rule_warnings
 from highway.config.advice.token_rules import token_rule_warning
-from highway.config.passwords import PasswordFileError, Passwords, load_passwords
+from highway.config.auth.passwords import PasswordFileError, Passwords, load_passwords
+from highway.config.auth.tokens import TokenSettings, read_token_settings
+from highway.config.files.secret_files import Secret, SecretError, find_secret_file, read_secret, read_token
+from highway.config.files.yaml_loader import Document
 from highway.config.problems import KeyPath, Mark, is_secret_name
 from highway.config.schema import AclRuleSection, AuthSection, ConfigFile, HttpSection, ListenerSection
-from highway.config.secret_files import Secret, SecretError, find_secret_file, read_secret, read_token
-from highway.config.tokens import TokenSettings, read_token_settings
-from highway.config.yaml_loader import Document
 from highway.foundations.log_lines import counted
 
 _AUTH: KeyPath = ("auth",)

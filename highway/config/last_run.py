@@ -20,10 +20,10 @@ from typing import Any, NamedTuple
 
 from highway.broker.history_logs import is_history_log, message_log_of
 from highway.broker.stored_descriptions import read_descriptions
-from highway.config.history import HistoryLimits
+from highway.config.files.text_files import TextFileError, read_text
 from highway.config.settings import Settings
 from highway.config.sources import Source, find_data_dir, named_data_dir
-from highway.config.text_files import TextFileError, read_text
+from highway.config.topics.history import HistoryLimits
 from highway.config.upgrades import convert_last_good, has_outline
 from highway.descriptions import Description
 from highway.errors import ConfigError

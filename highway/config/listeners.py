@@ -8,13 +8,13 @@ from typing import Any, TypeVar
 from pydantic import ValidationError
 
 from highway.config.access import read_tokens
-from highway.config.certificates import check_files
+from highway.config.files.secret_files import secret_file_fault
+from highway.config.files.units import is_loopback
+from highway.config.files.yaml_loader import Document
 from highway.config.problems import KeyPath
 from highway.config.schema import HttpSection, ListenerSection, TlsSection
-from highway.config.secret_files import secret_file_fault
 from highway.config.sections import Section
-from highway.config.units import is_loopback
-from highway.config.yaml_loader import Document
+from highway.config.tls.certificates import check_files
 
 S = TypeVar("S", bound=Section)
 
@@ -134,7 +134,7 @@ def _check_tls(document: Document, path: KeyPath, tls: TlsSection, *, refuses_ex
     if faults:
         return
     if tls.crlfile is not None and tls.cafile is not None:
-        from highway.config.revocation import revocation_warnings  # noqa: PLC0415  its library uses much memory
+        from highway.config.tls.revocation import revocation_warnings  # noqa: PLC0415  its library uses much memory
 
         for warning in revocation_warnings(tls.crlfile, tls.cafile):
             document.warn((*path, "crlfile"), warning)

@@ -28,8 +28,10 @@ from pydantic_core import core_schema
 from highway.broker.access.authorisation import is_all_reserved
 from highway.broker.access.token_bucket import Rate
 from highway.broker.settings import BrokerSettings
-from highway.config.bridges import BridgeSection
-from highway.config.descriptions import DescriptionKeys
+from highway.config.auth.tokens import JwtSection
+from highway.config.files.units import format_address, is_loopback
+from highway.config.forwarders.bridges import BridgeSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.config.groups import GroupName, GroupSection
 from highway.config.sections import (
     Ciphers,
@@ -45,9 +47,7 @@ from highway.config.sections import (
     size,
     valid_filter,
 )
-from highway.config.sinks import SinkSection
-from highway.config.tokens import JwtSection
-from highway.config.units import format_address, is_loopback
+from highway.config.topics.descriptions import DescriptionKeys
 from highway.foundations.matching import DOLLAR_TOPICS
 from highway.mqtt import MAX_LEVELS
 from highway.storage.settings import LogSettings, StorageSettings

@@ -25,9 +25,9 @@ from pydantic.json_schema import JsonSchemaValue
 from pydantic_core import core_schema
 
 from highway.broker.access.token_bucket import Rate
-from highway.config.secret_files import find_secret_file, read_secret
-from highway.config.text_files import is_special_file
-from highway.config.units import (
+from highway.config.files.secret_files import find_secret_file, read_secret
+from highway.config.files.text_files import is_special_file
+from highway.config.files.units import (
     UNLIMITED,
     format_byte_rate,
     format_rate,

@@ -18,21 +18,21 @@ from highway.config.access import (
     with_listeners,
 )
 from highway.config.advice.connection_events import warn_of_forwarded_events
+from highway.config.files.text_files import TextFileError, read_bytes
+from highway.config.files.units import format_size
+from highway.config.files.yaml_loader import Document
 from highway.config.groups import named_groups
-from highway.config.history import history_settings
-from highway.config.other_log import (
+from highway.config.problems import Mark, sorted_lines
+from highway.config.schema import ConfigFile, LogKeys, TopicSection
+from highway.config.topics.history import history_settings
+from highway.config.topics.other_log import (
     alarms_entry,
     dollar_entry,
     has_built_in_retention,
     other_entry,
     warn_of_unused_limits,
 )
-from highway.config.problems import Mark, sorted_lines
-from highway.config.schema import ConfigFile, LogKeys, TopicSection
-from highway.config.text_files import TextFileError, read_bytes
-from highway.config.topic_entries import OTHER_FILTER, OTHER_LOG, log_name
-from highway.config.units import format_size
-from highway.config.yaml_loader import Document
+from highway.config.topics.topic_entries import OTHER_FILTER, OTHER_LOG, log_name
 from highway.descriptions import UNDESCRIBED
 from highway.storage.settings import Durability, LogSettings, StorageSettings
 

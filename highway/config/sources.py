@@ -24,25 +24,25 @@ from highway.config.access import read_access
 from highway.config.advice.likely_mistakes import warn_of_likely_mistakes
 from highway.config.advice.validation_errors import add_model_problems
 from highway.config.advice.yaml_errors import MISSING_SPACE
-from highway.config.bridges import check_bridges
-from highway.config.descriptions import check_description
-from highway.config.expiry import warn_of_expiry
-from highway.config.history import check_history
+from highway.config.files.secret_files import find_secret_file
+from highway.config.files.spelling import respell
+from highway.config.files.text_files import TextFileError, read_text
+from highway.config.files.units import format_duration, parse_address
+from highway.config.files.variables import expand
+from highway.config.files.yaml_loader import Document, Node, load_yaml, plain_scalar
+from highway.config.forwarders.bridges import check_bridges
+from highway.config.forwarders.sinks import Entry, check_sinks, check_tags, with_described_columns
+from highway.config.forwarders.unpack_checks import check_unpacking
 from highway.config.listeners import check_listeners
 from highway.config.mosquitto_keywords import MOSQUITTO_KEYWORDS, USE_IMPORT
 from highway.config.problems import ENVIRONMENT, MAX_PROBLEMS, KeyPath, Mark
 from highway.config.schema import ConfigFile, LogKeys, TopicSection
-from highway.config.secret_files import find_secret_file
 from highway.config.settings import Settings, load_settings
-from highway.config.sinks import Entry, check_sinks, check_tags, with_described_columns
-from highway.config.spelling import respell
-from highway.config.text_files import TextFileError, read_text
-from highway.config.topic_entries import check_topic_entries
-from highway.config.units import format_duration, parse_address
-from highway.config.unpack_checks import check_unpacking
+from highway.config.tls.expiry import warn_of_expiry
+from highway.config.topics.descriptions import check_description
+from highway.config.topics.history import check_history
+from highway.config.topics.topic_entries import check_topic_entries
 from highway.config.valid_parts import ValidParts, valid_parts
-from highway.config.variables import expand
-from highway.config.yaml_loader import Document, Node, load_yaml, plain_scalar
 from highway.errors import ConfigError
 
 # Shown in place of a file name when no configuration file is used.

@@ -7,11 +7,11 @@ LAST_RUN file.
 
 from typing import Any
 
+from highway.config.files.units import UNLIMITED, parse_duration, parse_size
+from highway.config.files.yaml_loader import load_yaml
+from highway.config.files.yaml_output import to_tree
 from highway.config.settings import Settings
-from highway.config.topic_entries import OTHER_LOG
-from highway.config.units import UNLIMITED, parse_duration, parse_size
-from highway.config.yaml_loader import load_yaml
-from highway.config.yaml_output import to_tree
+from highway.config.topics.topic_entries import OTHER_LOG
 
 
 def convert_last_good(text: str, file_name: str) -> dict[str, Any]:

@@ -10,9 +10,9 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from highway.config.advice.misplaced_keys import all_keys
+from highway.config.files.yaml_loader import Document
 from highway.config.problems import MAX_PROBLEMS
 from highway.config.schema import ConfigFile
-from highway.config.yaml_loader import Document
 
 # The top-level keys that decide which log stores a topic, and how.
 _KEYS_OF_ENTRIES = frozenset({"topics", "defaults", "unmatched"})

@@ -17,7 +17,7 @@ from highway.broker.message import Message
 from highway.broker.publishing.wills import decode_will
 from highway.broker.sessions.inflight import NO_CONTENT, RELEASED, SENT_1, decode_entry, encode_entry
 from highway.broker.sessions.stored_format import decode_delayed
-from highway.config.bridges import TopicRule, rule_for
+from highway.config.forwarders.bridges import TopicRule, rule_for
 from highway.foundations import stored_keys as keys
 from highway.foundations.record_fields import TOPIC
 from highway.mqtt.topics import percent_encoded

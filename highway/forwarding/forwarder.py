@@ -17,8 +17,8 @@ from typing import Any
 
 from highway.broker import Broker
 from highway.broker.logs.feed import Feed, messages_between
-from highway.config.bridges import BridgeSection
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.bridges import BridgeSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.errors import HighwayError, StorageError
 from highway.storage import Record
 from highway.tasks import stop_tasks

@@ -26,8 +26,8 @@ from highway.broker.logs.feed import messages_between
 from highway.broker.logs.losses import counts_as_lost
 from highway.broker.stored_descriptions import description_puts
 from highway.clock import SystemClock
-from highway.config.history import FRAME_BYTES
 from highway.config.last_run import LastRun, descriptions_of, read_last_run
+from highway.config.topics.history import FRAME_BYTES
 from highway.errors import StorageError, TargetNotEmptyError
 from highway.foundations.callbacks import batch_at, result_of
 from highway.foundations.stored_keys import DESCRIPTION, RETAINED_MESSAGE, SESSION, Trait, describe, prefixes_with

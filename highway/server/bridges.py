@@ -10,8 +10,8 @@ from highway.broker import Broker
 from highway.broker.logs.feed import Feed
 from highway.broker.logs.retention_hooks import RetentionHooks
 from highway.broker.message import Message
-from highway.config.bridges import BridgeSection
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.bridges import BridgeSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S, Forwarder
 from highway.sinks.notify.urls import Urls
 from highway.tasks import aligned_s, stop_tasks

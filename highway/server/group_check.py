@@ -7,7 +7,7 @@ from highway.broker import Broker
 from highway.broker.delivery.groups.counting import Waiting
 from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.groups.names import foreign_warning
-from highway.config.plan import Change
+from highway.config.changes.plan import Change
 from highway.foundations.log_lines import counted
 
 from .group_lookups import GroupLookups

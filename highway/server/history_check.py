@@ -1,4 +1,4 @@
-"""Collect stored data for the configuration comparison in `config/history_changes.py`, and run it at startup."""
+"""Collect stored data for the configuration comparison in `config/changes/history_changes.py`, and run it at startup."""
 
 import logging
 from collections.abc import Mapping
@@ -7,9 +7,9 @@ from functools import partial
 from highway.broker.history_logs import is_history_log, message_log_of
 from highway.broker.logs.routing_epochs import stored_epochs
 from highway.config import Settings, Source
-from highway.config.history_changes import HistoryRules, StoredHistories, history_warnings
+from highway.config.changes.history_changes import HistoryRules, StoredHistories, history_warnings
+from highway.config.changes.topic_moves import Route
 from highway.config.last_run import LAST_GOOD, LastRun, descriptions_of, read_last_run
-from highway.config.topic_moves import Route
 from highway.descriptions import Description, entry_of
 from highway.errors import StorageError
 from highway.foundations.callbacks import result_of

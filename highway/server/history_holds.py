@@ -28,7 +28,7 @@ from typing import NamedTuple
 
 from highway.broker.history_logs import history_log_of, is_history_log, message_log_of
 from highway.broker.logs.feed import messages_between
-from highway.config.history import HistoryLimits, history_limits
+from highway.config.topics.history import HistoryLimits, history_limits
 from highway.errors import StorageError
 from highway.foundations.callbacks import result_of
 from highway.foundations.log_lines import rfc3339

@@ -13,9 +13,9 @@ from highway.broker.access.stored_users import StoredUsers
 from highway.broker.stored_descriptions import store_descriptions, with_earlier_keys
 from highway.clock import SystemClock
 from highway.config import Settings, Source
+from highway.config.changes.plan import unnamed_logs_warnings
 from highway.config.last_run import descriptions_after, descriptions_of
-from highway.config.plan import unnamed_logs_warnings
-from highway.config.topic_entries import BUILT_IN_LOGS
+from highway.config.topics.topic_entries import BUILT_IN_LOGS
 from highway.errors import DiskFailedError, NodeExpelledError, StorageError
 from highway.foundations.log_lines import LogHandler
 from highway.history.histories import Histories

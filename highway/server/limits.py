@@ -17,7 +17,7 @@ from typing import Any
 from highway.broker.access.token_bucket import TokenBuckets
 from highway.broker.core import Core
 from highway.broker.memory_budget import LIMIT
-from highway.config.units import format_address
+from highway.config.files.units import format_address
 from highway.foundations.log_lines import about
 from highway.foundations.process import open_file_limit
 

@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from highway.broker.access.authorisation import Permission
 from highway.broker.core import serve
 from highway.config import Settings
-from highway.config.certificates import certificate_end
-from highway.config.expiry import ExpiringFile, files_of_listener
+from highway.config.files.units import format_address
 from highway.config.schema import ANY_PATH, UNIX_PEER, ListenerSection
-from highway.config.units import format_address
+from highway.config.tls.certificates import certificate_end
+from highway.config.tls.expiry import ExpiringFile, files_of_listener
 from highway.errors import HighwayError
 from highway.foundations.log_lines import about
 from highway.mqtt import ReasonCode

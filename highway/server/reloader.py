@@ -35,12 +35,12 @@ from highway.broker.stored_descriptions import (
     with_stored_edits,
 )
 from highway.config import Settings
-from highway.config.expiry import ExpiringFile, files_of_clients
+from highway.config.changes.plan import Change, Plan, exposed_listeners, in_force, make_plan
+from highway.config.files.yaml_output import to_yaml
 from highway.config.last_run import LAST_GOOD, descriptions_after, record_run, write_if_changed
-from highway.config.plan import Change, Plan, exposed_listeners, in_force, make_plan
 from highway.config.settings import digests_of
 from highway.config.sources import Source
-from highway.config.yaml_output import to_yaml
+from highway.config.tls.expiry import ExpiringFile, files_of_clients
 from highway.errors import ConfigError, HighwayError, ReloadRefusedError, StorageError
 from highway.foundations.callbacks import result_of
 from highway.foundations.log_lines import LogHandler, counted

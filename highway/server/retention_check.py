@@ -13,8 +13,8 @@ from functools import partial
 
 from highway.broker.history_logs import history_log_of, is_history_log
 from highway.config import Settings, Source
-from highway.config.history import higher_limit
 from highway.config.last_run import Kept, LastRun, read_last_run
+from highway.config.topics.history import higher_limit
 from highway.errors import ConfigError, StorageError
 from highway.foundations.callbacks import result_of
 from highway.foundations.log_lines import counted

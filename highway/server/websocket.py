@@ -28,8 +28,8 @@ from websockets.protocol import State
 from websockets.server import ServerProtocol
 from websockets.typing import Subprotocol
 
+from highway.config.files.units import is_loopback
 from highway.config.schema import ANY_PATH, ListenerSection
-from highway.config.units import is_loopback
 from highway.foundations.log_lines import hide_credentials
 from highway.mqtt.packet_groups import group_packets
 

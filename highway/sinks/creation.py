@@ -3,7 +3,7 @@
 from pkgutil import resolve_name
 
 from highway.broker import Broker
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 
 from .database import DatabaseSink
 from .sink import Sink

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Container, Sequence
 
 from highway.broker import Broker
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.readers import NO_END, RangeReader, SourceReader, SourceTrack
 from highway.forwarding.window import Window

@@ -14,7 +14,7 @@ from http import HTTPStatus
 from typing import Any
 from urllib.parse import urlsplit
 
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.forwarding.policy import SendFailure
 
 from .influxdb_errors import failure_of, reason_of, too_old

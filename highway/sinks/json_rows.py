@@ -3,7 +3,7 @@
 import json
 from base64 import b64encode
 
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.foundations.log_lines import rfc3339
 
 from .rows import Row

@@ -36,7 +36,7 @@ from urllib.parse import quote
 
 from highway.broker import Broker
 from highway.broker.logs.feed import Feed
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.readers import RangeReader
 from highway.foundations.callbacks import time_at

@@ -18,8 +18,8 @@ from contextlib import asynccontextmanager, suppress
 from functools import lru_cache
 from typing import Any
 
-from highway.config.sink_urls import MaskedUrl
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sink_urls import MaskedUrl
+from highway.config.forwarders.sinks import SinkSection
 from highway.foundations.extras import install_command
 from highway.foundations.log_lines import rfc3339
 from highway.tasks import CLEANUP_S

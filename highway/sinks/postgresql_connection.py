@@ -6,8 +6,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from highway.config.postgresql_url import NO_CHANNEL_BINDING, failover_dsns, translate_url
-from highway.config.sink_urls import MaskedUrl
+from highway.config.forwarders.postgresql_url import NO_CHANNEL_BINDING, failover_dsns, translate_url
+from highway.config.forwarders.sink_urls import MaskedUrl
 
 from .sink import TargetError
 from .timeouts import Patience

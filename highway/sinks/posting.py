@@ -9,8 +9,8 @@ from email.utils import mktime_tz, parsedate_tz
 from time import time
 from typing import Any, NamedTuple
 
-from highway.config.sink_urls import MaskedUrl
-from highway.config.sinks import PostedSection, SinkSection
+from highway.config.forwarders.sink_urls import MaskedUrl
+from highway.config.forwarders.sinks import PostedSection, SinkSection
 from highway.foundations.tls import explain
 
 from .rows import Row

@@ -5,7 +5,7 @@ from functools import lru_cache
 from itertools import groupby
 from typing import Any, NamedTuple
 
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.descriptions import UNDESCRIBED, Description
 from highway.foundations.record_fields import COMMIT_MS, OFFSET, TOPIC
 from highway.mqtt.topics import matches

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from highway.broker import Broker
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.errors import HighwayError
 from highway.forwarding.filter_periods import Selector
 from highway.forwarding.forwarder import Forwarder

@@ -4,7 +4,7 @@ import asyncio
 from pkgutil import resolve_name
 from typing import NamedTuple
 
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 
 
 class Trial(NamedTuple):

@@ -25,7 +25,7 @@ import msgpack
 import psutil
 
 from highway.cli.steps.load_generator import LoadClient, all_connected
-from highway.config.unpack_descriptors import message_class_of
+from highway.config.forwarders.unpack_descriptors import message_class_of
 from highway.server.garbage_collector import YOUNG_OBJECTS
 from tests.benchmarks.replay import say
 from tests.benchmarks.replay_load import connect

@@ -7,7 +7,7 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from highway.config.passwords import change_users, hash_password
+from highway.config.auth.passwords import change_users, hash_password
 from tests.benchmarks.fleet_clients import Clients
 from tests.benchmarks.rows import varied_readings
 from tests.harness import packets

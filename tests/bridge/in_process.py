@@ -13,7 +13,7 @@ from highway.bridge.bridge import Bridge
 from highway.bridge.dead_letters import DeadLetters
 from highway.bridge.handshake import Peer, _peer_of
 from highway.bridge.inbound import Inbound
-from highway.config.bridges import BridgeSection
+from highway.config.forwarders.bridges import BridgeSection
 from highway.forwarding.forwarder import ForwarderCounters
 from highway.forwarding.positions import Positions
 from highway.mqtt import V5, V311, PubackPacket

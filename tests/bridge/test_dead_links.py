@@ -11,7 +11,7 @@ from highway.bridge.connection import BridgeConnection, ConnectionFailedError
 from highway.bridge.dead_links import Watchdog
 from highway.bridge.handshake import BridgeHandshake
 from highway.bridge.traffic import Traffic
-from highway.config.bridges import BridgeSection
+from highway.config.forwarders.bridges import BridgeSection
 from highway.mqtt import PINGREQ, V5, ConnectPacket
 from tests.harness import packets
 from tests.harness.timing import PATIENCE_S

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager, closing
 import pytest
 
 from highway.bridge.connection import ConnectionFailedError, open_tcp
-from highway.config.bridges import BridgeSection
+from highway.config.forwarders.bridges import BridgeSection
 from tests.bridge.commands import in_loop
 from tests.bridge.conftest import Bridged, wait_until_subscribed
 from tests.bridge.in_process import new_bridge

@@ -10,7 +10,7 @@ from highway.bridge.remote_values import RemoteValues
 from highway.bridge.send_rate import SendPace
 from highway.broker.extensions.generations import Generations
 from highway.broker.extensions.replay_requests import user_property
-from highway.config.bridges import BridgeSection
+from highway.config.forwarders.bridges import BridgeSection
 from highway.forwarding.filter_periods import Selector
 from highway.forwarding.forwarder import ForwarderCounters
 from highway.forwarding.positions import Positions

@@ -11,7 +11,7 @@ import pytest
 
 from highway.bridge.handshake import Peer
 from highway.broker.extensions.replay_requests import user_property
-from highway.config.bridges import BridgeSection
+from highway.config.forwarders.bridges import BridgeSection
 from highway.errors import DiskFullError
 from highway.forwarding.forwarder import ForwarderCounters
 from highway.mqtt import V5, PubackPacket, PublishPacket, ReasonCode, publish_first_byte

@@ -11,7 +11,7 @@ from highway import Broker
 from highway.alarms.alarm import Alarm, encode_alarm
 from highway.bridge.bridge import Bridge
 from highway.bridge.open_alarms import AlarmComparison, alarm_prefixes
-from highway.config.bridges import BridgeSection
+from highway.config.forwarders.bridges import BridgeSection
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
 from tests.harness.http import request

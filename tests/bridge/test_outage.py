@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from highway.bridge.bridge import Bridge
-from highway.config.bridges import BridgeSection
+from highway.config.forwarders.bridges import BridgeSection
 from highway.storage import Durability, LogSettings
 from tests.broker.harness import SMALL, BrokerHarness
 from tests.harness import packets

@@ -17,7 +17,7 @@ from highway.bridge.outbound import Outbound
 from highway.bridge.remote_values import RemoteValues
 from highway.bridge.send_rate import SendPace
 from highway.broker.extensions.generations import Generations
-from highway.config.bridges import BridgeSection
+from highway.config.forwarders.bridges import BridgeSection
 from highway.errors import DiskFailedError, OutOfResourcesError
 from highway.forwarding.filter_periods import Selector
 from highway.forwarding.forwarder import ForwarderCounters

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from highway.bridge.bridge import Bridge
-from highway.config.bridges import BridgeSection
+from highway.config.forwarders.bridges import BridgeSection
 from tests.bridge.in_process import Fetching, new_bridge
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets

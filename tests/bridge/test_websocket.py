@@ -10,7 +10,7 @@ from websockets.server import ServerProtocol
 from websockets.typing import Subprotocol
 
 from highway.bridge.connection import ConnectionFailedError, connect
-from highway.config.bridges import BridgeSection
+from highway.config.forwarders.bridges import BridgeSection
 from highway.mqtt import V5, ConnectPacket
 from tests.harness.timing import PATIENCE_S
 from tests.harness.web_socket import BINARY, CLOSE, CONTINUATION, PING, TEXT, frame

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from highway.cli.commands.users import generate
-from highway.config.passwords import PasswordFileError, generate_secret, is_fast, load_passwords, verify_password
+from highway.config.auth.passwords import PasswordFileError, generate_secret, is_fast, load_passwords, verify_password
 
 
 @pytest.fixture

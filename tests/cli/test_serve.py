@@ -8,9 +8,9 @@ import pytest
 
 from highway.cli.console.exits import Exit
 from highway.config import Source
+from highway.config.files.yaml_output import to_yaml
 from highway.config.last_run import LAST_GOOD, record_run
 from highway.config.schema import HttpSection, ListenerSection
-from highway.config.yaml_output import to_yaml
 from highway.server import daemon
 from tests.cli.data_directory import open_storage
 

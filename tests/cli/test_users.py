@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
-from highway.config.passwords import load_passwords, verify_password
-from highway.config.secret_files import secret_file_fault
+from highway.config.auth.passwords import load_passwords, verify_password
+from highway.config.files.secret_files import secret_file_fault
 from highway.storage.disk.filesystem import DISK
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.config.mosquitto_acl import convert_acl
+from highway.config.auth.mosquitto_acl import convert_acl
 from highway.config.sources import Source
 from highway.errors import ConfigError
 from tests.harness.certificates import Authority

@@ -8,8 +8,8 @@ import pytest
 import yaml
 
 from highway.broker.access.authorisation import AclRule, Permission, deciding_rule
+from highway.config.files.yaml_output import to_yaml
 from highway.config.sources import Source, shipped_text
-from highway.config.yaml_output import to_yaml
 from highway.errors import ConfigError
 
 RULES = """\

@@ -2,8 +2,8 @@
 
 import pytest
 
+from highway.config.files.yaml_output import to_yaml
 from highway.config.sources import Source
-from highway.config.yaml_output import to_yaml
 from highway.errors import ConfigError
 
 

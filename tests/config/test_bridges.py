@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from highway.broker.access.token_bucket import Rate
-from highway.config.bridges import TopicRule
+from highway.config.files.yaml_output import to_yaml
+from highway.config.forwarders.bridges import TopicRule
 from highway.config.sources import Source
-from highway.config.yaml_output import to_yaml
 from highway.errors import ConfigError
 from tests.harness.certificates import Authority
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import certifi
 import trustme
 
-from highway.config.certificate_fields import read_certificates
+from highway.config.tls.certificate_fields import read_certificates
 
 
 def test_public_authorities_are_read_as_openssl_reads_them():

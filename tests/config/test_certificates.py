@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from hypothesis import given, settings, strategies as st
 
-from highway.config.certificates import certificate_end, check_files, make_context
+from highway.config.files.yaml_output import to_yaml
 from highway.config.sources import Source, shipped_text
-from highway.config.yaml_output import to_yaml
+from highway.config.tls.certificates import certificate_end, check_files, make_context
 from highway.errors import CertificateError, ConfigError
 from tests.harness.certificates import tls_section
 from tests.harness.depth import scaled

@@ -3,9 +3,9 @@
 import pytest
 
 from highway.broker.stored_descriptions import description_puts
+from highway.config.files.yaml_output import to_yaml
 from highway.config.last_run import LAST_RUN, descriptions_after, descriptions_of, record_run
 from highway.config.sources import Source
-from highway.config.yaml_output import to_yaml
 from highway.errors import ConfigError
 from highway.storage.checkpoint.meta import Meta
 

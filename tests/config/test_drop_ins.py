@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from highway.config.files.yaml_output import origins
 from highway.config.problems import render_path
 from highway.config.sources import Source, load_document
-from highway.config.yaml_output import origins
 from highway.errors import ConfigError
 
 

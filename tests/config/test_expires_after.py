@@ -2,9 +2,9 @@
 
 import pytest
 
-from highway.config.plan import make_plan
+from highway.config.changes.plan import make_plan
+from highway.config.files.yaml_output import to_tree
 from highway.config.sources import Source
-from highway.config.yaml_output import to_tree
 from highway.errors import ConfigError
 
 

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from highway.config.expiry import files_of_clients
+from highway.config.files.yaml_output import to_yaml
 from highway.config.sources import Source
-from highway.config.yaml_output import to_yaml
+from highway.config.tls.expiry import files_of_clients
 from highway.errors import ConfigError
 from tests.harness.certificates import Authority
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from highway.config.passwords import hash_password
+from highway.config.auth.passwords import hash_password
+from highway.config.files.units import is_loopback, parse_address
+from highway.config.files.yaml_output import to_yaml
 from highway.config.sources import Source
-from highway.config.units import is_loopback, parse_address
-from highway.config.yaml_output import to_yaml
 from highway.errors import ConfigError
 
 OPEN = "is open to the network, and clients may connect without a password"

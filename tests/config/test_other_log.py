@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from highway.config import Source
-from highway.config.plan import in_force
+from highway.config.changes.plan import in_force
+from highway.config.files.yaml_output import origins
 from highway.config.sources import load_document
-from highway.config.yaml_output import origins
 from highway.storage.settings import DAY_MS, MIB, Durability
 
 

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from highway.config.plan import (
+from highway.config.changes.plan import (
     exposed_listeners,
     in_force,
     make_plan,
     weaker_logs,
 )
+from highway.config.files.yaml_output import to_tree
 from highway.config.settings import digests_of
-from highway.config.yaml_output import to_tree
 from highway.storage import Deletion
 
 BASE = """

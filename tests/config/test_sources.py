@@ -13,9 +13,9 @@ import yaml
 from hypothesis import given, settings, strategies as st
 
 from highway.broker.settings import BrokerSettings, TopicEntry
+from highway.config.files.yaml_output import to_tree, to_yaml
 from highway.config.schema import ListenerSection, LoggingSection, LogKeys, json_schema, topics_json_schema
 from highway.config.sources import Source, find_data_dir, shipped_text
-from highway.config.yaml_output import to_tree, to_yaml
 from highway.errors import ConfigError
 from highway.storage.settings import Durability, LogSettings, StorageSettings
 from tests.generated_files import generated

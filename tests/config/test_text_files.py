@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from highway.config import Source
-from highway.config.secret_files import SecretError, read_secret
-from highway.config.text_files import TextFileError, numbered_lines, read_text
+from highway.config.files.secret_files import SecretError, read_secret
+from highway.config.files.text_files import TextFileError, numbered_lines, read_text
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])

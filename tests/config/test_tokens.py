@@ -2,9 +2,9 @@
 
 import pytest
 
-from highway.config.expiry import files_of_clients
-from highway.config.plan import make_plan
-from highway.config.yaml_output import to_yaml
+from highway.config.changes.plan import make_plan
+from highway.config.files.yaml_output import to_yaml
+from highway.config.tls.expiry import files_of_clients
 from highway.errors import ConfigError
 from tests.harness.certificates import Authority
 from tests.harness.issuer import Key, key_set

@@ -9,10 +9,10 @@ from hypothesis import given, strategies as st
 from pydantic import ValidationError
 
 from highway.config.advice.validation_errors import add_model_problems
+from highway.config.files.yaml_loader import Document, Node, load_yaml
 from highway.config.problems import Mark
 from highway.config.schema import ConfigFile
-from highway.config.topic_entries import Coverage, check_topic_entries, log_name
-from highway.config.yaml_loader import Document, Node, load_yaml
+from highway.config.topics.topic_entries import Coverage, check_topic_entries, log_name
 from highway.mqtt.topics import matches
 
 LEVELS = ["a", "b", "+"]

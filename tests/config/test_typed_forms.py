@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from highway.config import Source
+from highway.config.files.yaml_output import shown_tree, to_tree, to_yaml
 from highway.config.sources import find_data_dir
-from highway.config.yaml_output import shown_tree, to_tree, to_yaml
 from highway.errors import ConfigError
 from highway.server.engines import location_of
 

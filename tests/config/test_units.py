@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given, strategies as st
 
-from highway.config.units import (
+from highway.config.files.units import (
     format_byte_rate,
     format_duration,
     format_rate,

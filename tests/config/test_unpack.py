@@ -5,8 +5,8 @@ import sys
 import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
+from highway.config.files.yaml_output import to_yaml
 from highway.config.sources import Source, load_document
-from highway.config.yaml_output import to_yaml
 from highway.errors import ConfigError
 from tests.harness.protobuf_types import descriptor_set
 

@@ -6,7 +6,7 @@ import pytest
 import yaml
 from hypothesis import given, strategies as st
 
-from highway.config.yaml_loader import MAX_DEPTH, Document, load_yaml, resolve_plain
+from highway.config.files.yaml_loader import MAX_DEPTH, Document, load_yaml, resolve_plain
 
 
 def read(text):

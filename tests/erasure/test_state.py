@@ -15,7 +15,7 @@ from highway.broker.message import Message
 from highway.broker.publishing.wills import encode_will
 from highway.broker.sessions.inflight import RELEASED, SENT_1, SENT_2, decode_entry, encode_entry
 from highway.broker.sessions.stored_format import delayed_put, retained_put
-from highway.config.bridges import TopicRule
+from highway.config.forwarders.bridges import TopicRule
 from highway.erasure.state import DELETED, KEPT, SPECIAL, erasing_puts
 from highway.erasure.topics import ErasedTopics
 from highway.foundations import stored_keys

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from highway.config.passwords import hash_password
+from highway.config.auth.passwords import hash_password
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.raw_client import CONNACK, RawClient

@@ -14,8 +14,8 @@ from functools import cache, partial
 import cbor2
 import msgpack
 
-from highway.config.unpack import UnpackSection
-from highway.config.unpack_descriptors import message_class_of
+from highway.config.forwarders.unpack import UnpackSection
+from highway.config.forwarders.unpack_descriptors import message_class_of
 from highway.sinks.unpack.binary_format import MAX_PAYLOAD_BYTES
 from highway.sinks.unpack.cbor_format import CborFormat
 from highway.sinks.unpack.msgpack_format import MsgpackFormat

@@ -15,7 +15,7 @@ import time
 from types import SimpleNamespace
 from urllib.parse import unquote
 
-from highway.config.unpack import UnpackSection
+from highway.config.forwarders.unpack import UnpackSection
 from highway.mqtt import validate_topic_name
 from highway.readings.quality import mark_fields
 from highway.sinks.unpack.births import BirthProgress

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from highway.config.passwords import change_users, generate_secret
+from highway.config.auth.passwords import change_users, generate_secret
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.commands import CommandResult, highway

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from google.protobuf import descriptor_pb2, timestamp_pb2
 
-from highway.config.unpack import UnpackSection
+from highway.config.forwarders.unpack import UnpackSection
 
 _Field = descriptor_pb2.FieldDescriptorProto
 _NAMED_TYPES = {"Timestamp": ".google.protobuf.Timestamp"}

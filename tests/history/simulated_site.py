@@ -7,8 +7,8 @@ from functools import partial
 
 from highway.broker import Broker
 from highway.broker.settings import BrokerSettings, TopicEntry
-from highway.config.history import history_settings
 from highway.config.schema import TopicSection
+from highway.config.topics.history import history_settings
 from highway.descriptions import Description
 from highway.foundations.callbacks import scan
 from highway.history.histories import Histories

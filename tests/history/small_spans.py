@@ -20,4 +20,4 @@ def _small_spans(monkeypatch):
     monkeypatch.setattr(writer, "_LEAST_MESSAGES", 30)
     monkeypatch.setattr(writer, "_WORTHY_OF_TOPIC", 10)
     monkeypatch.setattr(GentleTurns, "is_turn_over", True)
-    monkeypatch.setattr("highway.config.history.FRAME_BYTES", 256)
+    monkeypatch.setattr("highway.config.topics.history.FRAME_BYTES", 256)

@@ -5,8 +5,8 @@
 import pytest
 
 from highway.config import Source
-from highway.config.history_changes import StoredHistories
-from highway.config.plan import make_plan
+from highway.config.changes.history_changes import StoredHistories
+from highway.config.changes.plan import make_plan
 from tests.history.edited_site import site  # noqa: F401
 
 PLAIN = {"topic": "room/+", "log": "rooms", "time_field": "ts"}

@@ -118,7 +118,7 @@ ALL = {"meter/0": 24, "meter/1": 24, "meter/2": 24}
 
 @pytest.fixture(autouse=True)
 def _a_frame_for_each_block(monkeypatch):
-    monkeypatch.setattr("highway.config.history.FRAME_BYTES", 1)
+    monkeypatch.setattr("highway.config.topics.history.FRAME_BYTES", 1)
 
 
 def damage_block(site, topic):

@@ -9,7 +9,7 @@ import pytest
 from highway.broker.access.authorisation import ALARMS, RESERVED
 from highway.broker.connections.connect import ASSIGNED_PREFIX
 from highway.config import Source, mosquitto_keywords as keywords
-from highway.config.yaml_output import to_tree
+from highway.config.files.yaml_output import to_tree
 from highway.errors import ConfigError
 from highway.importing.mosquitto import installation, listeners
 from highway.importing.mosquitto.lines import DECISIONS_HEADING, Report

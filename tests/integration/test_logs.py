@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.config.passwords import hash_password
+from highway.config.auth.passwords import hash_password
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.raw_client import RawClient

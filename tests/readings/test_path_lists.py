@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from highway.config.sinks import ColumnSection, SinkSection
+from highway.config.forwarders.sinks import ColumnSection, SinkSection
 from highway.descriptions import DescribedField, Description
 from highway.readings.block_encoding import encode_block
 from highway.readings.blocks import Block

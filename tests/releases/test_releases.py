@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from highway.config.files.yaml_output import to_yaml
 from highway.config.last_run import LAST_GOOD
 from highway.config.sources import Source
-from highway.config.yaml_output import to_yaml
 from tests.harness import packets
 from tests.harness.broker_process import PROGRAM, ROOT, wait_until
 from tests.harness.commands import highway

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from highway.cli import main
-from highway.config import passwords
-from highway.config.passwords import change_password_file, hash_password
+from highway.config.auth import passwords
+from highway.config.auth.passwords import change_password_file, hash_password
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.raw_client import CONNACK, RawClient

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from highway.config.certificates import make_context
+from highway.config.tls.certificates import make_context
 from highway.server.access import client_certificates
 from highway.server.access.certificate_chains import chain_fault
 from highway.server.access.client_certificates import ClientCertificates, load_trust

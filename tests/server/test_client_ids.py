@@ -4,7 +4,7 @@ import ssl
 
 import pytest
 
-from highway.config.passwords import change_users
+from highway.config.auth.passwords import change_users
 from tests.harness.access import SiteBroker, add_users, return_code
 from tests.harness.raw_client5 import RawClient5
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.config.passwords import change_users, hash_password
+from highway.config.auth.passwords import change_users, hash_password
 from tests.harness import packets, packets5
 from tests.harness.access import SiteBroker, add_users, return_code
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until

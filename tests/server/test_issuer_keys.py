@@ -10,7 +10,7 @@ from itertools import pairwise
 import pytest
 
 from highway.clock import SystemClock
-from highway.config.tokens import MAX_DOCUMENT_BYTES, KeySource, TokenSettings
+from highway.config.auth.tokens import MAX_DOCUMENT_BYTES, KeySource, TokenSettings
 from highway.errors import KeySetError, ProtocolError
 from highway.server.access import issuer_keys, key_fetching
 from highway.server.access.issuer_keys import KEYS_FILE, IssuerKeys

@@ -16,8 +16,8 @@ import uvloop
 from highway.broker import Broker, BrokerSettings
 from highway.broker.access.token_bucket import Rate
 from highway.clock import SystemClock
+from highway.config.files.units import format_address
 from highway.config.schema import ListenerSection, TlsSection
-from highway.config.units import format_address
 from highway.errors import CertificateError, HighwayError
 from highway.server import connection, handshakes, poller, read_intervals, transport
 from highway.server.connection import Connections

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from highway.broker.access.authentication import Login
-from highway.config.passwords import change_password_file, generate_secret, hash_password, load_passwords
+from highway.config.auth.passwords import change_password_file, generate_secret, hash_password, load_passwords
 from highway.server.access import password_checks
 from highway.server.access.password_checks import PasswordChecker
 from tests.harness import packets, packets5

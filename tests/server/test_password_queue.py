@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from highway.broker.access.authentication import Login
-from highway.config.passwords import Passwords, change_users, generate_secret
+from highway.config.auth.passwords import Passwords, change_users, generate_secret
 from highway.server.access.password_checks import MAX_THREADS, PasswordChecker
 from tests.harness import packets
 from tests.harness.access import SiteBroker

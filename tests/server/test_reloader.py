@@ -19,7 +19,7 @@ import pytest
 import yaml
 
 from highway.cli import main
-from highway.config.certificates import certificate_end
+from highway.config.tls.certificates import certificate_end
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.certificates import Authority, tls_section

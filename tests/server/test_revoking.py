@@ -9,7 +9,7 @@ import ssl
 import pytest
 
 from highway.broker.access.bans import checked_name
-from highway.config.passwords import change_users, hash_password
+from highway.config.auth.passwords import change_users, hash_password
 from highway.config.sources import Source
 from highway.errors import ConfigError
 from tests.harness.access import SiteBroker, add_users, return_code

@@ -7,7 +7,7 @@ import ssl
 
 import pytest
 
-from highway.config.certificates import make_context
+from highway.config.tls.certificates import make_context
 from highway.server import poller
 from highway.server.deadlines import Deadlines
 from highway.server.handshakes import Handshake

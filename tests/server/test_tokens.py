@@ -9,8 +9,8 @@ import jwt
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from highway.config.key_sets import MAX_KEYS, parse_key_set
-from highway.config.tokens import KeySource, TokenSettings
+from highway.config.auth.key_sets import MAX_KEYS, parse_key_set
+from highway.config.auth.tokens import KeySource, TokenSettings
 from highway.errors import KeySetError, ProtocolError
 from highway.server.access.issuer_keys import IssuerKeys
 from highway.server.access.tokens import MAX_TOKEN_BYTES, TokenChecker, read_token

@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.forwarding.policy import SendFailure
 from highway.sinks.influxdb import InfluxdbTarget
 from highway.sinks.rows import Row

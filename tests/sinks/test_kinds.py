@@ -5,9 +5,9 @@ from pkgutil import resolve_name
 
 import pytest
 
-from highway.config.sink_kinds import TargetSection
-from highway.config.sink_urls import KINDS_WITH_URL
-from highway.config.sinks import KINDS, SinkSection
+from highway.config.forwarders.sink_kinds import TargetSection
+from highway.config.forwarders.sink_urls import KINDS_WITH_URL
+from highway.config.forwarders.sinks import KINDS, SinkSection
 from highway.foundations.extras import REQUIREMENTS
 from highway.sinks.sink import Sink
 from highway.sinks.target import MarkedTarget, Target

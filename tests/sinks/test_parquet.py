@@ -14,7 +14,7 @@ import duckdb
 import pyarrow.parquet as pq
 import pytest
 
-from highway.config.sinks import ColumnSection, ParquetSection, SinkSection
+from highway.config.forwarders.sinks import ColumnSection, ParquetSection, SinkSection
 from highway.erasure.directory import erase
 from highway.sinks import parquet
 from highway.sinks.parquet import ParquetSink

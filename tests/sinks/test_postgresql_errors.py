@@ -6,7 +6,7 @@ import random
 import asyncpg
 import pytest
 
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.forwarding.policy import SendFailure
 from highway.sinks.postgresql import PostgresqlTarget
 from highway.sinks.postgresql_errors import failure_of

@@ -10,8 +10,8 @@ import sys
 
 import pytest
 
-from highway.config.postgresql_url import failover_dsns, translate_url
-from highway.config.sinks import PostgresqlSection
+from highway.config.forwarders.postgresql_url import failover_dsns, translate_url
+from highway.config.forwarders.sinks import PostgresqlSection
 from highway.errors import HighwayError
 from highway.sinks.postgresql_connection import open_connection
 from highway.sinks.timeouts import Patience

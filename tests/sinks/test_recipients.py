@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from highway.alarms.silence.raised import SilenceAlarms, silence_alarm
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.foundations.callbacks import result_of
 from highway.sinks.notify.pace import FREE_CHANGES, REPEAT_MS
 from highway.sinks.notify.services import Service

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from highway.broker import BrokerSettings
-from highway.config.sinks import ColumnSection, InfluxdbSection, ParquetSection, SinkSection
+from highway.config.forwarders.sinks import ColumnSection, InfluxdbSection, ParquetSection, SinkSection
 from highway.descriptions import Description
 from highway.sinks.influxdb import encode_lines
 from highway.sinks.rows import RowMaker

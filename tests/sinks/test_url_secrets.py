@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from highway.config import Source
-from highway.config.sink_urls import MaskedUrl
-from highway.config.sinks import SinkSection
-from highway.config.yaml_output import dump_yaml, shown_tree
+from highway.config.files.yaml_output import dump_yaml, shown_tree
+from highway.config.forwarders.sink_urls import MaskedUrl
+from highway.config.forwarders.sinks import SinkSection
 from highway.errors import ConfigError, HighwayError
 from highway.sinks.http import HttpTarget
 from highway.sinks.influxdb import InfluxdbTarget

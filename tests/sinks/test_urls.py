@@ -7,7 +7,7 @@ from contextlib import aclosing
 import pytest
 
 from highway.clock import SystemClock
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.sinks.notify.urls import MAX_TOLD, Urls
 from highway.tasks import Tasks
 from tests.harness.broker_process import wait_until

@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from highway.broker.extensions import generations
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.sinks import database
 from highway.sinks.database import DatabaseSink
 from highway.sinks.sink import TargetError

@@ -15,7 +15,7 @@ from highway.broker.access.authorisation import ALARMS
 from highway.broker.core import Core
 from highway.broker.devices import Device
 from highway.broker.publishing.dispatcher import Dispatcher
-from highway.config.topic_entries import ALARMS_LOG
+from highway.config.topics.topic_entries import ALARMS_LOG
 from highway.foundations.stored_keys import SILENCE_ALARM
 
 _PREFIX = SILENCE_ALARM + b"\0"

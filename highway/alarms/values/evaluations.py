@@ -13,7 +13,7 @@ from highway.alarms.kinds import MISSING, OK
 from highway.broker.access.authorisation import ALARMS
 from highway.broker.core import Core
 from highway.broker.devices import Device
-from highway.config.alarms import MAX_TEXT_CHARS
+from highway.config.topics.alarms import MAX_TEXT_CHARS
 from highway.errors import StorageError
 from highway.readings.last_values import FieldState
 from highway.readings.state import Sample

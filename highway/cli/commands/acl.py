@@ -19,8 +19,8 @@ from highway.cli.console.terminal import print_data, say
 from highway.cli.installation.config_search import config_option, find_configuration
 from highway.cli.steps.acl_claims import claim_notes, describe, parse_claims, read_token_file
 from highway.config import Settings
-from highway.config.mosquitto_acl import MOSQUITTO_OPTIONS, convert_acl
-from highway.config.text_files import read_text
+from highway.config.auth.mosquitto_acl import MOSQUITTO_OPTIONS, convert_acl
+from highway.config.files.text_files import read_text
 from highway.errors import ConfigError, ProtocolError
 from highway.mqtt import ReasonCode
 from highway.mqtt.topics import parse_shared

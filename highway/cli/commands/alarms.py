@@ -16,7 +16,7 @@ from highway.cli.console.positions import TIME
 from highway.cli.console.terminal import say
 from highway.cli.console.unknown_topics import remark_if_unknown
 from highway.cli.installation.config_search import broker_options
-from highway.config.units import parse_duration
+from highway.config.files.units import parse_duration
 from highway.foundations.log_lines import counted, moment_at
 
 _OPEN_ROWS, _PAST_ROWS = 100, 20

@@ -150,7 +150,7 @@ def test(topic: str, config_file: Path | None) -> None:
     The direction is `out` for messages published on this broker, and `in` for messages from the other broker.
     Exit code 3 when no bridge forwards the topic.
     """
-    from highway.config.bridges import rule_for  # noqa: PLC0415  slow to import
+    from highway.config.forwarders.bridges import rule_for  # noqa: PLC0415  slow to import
 
     check_topic_name(topic)
     name = topic.encode()

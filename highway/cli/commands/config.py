@@ -26,12 +26,12 @@ from highway.cli.installation.config_search import (
 from highway.cli.installation.service_files import load_for_service
 from highway.cli.steps.history_sizes import history_sizes
 from highway.config import Source
-from highway.config.other_log import describe_unmatched
-from highway.config.plan import make_plan
+from highway.config.changes.plan import make_plan
+from highway.config.files.yaml_output import dump_yaml, origins, shown_tree
 from highway.config.problems import render_path
 from highway.config.schema import json_schema, topics_json_schema
 from highway.config.sources import find_data_dir, load_document, shipped_text
-from highway.config.yaml_output import dump_yaml, origins, shown_tree
+from highway.config.topics.other_log import describe_unmatched
 from highway.errors import ConfigError
 
 _file = click.argument("file", required=False, type=click.Path(path_type=Path))

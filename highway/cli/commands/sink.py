@@ -49,7 +49,7 @@ def test(name: str, config_file: Path | None) -> int:
     secrets and certificates. Exit code 1 when the test fails, 3 when the sink doesn't exist.
     """
     from highway.cli.installation.service_files import load_for_service  # noqa: PLC0415  slow to import
-    from highway.config.sinks import KINDS  # noqa: PLC0415  slow to import
+    from highway.config.forwarders.sinks import KINDS  # noqa: PLC0415  slow to import
     from highway.sinks.trials import try_sink  # noqa: PLC0415  slow to import
 
     source = find_configuration(config_file)

@@ -39,7 +39,7 @@ from highway.cli.steps.stored_users import (
     stored_users,
     warn_of_ended_secrets,
 )
-from highway.config.passwords import (
+from highway.config.auth.passwords import (
     GENERATED_PREFIX,
     change_password_file,
     change_users,
@@ -52,8 +52,8 @@ from highway.config.passwords import (
     stored_name_fault,
     user_name_fault,
 )
+from highway.config.files.text_files import decode_text
 from highway.config.sources import find_password_file
-from highway.config.text_files import decode_text
 from highway.errors import HighwayError
 from highway.foundations.log_lines import counted
 from highway.foundations.typos import looks_like_names

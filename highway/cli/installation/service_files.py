@@ -13,9 +13,9 @@ from typing import Any
 
 from highway.cli.installation.service_permissions import ServicePermissions, group_name, permissions_of
 from highway.config import Settings, Source
+from highway.config.files.yaml_loader import Document
 from highway.config.problems import KeyPath, render_path
 from highway.config.sources import load_document
-from highway.config.yaml_loader import Document
 from highway.errors import ConfigError
 from highway.foundations.installed import Installed, installed_broker, installed_brokers, installed_with
 

@@ -12,7 +12,7 @@ import click
 from highway.broker.access.authorisation import AclRule, sensor_of
 from highway.broker.access.claims import MAX_FILTERS, Selected, filters_for, names_in, select
 from highway.config.advice.rule_warnings import widest_filter
-from highway.config.text_files import decode_text, why_unreadable
+from highway.config.files.text_files import decode_text, why_unreadable
 from highway.mqtt.topics import matches
 
 _MAX_FILE_BYTES = 1024 * 1024  # far above a token's limit, which the token's check then names

@@ -5,9 +5,9 @@ from typing import NamedTuple
 
 from highway.cli.console.output import number, size
 from highway.config import Settings
-from highway.config.history import DEFAULT_HISTORY_BYTES
+from highway.config.files.units import format_duration
 from highway.config.schema import TopicSection
-from highway.config.units import format_duration
+from highway.config.topics.history import DEFAULT_HISTORY_BYTES
 from highway.errors import StorageError
 from highway.history.growth import bytes_per_ms
 from highway.history.writer import longest_wait_ms

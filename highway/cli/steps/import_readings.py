@@ -20,7 +20,7 @@ from highway.cli.console.output import Row, print_object, progress, remark, size
 from highway.cli.console.terminal import say
 from highway.cli.steps.import_preview import preview_lines, preview_of, preview_of_removal
 from highway.clock import SystemClock
-from highway.config.text_files import is_special_file, why_unreadable
+from highway.config.files.text_files import is_special_file, why_unreadable
 from highway.descriptions import Description
 from highway.foundations.log_lines import counted
 from highway.importing.readings.checked_file import CheckedFile, topics_in

@@ -10,7 +10,7 @@ from collections.abc import Container, Iterator
 from typing import NamedTuple
 
 from highway.cli.console.exits import CommandError, Exit
-from highway.config.text_files import numbered_lines
+from highway.config.files.text_files import numbered_lines
 
 _DELIMITERS = "\t;,"  # in order of preference: commas are last because they also occur in cells, as in 1,5
 _QUOTED = re.compile(r'"[^"]*"')

@@ -10,7 +10,7 @@ from highway.cli.clients.admin_socket import ask, listed
 from highway.cli.console.exits import CommandError, Exit
 from highway.cli.console.output import Row, print_objects
 from highway.cli.console.terminal import say
-from highway.config.passwords import MAX_STORED_NAMES
+from highway.config.auth.passwords import MAX_STORED_NAMES
 from highway.errors import HighwayError
 from highway.foundations.log_lines import counted, rfc3339
 

@@ -2,9 +2,9 @@
 
 from highway.broker.access.authorisation import CONNECTIONS
 from highway.config.advice.rule_warnings import includes_events
-from highway.config.bridges import topics_into
+from highway.config.files.yaml_loader import Document
+from highway.config.forwarders.bridges import topics_into
 from highway.config.schema import ConfigFile
-from highway.config.yaml_loader import Document
 
 _ALL_EVENTS = f"{CONNECTIONS.decode()}#"
 

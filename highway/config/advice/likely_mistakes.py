@@ -7,10 +7,10 @@ from urllib.parse import urlsplit
 from highway.broker.access.authorisation import ALARMS, CONNECTIONS, RESERVED
 from highway.broker.publishing import sparkplug_births
 from highway.config.advice.yaml_errors import comment_mistake
+from highway.config.files.yaml_loader import Document, Node
+from highway.config.forwarders.sinks import PostedSection
 from highway.config.problems import KeyPath, Mark, Problem
 from highway.config.schema import ConfigFile, TopicSection
-from highway.config.sinks import PostedSection
-from highway.config.yaml_loader import Document, Node
 from highway.foundations.typos import SEPARATOR, character_mistake, filter_mistake, looks_like_names
 from highway.mqtt.topics import intersection
 from highway.readings.values import to_text

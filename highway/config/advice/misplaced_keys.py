@@ -6,12 +6,12 @@ from functools import cache
 from typing import NamedTuple, get_origin
 
 from highway.config.advice.yaml_errors import MISSING_COLON, MISSING_TOPIC
+from highway.config.files.spelling import types_by_key
+from highway.config.files.yaml_loader import Document
 from highway.config.mosquitto_keywords import LEFT_OUT, MOSQUITTO_KEYWORDS, USE_IMPORT
 from highway.config.problems import KeyPath
 from highway.config.schema import ConfigFile, TopicSection
 from highway.config.sections import Section
-from highway.config.spelling import types_by_key
-from highway.config.yaml_loader import Document
 from highway.foundations.typos import ONE_LETTER_OFF, character_mistake, nearest
 
 _NAME = "NAME"  # stands for an operator-chosen key in a path, as in listeners.NAME.tls

@@ -7,9 +7,9 @@ from pydantic_core import ErrorDetails
 
 from highway.config.advice.misplaced_keys import all_keys, explain_unknown_key, meaning_of, section_advice
 from highway.config.advice.yaml_errors import MISSING_SPACE, MISSING_TOPIC, NO_COMMA, comment_mistake
-from highway.config.bridges import TOPIC_TAGS
+from highway.config.files.yaml_loader import MISSING_VALUE, Document
+from highway.config.forwarders.bridges import TOPIC_TAGS
 from highway.config.problems import MAX_PROBLEMS, KeyPath, hide_named_secret, is_secret_name
-from highway.config.yaml_loader import MISSING_VALUE, Document
 from highway.foundations.log_lines import HIDDEN, hide_credentials
 from highway.foundations.typos import character_mistake
 

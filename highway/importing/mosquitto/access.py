@@ -8,9 +8,9 @@ import re
 from dataclasses import dataclass, field
 from functools import partial
 
-from highway.config.mosquitto_acl import Rule, convert_acl
-from highway.config.passwords import hash_fault, user_name_fault
-from highway.config.text_files import TextFileError, decode_text, numbered_lines
+from highway.config.auth.mosquitto_acl import Rule, convert_acl
+from highway.config.auth.passwords import hash_fault, user_name_fault
+from highway.config.files.text_files import TextFileError, decode_text, numbered_lines
 from highway.foundations.matching import DOLLAR_TOPICS
 from highway.importing.mosquitto.draft import Commented, Draft, unique_name
 from highway.importing.mosquitto.dynamic_security import DynamicSecurity, read_dynamic_security

@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from highway.config.text_files import is_special_file
+from highway.config.files.text_files import is_special_file
 from highway.errors import CorruptionError, HighwayError, MqttError
 from highway.importing.mosquitto.database import (
     MAX_ITEM_BYTES,

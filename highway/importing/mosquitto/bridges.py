@@ -9,8 +9,8 @@ from itertools import combinations
 from typing import Any
 
 from highway.broker.access.authorisation import is_reserved
-from highway.config.bridges import TopicRule, read_topic_line
-from highway.config.units import format_address
+from highway.config.files.units import format_address
+from highway.config.forwarders.bridges import TopicRule, read_topic_line
 from highway.importing.mosquitto.conf_file import ConfBlock
 from highway.importing.mosquitto.database import StoredSession
 from highway.importing.mosquitto.draft import Commented, Draft, unique_name

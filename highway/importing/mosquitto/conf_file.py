@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from highway.config import mosquitto_keywords as keywords
-from highway.config.text_files import TextFileError, numbered_lines, read_text
+from highway.config.files.text_files import TextFileError, numbered_lines, read_text
 from highway.errors import ConfigError
 from highway.importing.mosquitto.lines import Line, Report
 from highway.importing.mosquitto.plugins import Plugin, PluginKind

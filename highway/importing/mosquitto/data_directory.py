@@ -20,8 +20,8 @@ from highway.broker.sessions.stored_format import (
 )
 from highway.clock import SystemClock
 from highway.config import Settings
-from highway.config.bridges import rule_for
-from highway.config.topic_entries import OTHER_LOG
+from highway.config.forwarders.bridges import rule_for
+from highway.config.topics.topic_entries import OTHER_LOG
 from highway.errors import HighwayError
 from highway.foundations.callbacks import result_of
 from highway.foundations.log_lines import counted

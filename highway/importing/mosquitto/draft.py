@@ -8,9 +8,9 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from highway.config.text_files import TextFileError, read_bytes
-from highway.config.variables import escape
-from highway.config.yaml_loader import resolve_plain
+from highway.config.files.text_files import TextFileError, read_bytes
+from highway.config.files.variables import escape
+from highway.config.files.yaml_loader import resolve_plain
 from highway.foundations.log_lines import printable
 from highway.importing.mosquitto.conf_file import ConfBlock, ConfFile
 from highway.importing.mosquitto.lines import Line

@@ -13,8 +13,8 @@ from functools import partial
 from pathlib import Path
 
 from highway.config import Settings, Source
+from highway.config.files.text_files import TextFileError, read_text
 from highway.config.last_run import record_run
-from highway.config.text_files import TextFileError, read_text
 from highway.errors import ConfigError, TargetNotEmptyError
 from highway.foundations.log_lines import counted, printable
 from highway.importing.mosquitto.binary_database import read_database

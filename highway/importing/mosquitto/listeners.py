@@ -5,8 +5,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from highway.config.mosquitto_acl import MOSQUITTO_OPTIONS, Rule
-from highway.config.units import is_loopback
+from highway.config.auth.mosquitto_acl import MOSQUITTO_OPTIONS, Rule
+from highway.config.files.units import is_loopback
 from highway.importing.mosquitto.access import MosquittoAccess, translate_access
 from highway.importing.mosquitto.conf_file import ConfBlock
 from highway.importing.mosquitto.database import StoredSession

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import product
 from typing import NamedTuple
 
-from highway.config.mosquitto_acl import Rule
+from highway.config.auth.mosquitto_acl import Rule
 from highway.foundations.matching import DOLLAR_TOPICS
 from highway.importing.mosquitto.dynamic_security import (
     LITERAL,

@@ -13,7 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from highway.config.text_files import is_special_file
+from highway.config.files.text_files import is_special_file
 from highway.errors import CorruptionError, HighwayError, MqttError, StorageError
 from highway.foundations.log_lines import printable
 from highway.importing.mosquitto.database import (

@@ -5,9 +5,9 @@ from collections import Counter
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from highway.config.files.units import UNLIMITED, format_duration, format_size
 from highway.config.schema import LimitsSection
-from highway.config.topic_entries import OTHER_FILTER, OTHER_LOG
-from highway.config.units import UNLIMITED, format_duration, format_size
+from highway.config.topics.topic_entries import OTHER_FILTER, OTHER_LOG
 from highway.errors import HighwayError
 from highway.importing.mosquitto.bridges import translate_bridges
 from highway.importing.mosquitto.conf_file import ConfBlock, ConfFile

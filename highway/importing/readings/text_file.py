@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from highway.config.text_files import encoding_of
+from highway.config.files.text_files import encoding_of
 
 from .table import Advance, UnusableFileError
 

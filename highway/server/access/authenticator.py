@@ -37,7 +37,7 @@ from highway.broker.access.stored_users import StoredUsers
 from highway.broker.connections.client import Client
 from highway.clock import Clock
 from highway.config.access import AuthSettings
-from highway.config.tokens import KeySource
+from highway.config.auth.tokens import KeySource
 from highway.errors import ProtocolError, StorageError
 from highway.foundations.callbacks import result_of
 from highway.metrics import Histogram

@@ -15,9 +15,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from highway.config.certificates import make_context
 from highway.config.schema import TlsSection
 from highway.config.settings import digests_of
+from highway.config.tls.certificates import make_context
 
 from .certificate_chains import chain_fault
 
@@ -44,7 +44,7 @@ def load_trust(tls: TlsSection) -> Trust:
     digests = digests_of(Path(file) for file in (tls.cafile, tls.crlfile) if file is not None)
     context, dates = make_context(tls), []
     if tls.crlfile is not None:
-        from highway.config.revocation import list_dates  # noqa: PLC0415  its library takes several megabytes
+        from highway.config.tls.revocation import list_dates  # noqa: PLC0415  its library takes several megabytes
 
         dates = list_dates(tls.crlfile)
     return Trust(context, tuple(digests.values()), dates, loaded_at)

@@ -18,10 +18,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from highway.config.key_sets import KeySet, json_object, parse_key_set
+from highway.config.auth.key_sets import KeySet, json_object, parse_key_set
+from highway.config.auth.tokens import MAX_DOCUMENT_BYTES, KeySource
+from highway.config.files.text_files import TextFileError, read_text
 from highway.config.last_run import write_if_changed
-from highway.config.text_files import TextFileError, read_text
-from highway.config.tokens import MAX_DOCUMENT_BYTES, KeySource
 from highway.errors import KeySetError
 from highway.tasks import Tasks, stop_tasks
 

@@ -13,10 +13,10 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
-from highway.config.key_sets import KeySet, json_object, parse_key_set
-from highway.config.text_files import TextFileError, decode_text, read_text
-from highway.config.tokens import DISCOVERY_PATH, MAX_DOCUMENT_BYTES, KeySource, url_fault
-from highway.config.units import format_size, is_loopback
+from highway.config.auth.key_sets import KeySet, json_object, parse_key_set
+from highway.config.auth.tokens import DISCOVERY_PATH, MAX_DOCUMENT_BYTES, KeySource, url_fault
+from highway.config.files.text_files import TextFileError, decode_text, read_text
+from highway.config.files.units import format_size, is_loopback
 from highway.errors import CertificateError, KeySetError
 from highway.foundations.log_lines import printable
 from highway.foundations.tls import client_context, explain

@@ -27,7 +27,7 @@ from functools import partial
 from typing import NamedTuple
 
 from highway.broker.access.authentication import Login
-from highway.config.passwords import Passwords, is_fast, verify_password
+from highway.config.auth.passwords import Passwords, is_fast, verify_password
 from highway.foundations.process import lower_thread_priority
 
 MAX_THREADS = 4

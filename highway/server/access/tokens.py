@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 from highway.broker.access.authentication import Identity
 from highway.broker.access.claims import select
 from highway.clock import Clock
-from highway.config.tokens import TokenSettings
+from highway.config.auth.tokens import TokenSettings
 from highway.errors import ProtocolError
 from highway.foundations.log_lines import rfc3339
 from highway.mqtt import ReasonCode

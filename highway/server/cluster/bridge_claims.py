@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from highway.broker import Broker
-from highway.config.bridges import BridgeSection
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.bridges import BridgeSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.errors import StorageError
 from highway.forwarding.forwarder import TICK_S, Forwarder
 from highway.server.bridges import Bridges

@@ -20,13 +20,13 @@ from hashlib import blake2b
 
 from highway.broker.history_logs import history_log_of
 from highway.config import Settings
-from highway.config.history import history_limits
-from highway.config.other_log import has_built_in_retention
-from highway.config.plan import weaker_logs
+from highway.config.changes.plan import weaker_logs
+from highway.config.files.yaml_output import to_tree
 from highway.config.schema import ConfigFile
 from highway.config.settings import to_settings
-from highway.config.topic_entries import OTHER_LOG
-from highway.config.yaml_output import to_tree
+from highway.config.topics.history import history_limits
+from highway.config.topics.other_log import has_built_in_retention
+from highway.config.topics.topic_entries import OTHER_LOG
 from highway.errors import NodeExpelledError, StorageError
 from highway.foundations.callbacks import result_of
 from highway.server.history_holds import HistoryHolds, waiting_for_writers, without_history_limits

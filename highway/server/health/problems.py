@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol, TypeAlias
 
-from highway.config.units import format_duration
+from highway.config.files.units import format_duration
 
 from .finding import HealthFinding
 

@@ -3,8 +3,8 @@
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, cast
 
-from highway.config.sinks import SinkSection
-from highway.config.unpack import TIME_FIELD
+from highway.config.forwarders.sinks import SinkSection
+from highway.config.forwarders.unpack import TIME_FIELD
 from highway.descriptions import entry_of
 from highway.server.bridges import Bridges
 from highway.server.reloader import Reloader

@@ -19,9 +19,9 @@ from aiohttp import web
 from aiohttp.typedefs import Middleware
 
 from highway.config.access import HttpTokens
-from highway.config.secret_files import Secret
+from highway.config.files.secret_files import Secret
+from highway.config.files.units import is_loopback
 from highway.config.settings import Settings
-from highway.config.units import is_loopback
 
 from .problems import Handler, HttpProtocol, Problem
 

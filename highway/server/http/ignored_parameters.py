@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from aiohttp import web
 
-from highway.config.units import format_address
+from highway.config.files.units import format_address
 from highway.foundations.log_lines import about
 from highway.foundations.typos import nearest
 

@@ -10,7 +10,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.web_request import BaseRequest
 
-from highway.config.units import format_address
+from highway.config.files.units import format_address
 from highway.errors import HighwayError, MqttError, OffsetError, StorageError
 from highway.foundations.log_lines import about
 

@@ -20,8 +20,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from highway.config.files.units import format_address
 from highway.config.schema import HttpSection
-from highway.config.units import format_address
 from highway.errors import DataDirectoryError, ReadOnlyError
 from highway.server.health.findings import Health
 from highway.server.listeners import listen_error

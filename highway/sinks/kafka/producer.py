@@ -18,7 +18,7 @@ from typing import Any
 import confluent_kafka
 from confluent_kafka import KafkaError, KafkaException
 
-from highway.config.kafka import KafkaSection
+from highway.config.forwarders.kafka import KafkaSection
 from highway.foundations.log_lines import HIDDEN
 from highway.sinks.sink import TargetError
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.foundations.record_fields import OFFSET, PAYLOAD, PROPERTIES, TOPIC
 from highway.mqtt import publish_properties
 from highway.sinks.json_rows import row_as_json

@@ -24,7 +24,7 @@ from highway.alarms.board import Board
 from highway.alarms.duty import STEP_ALARMS
 from highway.alarms.mutes import Mute, MutedSensors
 from highway.broker.core import Core
-from highway.config.sinks import NotifySection
+from highway.config.forwarders.sinks import NotifySection
 from highway.foundations.turns import in_steps
 
 from .pace import NotificationPace, Repeats

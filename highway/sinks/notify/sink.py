@@ -17,7 +17,7 @@ from highway.alarms.board import Board
 from highway.alarms.duty import sleep_until
 from highway.alarms.messages import message_of
 from highway.broker import Broker
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.readers import SourceReader
 from highway.forwarding.sources import SCAN_RECORDS

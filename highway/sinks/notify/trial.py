@@ -2,7 +2,7 @@
 
 import asyncio
 
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.errors import HighwayError
 from highway.sinks.trials import Trial
 

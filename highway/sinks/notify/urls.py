@@ -16,8 +16,8 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from highway.alarms.duty import sleep_until
-from highway.config.secret_files import SecretError
-from highway.config.sinks import SinkSection
+from highway.config.files.secret_files import SecretError
+from highway.config.forwarders.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S
 from highway.forwarding.policy import Backoff
 from highway.mqtt.topics import matches

@@ -1,7 +1,7 @@
 """Choose the format of a sink."""
 
 from highway.broker.core import Core
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.foundations.extras import install_command
 from highway.sinks.sink import TargetError
 

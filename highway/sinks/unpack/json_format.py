@@ -3,7 +3,7 @@
 from functools import partial
 from typing import Any
 
-from highway.config.unpack import KEY, UnpackSection
+from highway.config.forwarders.unpack import KEY, UnpackSection
 from highway.readings.batched_readings import as_object, fields_beside
 from highway.readings.decoding import parse_payload, path_of, value_at
 

@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple, TypeAlias
 
-from highway.config.unpack import TIME_FIELD
+from highway.config.forwarders.unpack import TIME_FIELD
 from highway.readings.times import to_time_ms
 
 from .readings import Format, PackedMessage, UnfitError, Unpacked, as_json

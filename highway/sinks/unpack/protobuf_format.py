@@ -15,8 +15,8 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from highway.broker.devices import is_retained_deletion
 from highway.broker.extensions.bridge_properties import is_will
-from highway.config.unpack import UnpackSection
-from highway.config.unpack_descriptors import message_class_of
+from highway.config.forwarders.unpack import UnpackSection
+from highway.config.forwarders.unpack_descriptors import message_class_of
 
 from .binary_format import (
     CHECK_FORMAT,

@@ -22,7 +22,7 @@ from highway.broker.access.token_bucket import Rate, TokenBucket
 from highway.broker.logs.feed import Feed
 from highway.broker.publishing.append_buffer import MAX_BATCH_BYTES
 from highway.broker.topic_tables import TopicCache
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.errors import ProtocolError
 from highway.forwarding.filter_periods import MAX_CACHED_TOPICS
 from highway.forwarding.forwarder import TICK_S

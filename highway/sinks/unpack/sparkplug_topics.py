@@ -5,7 +5,7 @@
 
 from typing import NamedTuple
 
-from highway.config.unpack import SPARKPLUG_NAMESPACE
+from highway.config.forwarders.unpack import SPARKPLUG_NAMESPACE
 from highway.mqtt.topics import intersection
 
 BIRTH, DATA, DEATH = "BIRTH", "DATA", "DEATH"

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import lru_cache
 
 from highway.broker.devices import MAX_TOPIC_BYTES
-from highway.config.unpack import SOURCE_LEVEL, placeholder_in
+from highway.config.forwarders.unpack import SOURCE_LEVEL, placeholder_in
 from highway.mqtt.topics import percent_encoded
 
 OMITTED = object()  # a placeholder with this value is left out of the topic

@@ -3,7 +3,7 @@
 import re
 
 from highway.broker.devices import Devices
-from highway.config.unpack import UnpackSection
+from highway.config.forwarders.unpack import UnpackSection
 
 
 class TopicLimit:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from highway.broker import Broker
 from highway.broker.logs.feed import Feed
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.forwarding.sources import SCAN_RECORDS, LogSource
 from highway.foundations.record_fields import COMMIT_MS, FLAGS, OFFSET, PAYLOAD, PROPERTIES, TOPIC
 from highway.mqtt import matches

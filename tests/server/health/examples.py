@@ -9,7 +9,7 @@ import time
 from contextlib import contextmanager
 
 from highway import Broker
-from highway.config.expiry import ExpiringFile, Expiry
+from highway.config.tls.expiry import ExpiringFile, Expiry
 from highway.errors import StorageError
 from highway.foundations import installed
 from highway.server.health.kinds import ProblemKind

@@ -14,7 +14,7 @@ import pytest
 
 from highway.alarms.monitor import Monitor
 from highway.broker import Broker
-from highway.config.expiry import ExpiringFile, Expiry
+from highway.config.tls.expiry import ExpiringFile, Expiry
 from highway.errors import DiskFullError, StorageError
 from highway.foundations.installed import LAST_BACKUP
 from highway.server.health.disk import Disk

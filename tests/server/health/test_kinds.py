@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.config.units import format_duration
+from highway.config.files.units import format_duration
 from highway.server.health.finding import HealthFinding
 from highway.server.health.kinds import ProblemKind
 from highway.server.health.watch import LOOK_S

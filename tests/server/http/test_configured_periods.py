@@ -2,7 +2,7 @@
 
 import pytest
 
-from highway.config.bridges import BridgeSection
+from highway.config.forwarders.bridges import BridgeSection
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.http import request
 

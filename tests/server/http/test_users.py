@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from highway.config.passwords import change_users, random_secret
+from highway.config.auth.passwords import change_users, random_secret
 from tests.harness.access import SiteBroker, add_users, ask_users, return_code
 from tests.harness.broker_process import free_port
 from tests.harness.commands import highway

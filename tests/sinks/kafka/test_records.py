@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from highway.config.sinks import SinkSection
+from highway.config.forwarders.sinks import SinkSection
 from highway.sinks.kafka.records import records_of
 from highway.sinks.rows import RowMaker
 from tests.harness import packets5

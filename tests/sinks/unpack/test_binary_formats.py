@@ -7,7 +7,7 @@ import cbor2
 import msgpack
 import pytest
 
-from highway.config.unpack import UnpackSection
+from highway.config.forwarders.unpack import UnpackSection
 from highway.sinks.unpack.binary_format import MAX_CONTAINERS, MAX_DEPTH, MAX_PAYLOAD_BYTES, MAX_VALUES
 from highway.sinks.unpack.cbor_format import CborFormat
 from highway.sinks.unpack.cbor_outline import check_outline

@@ -17,7 +17,7 @@ from highway.cli.console.positions import POSITION, parse_position
 from highway.cli.console.terminal import say
 from highway.cli.console.unknown_topics import explain_empty_result
 from highway.cli.installation.config_search import broker_options
-from highway.config.units import parse_size
+from highway.config.files.units import parse_size
 from highway.foundations.extras import install_command
 from highway.readings.decoding import Column
 

@@ -15,7 +15,7 @@ from highway.broker import Broker
 from highway.broker.history_logs import history_log_of
 from highway.broker.logs.feed import Feed
 from highway.broker.operations import administration
-from highway.config.units import UNLIMITED, format_duration, format_size
+from highway.config.files.units import UNLIMITED, format_duration, format_size
 from highway.metrics.histogram import quantile
 from highway.server.health.findings import Health
 from highway.server.http.lists.client_ranks import ClientRanks

@@ -13,7 +13,7 @@ from highway.alarms.mutes import MAX_MUTE_MS, Mute, MutedSensors, TooManyMutesEr
 from highway.alarms.past import PastAlarm, PastQuery, past_alarms
 from highway.broker.access.authorisation import ALARMS, is_alarm
 from highway.broker.extensions.replay_requests import FromKind, parse_from
-from highway.config.units import format_duration, parse_duration
+from highway.config.files.units import format_duration, parse_duration
 from highway.errors import StorageError
 from highway.foundations.turns import in_turns
 from highway.server.http import models

@@ -12,8 +12,8 @@ from aiohttp import web
 
 from highway.broker.extensions.replay_requests import FromKind, parse_from
 from highway.broker.history_logs import history_log_of, is_history_log
-from highway.config.plan import Plan
-from highway.config.yaml_output import shown_tree
+from highway.config.changes.plan import Plan
+from highway.config.files.yaml_output import shown_tree
 from highway.errors import CertificateError, ConfigError, HighwayError, ReloadRefusedError
 from highway.foundations.callbacks import result_of
 from highway.server.http.api import Api

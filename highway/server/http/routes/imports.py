@@ -11,7 +11,7 @@ from pydantic import Base64Bytes, TypeAdapter, ValidationError
 
 from highway.broker.history_logs import history_log_of, is_history_log
 from highway.broker.logs.feed import Feed
-from highway.config.history_space import free_history_bytes
+from highway.config.topics.history_space import free_history_bytes
 from highway.foundations.turns import in_turns
 from highway.foundations.typos import nearest
 from highway.history.import_writer import append_imports

@@ -5,9 +5,9 @@ from typing import Annotated
 from aiohttp import web
 from pydantic import AfterValidator, BaseModel, Field, ValidationError
 
+from highway.config.forwarders.sinks import SinkSection
+from highway.config.forwarders.unpack import DescriptorsError, UnpackSection
 from highway.config.sections import valid_filter
-from highway.config.sinks import SinkSection
-from highway.config.unpack import DescriptorsError, UnpackSection
 from highway.server.http import models
 from highway.server.http.api import Api
 from highway.server.http.authorisation import require_unix_socket

@@ -8,8 +8,8 @@ import json
 from aiohttp import web
 
 from highway.broker.extensions.replay_requests import FromKind, parse_from
-from highway.config.passwords import MAX_STORED_NAMES, secret_fault, stored_name_fault
-from highway.config.units import parse_duration
+from highway.config.auth.passwords import MAX_STORED_NAMES, secret_fault, stored_name_fault
+from highway.config.files.units import parse_duration
 from highway.errors import ProtocolError
 from highway.foundations.turns import in_turns
 from highway.server.http.models import UserSecret

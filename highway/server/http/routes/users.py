@@ -13,7 +13,7 @@ from functools import partial
 from aiohttp import web
 
 from highway.broker.access.stored_users import StoredUsers
-from highway.config.passwords import MAX_STORED_NAMES, random_secret
+from highway.config.auth.passwords import MAX_STORED_NAMES, random_secret
 from highway.foundations.callbacks import result_of
 from highway.foundations.coroutines import run
 from highway.foundations.turns import in_turns

@@ -5,10 +5,10 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from highway.broker.history_logs import history_log_of, is_history_log, message_log_of
+from highway.config.files.units import UNLIMITED, format_duration, format_size
+from highway.config.files.yaml_loader import Document
 from highway.config.problems import KeyPath
 from highway.config.schema import LONGEST_HISTORY_MS, LogKeys, TopicSection
-from highway.config.units import UNLIMITED, format_duration, format_size
-from highway.config.yaml_loader import Document
 from highway.storage.settings import DAY_MS, KIB, MIB, LogSettings
 
 DEFAULT_HISTORY_BYTES = 10 * 1024 * MIB

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from highway.broker.topic_tables import TopicMap
+from highway.config.files.yaml_loader import Document
 from highway.config.problems import KeyPath
-from highway.config.yaml_loader import Document
 
 OTHER_LOG = "other"
 OTHER_FILTER = "#"

@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from highway.broker.history_logs import history_log_of
-from highway.config.history import HistoryLimits, history_limits
+from highway.config.changes.topic_moves import Move, Route, moved_topics
+from highway.config.files.units import format_size
 from highway.config.settings import Settings
-from highway.config.topic_entries import Coverage
-from highway.config.topic_moves import Move, Route, moved_topics
-from highway.config.units import format_size
+from highway.config.topics.history import HistoryLimits, history_limits
+from highway.config.topics.topic_entries import Coverage
 from highway.descriptions import UNDESCRIBED, Description
 from highway.foundations.matching import DOLLAR_TOPICS
 

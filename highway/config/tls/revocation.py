@@ -13,7 +13,7 @@ from pathlib import Path
 
 from cryptography import x509
 
-from highway.config.text_files import TextFileError, read_bytes
+from highway.config.files.text_files import TextFileError, read_bytes
 from highway.errors import CertificateError
 
 _MAX_FILE_BYTES = 64 * 1024 * 1024

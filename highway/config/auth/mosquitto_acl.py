@@ -10,10 +10,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
+from highway.config.files.text_files import numbered_lines
 from highway.config.problems import MAX_PROBLEMS
 from highway.config.schema import check_acl_filter
 from highway.config.sections import valid_filter
-from highway.config.text_files import numbered_lines
 
 Rule: TypeAlias = dict[str, Any]  # one item of the `auth.acl` list
 

@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from highway.config.files.yaml_loader import Document
 from highway.config.problems import KeyPath
 from highway.config.sections import Section
-from highway.config.yaml_loader import Document
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,13 +5,13 @@ from typing import Any
 
 import yaml
 
-from highway.config.other_log import keys_from_defaults
+from highway.config.files.variables import escape
+from highway.config.files.yaml_loader import Document
+from highway.config.forwarders.sink_urls import KINDS_WITH_URL, MaskedUrl
 from highway.config.problems import KeyPath
 from highway.config.schema import LogKeys
 from highway.config.settings import Settings
-from highway.config.sink_urls import KINDS_WITH_URL, MaskedUrl
-from highway.config.variables import escape
-from highway.config.yaml_loader import Document
+from highway.config.topics.other_log import keys_from_defaults
 from highway.foundations.log_lines import hide_credentials
 
 # Prefer libyaml, which is five times faster, because a reload writes YAML while clients publish.

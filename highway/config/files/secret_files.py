@@ -11,7 +11,7 @@ import stat
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from highway.config.text_files import TextFileError, decode_text, read_bytes, why_unreadable
+from highway.config.files.text_files import TextFileError, decode_text, read_bytes, why_unreadable
 from highway.errors import HighwayError
 
 _MAX_BYTES = 1024 * 1024

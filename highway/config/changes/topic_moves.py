@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from highway.broker.topic_tables import TopicMap
-from highway.config.topic_entries import Coverage
+from highway.config.topics.topic_entries import Coverage
 from highway.mqtt.topics import intersection, levels_cover, split_levels
 
 

@@ -7,10 +7,10 @@ from typing import Annotated, Any, Literal, Self, TypeAlias
 
 from pydantic import AfterValidator, BeforeValidator, Field, TypeAdapter, WrapValidator, model_validator
 
-from highway.config.alarms import AlarmSection, Number
+from highway.config.files.yaml_loader import Document
 from highway.config.problems import KeyPath
 from highway.config.sections import Section, matching
-from highway.config.yaml_loader import Document
+from highway.config.topics.alarms import AlarmSection, Number
 from highway.descriptions import SENML, SENML_TIME, DescribedField, Description, as_paths
 from highway.exporting.rows import RESERVED_NAMES
 from highway.readings.decoding import COMMIT_TIME, FIELD_PATTERN
@@ -133,7 +133,7 @@ class FieldSection(Section):
 
 
 def _allow_names_alone(schema: dict[str, Any]) -> None:
-    """Let the JSON schema accept `fields: [temp]` and a bare `temp:`. `spelling.py` expands both short forms."""
+    """Let the JSON schema accept `fields: [temp]` and a bare `temp:`. `files/spelling.py` expands both short forms."""
     by_name = {key: schema.pop(key) for key in ("additionalProperties", "type")}
     by_name["additionalProperties"] = {"anyOf": [by_name["additionalProperties"], {"type": "null"}]}
     schema["anyOf"] = [by_name, {"type": "array", "items": {"type": ["string", "object"]}}]

@@ -24,13 +24,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from highway.config.files.secret_files import SecretError, read_private_file
+from highway.config.files.text_files import decode_text, numbered_lines
+from highway.config.problems import MAX_PROBLEMS
 from highway.errors import HighwayError
 from highway.storage import DISK
 from highway.storage.disk.small_files import NewFile
-
-from .problems import MAX_PROBLEMS
-from .secret_files import SecretError, read_private_file
-from .text_files import decode_text, numbered_lines
 
 # The parameters of mosquitto 2.1: a check takes 46 MiB and about 40 ms.
 _ARGON2_TIME, _ARGON2_KIB, _ARGON2_LANES = 1, 47_104, 1

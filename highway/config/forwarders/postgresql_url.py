@@ -10,7 +10,7 @@ import ssl
 from typing import NamedTuple
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
-from highway.config.sink_urls import split_url
+from highway.config.forwarders.sink_urls import split_url
 from highway.errors import HighwayError
 
 # libpq parameters that the sink ignores. Its own `timeout` detects a dead connection, and its single connection needs

@@ -23,6 +23,8 @@ from pydantic import AfterValidator, Discriminator, Field, Tag, model_validator
 
 from highway.broker.access.authorisation import ALARMS, is_reserved
 from highway.broker.access.token_bucket import Rate
+from highway.config.files.units import format_address, parse_address
+from highway.config.files.yaml_loader import Document
 from highway.config.problems import KeyPath
 from highway.config.sections import (
     Backoff,
@@ -36,8 +38,6 @@ from highway.config.sections import (
     matching,
     valid_filter,
 )
-from highway.config.units import format_address, parse_address
-from highway.config.yaml_loader import Document
 from highway.errors import CertificateError, MqttError
 from highway.foundations.tls import client_context
 from highway.mqtt.topics import intersection, matches, validate_topic_name

@@ -10,17 +10,17 @@ from urllib.parse import parse_qs, urlsplit
 from pydantic import AfterValidator, Field, model_validator
 
 from highway.broker.access.authorisation import is_reserved
-from highway.config.descriptions import LOG_COLUMNS, NAME, PayloadField, ValueType
-from highway.config.kafka import KafkaSection
-from highway.config.postgresql_url import translate_url
+from highway.config.files.secret_files import SecretError
+from highway.config.files.yaml_loader import Document
+from highway.config.forwarders.kafka import KafkaSection
+from highway.config.forwarders.postgresql_url import translate_url
+from highway.config.forwarders.sink_kinds import SinkKind, TargetSection
+from highway.config.forwarders.sink_urls import split_url
+from highway.config.forwarders.unpack import UnpackSection
 from highway.config.problems import KeyPath
-from highway.config.secret_files import SecretError
 from highway.config.sections import Backoff, FilePath, SecretFileSection, Section, duration, matching, valid_filter
-from highway.config.sink_kinds import SinkKind, TargetSection
-from highway.config.sink_urls import split_url
-from highway.config.topic_entries import Coverage
-from highway.config.unpack import UnpackSection
-from highway.config.yaml_loader import Document
+from highway.config.topics.descriptions import LOG_COLUMNS, NAME, PayloadField, ValueType
+from highway.config.topics.topic_entries import Coverage
 from highway.descriptions import Description
 from highway.errors import CertificateError, HighwayError
 from highway.exporting.rows import RESERVED_NAMES

@@ -11,11 +11,11 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
-from highway.config.certificate_fields import Certificate, read_certificates
+from highway.config.files.text_files import TextFileError, read_bytes
+from highway.config.files.yaml_loader import Document
 from highway.config.problems import KeyPath
 from highway.config.schema import ConfigFile, TlsSection
-from highway.config.text_files import TextFileError, read_bytes
-from highway.config.yaml_loader import Document
+from highway.config.tls.certificate_fields import Certificate, read_certificates
 from highway.errors import CertificateError
 from highway.foundations.log_lines import counted, rfc3339
 
@@ -137,7 +137,7 @@ def _latest(expiries: Iterable[Expiry]) -> tuple[Expiry, ...]:
 def _revocation_lists(crlfile: str | None) -> tuple[Expiry, ...]:
     if crlfile is None:
         return ()
-    from highway.config.revocation import period, read_lists  # noqa: PLC0415  its library uses much memory
+    from highway.config.tls.revocation import period, read_lists  # noqa: PLC0415  its library uses much memory
 
     found = []
     with suppress(CertificateError):  # `check_listeners` reports an unusable file

@@ -8,8 +8,8 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
+from highway.config.files.yaml_loader import Node
 from highway.config.problems import KeyPath, is_secret_name
-from highway.config.yaml_loader import Node
 
 _VARIABLE = re.compile(r"\$\$\{|\$\{(?P<name>[A-Za-z_]\w*)(?::-(?P<default>[^{}]*))?\}", re.ASCII)
 _WITHOUT_BRACES = re.compile(r"\$([A-Za-z_]\w*)", re.ASCII)

@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
 
+from highway.config.files.units import format_size
 from highway.config.problems import Mark
-from highway.config.units import format_size
 from highway.errors import HighwayError
 
 # Maps a file's first bytes to its encoding. UTF-32 comes first, because its byte order mark begins like UTF-16's.

@@ -7,7 +7,7 @@ from typing import Any
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
-from highway.config.unpack import DescriptorsError, UnpackSection
+from highway.config.forwarders.unpack import DescriptorsError, UnpackSection
 from highway.foundations.typos import nearest
 
 _PROTOC = "protoc --include_imports --descriptor_set_out=NAME.desc NAME.proto"

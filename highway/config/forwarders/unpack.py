@@ -7,10 +7,10 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Field, PrivateAttr
 
 from highway.broker.devices import MAX_TOPIC_BYTES, MAX_TOPICS
-from highway.config.descriptions import PayloadField
+from highway.config.files.text_files import TextFileError, read_bytes
+from highway.config.forwarders.sink_kinds import TargetSection
 from highway.config.sections import FilePath
-from highway.config.sink_kinds import TargetSection
-from highway.config.text_files import TextFileError, read_bytes
+from highway.config.topics.descriptions import PayloadField
 from highway.errors import HighwayError
 from highway.foundations.extras import is_installed
 from highway.readings.decoding import FIELD_PATTERN

@@ -3,10 +3,10 @@
 from typing import Any
 
 from highway.broker.access.authorisation import ALARMS
+from highway.config.files.units import format_duration, format_size
+from highway.config.files.yaml_loader import Document
 from highway.config.schema import ConfigFile, LogKeys, TopicSection
-from highway.config.topic_entries import ALARMS_LOG, DOLLAR_LOG, OTHER_FILTER, OTHER_LOG
-from highway.config.units import format_duration, format_size
-from highway.config.yaml_loader import Document
+from highway.config.topics.topic_entries import ALARMS_LOG, DOLLAR_LOG, OTHER_FILTER, OTHER_LOG
 from highway.foundations.matching import DOLLAR_TOPICS
 from highway.storage.settings import DAY_MS, MIB
 

@@ -4,11 +4,11 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
 
+from highway.config.files.units import parse_address
+from highway.config.files.yaml_loader import Document
+from highway.config.forwarders.sink_kinds import TargetSection
 from highway.config.problems import KeyPath
 from highway.config.sections import FilePath, SecretFileSection, matching, size
-from highway.config.sink_kinds import TargetSection
-from highway.config.units import parse_address
-from highway.config.yaml_loader import Document
 from highway.errors import CertificateError
 from highway.foundations.tls import client_context
 

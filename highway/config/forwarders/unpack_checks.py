@@ -2,9 +2,8 @@
 
 from collections.abc import Iterator, Sequence
 
-from highway.config.problems import KeyPath
-from highway.config.schema import ConfigFile, TopicSection
-from highway.config.unpack import (
+from highway.config.files.yaml_loader import Document
+from highway.config.forwarders.unpack import (
     DEVICE,
     KEY,
     SOURCE_LEVEL,
@@ -14,7 +13,8 @@ from highway.config.unpack import (
     DescriptorsError,
     UnpackSection,
 )
-from highway.config.yaml_loader import Document
+from highway.config.problems import KeyPath
+from highway.config.schema import ConfigFile, TopicSection
 from highway.foundations.extras import install_command
 from highway.mqtt.topics import intersection, matches
 
@@ -56,7 +56,7 @@ def _check_message_type(document: Document, path: KeyPath, unpack: UnpackSection
     elif missing := [f"`{key}`, {meaning}" for key, meaning in _PROTOBUF_KEYS.items() if key not in given]:
         document.add((*path, "format"), f"Protobuf needs {', and '.join(missing)}")
     elif not unpack.missing_extra():
-        from highway.config.unpack_descriptors import message_class_of  # noqa: PLC0415  needs the extra
+        from highway.config.forwarders.unpack_descriptors import message_class_of  # noqa: PLC0415  needs the extra
 
         try:
             message_class_of(unpack)

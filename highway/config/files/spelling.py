@@ -8,10 +8,10 @@ from functools import cache
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
+from highway.config.files.units import parse_address
+from highway.config.files.yaml_loader import MISSING_VALUE, Node, resolve_plain
 from highway.config.schema import ConfigFile, HttpSection, ListenerSection, TopicSection
 from highway.config.sections import Section
-from highway.config.units import parse_address
-from highway.config.yaml_loader import MISSING_VALUE, Node, resolve_plain
 
 _SWITCH = {"yes": True, "on": True, "true": True, "no": False, "off": False, "false": False}
 

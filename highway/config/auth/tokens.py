@@ -7,11 +7,11 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, ValidationInfo
 
+from highway.config.files.text_files import TextFileError, read_text
+from highway.config.files.units import is_host, is_loopback
+from highway.config.files.yaml_loader import Document
 from highway.config.problems import KeyPath
 from highway.config.sections import FilePath, Section, absolute_path
-from highway.config.text_files import TextFileError, read_text
-from highway.config.units import is_host, is_loopback
-from highway.config.yaml_loader import Document
 from highway.errors import CertificateError, KeySetError
 from highway.foundations.tls import client_context
 
@@ -138,7 +138,7 @@ def _cafile_fault(section: JwtSection) -> str:
 
 
 def _read_key_file(document: Document, path: Path) -> str:
-    from highway.config.key_sets import parse_key_set  # noqa: PLC0415  its libraries use much memory
+    from highway.config.auth.key_sets import parse_key_set  # noqa: PLC0415  its libraries use much memory
 
     text = ""
     try:

@@ -14,14 +14,14 @@ from typing import Any
 
 from highway.broker.history_logs import is_history_log, message_log_of
 from highway.config.access import HttpTokens
-from highway.config.history_changes import HistoryRules, StoredHistories, history_warnings, routes_of
+from highway.config.changes.history_changes import HistoryRules, StoredHistories, history_warnings, routes_of
+from highway.config.changes.topic_moves import moved_topics
+from highway.config.files.secret_files import is_credential
+from highway.config.files.yaml_output import to_tree
+from highway.config.forwarders.sink_urls import KINDS_WITH_URL, MaskedUrl
 from highway.config.schema import HttpSection, ListenerSection
-from highway.config.secret_files import is_credential
 from highway.config.settings import Settings, to_settings
-from highway.config.sink_urls import KINDS_WITH_URL, MaskedUrl
-from highway.config.topic_entries import BUILT_IN_LOGS, OTHER_LOG
-from highway.config.topic_moves import moved_topics
-from highway.config.yaml_output import to_tree
+from highway.config.topics.topic_entries import BUILT_IN_LOGS, OTHER_LOG
 from highway.foundations.log_lines import counted, hide_credentials
 from highway.storage import Deletion, LogSettings
 from highway.storage.settings import Durability

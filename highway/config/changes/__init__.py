@@ -1,0 +1,1 @@
+"""What a change of the configuration does to the broker and its stored data."""

@@ -1,0 +1,1 @@
+"""`bridges:` and `sinks:` of the configuration."""

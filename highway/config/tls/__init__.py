@@ -1,0 +1,1 @@
+"""The certificates and revocation lists of a configuration, and their expiry."""
