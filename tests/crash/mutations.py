@@ -36,7 +36,7 @@ PYTEST = (sys.executable, "-m", "pytest", "-xq", "--no-header", "-pno:cacheprovi
 
 BULK = "tests/storage/test_bulk_writes.py"
 CRASHES = "tests/storage/test_crash.py"
-ONE_TOPIC = "tests/broker/test_reading_one_topic.py::test_topics_in_many_small_appends_are_found"
+ONE_TOPIC = "tests/broker/logs/test_reading_one_topic.py::test_topics_in_many_small_appends_are_found"
 COMPACTION = (
     "tests/storage/test_compaction.py"
     "::test_a_crash_at_any_operation_keeps_the_newest_records_and_restores_no_deleted_ones"
@@ -510,7 +510,9 @@ DELIVERY_MUTANTS = (
         "highway/broker/delivery/groups/cursor.py",
         "if offset < self.next_offset:",
         "self._offset = max(self._offset, offset + 1)\n        if offset < self.next_offset:",
-        ("tests/broker/test_shared.py::test_a_returned_message_above_the_stored_position_hides_no_others",),
+        (
+            "tests/broker/delivery/groups/test_shared.py::test_a_returned_message_above_the_stored_position_hides_no_others",
+        ),
     ),
     Mutant(
         "rebuilt postings skip the frames that were appended meanwhile",
@@ -524,7 +526,7 @@ DELIVERY_MUTANTS = (
         "highway/broker/sessions/online_reader.py",
         "permission=reader.permission,",
         "permission=Permission.SUBSCRIBE,",
-        ("tests/broker/test_authorisation.py",),
+        ("tests/broker/access/test_authorisation.py",),
     ),
     Mutant(
         "the end of a pause schedules no delivery",
@@ -552,7 +554,7 @@ DELIVERY_MUTANTS = (
         "highway/broker/logs/routing_epochs.py",
         "one.ends.get(log, 0)",
         "0",
-        ("tests/broker/test_routing_epochs.py::test_what_a_log_has_lost_before_a_topic_came_is_not_reported",),
+        ("tests/broker/logs/test_routing_epochs.py::test_what_a_log_has_lost_before_a_topic_came_is_not_reported",),
     ),
     Mutant(
         "only the newest epoch says where a subscription begins",
@@ -561,7 +563,7 @@ DELIVERY_MUTANTS = (
         "if True:",
         (
             (
-                "tests/broker/test_logs_in_between.py"
+                "tests/broker/logs/test_logs_in_between.py"
                 "::test_after_the_entries_have_changed_twice_a_command_is_kept_or_reported"
             ),
         ),
@@ -571,21 +573,25 @@ DELIVERY_MUTANTS = (
         "highway/broker/settings.py",
         "return *self.entries, replace(rest, topic_filter=DOLLAR_TOPICS)",
         "return self.entries",
-        ("tests/broker/test_dollar_topics.py::test_a_subscriber_with_a_small_window_gets_every_message",),
+        ("tests/broker/publishing/test_dollar_topics.py::test_a_subscriber_with_a_small_window_gets_every_message",),
     ),
     Mutant(
         "a new filter hides what older ones are owed",
         "highway/broker/sessions/positions.py",
         "DoneBelow(start, subscription.topic_filter, unless)",
         "DoneBelow(start, subscription.topic_filter)",
-        ("tests/broker/test_changing_filters.py::test_a_wider_filter_takes_over_what_the_narrow_one_has_missed",),
+        (
+            "tests/broker/sessions/test_changing_filters.py::test_a_wider_filter_takes_over_what_the_narrow_one_has_missed",
+        ),
     ),
     Mutant(
         "a step back repeats the messages of other filters",
         "highway/broker/sessions/positions.py",
         "for subscription in reader.reading(feed):",
         "for subscription in ():",
-        ("tests/broker/test_changing_filters.py::test_a_resumed_filter_does_not_repeat_what_another_one_has_got",),
+        (
+            "tests/broker/sessions/test_changing_filters.py::test_a_resumed_filter_does_not_repeat_what_another_one_has_got",
+        ),
     ),
     Mutant(
         "the topics of a paused subscription continue at the cursor",
@@ -613,21 +619,21 @@ DELIVERY_MUTANTS = (
         "highway/broker/sessions/positions.py",
         "if _inherit(reader, heir, subscription):",
         "if False:",
-        ("tests/broker/test_changing_filters.py",),
+        ("tests/broker/sessions/test_changing_filters.py",),
     ),
     Mutant(
         "a moved topic holds up its whole log",
         "highway/broker/logs/moved_topics.py",
         "if stuck is None:",
         "if True:",
-        ("tests/broker/test_moved_topics.py::test_only_the_moved_topics_wait_for_a_delayed_log",),
+        ("tests/broker/logs/test_moved_topics.py::test_only_the_moved_topics_wait_for_a_delayed_log",),
     ),
     Mutant(
         "a message takes the delay that its entry has now",
         "highway/broker/logs/delays.py",
         "self._earlier[name] = found",
         "pass",
-        ("tests/broker/test_moved_topics.py::test_a_message_keeps_its_delay_when_the_delay_is_removed",),
+        ("tests/broker/logs/test_moved_topics.py::test_a_message_keeps_its_delay_when_the_delay_is_removed",),
     ),
     Mutant(
         "a power cut counts as a kill",
@@ -641,14 +647,14 @@ DELIVERY_MUTANTS = (
         "highway/broker/sessions/recipient.py",
         "if self.permissions is None or not topic_name",
         "if True",
-        ("tests/broker/test_true_notices.py::test_a_gap_in_the_log_of_a_denied_topic_is_not_reported",),
+        ("tests/broker/delivery/test_true_notices.py::test_a_gap_in_the_log_of_a_denied_topic_is_not_reported",),
     ),
     Mutant(
         "a group stores nothing for QoS 2 to a clean member",
         "highway/broker/delivery/groups/group.py",
         "if sessions and self.is_durable:",
         "if any(one.persistent for one in sessions):",
-        ("tests/broker/test_group_as_one_reader.py::test_what_a_clean_member_got_goes_to_no_other",),
+        ("tests/broker/delivery/groups/test_group_as_one_reader.py::test_what_a_clean_member_got_goes_to_no_other",),
     ),
 )
 
