@@ -1,4 +1,4 @@
-"""Collect stored data for the configuration comparison in `config/changes/history_changes.py`, and run it at startup."""
+"""Collect stored data for the configuration comparison (`config/changes/history_changes.py`), and run it at startup."""
 
 import logging
 from collections.abc import Mapping
