@@ -42,6 +42,7 @@ RANKS = {
     "broker": 3,
     "jetstream": 3,
     "callbacks": 3,
+    "engine_options": 2.5,
     "mqtt": 2,
     "storage": 2,
     "matching": 1,

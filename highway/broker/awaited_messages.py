@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from highway.errors import OffsetError, StorageError
 from highway.foundations.coroutines import answer_to, run, wait_for
+from highway.foundations.engine_options import settled_age_ms
 from highway.foundations.log_lines import about, counted
 from highway.foundations.record_fields import FLAGS, TOPIC
 from highway.storage import AGE, FLAG_QOS_MASK, SIZE, Record, skip_gaps
@@ -435,7 +436,7 @@ class AwaitedMessages:
         retention_ms = feed.log.settings.retention_ms
         if retention_ms is None or self._has_built_in_retention(feed):
             return False
-        return self._core.time.settled_age_ms(copy.commit_ms) > retention_ms
+        return settled_age_ms(self._core.time, copy.commit_ms) > retention_ms
 
 
 def _positions(subscribers: Subscribers, feed: Feed) -> set[int]:

@@ -394,11 +394,6 @@ class StreamLog(EntryStream):
     ) -> None:
         self._answer(self._load(self._skip(offset), topics), done)
 
-    def scan(
-        self, offset: int, topics: frozenset[bytes], done: Callable[[list[RecordBatch] | StorageError], None]
-    ) -> None:
-        self.load(offset, lambda found: done([found] if isinstance(found, RecordBatch) else found), topics)
-
     async def _load(self, offset: int, topics: frozenset[bytes]) -> RecordBatch:
         found = await self._index.read(offset, topics) if topics else offset
         return await self._batch_at(found) if isinstance(found, int) else found

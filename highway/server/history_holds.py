@@ -31,6 +31,7 @@ from highway.broker.logs.feed import messages_between
 from highway.config.topics.history import HistoryLimits, history_limits
 from highway.errors import StorageError
 from highway.foundations.callbacks import result_of
+from highway.foundations.engine_options import settled_age_ms
 from highway.foundations.log_lines import rfc3339
 from highway.foundations.stored_keys import HISTORY_LIMITS
 from highway.history.ends import end_put, logs_with_writer, read_end
@@ -245,7 +246,7 @@ class HistoryHolds:
                 continue
             if hold.since_ms is None:
                 decisions[log] = Decision(accepted, hold._replace(since_ms=time.now_ms()))
-            elif time.settled_age_ms(hold.since_ms) >= HOLD_MS:
+            elif settled_age_ms(time, hold.since_ms) >= HOLD_MS:
                 decisions[log] = Decision(hold.limits)
                 step = hold.limits.lowered_from(accepted)
                 logger.warning(

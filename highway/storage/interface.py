@@ -51,12 +51,6 @@ class Times(Protocol):
         or `Log.offset_younger_than`, because subtracting commit times is valid only within one run.
         """
 
-    def settled_age_ms(self, commit_ms: int) -> int:
-        """Return the age by which housekeeping deletes: `age_ms`, but at first without the downtime before this run.
-
-        In the first SETTLING_MS of a run, readers are still connecting, and NTP may still correct the wall clock.
-        """
-
     def older_age_ms(self, commit_ms: int) -> int:
         """Return the larger of `age_ms` and the age by the wall clock, even if that clock is doubted.
 
@@ -184,11 +178,6 @@ class Log(Protocol):
         `done` gets an OffsetNotFoundError if there is no such batch, and another StorageError if it can't be read now;
         then try again later.
         """
-
-    def scan(
-        self, offset: int, topics: frozenset[bytes], done: Callable[[list[RecordBatch] | StorageError], None]
-    ) -> None:
-        """Like `load`, but faster for a single pass: `done` gets one or more batches, which needn't be cached."""
 
     def first_match(self, offset: int, topics: frozenset[bytes]) -> int:
         """Return the first offset from `offset` on that may match `topics`, without reading from disk."""

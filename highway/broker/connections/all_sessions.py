@@ -28,6 +28,7 @@ from highway.broker.sessions.stuck import StuckSessions
 from highway.broker.small_mappings import NO_ITEMS, with_item, without
 from highway.broker.topic_tables import TopicCache
 from highway.foundations.coroutines import run
+from highway.foundations.engine_options import settled_age_ms
 from highway.foundations.stored_keys import UNRELEASED
 from highway.storage import Durability
 
@@ -185,7 +186,7 @@ class Sessions(dict[str, Session]):
 
     def _end_if_settled(self, session: Session) -> None:
         """End an expired session, unless only the downtime before a recent start makes it so old."""
-        if session.has_expired and self._core.time.settled_age_ms(session.since_ms) >= (session.expiry_ms or 0):
+        if session.has_expired and settled_age_ms(self._core.time, session.since_ms) >= (session.expiry_ms or 0):
             self._end_if_expired(session)
 
     def _end_if_expired(self, session: Session) -> None:

@@ -23,6 +23,7 @@ from highway.broker.topic_tables import TopicCache, TopicMap
 from highway.broker.turns import let_others_run
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.foundations.coroutines import answer_to
+from highway.foundations.engine_options import load_ahead
 from highway.foundations.log_lines import about
 from highway.storage import CORRUPTION, RecordBatch
 
@@ -172,7 +173,7 @@ class _Stage:
         log = self._feed.log
         if (batch := log.read(offset)) is not None:
             return [batch]
-        found: list[RecordBatch] | StorageError = await answer_to(partial(log.scan, offset, topic_filters))
+        found: list[RecordBatch] | StorageError = await answer_to(partial(load_ahead, log, offset, topic_filters))
         if isinstance(found, OffsetNotFoundError):
             return []
         if isinstance(found, StorageError):

@@ -1,0 +1,29 @@
+"""Methods that a storage engine may offer beside the protocols of `highway.storage`, each with its fallback.
+
+The protocols get no new methods, because an engine that was written for a release must keep working.
+"""
+
+from collections.abc import Callable
+
+from highway.errors import StorageError
+from highway.storage import Log, RecordBatch, Times
+
+
+def load_ahead(
+    log: Log, offset: int, topics: frozenset[bytes], done: Callable[[list[RecordBatch] | StorageError], None]
+) -> None:
+    """Like `Log.load`, for a single pass: `done` gets one or more batches, which needn't be decoded or cached."""
+    if (scan := getattr(log, "scan", None)) is not None:
+        scan(offset, topics, done)
+    else:
+        start = max(offset, log.log_start_offset)
+        log.load(start, lambda found: done([found] if isinstance(found, RecordBatch) else found), topics)
+
+
+def settled_age_ms(time: Times, commit_ms: int) -> int:
+    """Return the age by which housekeeping deletes: `Times.age_ms`, but at first without the downtime before this run.
+
+    In the first SETTLING_MS of a run, readers are still connecting, and NTP may still correct the wall clock.
+    """
+    age_ms: Callable[[int], int] = getattr(time, "settled_age_ms", time.age_ms)
+    return age_ms(commit_ms)
