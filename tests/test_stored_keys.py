@@ -9,7 +9,7 @@ from highway.foundations.stored_keys import TABLE, describe
 from tests.harness.broker_process import ROOT
 from tests.harness.stored_state import unknown_keys
 from tests.releases.archives import unpack
-from tests.releases.record import RELEASES
+from tests.releases.recorded import RELEASES
 
 ARCHIVES = sorted(RELEASES.rglob("embedded.tar.xz"))
 # Such as b"s/", b"V/p\0", b"%b/%b\0" and f"s/{name}".encode().

@@ -11,7 +11,7 @@ from tests.harness.broker_process import ROOT, BrokerProcess, free_port, wait_un
 from tests.harness.commands import highway, run_at
 from tests.harness.http import ask, request
 from tests.releases.archives import unpack
-from tests.releases.record import RELEASES
+from tests.releases.recorded import RELEASES
 
 pytestmark = pytest.mark.slow
 

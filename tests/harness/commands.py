@@ -11,7 +11,7 @@ from unittest import mock
 
 from highway.cli import main
 
-__all__ = ["CommandResult", "highway", "run_at"]
+__all__ = ["CommandResult", "highway", "output_of", "run_at"]
 
 
 class CommandResult(NamedTuple):
@@ -35,6 +35,13 @@ def highway(*words: object, stdin: bytes = b"") -> CommandResult:
         code = main.run([str(word) for word in words])
         out.flush()
     return CommandResult(code, out.buffer.getvalue(), err.getvalue())
+
+
+def output_of(*words: object) -> bytes:
+    """Run a command that must succeed, and return its output."""
+    ran = highway(*words)
+    assert ran.code == 0, ran.err
+    return ran.out
 
 
 def run_at(broker, *words: object) -> CommandResult:

@@ -7,9 +7,10 @@ import sys
 import pytest
 
 from tests.harness.broker_process import ROOT
+from tests.releases.recorded import COMMITS
 
 LAST_RELEASE = "0.9.0"
-LAST_RELEASE_COMMIT = "744f95ba"
+LAST_RELEASE_COMMIT = COMMITS[LAST_RELEASE]
 
 
 def program_of(commit, folder):

@@ -1,12 +1,14 @@
 """Record what a release offers and stores: `python -m tests.releases.record TAG`.
 
-It installs a tag or commit of this repository in a temporary folder, and writes `tests/releases/TAG/`. Commit that
-folder, and never change it. The release must be 0.6.0 or later. PostgreSQL must be installed.
+It installs a tag or commit of this repository in a temporary folder, writes `tests/releases/VERSION/`, and adds a line to
+`commits.txt`. Commit both, and never change the folder. The lists get only the lines that no earlier release has.
+PostgreSQL must be installed.
 
 Wait 20 minutes before you test the new folder. The tests continue pending alarms with readings that are dated up to nine
 minutes later, and only after a longer outage do these count as buffered readings.
 """
 
+import re
 import subprocess
 import sys
 import tarfile
@@ -16,19 +18,18 @@ from pathlib import Path
 from tests.harness.broker_process import ROOT
 from tests.jetstream.server import NatsServer
 from tests.releases import details, operations, partners, sensors, stored
+from tests.releases.recorded import COMMITS, COMMITS_FILE, RELEASES, released
 from tests.releases.served import served
-
-RELEASES = Path(__file__).parent
 
 
 def output(*command):
     return subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
 
 
-def install(release, folder):
+def install(commit, folder):
     """Return the command that runs Python with the release, and without this checkout."""
     source, python = folder / "source.tar", folder / "env" / "bin" / "python"
-    output("git", "archive", "--prefix", "source/", "--output", source, release)
+    output("git", "archive", "--prefix", "source/", "--output", source, commit)
     output(sys.executable, "-m", "venv", folder / "env")
     output(python, "-m", "pip", "install", "--quiet", f"{source}[jetstream,notify,postgresql,sparkplug]")
     return [str(python), "-I"]
@@ -45,8 +46,10 @@ def pack(target, *folders):
             archive.add(folder, folder.name, filter=clean)
 
 
-def write_lines(path, lines):
-    path.write_text("".join(f"{line}\n" for line in sorted(lines)), encoding="utf-8")
+def write_additions(path, lines):
+    """Write the lines that no recorded release has in its list of the same name."""
+    additions = set(lines) - released(path.name)
+    path.write_text("".join(f"{line}\n" for line in sorted(additions)), encoding="utf-8")
 
 
 def write_details(directory, program, nats=None):
@@ -79,22 +82,34 @@ def record_data(write, program, target):
         nats.end()
 
 
-def main(release):
+def version_of(commit):
+    source = output("git", "show", f"{commit}:highway/__init__.py").decode()
+    return re.search(r'^__version__ = "(.+)"', source, re.MULTILINE)[1]
+
+
+def main(tag):
+    commit = output("git", "rev-parse", "--short=8", f"{tag}^{{commit}}").decode().strip()
+    release = version_of(commit)
+    if release in COMMITS:
+        sys.exit(f"{tag} has the version {release}, which is already recorded from the commit {COMMITS[release]}")
     with tempfile.TemporaryDirectory() as name:
         folder, target = Path(name), RELEASES / release
-        python = install(release, folder)
+        python = install(commit, folder)
         program = [*python, "-m", "highway"]
         for path in (target, folder / "served"):
             path.mkdir(exist_ok=True)
         listing = set(output(*python, RELEASES / "declared.py").decode().splitlines())
         listing |= served(folder / "served", program, lambda *words: output(*program, *words))
-        write_lines(target / "listing.txt", listing)
-        write_lines(target / "signatures.txt", output(*python, RELEASES / "signatures.py").decode().splitlines())
+        write_additions(target / "listing.txt", listing)
+        write_additions(target / "signatures.txt", output(*python, RELEASES / "signatures.py").decode().splitlines())
         record_data(stored.write, program, target)
         record_data(write_details, program, target / "details")
         record_data(partners.write, program, target / "partners")
         record_data(operations.write, program, target / "operations")
         record_data(sensors.write, program, target / "sensors")
+    # This comes last, so that a failed run can be repeated.
+    with COMMITS_FILE.open("a", encoding="utf-8") as commits:
+        commits.write(f"{release} {commit}\n")
 
 
 if __name__ == "__main__":

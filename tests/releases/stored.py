@@ -28,7 +28,7 @@ SESSIONS = {
     "replay": ("$replay/earliest/a/replay", 1, "a/replay"),
     "offsets": ("$log/earliest/+/a/offsets", 1, "a/offsets"),
 }
-FIRST_RELEASE = "6ab18e1"  # it has no bridges, no sinks, no JetStream, and no + in $log
+FIRST_RELEASE = "0.1.0-first"  # it has no bridges, no sinks, no JetStream, and no + in $log
 
 
 class Receivers:

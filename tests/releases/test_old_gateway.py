@@ -7,15 +7,16 @@ from tests.harness.access import SiteBroker
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.depth import seeds
 from tests.releases.programs import program_of, release_of
+from tests.releases.recorded import COMMITS
 
-RELEASE = "acd46afa"
+RELEASE = "0.5.0"
 
 
 @pytest.fixture
 def gateway(tmp_path):
     (tmp_path / "gateway").mkdir()
     gateway = BrokerProcess(tmp_path / "gateway")
-    gateway.program = program_of(RELEASE, tmp_path)
+    gateway.program = program_of(COMMITS[RELEASE], tmp_path)
     return gateway
 
 
@@ -26,7 +27,7 @@ def test_a_centre_follows_the_model_over_edits_and_outages(tmp_path, gateway, se
     topics = [{"from": topic_filter, "to": "%t"} for topic_filter in ("cold/#", "door/#")]
     gateway.write_config({"bridges": {"up": {"addresses": [f"127.0.0.1:{centre.port}"], "topics": topics}}})
     with centre, gateway:
-        assert release_of(gateway) == "0.5.0"
+        assert release_of(gateway) == RELEASE
         run.subscribe(centre)
         run.send(gateway, 50)
         run.compare(centre)

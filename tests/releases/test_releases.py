@@ -16,20 +16,18 @@ from highway.config.last_run import LAST_GOOD
 from highway.config.sources import Source
 from tests.harness import packets
 from tests.harness.broker_process import PROGRAM, ROOT, wait_until
-from tests.harness.commands import highway
+from tests.harness.commands import output_of
 from tests.harness.raw_client import PUBREC
 from tests.harness.stored_state import unknown_keys
 from tests.jetstream.server import NatsServer
 from tests.releases import details, operations, partners, sensors, stored
 from tests.releases.archives import unpack
-from tests.releases.declared import declared, exported_names
 from tests.releases.programs import LAST_RELEASE, LAST_RELEASE_COMMIT, program_of, release_of
-from tests.releases.record import RELEASES
-from tests.releases.served import served
+from tests.releases.recorded import RELEASES
 from tests.releases.stored import BULK, FIRST_RELEASE, MISSED, SESSIONS, Receivers, new_broker, publish_numbered
 
 ARCHIVES = sorted(RELEASES.glob("*/*.tar.xz"))
-KEPT_MESSAGES_WITH_MEMBERS = ("6ab18e1", "9b5ae81", "efab6e3c", "264fbefe")
+KEPT_MESSAGES_WITH_MEMBERS = (FIRST_RELEASE, "0.1.0", "0.2.0", "0.3.0")
 PARTNERS = sorted(RELEASES.glob("*/partners/*.tar.xz"))
 SENSORS = sorted(RELEASES.glob("*/sensors/*.tar.xz"))
 
@@ -44,33 +42,6 @@ sinks:
   web: {topics: ["a/#"], http: {url: "http://127.0.0.1:1/"}}
   parts: {topics: ["a/#"], unpack: {to: "b/{id}"}}
 """
-
-
-def lines_of(path):
-    return {line for line in path.read_text(encoding="utf-8").splitlines() if not line.startswith("#")}
-
-
-def output_of(*words):
-    ran = highway(*words)
-    assert ran.code == 0, ran.err
-    return ran.out
-
-
-@pytest.mark.smoke
-def test_everything_that_a_release_offered_is_still_offered(tmp_path):
-    today = declared() | served(tmp_path, PROGRAM, output_of)
-    missing = {path.parent.name: lines_of(path) - today for path in RELEASES.glob("*/listing.txt")}
-    missing[FIRST_RELEASE] -= lines_of(RELEASES / FIRST_RELEASE / "withdrawn.txt")
-    lines = sorted(f"{release}: {line}" for release, lines in missing.items() for line in lines)
-    assert not lines, "\n".join(lines)
-
-
-@pytest.mark.smoke
-def test_the_core_exports_no_new_name_that_no_guide_uses():
-    new = set(exported_names()) - lines_of(RELEASES / "d2793d10" / "listing.txt")
-    names = re.findall(r"^name highway\.(?:broker|storage|jetstream)\.(\w+)$", "\n".join(new), re.MULTILINE)
-    guides = "\n".join(page.read_text(encoding="utf-8") for page in (ROOT / "README.md", *ROOT.glob("docs/*.md")))
-    assert set(names) - set(re.findall(r"\w+", guides)) == set()
 
 
 def replayed(broker, topic_filter, count):
@@ -232,13 +203,13 @@ def test_the_last_release_opens_a_directory_after_a_kill_and_can_be_upgraded_aga
             assert release_of(broker) == LAST_RELEASE
             check_messages(broker)
             check_duplicates(broker, publisher)
-            check_sessions(broker, publisher, LAST_RELEASE_COMMIT, [b"in flight", *MISSED])
+            check_sessions(broker, publisher, LAST_RELEASE, [b"in flight", *MISSED])
             assert replayed(receivers.central, "site/a/out", 1) == [b"out-unsent"]
             wait_until(lambda: receivers.sunk == [b"out-unsent"])
         broker.program = PROGRAM
         with broker, broker.client("publisher") as publisher:
             check_messages(broker)
-            check_sessions(broker, publisher, LAST_RELEASE_COMMIT, [])
+            check_sessions(broker, publisher, LAST_RELEASE, [])
     assert broker.lines("ERROR") == []
     output_of("log", "verify", "--data-dir", broker.data)
 

@@ -6,15 +6,15 @@ import pytest
 
 from highway.broker import BrokerSettings
 from highway.broker.access.authorisation import AclRule, Right
-from tests.releases.record import RELEASES
+from tests.releases.recorded import COMMITS, RELEASES, added_by
 from tests.releases.signatures import differences, parse, problems, signatures
 
 pytestmark = pytest.mark.smoke
 
 
-@pytest.mark.parametrize("path", sorted(RELEASES.glob("*/signatures.txt")), ids=lambda path: path.parent.name)
-def test_every_call_that_a_release_took_still_fits(path):
-    lines = path.read_text(encoding="utf-8").splitlines()
+@pytest.mark.parametrize("release", [one for one in COMMITS if (RELEASES / one / "signatures.txt").exists()])
+def test_every_call_that_a_release_added_still_fits(release):
+    lines = sorted(added_by(release, "signatures.txt"))
     found = [f"{line}: {problem}" for line in lines for problem in problems(line)]
     assert not found, "\n".join(found)
 
