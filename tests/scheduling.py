@@ -7,13 +7,15 @@ from xdist.workermanage import WorkerController
 
 # These take longest, in `make test` or among the slow tests. If one began late, the other workers would be idle.
 LONGEST = (
-    "tests/releases/test_releases.py",
     "tests/crash",
     "tests/broker/model/test_model.py",
+    "tests/releases/test_sensors.py",
     "tests/server/http/test_dashboard.py",
     "tests/alarms/test_model.py",
     "tests/server/http/test_dashboard_freshness.py",
     "tests/erasure/test_crashes.py",
+    "tests/releases/test_operations.py",
+    "tests/releases/test_partners.py",
     "tests/releases/test_rolling_upgrade.py",
     "tests/storage/test_crash.py",
     "tests/server/health/test_kinds.py",

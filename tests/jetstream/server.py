@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -19,7 +20,8 @@ SHIPPED_PINGS = "ping_interval: 2s"  # in the `cluster` block of the examples
 class NatsServer:
     """One server that syncs each message before it acknowledges it; `sync_interval` changes that.
 
-    The servers of a cluster get their own `cluster_port` and those of all.
+    The servers of a cluster get their own `cluster_port` and those of all. `streams` is the folder `jetstream` of another
+    server, which this one takes over.
     """
 
     def __init__(
@@ -31,6 +33,7 @@ class NatsServer:
         name="",
         *,
         route_settings=SHIPPED_PINGS,
+        streams=None,
     ):
         routes = ", ".join(f'"nats://127.0.0.1:{port}"' for port in cluster_ports)
         self._cluster = ""
@@ -40,6 +43,8 @@ class NatsServer:
         self.name = name or f"server-{cluster_port}"
         self._directory = tempfile.TemporaryDirectory(prefix="highway-nats-")
         self.directory = Path(self._directory.name)
+        if streams is not None:
+            shutil.move(streams, self.directory / "jetstream")
         self.sync_interval = sync_interval
         # For clients, for monitoring. A port that the system assigns may be taken while the server is down.
         self._ports = free_port(), free_port()

@@ -1,6 +1,14 @@
 """The archives in which the sample data of releases is kept."""
 
 import tarfile
+from contextlib import contextmanager
+
+from tests.jetstream.server import NatsServer
+from tests.releases.recorded import RELEASES
+
+
+def name_of(archive):
+    return f"{archive.relative_to(RELEASES).parts[0]}-{archive.name.partition('.')[0]}"
 
 
 def unpack(path, folder):
@@ -8,3 +16,17 @@ def unpack(path, folder):
         # Python 3.11.2 of Debian 12 has no filters yet; newer versions warn without one.
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder)
+
+
+@contextmanager
+def opened(archive, folder):
+    """Unpack a data directory into `folder`. Yield a NATS server with the streams, or None if the archive has none."""
+    unpack(archive, folder)
+    if not archive.name.startswith("jetstream"):
+        yield None
+        return
+    nats = NatsServer(streams=folder / "jetstream")
+    try:
+        yield nats
+    finally:
+        nats.end()

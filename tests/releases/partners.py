@@ -183,17 +183,16 @@ def leave_sink(site, database, dump):
     wait_until(lambda: values_in(database) == [1, 2])
 
 
-def check_sink(directory, nats):
+def check_sink(directory, nats, database):
     site = Partner(directory, "data", nats=nats)
-    with Postgresql() as database:
-        for table, rows in json.loads((directory / "tables.json").read_text()).items():
-            database.query(f"CREATE TABLE {table} ({TABLES[table]})")
-            database.query(f"INSERT INTO {table} SELECT * FROM json_populate_recordset(NULL::{table}, '{rows}')")
-        site.configure(database=database, moved_to="trimmed")
-        with site.broker:
-            site.publish("readings/press", b"4")
-            wait_until(lambda: 4 in values_in(database))
-        assert values_in(database) == [1, 2, 3, 4]
+    for table, rows in json.loads((directory / "tables.json").read_text()).items():
+        database.query(f"CREATE TABLE {table} ({TABLES[table]})")
+        database.query(f"INSERT INTO {table} SELECT * FROM json_populate_recordset(NULL::{table}, '{rows}')")
+    site.configure(database=database, moved_to="trimmed")
+    with site.broker:
+        site.publish("readings/press", b"4")
+        wait_until(lambda: 4 in values_in(database))
+    assert values_in(database) == [1, 2, 3, 4]
 
 
 @contextmanager

@@ -234,15 +234,6 @@ def write(directory, program, nats=None):
     (directory / "answers.json").write_text(json.dumps(answers))
 
 
-def check_readings(directory, nats):
-    recorded = json.loads((directory / "answers.json").read_text())
-    with site_in(directory, nats) as site:
-        for run in RUNS:  # the second start also opens what this version has added
-            with site.broker:
-                check_history(site, recorded)
-                check_births(site, run)
-
-
 def check_hold(directory, nats):
     recorded = json.loads((directory / "answers.json").read_text())
     with site_in(directory, nats) as site:
@@ -255,14 +246,19 @@ def check_hold(directory, nats):
             check_history(site, recorded)
 
 
-def check_alarms(directory, nats):
+def check(directory, nats):
     recorded = json.loads((directory / "answers.json").read_text())
     with site_in(directory, nats) as site:
         with site.broker:
+            check_history(site, recorded)
+            check_births(site, "stopped")
             check_open_alarms(site, recorded)
             check_alarms_go_on(site)
             before = site.alarms()
+        # What this version has added to the earlier files opens too.
         with site.broker:
             assert site.alarms() == before
             assert sum(alarm["acknowledged_ms"] is not None for alarm in before.values()) == 3 * len(RUNS)
+            check_history(site, recorded)
+            check_births(site, "killed")
             check_mutes_end(site)

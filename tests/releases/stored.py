@@ -1,4 +1,4 @@
-"""What a release stores for the tests. `test_releases.py` has what every later version must make of it."""
+"""What a release stores for the tests. `test_stored.py` has what every later version must make of it."""
 
 import re
 import threading

@@ -3,15 +3,10 @@
 import pytest
 
 from tests.harness.broker_process import PROGRAM, BrokerProcess
-from tests.releases.programs import LAST_RELEASE, LAST_RELEASE_COMMIT, program_of, release_of
+from tests.releases.programs import LAST_RELEASE, release_of
 
 GROUP = "$share/workers/jobs/print"
 NAMED = {"groups": {"workers": {"topic": "jobs/print"}}}
-
-
-@pytest.fixture(scope="module")
-def last_release(tmp_path_factory):
-    return program_of(LAST_RELEASE_COMMIT, tmp_path_factory.mktemp("release"))
 
 
 def post(broker, job):

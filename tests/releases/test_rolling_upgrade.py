@@ -21,7 +21,7 @@ from tests.harness.timing import PATIENCE_S
 from tests.jetstream.processes import storage_of
 from tests.jetstream.roaming import RoamingPublisher, RoamingSubscriber, number_in
 from tests.jetstream.server import NatsServer
-from tests.releases.programs import LAST_RELEASE, LAST_RELEASE_COMMIT, program_of, release_of
+from tests.releases.programs import LAST_RELEASE, release_of
 from tests.sinks.servers import WebServer
 
 MAX_OUTAGE_S = 15  # also the time after which a sensor counts as silent, and its will is published
@@ -190,8 +190,7 @@ def sunk(web):
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is not installed")
-def test_a_rolling_upgrade_and_its_rollback_lose_nothing_and_raise_no_false_alarm(tmp_path):
-    last_release = program_of(LAST_RELEASE_COMMIT, tmp_path)
+def test_a_rolling_upgrade_and_its_rollback_lose_nothing_and_raise_no_false_alarm(tmp_path, last_release):
     with WebServer() as web, ExitStack() as stack:
         cluster = BalancedCluster(stack, tmp_path, last_release, web.url)
         with cluster.session("guard", "plant/wills", "$highway/alarms/#") as guard:

@@ -1,4 +1,4 @@
-"""Programs that were written for a release keep working, and what a release stored opens whole.
+"""The messages and sessions that a release stored open whole, and the last release opens what this version stores.
 
 Each release has a folder here, which `record.py` has written.
 """
@@ -18,18 +18,14 @@ from tests.harness import packets
 from tests.harness.broker_process import PROGRAM, ROOT, wait_until
 from tests.harness.commands import output_of
 from tests.harness.raw_client import PUBREC
-from tests.harness.stored_state import unknown_keys
-from tests.jetstream.server import NatsServer
-from tests.releases import details, operations, partners, sensors, stored
-from tests.releases.archives import unpack
-from tests.releases.programs import LAST_RELEASE, LAST_RELEASE_COMMIT, program_of, release_of
+from tests.releases import stored
+from tests.releases.archives import name_of, opened
+from tests.releases.programs import LAST_RELEASE, release_of
 from tests.releases.recorded import RELEASES
 from tests.releases.stored import BULK, FIRST_RELEASE, MISSED, SESSIONS, Receivers, new_broker, publish_numbered
 
 ARCHIVES = sorted(RELEASES.glob("*/*.tar.xz"))
 KEPT_MESSAGES_WITH_MEMBERS = (FIRST_RELEASE, "0.1.0", "0.2.0", "0.3.0")
-PARTNERS = sorted(RELEASES.glob("*/partners/*.tar.xz"))
-SENSORS = sorted(RELEASES.glob("*/sensors/*.tar.xz"))
 
 # Each section to which a release may add a key.
 EVERY_SECTION = """
@@ -88,78 +84,6 @@ def check_duplicates(broker, publisher):
     assert replayed(broker, "a/numbered", 4) == [b"1", b"3", b"2", b"4"]
 
 
-def open_archive(archive, folder, stack):
-    """Unpack a data directory into `folder`. Return a NATS server with the streams, if the archive has any."""
-    unpack(archive, folder)
-    if not archive.name.startswith("jetstream"):
-        return None
-    nats = NatsServer()
-    stack.callback(nats.end)
-    nats.kill()
-    shutil.rmtree(nats.directory / "jetstream")
-    shutil.move(folder / "jetstream", nats.directory)
-    nats.start()
-    return nats
-
-
-def name_of(archive):
-    return f"{archive.relative_to(RELEASES).parts[0]}-{archive.name.partition('.')[0]}"
-
-
-@pytest.mark.parametrize("archive", sorted(RELEASES.glob("*/details/*.tar.xz")), ids=name_of)
-def test_sessions_bans_devices_and_waiting_messages_of_a_release_open_whole(archive, tmp_path):
-    with ExitStack() as stack:
-        site = details.Site(tmp_path, Receivers(tmp_path / "central"), open_archive(archive, tmp_path, stack))
-        details.check(site)
-    if not site.is_cluster:
-        output_of("log", "verify", "--data-dir", site.broker.data)
-        assert unknown_keys(site.broker.data) == []
-
-
-@pytest.mark.parametrize("archive", PARTNERS, ids=name_of)
-def test_bookmarks_commands_alarms_and_moved_topics_of_a_release_open_whole(archive, tmp_path):
-    with ExitStack() as stack:
-        partners.check(tmp_path, open_archive(archive, tmp_path, stack))
-    output_of("log", "verify", "--data-dir", tmp_path / "partner")
-    assert unknown_keys(tmp_path / "partner") == []
-
-
-@pytest.mark.parametrize("archive", PARTNERS, ids=name_of)
-def test_a_sink_continues_at_the_positions_that_a_release_wrote_to_postgresql(archive, tmp_path):
-    with ExitStack() as stack:
-        partners.check_sink(tmp_path, open_archive(archive, tmp_path, stack))
-
-
-@pytest.mark.parametrize("archive", sorted(RELEASES.glob("*/partners/embedded.tar.xz")), ids=name_of)
-def test_the_dates_and_the_doubt_of_the_runs_of_a_release_stay(archive, tmp_path):
-    unpack(archive, tmp_path)
-    partners.check_runs(tmp_path)
-
-
-@pytest.mark.parametrize("archive", sorted(RELEASES.glob("*/operations/*.tar.xz")), ids=name_of)
-def test_rotations_alarms_on_values_and_notifications_of_a_release_go_on(archive, tmp_path):
-    with ExitStack() as stack:
-        operations.check(tmp_path, open_archive(archive, tmp_path, stack))
-
-
-@pytest.mark.parametrize("archive", SENSORS, ids=name_of)
-def test_history_blocks_and_sparkplug_births_of_a_release_give_the_same_readings(archive, tmp_path):
-    with ExitStack() as stack:
-        sensors.check_readings(tmp_path, open_archive(archive, tmp_path, stack))
-
-
-@pytest.mark.parametrize("archive", SENSORS, ids=name_of)
-def test_a_shorter_history_at_the_first_start_after_an_upgrade_is_held_and_notified(archive, tmp_path):
-    with ExitStack() as stack:
-        sensors.check_hold(tmp_path, open_archive(archive, tmp_path, stack))
-
-
-@pytest.mark.parametrize("archive", SENSORS, ids=name_of)
-def test_open_alarms_acknowledgements_and_mutes_of_a_release_survive_and_are_not_notified_again(archive, tmp_path):
-    with ExitStack() as stack:
-        sensors.check_alarms(tmp_path, open_archive(archive, tmp_path, stack))
-
-
 def in_short_part_if_oldest(archive):
     """The data of the first release passes every migration."""
     return pytest.param(archive, marks=[pytest.mark.smoke] * (archive.parent.name == FIRST_RELEASE))
@@ -168,8 +92,7 @@ def in_short_part_if_oldest(archive):
 @pytest.mark.parametrize("archive", list(map(in_short_part_if_oldest, ARCHIVES)), ids=name_of)
 def test_what_a_release_stored_opens_whole(archive, tmp_path):
     release, receivers = archive.parent.name, Receivers(tmp_path / "central")
-    with ExitStack() as stack:
-        nats = open_archive(archive, tmp_path, stack)
+    with opened(archive, tmp_path) as nats, ExitStack() as stack:
         forwarding = {} if release == FIRST_RELEASE else receivers.settings
         if forwarding:
             stack.enter_context(receivers.running())
@@ -192,8 +115,7 @@ def test_what_a_release_stored_opens_whole(archive, tmp_path):
         output_of("log", "verify", "--data-dir", broker.data)
 
 
-def test_the_last_release_opens_a_directory_after_a_kill_and_can_be_upgraded_again(tmp_path):
-    last_release = program_of(LAST_RELEASE_COMMIT, tmp_path)
+def test_the_last_release_opens_a_directory_after_a_kill_and_can_be_upgraded_again(tmp_path, last_release):
     stored.write(tmp_path, PROGRAM)
     receivers = Receivers(tmp_path / "second central")
     broker = new_broker(tmp_path, None, **receivers.settings)
@@ -215,7 +137,7 @@ def test_the_last_release_opens_a_directory_after_a_kill_and_can_be_upgraded_aga
 
 
 @pytest.mark.parametrize("name", ["config/highway.yaml", "config/gateway.yaml", ""])
-def test_the_last_release_loads_the_copy_of_a_configuration_without_new_keys(tmp_path, name):
+def test_the_last_release_loads_the_copy_of_a_configuration_without_new_keys(tmp_path, last_release, name):
     if name:
         shutil.copytree((ROOT / name).parent, tmp_path / "config")
         file = tmp_path / "config" / Path(name).name
@@ -225,6 +147,6 @@ def test_the_last_release_loads_the_copy_of_a_configuration_without_new_keys(tmp
     settings = Source(file).load()
     copy = tmp_path / LAST_GOOD
     copy.write_text(to_yaml(settings))
-    check = [*program_of(LAST_RELEASE_COMMIT, tmp_path), "config", "show", "-c", copy]
+    check = [*last_release, "config", "show", "-c", copy]
     ran = subprocess.run(check, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stderr
