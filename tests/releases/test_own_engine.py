@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Mapping
-from pathlib import Path
 
 import pytest
 
@@ -10,14 +9,13 @@ from highway.broker import Broker
 from highway.foundations.callbacks import scan
 from tests.broker import awaited_messages as awaited, harness as harnesses
 from tests.harness import packets
-
-RELEASES = Path(__file__).parent
+from tests.releases.recorded import released
 
 
 def members_of(protocol):
     """Return the names of a protocol's members in 0.9.0."""
     prefix = f"highway.storage.{protocol}."
-    lines = (line for path in RELEASES.glob("*/signatures.txt") for line in path.read_text("utf-8").splitlines())
+    lines = released("signatures.txt", until="0.9.0")
     return {line.removeprefix(prefix).partition("(")[0] for line in lines if line.startswith(prefix)}
 
 
