@@ -7,6 +7,7 @@ import re
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 import yaml
@@ -96,8 +97,28 @@ def statements(node):
             yield from statements(statement)
 
 
-def statements_of(path):
-    return statements(ast.parse(path.read_text(encoding="utf-8"), str(path)))
+def is_for_type_checking(node):
+    return isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+
+
+class Outline(NamedTuple):
+    """What several rules need of a file, which is parsed only once. All syntax trees would take too much memory."""
+
+    imports: list
+    type_imports: list
+    function_lines: list
+
+
+@cache
+def outline_of(path):
+    nodes = list(statements(ast.parse(path.read_text(encoding="utf-8"), str(path))))
+    for_types = [inner for node in nodes if is_for_type_checking(node) for inner in node.body]
+    functions = [node for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    return Outline(
+        [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)],
+        for_types,
+        [(node.name, node.end_lineno - node.lineno + 1) for node in functions],
+    )
 
 
 def layer_at(parts):
@@ -112,19 +133,12 @@ def layer_of(path):
     return None if name in ("__init__", "__main__") else layer_at(name.split("."))
 
 
-def is_for_type_checking(node):
-    return isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
-
-
 @cache
 def imported_modules(path, *, only_types=False):
     """Return the full names of everything that a module imports, or only of what it imports for type checking."""
     package = path.parent.relative_to(ROOT).parts
     found = set()
-    nodes = statements_of(path)
-    if only_types:
-        nodes = [inner for node in nodes if is_for_type_checking(node) for inner in node.body]
-    for node in nodes:
+    for node in outline_of(path).type_imports if only_types else outline_of(path).imports:
         if isinstance(node, ast.Import):
             found.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -354,11 +368,10 @@ def test_background_tasks_are_started_by_the_helper_that_reports_their_failure()
 
 def test_functions_stay_short():
     long = [
-        f"{name_of(path)}: {node.name} has {node.end_lineno - node.lineno + 1} lines"
+        f"{name_of(path)}: {name} has {lines} lines"
         for path in [*MODULES, *TESTS]
-        for node in statements_of(path)
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        and node.end_lineno - node.lineno + 1 > MAX_FUNCTION_LINES
+        for name, lines in outline_of(path).function_lines
+        if lines > MAX_FUNCTION_LINES
     ]
     assert not long
 

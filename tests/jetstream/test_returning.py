@@ -30,7 +30,9 @@ def costs(monkeypatch):
 
     async def count_messages(self, stream, *limit, **start):
         found = await read_stream(self, stream, *limit, **start)
-        counts["messages"] += len(found) * (stream == "HW_log-all")
+        # A node's periodic refresh reads the first message for its time, whatever the readers do.
+        if stream == "HW_log-all" and (limit, start) != ((), {"limit": 1, "seq": 1}):
+            counts["messages"] += len(found)
         return found
 
     def count_pass(*arguments):
@@ -53,7 +55,7 @@ def store_singly(node, topics):
             await node.storage.settle()
 
     node.engine.complete(store())
-    node.follow()  # it reads the start of the log once, which must not happen while a test counts
+    node.follow()
 
 
 def restart(node):

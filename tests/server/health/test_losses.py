@@ -64,6 +64,7 @@ def test_a_loss_that_goes_on_is_one_finding_and_a_later_one_counts_from_zero(sit
         assert losses(site) == [f"Sink billing has lost {recent} messages"]
 
 
+@pytest.mark.slow
 def test_a_loss_at_the_start_is_reported_without_the_counter_of_an_earlier_release(site):
     examples.start_with_paused_sink(site)
     site.reloader.bridges.by_name["billing"].positions.memory.lost = 1000
