@@ -77,13 +77,13 @@ class UnpackSection(TargetSection):
     """Payload format, which determines the placeholders available in `to`. With JSON, CBOR, MessagePack and Protobuf,
     any field can be a placeholder. Sparkplug B provides `{group}`, `{node}` and `{device}`. InfluxDB line protocol
     provides `{measurement}` and the tag names."""
+    each: PayloadField | None = None
+    """Path of the list or object to split into readings. The placeholder `{$key}` is an item's index or key.
+    Without `each`, a message is one reading, and JSON is republished unchanged."""
     descriptors: FilePath | None = None
     """For Protobuf: the file from `protoc --include_imports --descriptor_set_out`. A reload rereads it."""
     message: Annotated[str, Field(min_length=1)] | None = None
     """For Protobuf: the payloads' message type, with its package, such as `farm.Reading`."""
-    each: PayloadField | None = None
-    """Path of the list or object to split into readings. The placeholder `{$key}` is an item's index or key.
-    Without `each`, a message is one reading, and JSON is republished unchanged."""
     max_topics: int = Field(10_000, ge=1, le=MAX_TOPICS)
     """Maximum number of output topics. At the limit, the sink skips readings from new sensors."""
 
