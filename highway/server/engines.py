@@ -25,9 +25,8 @@ from .upgrades import earlier_generation
 if TYPE_CHECKING:
     from highway.jetstream import JetStream
 
-MIGRATION = (
-    MIGRATION_MARK + b"migration"
-)  # key of the mark that `highway migrate` sets; see `highway.importing.migration`
+# The key of the mark that `highway migrate` sets; see `highway.importing.migration`.
+MIGRATION = MIGRATION_MARK + b"migration"
 
 logger = logging.getLogger("highway.server")
 
