@@ -24,6 +24,8 @@ def find_garbage():
         gc.collect()
         return sorted(kind.__name__ for kind in kinds if kind.__module__.startswith("highway."))
 
+    gc.collect()
+    gc.freeze()  # a broker of an earlier test may become garbage at any time
     gc.disable()
     yield names
     gc.enable()

@@ -10,6 +10,7 @@ import contextlib
 import gc
 import importlib
 import json
+import logging
 import os
 import select
 import signal
@@ -86,6 +87,7 @@ def main(control: socket.socket) -> None:
                 code = importlib.import_module(request["module"]).run(request["start"])
             except BaseException:  # noqa: BLE001 - the child must never continue as a second fork server
                 traceback.print_exc()
+            logging.shutdown()  # as at a normal exit, wait until the last log lines are written
             os._exit(code)
         os.close(stderr)
         children.add(child)
