@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import fcntl
 import gc
+import logging
 import os
 import shlex
 import shutil
@@ -104,6 +105,14 @@ def _dispose_of_harnesses() -> Iterator[None]:
             harness.dispose()
             unknown = harness.broker.core.counters.limited.keys() - LimitsSection.model_fields.keys()
             assert not unknown, "`/metrics` shows only the keys of `limits:`"
+
+
+@pytest.fixture(autouse=True)
+def _reset_log_levels() -> Iterator[None]:
+    """`highway serve` sets these levels for the whole process. They would decide what `caplog` shows in later tests."""
+    yield
+    logging.getLogger().setLevel(logging.WARNING)
+    logging.getLogger("websockets").setLevel(logging.NOTSET)
 
 
 def pytest_collection_finish() -> None:

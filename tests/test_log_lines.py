@@ -32,8 +32,6 @@ class LogOutput:
         self.stream = io.StringIO()
         self.now = 100.0
         self.handler = LogHandler(self.stream, clock=lambda: self.now)
-        root = logging.getLogger()
-        self.levels = root.level, *(logging.getLogger(name).level for name in ("websockets", "asyncio"))
         self.handler.configure(**settings)
         self.logger = logging.getLogger("highway.test")
         self.logger.propagate = False
@@ -47,8 +45,6 @@ class LogOutput:
     def close(self):
         self.logger.removeHandler(self.handler)
         self.logger.propagate = True
-        for name, level in zip(("", "websockets", "asyncio"), self.levels, strict=True):
-            logging.getLogger(name).setLevel(level)
 
 
 @pytest.fixture

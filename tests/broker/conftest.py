@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from itertools import count
 
@@ -16,7 +15,6 @@ from highway.broker.sessions.notices import NO_NOTICES
 from highway.broker.sessions.positions import NO_OFFSETS
 from highway.errors import DiskFullError
 from highway.storage import Durability
-from highway.storage.disk.filesystem import FileSystem
 
 
 @pytest.fixture(autouse=True)
@@ -26,14 +24,6 @@ def _shared_parts_stay_empty() -> Iterator[None]:
     assert not any((NOTHING_IN_FLIGHT, NOTHING_IN_FLIGHT.next_id, NOTHING_IN_FLIGHT.limit, NOT_BEHIND))
     assert not any((NO_NOTICES.messages, NO_NOTICES.gaps, NO_NOTICES.unconfirmed, NO_NOTICES.has_changed))
     assert not any(getattr(NO_OFFSETS, name) for name in NO_OFFSETS.__slots__)
-
-
-@pytest.fixture(autouse=True)
-def _disk_without_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Skip syncs of the disk, which take half of the time. These tests kill the broker but never cut the power."""
-    for name in ("fdatasync", "fsync"):
-        monkeypatch.setattr(os, name, lambda _: None)
-    monkeypatch.setattr(FileSystem, "syncfs", lambda *_: None)
 
 
 @pytest.fixture

@@ -9,11 +9,12 @@ from typing import Any, Self
 
 from highway.broker import Broker, BrokerSettings, TopicEntry
 from highway.broker.sessions.link import UNLIMITED_CREDIT
-from highway.storage import DISK, Durability, LogSettings, Storage, StorageSettings
+from highway.storage import Durability, LogSettings, Storage, StorageSettings
 from tests.harness import packets, packets5
 from tests.harness.authenticator import EveryoneAuthenticator
 from tests.harness.clock import ManualClock
 from tests.harness.scheduler import ManualScheduler
+from tests.harness.unsynced_disk import UnsyncedDisk
 
 DELETED_BY_RETENTION = {"reason": "retention", "may_be_loss": True, "meaning": "messages were deleted by retention"}
 SMALL = StorageSettings(
@@ -259,7 +260,7 @@ class BrokerHarness:
         self.directory = directory
         self.clock = settings.pop("clock", None) or ManualClock()
         self.scheduler = ManualScheduler(self.clock)
-        self.filesystem = settings.pop("filesystem", DISK)
+        self.filesystem = settings.pop("filesystem", UnsyncedDisk())
         self.storage_settings = settings.pop("storage", SMALL)
         delays, max_logs = settings.pop("delays", {}), settings.pop("per_topic", {})
         self.logs = [

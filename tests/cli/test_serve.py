@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-
 import pytest
 
 from highway.cli.console.exits import Exit
@@ -26,11 +24,7 @@ def served(monkeypatch):
         return 7
 
     monkeypatch.setattr(daemon, "run", run)
-    loggers = [logging.getLogger(name) for name in ("", "websockets", "asyncio")]
-    levels = [logger.level for logger in loggers]
-    yield seen
-    for logger, level in zip(loggers, levels, strict=True):
-        logger.setLevel(level)  # the command changed it
+    return seen
 
 
 def test_without_a_file_the_defaults_apply(highway, served, tmp_path):

@@ -1,6 +1,5 @@
 """A real broker whose event loop, journal and pool move only one step at a time."""
 
-import os
 import shutil
 import tempfile
 from collections import deque
@@ -94,8 +93,6 @@ class SteppedBroker(BrokerHarness):
             self._patches.setattr(f"highway.broker.sessions.{module}.INITIAL_CREDIT_BYTES", slow_link_bytes)
         # Operators see only the last gaps, and moves and crashes make more of them between two looks of the ledger.
         self._patches.setattr("highway.broker.sessions.history.MAX_MISSED", 1000)
-        for name in ("fsync", "fdatasync"):  # they take a quarter of the time, and the files outlast each crash anyway
-            self._patches.setattr(os, name, lambda _: None, raising=False)
         self._watch_storage()
         self._watch_logins()
         super().__init__(

@@ -9,9 +9,9 @@ import pytest
 
 from highway.errors import DiskFullError
 from highway.storage import Durability
-from highway.storage.disk.filesystem import FileSystem
 from tests.broker.harness import BrokerHarness, FakeClient
 from tests.harness import packets, packets5
+from tests.harness.unsynced_disk import UnsyncedDisk
 
 
 @pytest.fixture
@@ -22,13 +22,13 @@ def harness(tmp_path: Path) -> BrokerHarness:
 def watch_syncs(monkeypatch: pytest.MonkeyPatch, peer: FakeClient) -> list[bytes]:
     """Record at each sync what the broker has written to the client."""
     seen: list[bytes] = []
-    sync = FileSystem.fdatasync
+    sync = UnsyncedDisk.fdatasync
 
-    def fdatasync(self: FileSystem, fd: int) -> None:
+    def fdatasync(self: UnsyncedDisk, fd: int) -> None:
         seen.append(bytes(peer.link.written))
         sync(self, fd)
 
-    monkeypatch.setattr(FileSystem, "fdatasync", fdatasync)
+    monkeypatch.setattr(UnsyncedDisk, "fdatasync", fdatasync)
     return seen
 
 
