@@ -103,6 +103,7 @@ def test_ended_alarms_of_gateways_free_capacity_for_open_ones(centre, monkeypatc
     assert [sensor for sensor, _, _ in found] == ["site7/b", "site7/c"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1))
 def test_the_alarms_of_gateways_equal_a_model_over_kills(centre, seed, monkeypatch):
     monkeypatch.setattr(past, "_FIRST_BLOCK_OFFSETS", 2)

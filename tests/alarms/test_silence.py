@@ -119,6 +119,7 @@ def test_the_alarms_of_a_gateway_do_not_go_silent(site):
     assert site.watch.silent == {"road": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2))
 def test_each_change_is_sent_once_whatever_stops_the_broker(site, seed):
     chance, names = random.Random(seed), [f"road/{number}" for number in range(5)]

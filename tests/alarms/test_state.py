@@ -219,6 +219,7 @@ def test_a_stored_sensor_goes_on_like_one_in_memory(only_changes):
     assert {change.fires for change in changes} == {"above", "missing", None}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(3))
 def test_polled_and_fresh_pages_show_the_samples_that_the_rules_hold(site, seed):
     rule = {"alarm": {"above": 1000, "missing_after": "1h"}}

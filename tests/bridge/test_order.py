@@ -105,6 +105,7 @@ def test_with_live_first_new_messages_overtake_the_backlog_of_both_logs(tmp_path
     assert (b"".join(centre.office.payloads()), centre.broker.core.retained[b"p"].payload) == (b"51234", b"5")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2))
 def test_topics_that_move_back_and_forth_arrive_in_order(tmp_path, centre, seed):
     gateway, chance = BrokerHarness(tmp_path, LOGS), random.Random(seed)

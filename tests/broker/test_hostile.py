@@ -142,6 +142,7 @@ def test_an_internal_error_for_one_subscriber_does_not_affect_others(
 # Memory.
 
 
+@pytest.mark.slow
 def test_a_fast_qos_0_publisher_is_paused(harness: BrokerHarness) -> None:
     peer = harness.connect("p")
     for _ in range(40):
@@ -330,6 +331,7 @@ def test_a_subscription_that_waits_for_the_disk_is_stored_although_its_connectio
     ]
 
 
+@pytest.mark.slow
 def test_retained_messages_that_are_too_large_for_a_client_do_not_block_the_event_loop(harness: BrokerHarness) -> None:
     publisher = harness.connect("p")
     for number in range(3000):

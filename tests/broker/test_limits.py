@@ -136,6 +136,7 @@ def test_a_topic_that_a_client_may_use_counts_once(monkeypatch: pytest.MonkeyPat
     assert peer.known_topics == {b"first", b"second"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [10, 100, 1000, 60_000])
 def test_routes_take_no_more_memory_than_they_may(length: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     limit = 2_000_000
@@ -348,6 +349,7 @@ def test_full_token_buckets_take_no_memory() -> None:
     assert buckets.take("busy", rate, 0, 250.0) == pytest.approx(6 * (1000 - 10 - 250 / 6))
 
 
+@pytest.mark.slow
 def test_the_number_of_token_buckets_is_bounded() -> None:
     buckets = TokenBuckets()
     for number in range(150_000):

@@ -251,6 +251,7 @@ def test_two_rotations_exclude_each_other(rotate, tmp_path):
     os.close(held)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1))
 @pytest.mark.parametrize("flags", [["--copy"], []])
 def test_random_nights_keep_the_margin_and_the_two_protected_backups(seed, flags, rotate, data, disk, mounts, tmp_path):

@@ -3,6 +3,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from highway.cli.console.exits import Exit
 from highway.config import Source
 from highway.config.last_run import record_run
@@ -81,6 +83,7 @@ def test_a_shown_configuration_can_be_used_as_a_file(highway, tmp_path):
     assert json.loads(as_json.out)["limits"]["max_packet"] == "1MiB"
 
 
+@pytest.mark.slow
 def test_the_schema_is_the_shipped_one(highway):
     assert json.loads(highway("config", "schema").out) == json.loads((ROOT / "config/highway.schema.json").read_text())
 

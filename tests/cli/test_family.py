@@ -280,6 +280,7 @@ def broker(tmp_path_factory):
             yield running
 
 
+@pytest.mark.slow
 def test_a_noun_alone_lists(admin):
     del (nouns := dict(GROUPS))[("highway",)]
     assert all(isinstance(group, Noun) for group in nouns.values())

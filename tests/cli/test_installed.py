@@ -167,6 +167,7 @@ def test_a_restore_goes_to_the_installed_broker_only_if_that_is_named(highway, t
     assert f"add: --data-dir {broker.data_dir}" in highway("backup", "restore", "saved", "-c", broker.file).err
 
 
+@pytest.mark.slow
 @needs_root
 def test_root_leaves_no_files_of_its_own_in_the_data(highway):
     broker = install(fill=killed)

@@ -112,6 +112,7 @@ def test_damage_without_lost_messages_is_reported(pattern, position, words, high
     assert ran.out.splitlines()[-1].endswith("1 damaged range, 0 offsets lost")
 
 
+@pytest.mark.slow
 def test_a_damaged_journal_is_reported_with_the_offsets_of_all_its_logs(highway, tmp_path):
     data = killed(tmp_path / "highway-data")
     journal = next(path for path in sorted((data / "journal").iterdir()) if b"telemetry 92" in path.read_bytes())

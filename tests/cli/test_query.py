@@ -91,6 +91,7 @@ def test_a_late_reading_belongs_to_the_hour_in_which_it_was_taken(broker, topic,
     assert [point["value"] for point in get(broker, "history", time_field=time_field, **period).json()] == speeds
 
 
+@pytest.mark.slow
 def test_readings_keep_their_times_when_their_log_loses_its_entry(tmp_path):
     def times():
         (point,) = get(broker, "history", topic="meter/1").json()
@@ -271,6 +272,7 @@ def test_a_local_time_is_not_printed_as_utc(broker):
     assert local == [(zoned.removesuffix("+09:00"),)]
 
 
+@pytest.mark.slow
 def test_the_history_of_one_sensor_among_many_has_each_reading_once(tmp_path):
     process = BrokerProcess(tmp_path, topics=TOPICS)
     small = StorageSettings(journal_file_bytes=4 << 20, reserve_bytes=1 << 20)

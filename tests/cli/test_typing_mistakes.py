@@ -177,6 +177,7 @@ def test_an_empty_period_gets_no_warning_and_no_search_of_the_log(command, site,
     assert (result.code, result.err) == (0, "")
 
 
+@pytest.mark.slow
 def test_an_odd_topic_gets_a_warning_only_until_it_exists(highway, tmp_path):
     topic, topics = "hall 1, north//temp", [{"topic": "#", "log": "all", "durability": "SAFE"}]
     typed = ["alarms list", "retained list", "log dump", "log dump all --topic"]
@@ -195,6 +196,7 @@ def test_names_joined_by_a_comma_get_a_warning(highway, tmp_path):
     assert (result.code, result.err.count("is one name")) == (0, 1)
 
 
+@pytest.mark.slow
 def test_a_refused_login_says_that_the_password_was_the_first_line(tmp_path):
     commands.highway("users", "add", "anna", "--file", tmp_path / "passwd", stdin=b"a-long-password\n")
     auth = {"password_file": tmp_path / "passwd"}

@@ -38,6 +38,7 @@ def test_a_new_password_file_is_called_new_and_has_its_whole_path(highway, type_
     assert second == f"{done.format('bob')} {path}; `highway reload` applies it to a running broker\n"
 
 
+@pytest.mark.slow
 def test_a_user_can_be_added_changed_and_removed(highway, type_in, tmp_path):
     path = tmp_path / "passwd"
     type_in("wonderland\n")
@@ -240,6 +241,7 @@ def test_rules_of_mosquitto_can_be_imported(highway, tmp_path):
     assert highway("acl", "import", "nothing").code == 1
 
 
+@pytest.mark.slow
 def test_passwords_can_not_be_passed_as_arguments():
     shown = subprocess.run(
         [sys.executable, "-m", "highway", "users", "add", "--help"], capture_output=True, text=True, check=True

@@ -211,12 +211,14 @@ def test_a_large_wrong_file_is_refused_briefly_and_with_little_memory(start, rep
     assert len("".join(found)) < 10_000
 
 
+@pytest.mark.slow
 def test_at_most_50_problems_are_shown():
     found = problems("".join(f"key{number}: 1\n" for number in range(80)))
     assert len(found) == 50
     assert found[-1].endswith("(there are more; only the first 50 are shown)")
 
 
+@pytest.mark.slow
 def test_a_large_valid_file_is_read_to_its_end():
     entries = "".join(
         f"- {{durability: safe, retention: '${{SITE}} days', topic: t/{number}}}\n" for number in range(2000)

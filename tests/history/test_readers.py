@@ -76,6 +76,7 @@ def test_a_sensor_whose_messages_are_gone_keeps_its_last_values(tmp_path):
         assert get(broker, "values", topic="meter/2")["values"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log", ["meter", "moved"])
 def test_pages_and_a_new_rule_find_a_held_value_in_the_history(tmp_path, log):
     entry = KEPT | {"only_changes": True, "fields": {"kwh": {}, "fuse": {}}}
@@ -261,6 +262,7 @@ async def test_each_message_has_its_columns_in_a_span_that_retention_has_cut(sit
     assert [number for number, _ in rows] == list(range(96))
 
 
+@pytest.mark.slow
 def test_a_query_has_the_fields_that_its_sample_lacks(tmp_path, monkeypatch):
     monkeypatch.setattr("highway.cli.commands.query.source._SAMPLE_READINGS", 1)
     usual = [{"temp": 21}] * 30

@@ -201,6 +201,7 @@ def places_in(value):
             yield from places_in(value[key])
 
 
+@pytest.mark.slow
 def test_random_damage_gives_valid_rules_or_an_error(tmp_path, monkeypatch):
     async def store_nothing(*_):
         pass

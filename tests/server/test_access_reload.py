@@ -175,6 +175,7 @@ def received(client: RawClient, count: int) -> list[int]:
     return [int(message.payload) for message in client.messages(count)]
 
 
+@pytest.mark.slow
 def test_a_temporary_rule_that_denies_a_topic_loses_no_messages_of_a_session(plant: Guarded) -> None:
     with plant.client("ops", **OPS) as ops:
 
@@ -205,6 +206,7 @@ def test_a_temporary_rule_that_denies_a_topic_loses_no_messages_of_a_session(pla
         client.close()
 
 
+@pytest.mark.slow
 def test_a_user_that_is_added_again_resumes_its_session(plant: Guarded) -> None:
     with plant.client("ops", **OPS) as ops:
         client = plant.client("reader", clean=False, **ALICE)

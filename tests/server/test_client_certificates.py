@@ -114,6 +114,7 @@ def test_a_resumed_session_is_checked_again_exactly_when_a_date_has_passed(tmp_p
     assert (certificates.doubt_at_reload("tls", full, trust) is None) == (what == "nothing")
 
 
+@pytest.mark.slow
 def test_a_certificate_that_has_expired_resumes_no_session_and_ends_at_a_reload(tmp_path, root):
     tls = {"certfile": str(root.server().both), "cafile": str(root.cafile)}
     with SiteBroker(tmp_path, {"local": {"tls": tls}}) as broker:

@@ -64,6 +64,7 @@ def leave_session(broker, client_id, listener="local", **login):
     client.disconnect()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["ban", "rm"])
 def test_the_session_of_a_user_that_is_locked_out_gives_way_and_passes_nothing_on(tmp_path, users, authority, how):
     tls = {"certfile": str(authority.server("own").both), "cafile": str(authority.cafile)}

@@ -80,6 +80,7 @@ def test_anonymous_clients_are_disconnected_where_they_are_no_longer_allowed(tmp
         inside.ping()
 
 
+@pytest.mark.slow
 def test_a_will_keeps_the_permissions_of_its_listener_through_a_new_name_and_a_restart(tmp_path):
     with SiteBroker(tmp_path, limits={"will_grace": "0s"}) as broker:
         device = broker.client("device", will=WILL)
@@ -127,6 +128,7 @@ def test_websocket_on_any_path_still_refuses_foreign_pages_without_a_password(tm
             assert status in page.socket.recv(100)
 
 
+@pytest.mark.slow
 def test_a_unix_socket_works_after_a_crash_and_replaces_nothing_else(tmp_path):
     path, listeners = tmp_path / "mqtt.sock", {"programs": {"socket": "mqtt.sock"}}
     with SiteBroker(tmp_path, listeners) as broker:

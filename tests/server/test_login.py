@@ -99,6 +99,7 @@ def test_a_wrong_password_is_answered_later_and_delays_no_correct_one(broker: Br
         assert time.monotonic() - begin >= 1
 
 
+@pytest.mark.slow
 def test_a_wrong_password_does_not_affect_the_session(broker: BrokerProcess) -> None:
     will = ("victims/will", b"gone", 1, False)
     victim = broker.client("victim", clean=False, username="alice", password=USERS["alice"], will=will)
@@ -141,6 +142,7 @@ def test_an_offline_session_belongs_to_its_user_after_a_crash(tmp_path: Path, pa
             assert client.message().payload == b"kept"
 
 
+@pytest.mark.slow
 def test_anonymous_sessions_pass_to_the_first_user_of_their_client_id(tmp_path: Path, password_file: Path) -> None:
     broker = BrokerProcess(tmp_path)
     with broker:
@@ -357,6 +359,7 @@ def test_a_certificate_replaces_user_name_and_password(tmp_path: Path, password_
                 assert client.expect(CONNACK) == b"\0\x04"
 
 
+@pytest.mark.slow
 def test_a_certificate_does_not_open_the_session_of_an_anonymous_client(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     server = authority.server()
@@ -373,6 +376,7 @@ def test_a_certificate_does_not_open_the_session_of_an_anonymous_client(tmp_path
             assert client.expect(CONNACK) == b"\0\x02"
 
 
+@pytest.mark.slow
 def test_failed_logins_with_a_client_id_do_not_block_its_owner(tmp_path: Path, password_file: Path) -> None:
     limits = {"reconnect_rate": "2/m", "connect_timeout": "3s"}
     with BrokerProcess(tmp_path, auth={"password_file": str(password_file)}, limits=limits) as broker:

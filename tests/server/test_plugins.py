@@ -168,6 +168,7 @@ def test_denied_topics_are_never_delivered(tmp_path: Path) -> None:
             assert shared.waiting_messages() == []
 
 
+@pytest.mark.slow
 def test_a_failing_topic_plugin_denies_only_the_client_it_was_asked_about(tmp_path: Path) -> None:
     plugins = {TOPICS: {"record_file": str(tmp_path / "record_file")}}
     with broker_with(tmp_path, plugins, anonymous=True, plugin_timeout=f"{TIMEOUT_S:g}s") as broker:
@@ -221,6 +222,7 @@ def test_a_login_that_a_shutdown_interrupts_is_not_told_that_its_password_is_wro
     assert asyncio.run(log_in()).reason_code == ReasonCode.SERVER_UNAVAILABLE
 
 
+@pytest.mark.slow
 def test_plugins_are_asked_again_after_plugin_cache(tmp_path: Path) -> None:
     record_file = tmp_path / "record_file"
     plugins = {TOPICS: {"record_file": str(record_file)}}
@@ -364,6 +366,7 @@ def test_amqtt_topic_acl_and_taboo(tmp_path: Path) -> None:
         assert client.message().payload == b"y"
 
 
+@pytest.mark.slow
 def test_amqtt_jwt(tmp_path: Path) -> None:
     key = tmp_path / "key"
     key.write_text(SECRET + "\n")
@@ -428,6 +431,7 @@ def http_server(calls: list[dict[str, Any]]) -> Iterator[int]:
         loop.close()
 
 
+@pytest.mark.slow
 def test_amqtt_http(tmp_path: Path) -> None:
     calls: list[dict[str, Any]] = []
     with http_server(calls) as port:
@@ -486,6 +490,7 @@ def test_amqtt_sql(tmp_path: Path) -> None:
         assert code(broker.port, "c", username="u", password=b"x") == 4
 
 
+@pytest.mark.slow
 def test_amqtt_certificate(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     server = authority.server()

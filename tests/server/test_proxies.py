@@ -79,6 +79,7 @@ def outcome(data):
         return "refused"
 
 
+@pytest.mark.slow
 def test_damaged_headers_give_the_same_result_however_they_arrive():
     rng, kinds = random.Random(1), set()
     for _ in range(FUZZ_ROUNDS):

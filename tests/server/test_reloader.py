@@ -181,6 +181,7 @@ def many_segments(broker: Reloadable) -> int:
     return 400
 
 
+@pytest.mark.slow
 def test_a_plan_that_deletes_messages_needs_allow_trim(broker: Reloadable) -> None:
     with broker:
         end = many_segments(broker)
@@ -224,6 +225,7 @@ def test_compacting_a_log_with_messages_needs_allow_trim(broker: Reloadable, nam
         assert broker.reload("--allow-trim")[0] == 0
 
 
+@pytest.mark.slow
 def test_a_missing_topic_entry_of_a_safe_log_needs_allow_trim(
     broker: Reloadable,
 ) -> None:
@@ -258,6 +260,7 @@ def test_a_log_that_is_listed_again_is_not_compacted_without_allow_trim(broker: 
         assert broker.reload()[0] == 6
 
 
+@pytest.mark.slow
 def test_trim_asks_and_deletes_what_its_plan_says(broker: Reloadable) -> None:
     with broker:
         many_segments(broker)
@@ -287,6 +290,7 @@ BAD = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["command", "signal"])
 def test_a_failed_reload_changes_nothing_and_is_reported_everywhere(
     broker: Reloadable, way: str, tmp_path: Path
@@ -441,6 +445,7 @@ def test_only_clients_of_removed_listeners_are_disconnected(broker: Reloadable) 
         stays.expect_closed()
 
 
+@pytest.mark.slow
 def test_a_new_certificate_does_not_affect_connected_clients(
     broker: Reloadable, authority: Authority, trusting: ssl.SSLContext, tmp_path: Path
 ) -> None:

@@ -43,6 +43,7 @@ def test_a_shorter_retention_is_announced_once_and_then_applies(broker):
     assert warning.endswith("the shorter retention deletes 100 messages of the log a")
 
 
+@pytest.mark.slow
 def test_compaction_is_announced_and_spares_its_log_from_a_lower_total(broker):
     broker.write_config({"topics": [ENTRY | {"cleanup": "compact"}], "storage": {"max_bytes": "1MiB"}})
     with broker:
@@ -50,6 +51,7 @@ def test_compaction_is_announced_and_spares_its_log_from_a_lower_total(broker):
         assert not broker.lines("the lower storage.max_bytes")
 
 
+@pytest.mark.slow
 def test_a_lower_total_deletes_what_it_announces(broker):
     broker.write_config({"topics": [ENTRY], "storage": {"max_bytes": "1MiB", "reaper_interval": "2s"}})
     with broker:
@@ -78,6 +80,7 @@ def test_each_preview_warns_if_a_full_disk_costs_a_whole_segment(broker, monkeyp
         assert (warning in caplog.text) == warns("retention", "plan") == (not free_bytes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [{"retention": "1s"}, {"cleanup": "compact"}])
 def test_offsets_that_a_restore_has_skipped_are_not_counted_as_messages(change, broker, tmp_path):
     create_backup(broker.data, tmp_path / "backup")
@@ -89,6 +92,7 @@ def test_offsets_that_a_restore_has_skipped_are_not_counted_as_messages(change, 
     assert warning.endswith(" 100 messages of the log a")
 
 
+@pytest.mark.slow
 def test_the_built_in_configuration_deletes_nothing_from_a_directory_of_unknown_origin(broker):
     for name in (LAST_RUN, "last-good.yaml"):
         (broker.data / name).unlink()

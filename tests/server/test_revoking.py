@@ -79,6 +79,7 @@ def test_a_ban_of_something_that_is_no_address_is_refused(text):
         checked_name("address", text)
 
 
+@pytest.mark.slow
 def test_a_listener_can_ask_for_certificate_and_password_or_ignore_passwords(tmp_path, users, authority, tls):
     listeners = {login: {"tls": tls | {"login": login}} for login in ("password", "certificate")}
     context = showing(authority, authority.client("stolen"))
@@ -94,6 +95,7 @@ def test_a_listener_can_ask_for_certificate_and_password_or_ignore_passwords(tmp
         device.expect_disconnect(0x87)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("login", ["certificate", "password"])
 def test_a_revoked_certificate_loses_its_connections_at_the_reload(tmp_path, users, authority, tls, login):
     tls |= {"crlfile": str(authority.revoke()), "login": login}
@@ -144,6 +146,7 @@ def test_a_reload_says_that_it_sees_only_the_copy_of_a_credential(tmp_path):
         assert "LoadCredential" in broker.reload()
 
 
+@pytest.mark.slow
 def test_a_reload_lets_a_plugin_read_its_password_file_again(tmp_path):
     path = tmp_path / "users"
     write_secret(path, f"anna:{hash_password(b'old')}\n")

@@ -83,6 +83,7 @@ def test_a_session_moves_from_one_kind_of_listener_to_another(
     client.unsubscribe(f"moves/{kind}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_subscriber_that_does_not_read_gets_everything_later(dial: Callable[..., RawClient], kind: str) -> None:
     """More than sockets and write buffers hold, so that it has to come from the log."""

@@ -289,6 +289,7 @@ def test_a_client_that_does_not_wait_for_connack_is_served(dial: Callable[..., R
     assert client.expect(PUBACK) == b"\x00\x09"
 
 
+@pytest.mark.slow
 def test_an_unfinished_handshake_times_out(ports: dict[str, int], broker: BrokerProcess) -> None:
     with broker.limited(connect_timeout="1s"):
         start = time.monotonic()

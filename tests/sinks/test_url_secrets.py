@@ -113,6 +113,7 @@ def test_an_answer_that_quotes_the_url_is_reported_without_the_secret(answer, ta
     assert KEY not in str(raised.value)
 
 
+@pytest.mark.slow
 def test_a_reload_replaces_a_key_without_showing_it_or_repeating_messages(new_sink, web):
     sink = new_sink(http={"url": f"{web.url}/{KEY}?code={KEY}old"})
     sink.publish("plant/a", 1)

@@ -279,6 +279,7 @@ def resurrected(sent, contents):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(3))
 def test_a_crash_at_any_operation_keeps_the_newest_records_and_restores_no_deleted_ones(seed):
     rng = random.Random(seed)

@@ -119,6 +119,7 @@ def test_records_are_acknowledged_only_after_their_write_or_sync():
     assert checked == 30
 
 
+@pytest.mark.slow
 def test_a_record_and_the_puts_of_its_append_are_stored_together():
     harness = opened()
     states = []

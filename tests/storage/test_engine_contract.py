@@ -85,6 +85,7 @@ def test_an_offset_outside_the_log_is_reported_with_the_valid_range(harness):
     assert isinstance(harness.load("a", 40), OffsetNotFoundError)
 
 
+@pytest.mark.slow
 def test_the_offset_of_a_time_is_that_of_the_first_message_at_or_after_it(harness):
     harness.open([LogSettings("a", SAFE, **SMALL_PARTS)])
     fill(harness)

@@ -177,6 +177,7 @@ def test_an_open_after_a_failed_sync_can_be_interrupted_at_any_operation():
         assert {log.name: harness.contents(log.name) for log in LOGS} == shown, label
 
 
+@pytest.mark.slow
 def test_an_open_after_a_failed_sync_can_be_repeated_if_it_fails():
     for nth in range(1, 20):
         for failure in (Failure.EIO, Failure.ENOSPC):

@@ -113,6 +113,7 @@ def test_no_offset_above_the_durable_reservation_is_visible(durability):
     assert log.high_watermark == log.log_end_offset
 
 
+@pytest.mark.slow
 def test_reservations_grow_if_they_are_used_up_quickly():
     harness = one(Durability.BALANCED)
     log = harness.log("a")

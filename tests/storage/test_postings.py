@@ -96,6 +96,7 @@ def test_every_reader_reads_an_entry_whose_name_can_not_be_listed(name):
         assert entries_with(form, [b"b"]) == [1, 2]
 
 
+@pytest.mark.slow
 def test_200_000_names_are_listed():
     postings = TopicPostings()
     for entry in range(200):

@@ -403,6 +403,7 @@ def test_the_durability_of_a_log_can_change_after_an_unclean_stop():
 # Damage to any byte.
 
 
+@pytest.mark.slow
 def test_a_damaged_byte_never_yields_a_wrong_record_or_prevents_the_start():
     harness = fill_two_logs(rounds=12)
     harness.kill()

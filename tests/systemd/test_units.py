@@ -114,6 +114,7 @@ def test_the_commands_of_the_units_work(tmp_path: Path) -> None:
     assert "19900110T000000Z" not in kept
 
 
+@pytest.mark.slow
 def test_a_reload_fails_unless_the_broker_takes_the_change(tmp_path: Path) -> None:
     assert values("highway.service", "Type") == ["notify"]  # so that the admin socket is there for the first reload
     entry = {"topic": "#", "log": "all", "durability": "SAFE"}
@@ -132,6 +133,7 @@ def test_a_reload_fails_unless_the_broker_takes_the_change(tmp_path: Path) -> No
         assert "except for what needs a restart: memory_budget" in taken.stderr
 
 
+@pytest.mark.slow
 def test_an_expired_certificate_does_not_block_a_reload(tmp_path: Path) -> None:
     certificate = Authority(tmp_path / "authority").expired()
     tls = {"certfile": str(certificate.certfile), "keyfile": str(certificate.keyfile)}

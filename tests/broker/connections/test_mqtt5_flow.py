@@ -124,6 +124,7 @@ def publishes(qos: int, first: int, last: int, *, topic: str = "t", dup: bool = 
     return b"".join(packets5.publish(topic, b"", qos=qos, packet_id=n, dup=dup) for n in range(first, last + 1))
 
 
+@pytest.mark.slow
 def test_the_receive_maximum_of_the_broker_defaults_to_65535(harness: BrokerHarness) -> None:
     peer = harness.connect5("p")
     assert "receive_maximum" not in peer.connack.properties, "no value means 65,535"

@@ -126,6 +126,7 @@ def test_the_retained_message_of_a_moved_topic_follows_the_delayed_ones(harness,
     assert received(peer) == [1, 2]
 
 
+@pytest.mark.slow
 def test_a_held_topic_costs_another_subscription_neither_its_copies_nor_a_notice(tmp_path):
     harness = BrokerHarness(tmp_path, ENTRIES, delays={"public": HOUR_S * 1000})
     limits = {"segment_bytes": 4096, "flush_bytes": 2048, "retention_bytes": 16384, "retention_ms": None}

@@ -69,6 +69,7 @@ def test_a_count_that_is_cut_short_is_a_marked_upper_bound(harness, monkeypatch)
     assert 30 < count <= 45
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(5))
 def test_the_count_follows_deliveries_skips_and_seeks(harness, monkeypatch, seed):
     monkeypatch.setattr(counting, "_SPAN_OFFSETS", 20)

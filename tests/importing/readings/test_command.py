@@ -185,6 +185,7 @@ def test_rows_that_contradict_another_import_suggest_a_wrong_topic(room):
     assert room.readings() == [(1, 20)]
 
 
+@pytest.mark.slow
 def test_replace_corrects_a_wrong_zone_and_leaves_other_readings(room):
     room.publish(4, 9)
     room.write((1, 1), (7, 7))
@@ -197,6 +198,7 @@ def test_replace_corrects_a_wrong_zone_and_leaves_other_readings(room):
         assert room.readings() == [(1, 1), (3, 20), (4, 9), (4, 21), (5, 22), (7, 7)]
 
 
+@pytest.mark.slow
 def test_replace_with_another_file_or_a_part_takes_only_its_period(room):
     room.write((1, 1), (2, 2), (3, 3))
     room.apply()
@@ -237,6 +239,7 @@ def test_imports_are_found_in_the_former_entry_of_a_topic(room, broker):
     assert room.readings() == [(1, 2)]
 
 
+@pytest.mark.slow
 def test_remove_needs_only_the_flags_that_select_rows(room, broker, tmp_path):
     other = Room(broker, tmp_path)
     room.file.write_text("time,meter,T\n01/01/2025 1:00,a,1\n01/01/2025 2:00,b,2\n")
@@ -343,6 +346,7 @@ def test_an_import_that_ctrl_c_interrupts_says_to_run_it_again(room, monkeypatch
     assert (ran.code, "run it again" in ran.err) == (Exit.FAILURE, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [[], ["--replace"]])
 def test_an_import_that_a_crash_has_interrupted_is_completed(room, broker, monkeypatch, flags):
     def ask_and_kill(data_dir, method, path, **query):

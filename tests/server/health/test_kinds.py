@@ -62,6 +62,7 @@ def test_the_manual_has_a_row_for_each_kind_in_the_same_order():
     assert rows == [(kind.row.word, kind.row.level, notification_of(kind.row)) for kind in ProblemKind]
 
 
+@pytest.mark.slow
 def test_a_silent_server_is_a_warning_of_the_engine_and_one_finding(site):
     with EXAMPLES[ProblemKind.SILENT_SERVER](site) as words:
         wait_until(lambda: site.found(ProblemKind.SILENT_SERVER))

@@ -53,6 +53,7 @@ def test_a_notification_that_was_not_delivered_is_sent_after_a_restart(site):
         assert len(site.settled_mails(words)) == 1
 
 
+@pytest.mark.slow
 def test_a_loss_that_goes_on_is_one_finding_and_a_later_one_counts_from_zero(site):
     examples.start_with_paused_sink(site)
     for total, hours_later, recent in (2, 0, 2), (4, 20, 4), (6, 20, 6), (8, 24, 2):

@@ -113,6 +113,7 @@ def web(monkeypatch):
         yield server
 
 
+@pytest.mark.slow
 def test_failures_reach_the_other_urls_and_status_shows_them_without_a_backlog(
     tmp_path, web, monkeypatch, task_failures
 ):

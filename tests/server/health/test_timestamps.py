@@ -44,6 +44,7 @@ def test_one_undated_reading_of_a_list_counts():
     assert verdicts(b'[{"kwh": 1}, {"kwh": 1, "time": 1700000000}]', readings=".") == [Undated(5, None)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["embedded", "jetstream"])
 def test_the_warning_outlasts_a_restart_and_ends_with_the_right_format(engine, site):
     storage = storage_of(site.new_nats_server()) if engine == "jetstream" else {}
@@ -61,6 +62,7 @@ def test_the_warning_outlasts_a_restart_and_ends_with_the_right_format(engine, s
     wait_until(lambda: any("topic meter/3 get" in one.text for one in site.found(ProblemKind.UNDATED)))
 
 
+@pytest.mark.slow
 def test_a_node_warns_of_the_readings_of_another(site):
     site.start(topics=[TIMED], storage=storage_of(site.new_nats_server()))
     with site.other_node("other") as other, RawClient.connected(other.port, "sensor") as sensor:

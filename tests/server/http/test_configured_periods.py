@@ -22,6 +22,7 @@ def test_the_period_of_a_bridge_is_the_longest_gap_in_its_schedule(schedule, hou
     assert BridgeSection.model_construct(schedule=schedule).longest_off_schedule_s() == hours * 3600
 
 
+@pytest.mark.slow
 def test_the_metrics_have_the_configured_periods(tmp_path):
     topics = [
         {"topic": "plant/#", "log": "plant", "sync_interval": "1m"},

@@ -77,6 +77,7 @@ def test_sensors_behind_a_gateway_have_the_time_at_the_gateway(tmp_path):
     assert (row["state"], row["online"]) == ("silent", True)
 
 
+@pytest.mark.slow
 def test_the_list_survives_a_stop_a_kill_and_damage(tmp_path):
     rules = [{"allow": "publish", "topic": "road/#"}, {"allow": "subscribe", "topic": "road/#"}]
     with BrokerProcess(tmp_path, topics=TOPICS, auth={"anonymous": True, "acl": rules}) as broker:
@@ -143,6 +144,7 @@ def test_connects_and_disconnects_can_be_subscribed_to(broker):
     ]
 
 
+@pytest.mark.slow
 def test_only_the_full_token_publishes_and_deletes_retained_messages(tmp_path):
     port, tokens = free_port(), {"token": "f" * 24, "read_token": "r" * 24}
     for name, token in tokens.items():
@@ -223,6 +225,7 @@ def test_a_refused_device_is_found_by_its_user_and_its_address(tmp_path):
         assert list(listed(broker.data_dir, "Road")) == list(listed(broker.data_dir, "127.0.0.1")) == ["x7"]
 
 
+@pytest.mark.slow
 def test_retained_messages_can_be_deleted_whatever_has_become_of_their_topics(tmp_path):
     topics = [{"topic": "plant/#"}, {"topic": "late/#", "delay": "1h"}, {"topic": "old/#"}]
     stranded = ["plant/" + "x" * 500, "old/z"]
@@ -243,6 +246,7 @@ def test_retained_messages_can_be_deleted_whatever_has_become_of_their_topics(tm
         assert broker.restart().run("retained", "list", "--json").out == b""
 
 
+@pytest.mark.slow
 def test_each_row_names_the_ban_that_stops_its_device(tmp_path):
     users = add_users(tmp_path / "passwd", "sensor", "other")
 
@@ -292,6 +296,7 @@ def test_an_open_alarm_shows_in_status_devices_and_metrics_until_it_is_forgotten
         assert request(socket, "/api/v1/status").json()["attention"] == []
 
 
+@pytest.mark.slow
 def test_a_topic_with_only_a_will_has_a_row_for_its_alarm(tmp_path):
     link = {"path": "value", "type": "text", "alarm": {"equals": "offline"}}
     with BrokerProcess(tmp_path, topics=[{"topic": "pump/+", "fields": {"link": link}}]) as broker:

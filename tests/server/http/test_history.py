@@ -64,6 +64,7 @@ def test_thinned_points_keep_the_extremes_and_the_time_span() -> None:
     assert found == sorted(found, key=lambda point: point[1])
 
 
+@pytest.mark.slow
 def test_history_joins_the_logs_that_a_topic_has_used(tmp_path: Path) -> None:
     broker = BrokerProcess(tmp_path, topics=[{"topic": "plant/#", "log": "plant"}])
 
@@ -134,6 +135,7 @@ def test_a_query_lets_clients_publish_and_ends_when_its_own_client_disconnects(m
         assert ended.wait(PATIENCE_S)
 
 
+@pytest.mark.slow
 def test_history_has_every_message_that_a_replay_has_also_around_damage(tmp_path):
     with BrokerProcess(tmp_path, topics=[{"topic": "#", "log": "all", "flush_bytes": "4KiB"}]) as broker:
         for topic in "aabaabaa":

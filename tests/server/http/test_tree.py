@@ -88,6 +88,7 @@ def test_memory_is_bounded_by_leaving_out_topics(monkeypatch: pytest.MonkeyPatch
     assert table.row(b"0")["latest"]["payload"] == "100"
 
 
+@pytest.mark.slow
 def test_the_tree_has_old_and_new_messages_of_all_logs(tmp_path: Path) -> None:
     topics = [{"topic": "plant/#", "log": "plant"}, {"topic": "own/#", "log": "own", "per_topic": True}]
     broker = BrokerProcess(tmp_path, topics=topics)

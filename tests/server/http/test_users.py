@@ -158,6 +158,7 @@ def test_a_wrong_request_changes_nothing(site, line, names, query, status):
     assert ask_users(site, "GET users").json() == before
 
 
+@pytest.mark.slow
 def test_of_two_requests_for_the_same_names_one_is_refused(site):
     names = [f"{number:0120}" for number in range(10_000)]
     with ThreadPoolExecutor(2) as pool:
@@ -168,6 +169,7 @@ def test_of_two_requests_for_the_same_names_one_is_refused(site):
     assert ask_users(site, "DELETE users", names[:2]).json()["removed"] == 1
 
 
+@pytest.mark.slow
 def test_a_file_that_gets_the_name_of_a_stored_user_decides_from_then_on(tmp_path):
     add_users(tmp_path / "passwd", "office")
     with SiteBroker(tmp_path, auth=AUTH) as broker:
@@ -221,6 +223,7 @@ def test_changes_need_a_password_file_and_the_token(tmp_path):
         assert (post().status, post(**token).status) == (401, 200)
 
 
+@pytest.mark.slow
 def test_a_backup_has_the_users_of_its_time_and_kept_secrets_let_the_later_ones_in(tmp_path):
     add_users(tmp_path / "passwd")
     with SiteBroker(tmp_path, auth=AUTH) as broker:

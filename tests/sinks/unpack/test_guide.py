@@ -135,6 +135,7 @@ def test_the_recipes_use_the_timestamps_of_the_devices_and_the_preview_is_as_pri
     assert highway("sink", "test", "plc", "-c", broker.config).out.decode() == console.partition("\n")[2]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("protoc"), reason="protoc is not installed")
 def test_the_protobuf_recipe_works_with_protoc(new_broker):
     text, broker = section(GUIDE, "Protobuf"), new_broker(topics=[])

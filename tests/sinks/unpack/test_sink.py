@@ -3,6 +3,8 @@
 import json
 import time
 
+import pytest
+
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
 from tests.harness.http import ask
@@ -87,6 +89,7 @@ def test_the_trial_shows_the_newest_message_with_the_settings_of_the_file_and_st
     assert not values(broker)
 
 
+@pytest.mark.slow
 def test_a_message_that_arrives_while_the_sink_gathers_needs_no_other_to_follow(new_broker):
     broker = new_broker(sinks=sinks())
     with broker.client("reader") as reader, broker.client("device") as device:

@@ -153,6 +153,7 @@ def test_idle_logs_cost_nothing(tmp_path, work, options):
     assert cost(300) < cost(5) + 200
 
 
+@pytest.mark.slow
 def test_an_acknowledgement_costs_the_same_however_many_logs_wait(tmp_path):
     def cost(count):
         harness = with_logs(tmp_path, count)
