@@ -7,6 +7,7 @@ from http.client import HTTPConnection
 import pytest
 
 from highway import Broker
+from highway.cli.console.exits import Exit
 from tests.harness import commands
 from tests.harness.broker_process import SMALL_FILES, free_port, wait_until
 from tests.harness.http import request
@@ -227,3 +228,10 @@ def test_ignored_parameters_are_named_in_a_header_and_in_the_log(path, ignored, 
     assert ("ignored parameters" in caplog.text) == (ignored is not None)
     assert ("to (did you mean until?)" in caplog.text) == ("&to=" in path)
     assert "hunter2" not in caplog.text
+
+
+@pytest.mark.parametrize("command", ["sessions skip", "sessions drop", "acl test"])
+def test_a_command_without_its_arguments_shows_examples(highway, command):
+    ran = highway(*command.split())
+    assert ran.code == Exit.USAGE
+    assert f"\n\nExamples:\n  highway {command} " in ran.err

@@ -16,6 +16,7 @@ from highway.cli.console.exits import Exit
 from highway.cli.console.nouns import Noun
 from highway.cli.console.output import json_option, print_object
 from highway.cli.console.terminal import print_data, say
+from highway.cli.console.usage_errors import wrong_arguments
 from highway.cli.installation.config_search import config_option, find_configuration
 from highway.cli.steps.acl_claims import claim_notes, describe, parse_claims, read_token_file
 from highway.config import Settings
@@ -59,7 +60,7 @@ def _check_users(context: click.Context, _: click.Parameter, users: tuple[str, .
     """Check the number of arguments before ACTION, or click would call a shifted argument a wrong action."""
     has_login = any(isinstance(context.params.get(name), str | Path) for name in ("token", "token_file", "claims"))
     if len(users) > 1 or not (users or has_login):
-        raise click.UsageError("give USER ACTION TOPIC, or ACTION TOPIC with --token, --token-file or --claims")
+        raise wrong_arguments("give USER ACTION TOPIC, or ACTION TOPIC with --token, --token-file or --claims")
     return users
 
 

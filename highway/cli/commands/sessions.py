@@ -10,6 +10,7 @@ from highway.cli.clients.admin_socket import ask, in_path
 from highway.cli.console.nouns import Noun
 from highway.cli.console.output import age, json_option, number, print_object, print_objects, span, table
 from highway.cli.console.positions import POSITION
+from highway.cli.console.usage_errors import wrong_arguments
 from highway.cli.installation.config_search import broker_options
 from highway.cli.steps.user_sessions import drop_sessions_of
 from highway.clock import SystemClock
@@ -246,7 +247,7 @@ def drop(client: str | None, user: str | None, data_dir: Path, *, apply_it: bool
     elif user is not None and client is None:
         drop_sessions_of(user, data_dir, apply_it=apply_it)
     else:
-        raise click.UsageError("give either CLIENT or --user PATTERN")
+        raise wrong_arguments("give either CLIENT or --user PATTERN")
 
 
 def _bound(row: dict[str, Any]) -> str:

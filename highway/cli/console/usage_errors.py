@@ -99,6 +99,12 @@ def with_advice(error: click.ClickException, words: Sequence[str]) -> click.Clic
     return error
 
 
+def wrong_arguments(text: str) -> click.UsageError:
+    """Return an error with examples, for a command that checks the number of its arguments by itself."""
+    context = click.get_current_context()
+    return click.UsageError(text + _examples(context), context)
+
+
 def _config_file_advice(message: str, words: Sequence[str]) -> str:
     """Return advice if click has found an extra argument that looks like a configuration file, or ""."""
     if not message.startswith("Got unexpected extra argument"):
