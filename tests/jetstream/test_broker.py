@@ -385,7 +385,7 @@ def test_only_a_client_that_connects_after_the_death_of_a_node_replaces_its_will
 
 
 def test_no_node_takes_over_because_the_servers_are_down(node, other, server):
-    node.follow()
+    publisher = node.connect("p")  # a later login would ask the other node, which may not have reconnected yet
     nodes = node.storage._nodes
     node.engine.complete(nodes._leases.delete(other.storage.node))  # as during a long outage
     server.kill()
@@ -393,7 +393,7 @@ def test_no_node_takes_over_because_the_servers_are_down(node, other, server):
     with pytest.raises(StorageError):
         node.engine.complete(nodes.renew())
     server.start()
-    node.connect5("p")
+    assert publish(publisher, b"1") == [1]
     node.engine.complete(nodes.renew())
     node.engine.complete(nodes.check())
     node.settle()

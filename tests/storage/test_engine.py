@@ -552,9 +552,9 @@ def test_the_storage_works_with_threads_on_a_real_disk(tmp_path):
         storage.close()
         await asyncio.sleep(0)  # runs the callbacks of other threads
 
-    before = threading.active_count()
+    before = set(threading.enumerate())
     asyncio.run(run())
-    assert threading.active_count() == before, "a thread is still running"
+    assert set(threading.enumerate()) <= before, "a thread is still running"
 
 
 def test_a_second_storage_on_the_same_directory_is_refused(tmp_path):
