@@ -15,6 +15,7 @@ from .connections.connected_clients import ConnectedClients
 from .core import Core, Puts
 from .delivery.groups.group import Group
 from .delivery.groups.registry import Groups
+from .logs.cursor import Cursor
 from .logs.topic_logs import Logs
 from .sessions.recipient import Recipient
 from .turns import TURN_S, TimerHandle
@@ -25,6 +26,7 @@ POSITIONS_INTERVAL_S = 1.0
 # A LIVE cursor also moves past messages that it doesn't receive. On average, at most this many such positions are
 # stored per log and interval.
 IDLE_POSITIONS = 200
+_MARKED_AT_ONCE = 1000  # such positions per turn of the event loop
 # A busy broker syncs right after each regular round. That sync must not start a second round.
 _JUST_STORED_S = 0.05
 
@@ -69,13 +71,20 @@ class PositionStore:
             self._start_round()
 
     async def _store_round(self, round_number: int) -> None:
-        for feed in self._logs.feeds.values():
+        for feed in [feed for feed in self._logs.feeds.values() if feed.has_advanced]:
             rounds_apart = 1 + len(feed.cursors) // IDLE_POSITIONS
-            if feed.has_advanced and round_number % rounds_apart == 0:
-                feed.note_live_positions()
+            if round_number % rounds_apart == 0:
+                await self._mark_dirty(feed.take_advanced_cursors())
         left: list[str | Group] = [*self._core.dirty_sessions, *self._groups.values()]
         while self._store_some(left):
             await self._sleep(0)
+
+    async def _mark_dirty(self, cursors: list[Cursor]) -> None:
+        for start in range(0, len(cursors), _MARKED_AT_ONCE):
+            if start:
+                await self._sleep(0)
+            for cursor in cursors[start : start + _MARKED_AT_ONCE]:
+                cursor.reader.session_or_group.mark_dirty()
 
     def _store_some(self, left: list[str | Group]) -> bool:
         """Store the positions of as many items of `left` as fit into one turn; return whether to continue."""

@@ -141,6 +141,7 @@ async def _close(
     await reloader.close()
     await health.close()
     await http.close()
+    health.census.close()  # only now can no request start a count
     await monitor.close()
     await reloader.histories.close()
     await reloader.bridges.close()

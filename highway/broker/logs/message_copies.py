@@ -120,6 +120,14 @@ class MessageCopies:
             found.update(offsets[first : None if most is None else first + most])
         return sorted(found)[:most]
 
+    def count(self, feed: Feed, topic_filters: Iterable[bytes], start: int, end: int) -> int:
+        """Return the number of copies for `topic_filters` in [start, end); an upper bound if the filters overlap."""
+        if feed not in self._logs:
+            return 0
+        of_log = self._logs[feed]
+        lists = filter(None, map(of_log.offsets.get, topic_filters))
+        return min(len(of_log.copies), sum(bisect_left(one, end) - bisect_left(one, start) for one in lists))
+
     def add(self, feed: Feed, copy: Copy) -> tuple[bytes, bytes]:
         """Add a copy, and merge its filters with those of an existing copy; return the change to store."""
         offset = copy.offset
@@ -138,8 +146,9 @@ class MessageCopies:
         of_log = self._logs[feed]
         copy = of_log.copies.pop(offset)
         for topic_filter in copy.topic_filters:
-            of_log.offsets[topic_filter].remove(offset)
-            if not of_log.offsets[topic_filter]:
+            offsets = of_log.offsets[topic_filter]
+            del offsets[bisect_left(offsets, offset)]
+            if not offsets:
                 del of_log.offsets[topic_filter]
         if not of_log.copies:
             del self._logs[feed]

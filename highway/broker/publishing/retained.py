@@ -9,6 +9,7 @@ import logging
 from collections.abc import Mapping, Sequence
 
 from highway.broker.core import Core, Puts
+from highway.broker.full_stores import StoreLimit, note_full
 from highway.broker.logs.feed import Batch, Feed
 from highway.broker.message import Message, expires, expiry_interval_s, split_publisher
 from highway.broker.sessions.stored_format import (
@@ -178,23 +179,23 @@ class Retained:
             return True
         return False
 
-    def _exceeded_limit(self, message: Message) -> str:
-        """Return the name of the limit that retaining this message would exceed, or ""."""
+    def _exceeded_limit(self, message: Message) -> StoreLimit | None:
+        """Return the limit that retaining this message would exceed, or None."""
         settings, retained = self._core.settings, self._core.retained
         before = retained.get(message.topic_name)
         growth = _size(message) - _size(before)
         if before is None and len(retained) - self._sys_count >= settings.max_retained:
-            return "max_retained"
+            return StoreLimit.RETAINED
         if growth > 0 and self._bytes + growth > settings.max_retained_bytes:
-            return "max_retained_bytes"
-        return ""
+            return StoreLimit.RETAINED_BYTES
+        return None
 
     def _is_refused(self, message: Message) -> bool:
         """Return whether retaining this message would exceed a limit. If so, count and log the refusal."""
         limit = self._exceeded_limit(message)
         if not limit:
             return False
-        self._core.counters.limited[limit] += 1
+        note_full(self._core, limit)
         subject = about(client=message.publisher or None, topic=message.topic_name)
         logger.warning("not retained: limits.%s is reached", limit, extra=subject)
         return True

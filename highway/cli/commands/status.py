@@ -36,6 +36,7 @@ def status(data_dir: Path) -> None:
         *([("C module", speedups.describe(found["speedups"]["reason"]))] if "speedups" in found else []),
         *(("history", _history(history)) for history in found.get("history", ())),
         *(("attention", item["text"]) for item in found["attention"]),
+        *([("subscribers", "still counting who is behind; ask again in a moment")] if found.get("counting") else []),
     ]
     print_object(found, [f"{label:<14} {text}" for label, text in lines])
 

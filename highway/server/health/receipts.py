@@ -1,6 +1,7 @@
 """Store which sinks have delivered a site-wide health alert, so that a restart or another node doesn't repeat it.
 
     O/ NUL <name of the kind> NUL <subject>      JSON: [problem's start, {sink: its last alert}], as commit times
+    O/+ NUL ...                                  the same, for the kinds in `_NEWER_KINDS`
 
 Owner: the event loop.
 """
@@ -16,6 +17,9 @@ from .kinds import ProblemKind
 from .problems import HealthProblem
 
 _PREFIX = HEALTH_RECEIPT + b"\0"  # with the NUL, a cluster lists the keys without a scan
+# 0.11.0 fails at a kind that it doesn't know, so these kinds have a prefix that it doesn't read.
+_NEWER_KINDS = {ProblemKind.FULL_STORE}
+_NEWER_PREFIX = HEALTH_RECEIPT + b"+\0"
 
 
 class Receipts:
@@ -26,8 +30,11 @@ class Receipts:
 
     def load(self) -> Iterator[HealthProblem]:
         """Yield the stored health problems that await their all-clear. Their findings have no text."""
-        for key, value in self._core.storage.meta.items(_PREFIX):
+        meta = self._core.storage.meta
+        for key, value in [*meta.items(_PREFIX), *meta.items(_NEWER_PREFIX)]:
             _, kind, subject = key.decode().split("\0", 2)
+            if kind not in ProblemKind.__members__:
+                continue  # a later release has stored it
             began_ms, delivered_ms = json.loads(value)
             delivered = {sink: self._monotonic(commit_ms) for sink, commit_ms in delivered_ms.items()}
             yield HealthProblem(
@@ -36,7 +43,8 @@ class Receipts:
 
     def store(self, problem: HealthProblem) -> None:
         """Store which sinks have delivered the alert for a health problem. If none has, delete the key."""
-        key = _PREFIX + f"{problem.finding.kind.name}\0{problem.finding.subject}".encode()
+        prefix = _NEWER_PREFIX if problem.finding.kind in _NEWER_KINDS else _PREFIX
+        key = prefix + f"{problem.finding.kind.name}\0{problem.finding.subject}".encode()
         delivered_ms = {sink: self._commit_ms(monotonic) for sink, monotonic in problem.delivered.items()}
         value = json.dumps([self._commit_ms(problem.began_at), delivered_ms]).encode()
         self._core.store([(key, value if delivered_ms else None)])

@@ -13,6 +13,13 @@ from tests.harness import packets, packets5
 ENTRIES = ((b"a/#", "a", Durability.FAST), (b"#", "other", Durability.FAST))
 
 
+def positions(harness):
+    sessions = harness.broker.sessions
+    cursors = [cursor for session in sessions.values() for cursor in session.subscriptions.cursors()]
+    cursors += [cursor for group in sessions.groups.values() for cursor in group.cursors.values()]
+    return list(map(administration.position_of, cursors))
+
+
 @pytest.fixture
 def harness(tmp_path):
     return BrokerHarness(tmp_path / "data", ENTRIES)
@@ -324,7 +331,7 @@ def test_offsets_that_a_crash_left_unused_do_not_count_as_lag(harness):
     assert session_lag(harness.broker.sessions["c"]).messages == 3 + 3
     detail = administration.session_detail(harness.broker.sessions["c"])
     assert [place["lag"] for place in (*detail["positions"], *detail["groups"]) if place["log"] == "a"] == [3, 3]
-    assert {place["lag"] for place in administration.positions(harness.broker, 10) if place["log"] == "a"} == {3}
+    assert {place["lag"] for place in positions(harness) if place["log"] == "a"} == {3}
     publish(harness, "a/x", 3, 2)
     assert session_lag(harness.broker.sessions["c"]).messages == 5 + 5
 
@@ -393,9 +400,9 @@ def test_the_lag_of_an_offline_session_does_not_collect_its_filters_for_each_log
 
 def test_a_group_is_offline_if_all_members_are(harness):
     member = harness.connect("c", clean=False).send(packets.subscribe(1, ("$share/g/a/x", 0)))
-    assert administration.positions(harness.broker, 1)[0]["state"] == "LIVE"
+    assert positions(harness)[0]["state"] == "LIVE"
     member.drop()
-    assert administration.positions(harness.broker, 1)[0]["state"] == "OFFLINE"
+    assert positions(harness)[0]["state"] == "OFFLINE"
 
 
 def test_a_stored_session_still_knows_that_a_crash_lost_nothing(tmp_path):

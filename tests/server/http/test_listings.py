@@ -5,12 +5,7 @@ import json
 
 import pytest
 
-from highway.broker.operations import administration
-from highway.server.http.lists import client_ranks
-from highway.server.http.lists.client_ranks import ClientRanks
 from highway.server.http.lists.name_order import in_order
-from tests.broker.harness import BrokerHarness
-from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.http import ask, request
 from tests.harness.publisher import publish_all
@@ -83,37 +78,6 @@ def test_every_list_has_the_same_waiting_messages(broker):
 @pytest.mark.parametrize("path", ["clients?sort=size", "clients?state=gone", "clients?skip=5001", "sensors?state=x"])
 def test_a_wrong_parameter_is_a_problem(broker, path):
     assert ask(broker, path)["status"] == 400
-
-
-def test_a_long_count_continues_in_the_background_and_an_old_one_is_incomplete(tmp_path, monkeypatch):
-    harness = BrokerHarness(tmp_path)
-    for number in range(3):
-        harness.connect(f"c{number}", clean=False).send(packets.subscribe(1, (f"a/{number}", 1)) + packets.DISCONNECT)
-        harness.connect("publisher").send(packets.publish(f"a/{number}", b"") * (3 - number) + packets.DISCONNECT)
-    monkeypatch.setattr(client_ranks, "WAIT_S", 0)
-    ranks, may_count = ClientRanks(harness.broker), asyncio.Event()
-    question = {"state": "behind", "search": "", "sort": "waiting", "is_reversed": False, "count": 2}
-    count_all = ranks._count_all
-
-    async def count_slowly():
-        await may_count.wait()
-        may_count.clear()
-        await count_all()
-
-    async def ask_three_times():
-        assert await ranks.first(question) == {"total": 0, "complete": False, "first": []}
-        may_count.set()
-        await ranks._counting
-        harness.advance(61)
-        assert await ranks.first(question) == {"total": 3, "complete": False, "first": [[-3, "c0"], [-2, "c1"]]}
-        administration.drop_session(harness.broker, "c0")
-        may_count.set()
-        await ranks._counting
-        assert await ranks.first(question) == {"total": 2, "complete": True, "first": [[-2, "c1"], [-1, "c2"]]}
-        await ranks.close()
-
-    monkeypatch.setattr(ranks, "_count_all", count_slowly)
-    asyncio.run(ask_three_times())
 
 
 def test_a_long_list_has_the_order_of_a_short_one():

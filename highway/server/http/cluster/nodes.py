@@ -112,6 +112,7 @@ class OtherNodes:
         joined = own | {name: sum(node[name] for node in nodes) for name in _SUMMED if name in own}
         joined |= {name: own[name] + self.counted[name] for name in COUNTERS}
         joined["nodes"] = len(nodes)
+        joined["counting"] = any(node.get("counting") for node in nodes)  # a 0.11.0 node lacks it
         missing = [
             HealthFinding(ProblemKind.MISSING_FIGURES, f"Figures are missing: {why}").as_json() for why in silent
         ]

@@ -1,30 +1,24 @@
 """Select and order one node's sessions for the list of clients, quickly however many there are.
 
-A request starts a count of all sessions' waiting messages, and waits briefly for it. At a small site, that is enough.
-With 100,000 sessions, the count takes seconds: it continues in the background, requests rank by the counts so far, and
-the next count begins only after a pause. Nothing is counted while nobody asks.
+A request asks `health.census` for a count, and waits briefly for it. In a large fleet, it ranks by the counts so far.
 
 Owner: the event loop.
 """
 
-import asyncio
 from collections.abc import Callable
 from typing import Any, TypedDict
 
 from highway.broker import Broker
 from highway.broker.operations.administration import user_of
-from highway.broker.operations.lag import session_lag, waiting_for
 from highway.broker.sessions.session import Session
 from highway.foundations.turns import in_turns
-from highway.tasks import stop_tasks
+from highway.server.health.census import Census, Depth
 
 from .name_order import first_in_order, name_key
 
 ORDERS = ("waiting", "client", "user", "since")
 STATES = ("all", "connected", "offline", "behind")
 WAIT_S = 0.25
-_PAUSE_FACTOR = 10  # the pause after a long count is this multiple of its duration
-_OUTDATED_S = 60.0  # counts that were due this long ago make an answer incomplete
 _STEP_SESSIONS = 500
 
 
@@ -55,59 +49,23 @@ def searched_text(session: Session) -> str:
 class ClientRanks:
     """Ranks the sessions of this node."""
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: Broker, census: Census) -> None:
         self._broker = broker
-        self._counts: dict[str, int] = {}  # by client id; only those above 0
-        self._counting: asyncio.Task[None] | None = None
-        self._due_at = float("-inf")  # the monotonic time from which a request starts the next count
-        self._has_counted_all = False
-
-    async def close(self) -> None:
-        await stop_tasks(self._counting)
+        self._census = census
+        self._counts = census.waiting
 
     async def first(self, question: Question) -> Ranks:
         """Return the first of the sessions that a question selects."""
         state, sort = question["state"], question["sort"]
         needs_counts = sort == "waiting" or state == "behind"
         if needs_counts:
-            await self._update_counts()
+            await self._census.count(Depth.ALL, WAIT_S)
+        is_complete = self._census.has_counted_all or not needs_counts
         selected = await self._select(state, question["search"])
         key = self._key(sort)
         first = await first_in_order(selected, key, question["count"], is_reversed=question["is_reversed"])
         ranks = [list(key(session)) async for session in in_turns(first)]
-        return {"total": len(selected), "complete": self._has_counted_all or not needs_counts, "first": ranks}
-
-    def note(self, client_id: str, waiting: int) -> None:
-        """Remember the number of messages that wait for a session."""
-        if waiting:
-            self._counts[client_id] = waiting
-        else:
-            self._counts.pop(client_id, None)
-
-    async def _update_counts(self) -> None:
-        """Start a count if one is due, and wait up to WAIT_S for a running one."""
-        core = self._broker.core
-        if self._counting is None or self._counting.done():
-            overdue_s = core.clock.monotonic() - self._due_at
-            if overdue_s < 0:
-                return
-            self._has_counted_all &= overdue_s < _OUTDATED_S
-            self._counting = core.tasks.start("count waiting messages", self._count_all())
-        await asyncio.wait([self._counting], timeout=WAIT_S)
-
-    async def _count_all(self) -> None:
-        sessions, monotonic = self._broker.sessions, self._broker.core.clock.monotonic
-        began = monotonic()
-        ended = dict(self._counts)
-        async for client_id in in_turns(list(sessions)):
-            if (session := sessions.get(client_id)) is not None:
-                ended.pop(client_id, None)
-                self.note(client_id, waiting_for(session, session_lag(session)))
-        async for client_id in in_turns(ended):
-            self._counts.pop(client_id, None)
-        duration_s = monotonic() - began
-        self._due_at = monotonic() + (_PAUSE_FACTOR * duration_s if duration_s > WAIT_S else 0)
-        self._has_counted_all = True
+        return {"total": len(selected), "complete": is_complete, "first": ranks}
 
     async def _select(self, state: str, search: str) -> list[Session]:
         has_state: Callable[[Session], bool] | None = {

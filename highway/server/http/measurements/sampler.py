@@ -16,7 +16,9 @@ from highway.broker.history_logs import history_log_of
 from highway.broker.logs.feed import Feed
 from highway.broker.operations import administration
 from highway.config.files.units import UNLIMITED, format_duration, format_size
+from highway.foundations.turns import in_turns
 from highway.metrics.histogram import quantile
+from highway.server.health.census import MAX_CANDIDATES, Depth
 from highway.server.health.findings import Health
 from highway.server.http.lists.client_ranks import ClientRanks
 from highway.server.reloader import Reloader
@@ -35,7 +37,8 @@ SYNC_WINDOW = 60  # samples for the 99th percentile of syncs
 MAX_LOGS = 100  # logs to show, the busiest first; with `per_topic` there may be ten thousand
 MANY_LOGS_INTERVAL = 10  # with more than MAX_LOGS logs, their mean rates are updated only once in this many samples
 FEW_MESSAGES = 10  # the dashboard shows example commands only while every log has fewer messages than this
-MAX_READERS = 40  # subscribers to show
+MAX_READERS = MAX_CANDIDATES  # subscribers to show
+COUNT_WAIT_S = 0.1  # the overview waits this long for the count of who is behind
 
 
 class Sampler:
@@ -46,7 +49,7 @@ class Sampler:
         self._reloader = reloader
         self._loop = loop
         self.health = health
-        self.client_ranks = ClientRanks(broker)
+        self.client_ranks = ClientRanks(broker, health.census)
         # Points of the charts: time in ms, messages received, sent and dropped since the start.
         self.samples: deque[tuple[int, int, int, int]] = deque(maxlen=HISTORY)
         self._ends: deque[tuple[float, dict[str, int]]] = deque(maxlen=RATES + 1)  # (monotonic time, end of each log)
@@ -67,7 +70,6 @@ class Sampler:
     async def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        await self.client_ranks.close()
 
     async def of_all_nodes(self, own: dict[str, Any]) -> dict[str, Any]:
         """Return the status or the overview with the figures of the other nodes, if there are any."""
@@ -146,11 +148,11 @@ class Sampler:
     async def _compute_state(self) -> dict[str, Any]:
         broker, storage = self._broker, self._broker.core.storage
         totals = await self.totals()
+        readers = await self._readers()
         feeds = list(broker.logs.feeds.items())
         if len(feeds) > MAX_LOGS:
             feeds = heapq.nlargest(MAX_LOGS, feeds, key=lambda item: (item[1].rate, item[1].visible_end))
         logs = [self._describe_log(feed, totals.get(name, LogTotals())) for name, feed in feeds]
-        readers = administration.positions(broker, MAX_READERS)
         p99 = self.sync_p99_s
         return {
             **administration.status(broker),
@@ -171,8 +173,16 @@ class Sampler:
             "readers": readers,
             "has_fields": any(entry.fields for entry in self._reloader.settings.file.topics),
             "commands_to_try": self._commands_to_try(),
-            "attention": self.health.as_json(readers),
+            "attention": self.health.as_json(),
+            "counting": self.health.census.is_counting,
         }
+
+    async def _readers(self) -> list[dict[str, Any]]:
+        """Return the positions with the largest lags. A reader has one position in each of its logs."""
+        census = self.health.census
+        await census.count(Depth.LARGEST, COUNT_WAIT_S)
+        positions = [administration.position_of(one) async for one in in_turns(census.largest()) if one.is_in_use]
+        return heapq.nlargest(MAX_READERS, positions, key=itemgetter("lag"))
 
     def _commands_to_try(self) -> list[str]:
         """Return commands to try on a new broker, until it has delivered a message or stored more than a few."""

@@ -65,7 +65,7 @@ async def clients(api: Api, request: web.Request) -> web.Response:
 async def _summaries(api: Api, client_ids: list[str]) -> list[dict[str, Any]]:
     found = await device_clients.summaries(api.broker, client_ids)
     for client_id, summary in found.items():
-        api.sampler.client_ranks.note(client_id, summary["waiting_messages"])
+        api.sampler.health.census.note_waiting(client_id, summary["waiting_messages"])
     found |= await summaries_elsewhere(api, [client_id for client_id in client_ids if client_id not in found])
     return [found[client_id] for client_id in dict.fromkeys(client_ids) if client_id in found]
 
