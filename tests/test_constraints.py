@@ -12,7 +12,7 @@ from tests.harness.constraints import pins, unpinned
 
 SYSTEMS = [
     {"sys_platform": "linux", "platform_machine": cpu, "python_version": python, "python_full_version": f"{python}.0"}
-    for cpu, python in product(["x86_64", "aarch64", "armv7l", "i686"], ["3.11", "3.12", "3.13", "3.14"])
+    for cpu, python in product(["x86_64", "aarch64", "armv7l", "i686"], ["3.11", "3.12", "3.13", "3.14", "3.15"])
 ]
 
 
