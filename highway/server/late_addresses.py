@@ -11,6 +11,7 @@ import time
 
 from highway.config import Settings
 
+from .bind_addresses import required_addresses
 from .systemd import SystemdNotifier
 
 logger = logging.getLogger("highway.server")
@@ -44,11 +45,9 @@ def _is_missing(host: str) -> bool:
     Other errors return False, because the listener reports them when it opens.
     """
     try:
-        for family, kind, _, _, address in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM):
-            with socket.socket(family, kind) as probe:
-                probe.bind(address)
+        resolved = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
     except socket.gaierror:
         return True  # DNS, or the interface of a link-local address, may not be up yet
-    except OSError as error:
-        return error.errno == errno.EADDRNOTAVAIL
-    return False
+    except OSError:
+        return False
+    return any(address.bind_error() == errno.EADDRNOTAVAIL for address in required_addresses(resolved))

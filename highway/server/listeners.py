@@ -33,6 +33,7 @@ from highway.mqtt.topics import matches
 
 from .accepted_sockets import AcceptedSocket
 from .access.client_certificates import Doubt, Trust, load_trust
+from .bind_addresses import listen_on
 from .connection import MAX_WAITING_BYTES, Connections, ServerConnection
 from .handshakes import HandshakeThreads
 from .limits import ConnectionSlot
@@ -140,14 +141,7 @@ class OpenListener:
             raise HighwayError(f"can't listen on {where}: {_reason(error)}", hint) from error
 
     async def _open_tcp(self) -> None:
-        settings, loop = self.settings, self._loop
-        found = await loop.getaddrinfo(settings.bind, settings.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        for family, (host, port, *rest) in dict.fromkeys((item[0], item[4]) for item in found):
-            # With port 0 the system chooses one, and all addresses of the name have to share it.
-            address = (host, self.port if self._sockets else port, *rest)
-            # This sets SO_REUSEADDR, and IPV6_V6ONLY so that `::` leaves the IPv4 port free.
-            opened = socket.create_server(address, family=family, backlog=BACKLOG)
-            opened.setblocking(False)
+        for opened in await listen_on(self.settings.bind, self.settings.port, BACKLOG):
             # Accepted sockets inherit these options.
             opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if _TCP_NOTSENT_LOWAT:

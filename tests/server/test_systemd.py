@@ -180,3 +180,30 @@ def test_a_missing_address_is_an_error_without_systemd(supervised, tmp_path):
     spawn_before_the_network(supervised, tmp_path, {"listeners": {"plant": LATE}})
     assert supervised.wait() == 1
     assert supervised.lines("this machine has no such address")
+
+
+# A broker on a machine whose /etc/hosts lists ::1 for localhost, although IPv6 is turned off.
+WITHOUT_IPV6 = """
+import asyncio, errno, runpy, socket, uvloop
+bind, resolve = socket.socket.bind, socket.getaddrinfo
+def bind_ipv4(self, address):
+    if self.family == socket.AF_INET6:
+        raise OSError(errno.EADDRNOTAVAIL, "no such address")
+    bind(self, address)
+def resolve_both(host, *args, **options):
+    return resolve("::1", *args, **options) + resolve("127.0.0.1", *args, **options)
+socket.socket.bind, socket.getaddrinfo = bind_ipv4, resolve_both
+uvloop.Loop.getaddrinfo = lambda self, *args, **options: asyncio.to_thread(resolve_both, *args, **options)
+runpy.run_module("highway", run_name="__main__")
+"""
+
+
+def test_the_service_listens_on_localhost_while_ipv6_is_off(supervised):
+    localhost = {"bind": "localhost", "port": 0}
+    supervised.program = [sys.executable, "-c", WITHOUT_IPV6]
+    supervised.write_config({"listeners": {"local": localhost}, "http": localhost})
+    supervised.spawn()
+    supervised.wait_for_line("^highway: ready")
+    assert supervised.lines("MQTT on ")
+    assert supervised.lines("HTTP on http://127.0.0.1:")
+    assert not supervised.lines("waiting for the address")

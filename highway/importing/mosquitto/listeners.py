@@ -1,12 +1,12 @@
 """Translates mosquitto's listeners, including their TLS settings, passwords and access rules."""
 
 import socket
-from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from highway.config.auth.mosquitto_acl import MOSQUITTO_OPTIONS, Rule
 from highway.config.files.units import is_loopback
+from highway.foundations.ipv6 import has_ipv6
 from highway.importing.mosquitto.access import MosquittoAccess, translate_access
 from highway.importing.mosquitto.conf_file import ConfBlock
 from highway.importing.mosquitto.database import StoredSession
@@ -206,7 +206,8 @@ class ListenerTranslator:
             ipv4, ipv6 = ("127.0.0.1", "::1") if self._is_local_only or is_on_loopback else ("0.0.0.0", "::")
             domain = block.choice("socket_domain", "ipv4", "ipv6")
             hosts = [] if domain == "ipv6" else [ipv4]
-            if domain == "ipv6" or (domain is None and _has_ipv6()):
+            # mosquitto skips an unavailable IPv6 address, but Highway would fail to start.
+            if domain == "ipv6" or (domain is None and has_ipv6()):
                 hosts.append(ipv6)
         return port, {f"port-{port}{'-ipv6' if ':' in host else ''}": {"bind": host, "port": port} for host in hosts}
 
@@ -255,17 +256,3 @@ def _opens_default_listener(block: ConfBlock) -> bool:
         return True
     defaults = {"protocol": "mqtt", "max_connections": "-1"}
     return any((line := block.peek(keyword)) and line.words[0] != value for keyword, value in defaults.items())
-
-
-@cache
-def _has_ipv6() -> bool:
-    """Return whether this machine has IPv6.
-
-    mosquitto skips an unavailable IPv6 address, but Highway would fail to start.
-    """
-    try:
-        with socket.socket(socket.AF_INET6) as probe:
-            probe.bind(("::1", 0))
-    except OSError:
-        return False
-    return True

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 from highway.config.files.units import format_address
 from highway.config.schema import HttpSection
 from highway.errors import DataDirectoryError, ReadOnlyError
+from highway.server.bind_addresses import listen_on
 from highway.server.health.findings import Health
 from highway.server.listeners import listen_error
 from highway.server.reloader import Reloader
@@ -106,13 +107,14 @@ class HttpServer:
             return
         bind, port, protocol = settings.bind, settings.port, application.new_tcp_protocol
         try:
-            server = await self._loop.create_server(protocol, bind, port, backlog=_BACKLOG, reuse_address=True)
+            sockets = await listen_on(bind, port, _BACKLOG)
         except OSError as error:
             hint = "end the broker that runs there, or use another port with --http HOST:PORT"
             raise listen_error(f"{format_address(bind, port)} (HTTP)", error, if_in_use=hint) from error
-        self._servers.append(server)
         # With port 0, the system has chosen one.
-        self.url = f"http://{format_address(*server.sockets[0].getsockname()[:2])}"
+        self.url = f"http://{format_address(*sockets[0].getsockname()[:2])}"
+        for opened in sockets:
+            self._servers.append(await self._loop.create_server(protocol, sock=opened, backlog=_BACKLOG))
         self._report(f"HTTP on {self.url}")
 
     async def close(self) -> None:
