@@ -5,6 +5,7 @@ The short part leaves out:
 - the folders in which most tests start processes, and the tests that use an expensive fixture;
 - the files that import a package which only the extra `test` installs;
 - the tests with the mark `slow`, and those whose examples Hypothesis generates;
+- the tests that need root or IPv6, because CI runs the short part without them;
 - all seeds of a test but the first, and most combinations of its parameters.
 
 The mark `smoke` brings back a test that its folder or a fixture would leave out.
@@ -20,6 +21,7 @@ import pytest
 from hypothesis import is_hypothesis_test
 
 from tests.harness.depth import FIRST_SEED
+from tests.harness.machine import needs_ipv6, needs_root
 
 SLOW_FOLDERS = {"benchmarks", "clients", "crash", "examples", "fuzz", "integration", "jetstream", "releases"}
 SLOW_FIXTURES = {"compiler", "database", "dist", "empty_kafka", "mail", "new_gateway", "new_pair", "supervised", "tab"}
@@ -60,6 +62,8 @@ def is_collected(path: Path) -> bool:
 
 def is_short(item: pytest.Function) -> bool:
     if not is_collected(item.path) or item.get_closest_marker("slow") or is_hypothesis_test(item.obj):
+        return False
+    if any(mark in (needs_root.mark, needs_ipv6.mark) for mark in item.iter_markers("skipif")):
         return False
     if parameters_of(item).get("seed", FIRST_SEED) != FIRST_SEED:
         return False

@@ -1,17 +1,15 @@
 """A migration that root runs leaves no file that the user of the data directory can't open."""
 
-import os
-import sys
-
 import pytest
 
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.commands import highway
 from tests.harness.killed_command import files_of_root, give_away, is_killed_at
+from tests.harness.machine import needs_root
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="needs root on Linux")
+@needs_root
 def test_a_killed_migration_leaves_no_files_of_root(new_node, tmp_path):
     (tmp_path / "single").mkdir()
     with BrokerProcess(tmp_path / "single") as single, single.client("meter") as meter:

@@ -19,8 +19,7 @@ from highway.foundations.installed import installed_broker
 from tests.cli.data_directory import killed, stopped
 from tests.harness.broker_process import ROOT, BrokerProcess, free_port
 from tests.harness.killed_command import OTHER_USER, give_away
-
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act for another user")
+from tests.harness.machine import needs_root
 
 
 @pytest.fixture(autouse=True)

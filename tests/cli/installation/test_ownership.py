@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-import sys
 from pathlib import Path
 
 import pytest
@@ -19,9 +18,8 @@ from highway.storage.disk.bulk_writes import open_bulk_file
 from tests.cli.data_directory import LOGS, killed, stopped
 from tests.harness.broker_process import free_port
 from tests.harness.killed_command import OTHER_USER, files_of_root, give_away, is_killed_at
+from tests.harness.machine import needs_root
 from tests.storage.harness import StorageHarness
-
-needs_root = pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="needs root on Linux")
 
 
 @needs_root

@@ -9,7 +9,6 @@ import pwd
 import re
 import shutil
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
@@ -21,10 +20,9 @@ from highway.errors import ConfigError
 from highway.foundations import installed
 from tests.harness.broker_process import ROOT
 from tests.harness.certificates import Authority
+from tests.harness.machine import needs_root
 
-pytestmark = pytest.mark.skipif(
-    os.geteuid() != 0 or sys.platform != "linux", reason="only root on Linux can act for another user"
-)
+pytestmark = needs_root
 USER, OTHER_GROUP = "daemon", "mail"  # every Linux has them
 TOKEN = "http: {token: {file: token}}"
 
