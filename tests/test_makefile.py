@@ -7,7 +7,6 @@ import sys
 from pathlib import Path
 
 import pytest
-import yaml
 
 from tests.harness.timing import PATIENCE_S
 
@@ -93,15 +92,3 @@ def test_killing_the_job_of_make_run_kills_the_broker(tmp_path):
     script = f"set -m; {job} & until [ -e {tmp_path}/ready ]; do sleep 0.1; done; kill -9 %1"
     # `run` returns when the broker has ended, too, because that has the same standard output.
     subprocess.run(["bash", "-c", script], check=True, capture_output=True, timeout=PATIENCE_S)
-
-
-def test_the_workflows_only_call_targets_of_the_makefile():
-    targets = re.findall(r"^([\w-]+):", (PROJECT / "Makefile").read_text(), re.MULTILINE)
-    workflows = [yaml.safe_load(path.read_text()) for path in PROJECT.glob(".github/workflows/*.yml")]
-    steps = [step for workflow in workflows for job in workflow["jobs"].values() for step in job["steps"]]
-    commands = [step["run"] for step in steps if "run" in step]
-    assert commands
-    for command in commands:
-        called = re.fullmatch(r"(?:sudo )?make (\S+)[^\n;]*", command)
-        assert called is not None, command
-        assert called[1] in targets

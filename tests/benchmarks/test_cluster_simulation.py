@@ -14,7 +14,9 @@ from tests.benchmarks.cluster import bystander, capacity
 from tests.benchmarks.cluster.capacity import Result
 from tests.benchmarks.cluster.slow_motion import SlowMotion
 
-needs_slow_motion = pytest.mark.skipif(sys.platform != "linux" or not shutil.which("cc"), reason="needs Linux and cc")
+needs_slow_motion = pytest.mark.skipif(
+    sys.platform != "linux" or not shutil.which("cc"), reason="cc is not installed, or this isn't Linux"
+)
 
 SHORT = ["2", "--slow=2", "--seconds=0.05"]
 # For each line of input, it spends 20 ms in some way, and prints how long that took by its own clock.

@@ -208,7 +208,7 @@ def test_mosquitto_pub_and_sub_work_over_each_transport(
     check(list(got), base)
 
 
-@pytest.mark.skipif(shutil.which("paho_c_sub") is None, reason="paho_c_sub isn't installed (paho.mqtt.c-examples)")
+@pytest.mark.skipif(shutil.which("paho_c_sub") is None, reason="paho_c_sub is not installed (paho.mqtt.c-examples)")
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_paho_c_receives_many_packets_that_are_sent_together(endpoints: dict[str, Endpoint], transport: str) -> None:
     endpoint, base = endpoints[transport], f"{transport}/paho-c"

@@ -23,7 +23,7 @@ def site(tmp_path):
         yield broker, logins
 
 
-@pytest.mark.skipif(not shutil.which("jq"), reason="needs jq")
+@pytest.mark.skipif(not shutil.which("jq"), reason="jq is not installed")
 def test_the_steps_of_the_guide_leave_only_the_other_customers(site):
     broker, logins = site
     with broker.client("pump", clean=False, will=("c/acme/pump", b"gone", 1, True), **logins["acme-7"]) as pump:

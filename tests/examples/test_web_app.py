@@ -18,7 +18,7 @@ NODE_MODULES = ROOT / "tests" / "clients" / "node_modules"
 
 pytestmark = pytest.mark.skipif(
     not (CHROMIUM and shutil.which("node") and (NODE_MODULES / "oidc-provider").is_dir()),
-    reason="needs Chromium, node, and npm install in tests/clients",
+    reason="Chromium, node or the OpenID provider is not installed: npm install in tests/clients",
 )
 
 

@@ -63,7 +63,7 @@ def test_the_structure_has_the_time_where_the_kernel_writes_it():
 
 
 @linux_only
-@pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler is installed")
+@pytest.mark.skipif(shutil.which("cc") is None, reason="cc is not installed")
 def test_the_structure_is_that_of_the_c_library():
     fields = {name: name for name, _ in Timex._fields_[:-2]} | {"seconds": "time.tv_sec"}
     checks = [f"offsetof(struct timex, {theirs}) == {getattr(Timex, ours).offset}" for ours, theirs in fields.items()]

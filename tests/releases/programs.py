@@ -19,7 +19,7 @@ def program_of(commit, folder):
     try:
         subprocess.run(["git", "archive", "-o", archive, commit, "highway"], cwd=ROOT, check=True, capture_output=True)
     except (FileNotFoundError, subprocess.CalledProcessError):
-        pytest.skip(f"needs git, and a clone that has the commit {commit}")
+        pytest.skip(f"git is not installed, or the commit {commit} is missing from this clone")
     shutil.unpack_archive(archive, source)
     # -P keeps the working directory out of the path.
     return ["env", f"PYTHONPATH={source}", "PYTHONDONTWRITEBYTECODE=", sys.executable, "-P", "-m", "highway"]

@@ -63,7 +63,7 @@ def tab() -> Iterator[Page]:
     from playwright.sync_api import expect, sync_playwright  # `make test` doesn't install it
 
     if CHROMIUM is None:
-        pytest.skip("no Chromium (Debian: chromium-headless-shell)")
+        pytest.skip("Chromium is not installed (Debian: chromium-headless-shell)")
     with sync_playwright() as playwright:
         browser = launch_chromium(playwright)
         page = browser.new_page()

@@ -77,7 +77,7 @@ def violations(page):
     return found
 
 
-@pytest.mark.skipif(not AXE.exists(), reason="no axe-core: npm install --prefix tests/clients")
+@pytest.mark.skipif(not AXE.exists(), reason="axe-core is not installed: npm install --prefix tests/clients")
 def test_axe_finds_no_violation_on_any_page(visit, show):
     page = visit("", token="outdated")
     expect(page.get_by_label("requires a token")).to_be_visible()
@@ -130,7 +130,7 @@ def is_listening(port):
 def nginx(tmp_path):
     """Run nginx with the manual's recipe. Yield its port, and the port at which it expects the broker."""
     if NGINX is None:
-        pytest.skip("no nginx")
+        pytest.skip("nginx is not installed")
     outer, inner = free_port(), free_port()
     (recipe,) = re.findall(r"```nginx\n(location /highway/.*?)```", (ROOT / "docs/access.md").read_text(), re.DOTALL)
     folders = "".join(f"{name}_temp_path {name};" for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))

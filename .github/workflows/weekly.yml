@@ -1,0 +1,64 @@
+# The tests that take too long for each change, or whose result can change without a commit.
+name: weekly
+
+on:
+  schedule:
+    - cron: "17 3 * * 1" # Mondays, in UTC
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+# In a container, the checkout belongs to another user, so git would refuse to read it.
+env:
+  GIT_CONFIG_COUNT: 1
+  GIT_CONFIG_KEY_0: safe.directory
+  GIT_CONFIG_VALUE_0: "*"
+
+jobs:
+  # For each fresh seed that fails, the log has a short trace and the command that repeats it.
+  model:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 80
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make model PYTHON=python DURATION=3600
+
+  delivery-mutations:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make mutations PYTHON=python ARGS=--delivery
+
+  # Both ends of the version ranges in pyproject.toml.
+  libraries:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { libraries: lowest, python: "3.11", steps: short }
+          - { libraries: newest, python: "3.15", steps: install short rest }
+    runs-on: ubuntu-24.04
+    # .ci/run installs Debian's packages. Its network namespace and loop devices need the privileges.
+    container:
+      image: python:${{ matrix.python }}-bookworm
+      options: --privileged --init --shm-size 1g
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the rollback tests run earlier releases
+      - uses: mamba-org/setup-micromamba@v2
+      # The tools of the slow tests have no tested lower bounds. The step `short` installs its own libraries.
+      - run: .ci/run install
+        if: matrix.libraries == 'lowest'
+      - run: .ci/run ${{ matrix.steps }}
+        env:
+          LIBRARIES: ${{ matrix.libraries }}

@@ -1,0 +1,103 @@
+"""`.ci/run` and the workflows."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+import yaml
+
+from tests.ci_summary import summary
+from tests.harness.broker_process import ROOT
+
+pytestmark = pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="the source archive has no CI files")
+
+STEPS = ["install", "check", "short", "rest", "mutations", "without_c"]
+SKIPPING_TESTS = """
+import pytest
+@pytest.mark.parametrize("reason", ["nginx is not installed", "nginx is not installed", "needs IPv6"])
+def test_skipped(reason): pytest.skip(reason)
+def test_known_fault(): pytest.xfail("a key is missing")
+"""
+
+
+def jobs():
+    workflows = [yaml.safe_load(path.read_text()) for path in ROOT.glob(".github/workflows/*.yml")]
+    return [job for workflow in workflows for job in workflow["jobs"].values()]
+
+
+def commands_of(job):
+    for variant in job.get("strategy", {}).get("matrix", {}).get("include", [{}]):
+        for step in job["steps"]:
+            if "run" in step:
+                yield step["run"].replace("${{ matrix.steps }}", variant.get("steps", "")).strip()
+
+
+def test_the_workflows_only_call_targets_of_the_makefile_and_steps_of_the_script():
+    targets = "|".join(re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    steps = "|".join(STEPS)
+    commands = [command for job in jobs() for command in commands_of(job)]
+    assert ".ci/run" in commands
+    for command in commands:
+        assert re.fullmatch(rf"(sudo )?make ({targets})( [^\n;]*)?|\.ci/run( ({steps}))*", command)
+
+
+def test_the_jobs_with_rollback_tests_check_out_the_earlier_releases():
+    complete = [job for job in jobs() if re.search(r"\.ci/run|test-all", " ".join(commands_of(job)))]
+    assert {job["steps"][0]["with"]["fetch-depth"] for job in complete} == {0}
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="the script is for Linux")
+@pytest.mark.parametrize(
+    ("target", "failed"),
+    [
+        ("nothing", None),
+        ("speedups", "install"),
+        ("lint", "check"),
+        ("test", "short"),
+        ("mutations", "mutations"),
+        ("fuzz-speedups", "without_c"),
+    ],
+)
+def test_a_failed_command_fails_its_step_and_the_run(tmp_path, target, failed):
+    stand_ins = {
+        "bin/make": f'[ "$1" != {target} ]',
+        "bin/git": r"printf '%s\0' .ci .venv",
+        ".ci/install-programs": "true",
+        ".ci/isolated": "false",
+        ".venv/bin/pip": "true",
+        ".venv/bin/python": "true",
+    }
+    for name, code in stand_ins.items():
+        path = tmp_path / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(f"#!/bin/sh\n{code}\n")
+        path.chmod(0o755)
+    script = shutil.copy(ROOT / ".ci/run", tmp_path / ".ci")
+    environment = {"PATH": f"{tmp_path}/bin:{os.defpath}"}
+
+    ran = subprocess.run(["bash", script], env=environment, capture_output=True, text=True, check=False)
+
+    reached = STEPS[: STEPS.index(failed) + 1] if failed in ("install", "check") else STEPS
+    outcomes = dict(re.findall(r"(\w+) +\d+ s  (\w+)", ran.stdout))
+    assert outcomes == {step: "FAILED" if step == failed else "ok" for step in reached}
+    assert ran.returncode == (1 if failed else 0)
+    assert ("with this machine's network" in ran.stdout) == ("short" in reached)
+
+
+@pytest.mark.slow
+def test_the_summary_counts_the_tests_that_lack_a_program(tmp_path):
+    (tmp_path / "test_a.py").write_text(SKIPPING_TESTS)
+    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "--junitxml=rest.xml"]
+    subprocess.run(command, cwd=tmp_path, env={}, capture_output=True, check=True)
+    lines = [line.strip() for line in summary(tmp_path)]
+    assert sum(" s  test_a::test_" in line for line in lines) == 4
+    assert lines[-4:] == [
+        "Tests skipped for a missing program: 2",
+        "2  nginx is not installed",
+        "Tests skipped for other reasons: 1",
+        "1  needs IPv6",
+    ]
