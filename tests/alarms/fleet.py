@@ -24,6 +24,8 @@ class Fleet:
             for topic in topics
         }
         self.keys = {}  # further ones for all entries
+        self.usual_levels = [5, 10, 15, 20, 25]
+        self.noise = [-1, -0.5, -0.1, 0, 0, 0.1, 0.5, 1]
         self.rules = {}  # by group and field
         self.levels = defaultdict(lambda: 15)  # by topic and field
         self.story = defaultdict(list)  # what has happened to each topic, for the report of a failure
@@ -80,12 +82,12 @@ class Fleet:
         for name in FIELDS:
             is_dead = self.levels[topic, name] in ("dead", "unplugged")
             if chance.random() < (0.15 if is_dead else 0.3):
-                self.levels[topic, name] = chance.choice([5, 10, 15, 20, 25] * 2 + ["dead", "unplugged"])
+                self.levels[topic, name] = chance.choice(self.usual_levels * 2 + ["dead", "unplugged"])
             level = self.levels[topic, name]
             if level == "dead" or chance.random() < 0.05:
                 values[name] = chance.choice([None, 85, "error"])
             elif level != "unplugged" and chance.random() < (0.6 if topic.startswith("door") else 0.95):
-                values[name] = level + chance.choice([-1, -0.5, -0.1, 0, 0, 0.1, 0.5, 1])
+                values[name] = level + chance.choice(self.noise)
         return values
 
     def expect(self, topic, payload, arrival_ms, *, is_will=False, gateway_lag=None):

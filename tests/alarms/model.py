@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 SECOND = 1000
 MINUTE = 60 * SECOND
 YEAR = 365 * 24 * 60 * MINUTE
+FOUR_HOURS = 240 * MINUTE
 NEVER = float("inf")
 BAD = "bad"
 OMITTED = "omitted"
@@ -153,7 +154,7 @@ class Field:
         self.sample = Sample(only_changes=self.only_changes)
         self.clock = Clock()
         self.firing = self.fired_by = None  # the kind of the open threshold alarm; its value and `since_ms`
-        self.change = self.lack = self.last_good = None  # timers
+        self.change = self.normal = self.lack = self.last_good = None  # timers
         self.lacking = []  # the times of the readings that count for `missing`
         self.good_in_a_row = 0
         self.is_missing = self.is_expected = self.follows_will = False
@@ -196,7 +197,7 @@ class Field:
             self.follows_will = new.is_will or (self.follows_will and bool(self.firing or self.change))
             self._note_good(now, is_newest=is_newest)
             if self.evaluated_by != self.rule:
-                self.change = None
+                self.change = self.normal = None
             self._evaluate(now)
             self._confirm(new.value, now, self.clock.time - now)
         elif new.value == BAD or not self.only_changes:
@@ -208,7 +209,7 @@ class Field:
         self._expire_held(self.value, self.clock.at(arrival), self.clock.time - self.clock.now)
 
     def pause(self, duration):
-        for timer in filter(None, (self.change, self.lack, self.last_good)):
+        for timer in filter(None, (self.change, self.normal, self.lack, self.last_good)):
             timer.start += duration
 
     def adopt(self, sample, good):
@@ -225,7 +226,7 @@ class Field:
         self.rule = rule
         if (self.firing or self.is_missing) if rule is None else self.firing not in (None, *rule.thresholds):
             self._send("ok", None, now, now, 0)
-            self.firing = self.change = None
+            self.firing = self.change = self.normal = None
         if rule and self.is_held and self.value == BAD:
             self.evaluated_by = rule
             if self.only_changes:
@@ -242,15 +243,31 @@ class Field:
             self.change.kind = kind
         else:
             self.change = Timer(now, now, kind)
+        has_default_margin = self.firing in ("above", "below") and self.rule.margin is None
+        if (
+            not has_default_margin
+            or self.rule.violated_by(self.value)
+            or self.value == self.rule.thresholds[self.firing]
+        ):
+            self.normal = None
+        elif not self.normal or now < self.normal.since:
+            self.normal = Timer(now, now)
+
+    def _next_change(self):
+        """Return when the threshold alarm changes, the `since` of that change, and the new kind."""
+        durations = (self.change, self.rule.for_ms), (self.normal, max(self.rule.for_ms, FOUR_HOURS))
+        changes = [(timer.start + duration, timer.since, timer.kind) for timer, duration in durations if timer]
+        return min(changes, default=(NEVER, None, None))
 
     def _confirm(self, value, now, to_time):
         if self.is_missing and self.lack:
             return
-        if self.change and now - self.change.start >= self.rule.for_ms:
-            self._send(self.change.kind or "ok", value, self.change.since, now, to_time)
-            self.firing = self.change.kind
-            self.fired_by = value, self.change.since + to_time
-            self.change = None
+        due, since, kind = self._next_change()
+        if due <= now:
+            self._send(kind or "ok", value, since, now, to_time)
+            self.firing = kind
+            self.fired_by = value, since + to_time
+            self.change = self.normal = None
         elif self.is_missing and self.firing:
             first_value, since_ms = self.fired_by
             shown = value if self.rule.violated_by(value) == self.firing else first_value
@@ -287,7 +304,7 @@ class Field:
         if value == BAD:
             if self.only_changes and (due := self._missing_due()) <= now:
                 self._send("missing", None, self.lack.since, due, to_time)
-        elif self.is_held and self.change and (due := self.change.start + self.rule.for_ms) <= now:
+        elif self.is_held and (due := self._next_change()[0]) <= now:
             self._confirm(value, due, to_time)
 
     def _send(self, state, value, since, now, to_time):

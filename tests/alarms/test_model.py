@@ -222,6 +222,15 @@ class Nights(Campaign):
             self.switch_the_link()
 
 
+class Rivers(Nights):
+    """Most values lie within the default margin of `above: 20`, or just outside it."""
+
+    def __init__(self, site, chance):
+        super().__init__(site, chance)
+        self.fleet.usual_levels = [20, 20, 20, 25]
+        self.fleet.noise = [-0.5, -0.25, -0.25, -0.1, -0.1, 0, 0.5]
+
+
 class NightsByArrival(Nights):
     """The same with `alarm_time: arrival`, for which the model ignores the timestamps."""
 
@@ -345,11 +354,14 @@ def site(tmp_path, monkeypatch):
     ("campaign", "seed"),
     [
         (campaign, seed)
-        for campaign, count in ((Nights, 12), (NightsByArrival, 3), (Moves, 4), (Backlogs, 3))
+        for campaign, count in ((Nights, 12), (Rivers, 4), (NightsByArrival, 3), (Moves, 4), (Backlogs, 3))
         for seed in seeds(count)
     ],
 )
-def test_alarms_and_pages_are_those_of_the_model(site, campaign, seed):
+def test_alarms_and_pages_are_those_of_the_model(site, campaign, seed, monkeypatch):
+    if campaign is Rivers:  # a campaign is shorter than four hours
+        monkeypatch.setattr("highway.alarms.values.rules.SETTLING_MS", 2 * MINUTE)
+        monkeypatch.setattr("tests.alarms.model.FOUR_HOURS", 2 * MINUTE)
     run = campaign(site, random.Random(seed))
     for step in run.chance.choices(list(run.weights), list(run.weights.values()), k=run.STEPS):
         step()

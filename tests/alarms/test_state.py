@@ -25,9 +25,9 @@ from tests.harness import packets
 from tests.harness.depth import seeds
 
 MANUAL = (Path(__file__).parents[2] / "docs" / "alarms.md").read_text("utf-8")
-FREEZER, DOOR, PUMP, GATEWAY = (
+FREEZER, DOOR, PUMP, INVERTER, GATEWAY = (
     yaml.safe_load(text)[0]
-    for text in re.findall(r"```yaml\n(.*?)```", MANUAL.partition("## Recipes")[2], re.DOTALL)[:4]
+    for text in re.findall(r"```yaml\n(.*?)```", MANUAL.partition("## Recipes")[2], re.DOTALL)[:5]
 )
 
 
@@ -42,6 +42,17 @@ def test_the_freezer_follows_the_timeline_of_the_manual(site):
     for value, message in rows:
         site.send("cold/1", {"temp": json.loads(value)})
         assert "".join(state for state, _ in after(site, 300)) == message
+
+
+def test_the_recipe_for_a_fault_code_clears_when_the_field_is_omitted(site):
+    site.reload(INVERTER)
+    for _ in range(2):
+        site.send("inverter/1", *[{"watts": 0, "fault": "overheat"}] * 3)
+        assert after(site, 60) == [("equals", "overheat")]
+        for _ in range(12):
+            site.send("inverter/1", {"watts": 900})
+            site.harness.advance(60)
+        assert site.changes() == [("ok", '{"watts": 900}')]
 
 
 def test_the_recipes_for_a_door_and_a_will_need_no_further_message(site):

@@ -4,6 +4,10 @@
 
 Each class is the list of its members. The lists of earlier releases are shorter, and `upgrades` converts them.
 A checkpoint stores the JSON as a zstd frame.
+
+If `ThresholdAlarm.settling` timers are running, a newline and `{field: Timer}` follow the JSON or its frame. Release
+0.11.0 would refuse a longer list, but reads only the frame. It drops the timers when it stores the sensor again, so a
+rollback leaves no outdated timer behind.
 """
 
 from dataclasses import fields
@@ -23,7 +27,7 @@ from .tracks import Track
 from .upgrades import sensor_of_0_4, sensor_of_0_5
 
 _TIMELINE = attrgetter(*(one.name for one in fields(Timeline)))
-_THRESHOLD = attrgetter(*(one.name for one in fields(ThresholdAlarm)))
+_THRESHOLD = attrgetter(*(one.name for one in fields(ThresholdAlarm) if one.name != "settling"))
 _MISSING = attrgetter(*(one.name for one in fields(MissingAlarm)))
 
 
@@ -33,25 +37,33 @@ def encode_sensor(sensor: Sensor) -> bytes:
         name: (one.sample, one.follows_will, _TIMELINE(one.timeline), _THRESHOLD(one.threshold), _MISSING(one.missing))
         for name, one in sensor.tracks.items()
     }
-    return to_json([sensor.mark, tracks, sensor.last, sensor.heard_ms, sensor.newest])
+    members = to_json([sensor.mark, tracks, sensor.last, sensor.heard_ms, sensor.newest])
+    settling = {name: one.threshold.settling for name, one in sensor.tracks.items() if one.threshold.settling}
+    return members + b"\n" + to_json(settling) if settling else members
 
 
 def compress_sensor(sensor: Sensor) -> bytes:
     """Return the compressed form for checkpoints, which would otherwise write more bytes than the readings do."""
-    return compress(encode_sensor(sensor))
+    members, newline, settling = encode_sensor(sensor).partition(b"\n")
+    return compress(members) + newline + settling
 
 
 def decode_sensor(stored: bytes) -> Sensor:
     """Return the sensor that this release or an earlier one has stored."""
     if not stored.startswith(b"["):
-        stored = decompressor().decompress(stored)
-    mark, rows, *others = from_json(stored)
+        frame = decompressor().decompressobj()
+        stored = frame.decompress(stored) + frame.unused_data
+    members, _, settling = stored.partition(b"\n")
+    mark, rows, *others = from_json(members)
     if not others:
         return sensor_of_0_4(mark, rows)
     if len(others) == 1:
         return sensor_of_0_5(mark, rows, others[0])
     last, heard_ms, newest = others
     tracks = {name: _decode_track(row) for name, row in rows.items()}
+    if settling:
+        for name, timer in from_json(settling).items():
+            tracks[name].threshold.settling = Timer(*timer)
     return Sensor(mark, tracks, tuple(last), heard_ms, newest and Sample(*newest))
 
 

@@ -7,8 +7,11 @@
     clearing   a kind  ok           firing            stays          inactive
 
 While one kind is firing, another can be the target, and then replaces it. A value inside the hysteresis band counts as
-violating. The default band is widened to absorb jitter, which could hide a real recovery. So a second timer,
-`recovery`, clears the alarm if the value stays outside the unwidened band.
+violating. The default band is a guess, which could hide a real recovery. So two more timers can clear the alarm:
+
+- `recovery`, if the value stays outside the band as it would be without its allowance for jitter.
+- `settling`, if the value stays on the normal side of the threshold for hours. It may never leave the band: 2% below a
+  flood mark of 212.5 m above sea level is below the river's bed.
 """
 
 from dataclasses import dataclass
@@ -38,6 +41,7 @@ class ThresholdAlarm:
     target: str | None = None  # the state that the current value calls for, if it differs from `state`
     timer: Timer | None = None  # runs while the change to `target` waits for the `for` duration
     recovery: Timer | None = None  # runs while the value would be normal without the allowance for jitter
+    settling: Timer | None = None  # runs while the value would be normal without the default hysteresis
 
     @property
     def is_inactive(self) -> bool:
@@ -66,6 +70,7 @@ class ThresholdAlarm:
 
         is_recovering = self.state != OK and rule.state_of(value, self.state) == OK
         self.recovery = continued(self.recovery, moment_ms) if is_recovering else None
+        self.settling = continued(self.settling, moment_ms) if rule.is_settling(value, self.state) else None
 
     def next_transition(self, rule: Rule, *, is_held: bool) -> Transition | None:
         """Return the transition whose timer expires first."""
@@ -78,6 +83,8 @@ class ThresholdAlarm:
                 transitions.append(Transition(start_ms + rule.for_ms, first_ms, OK))
             elif is_held:
                 transitions.append(Transition(start_ms + max(rule.for_ms, RUN_OF_HELD_MS), first_ms, OK))
+        if self.settling is not None:
+            transitions.append(Transition(self.settling.start_ms + rule.settling_ms, self.settling.first_ms, OK))
         return min(transitions, default=None)
 
     def make(self, transition: Transition, value: Any) -> None:
@@ -88,8 +95,9 @@ class ThresholdAlarm:
         """Set the state, and cancel the timers."""
         self.state = state
         self.decimals = decimals
-        self.target = self.timer = self.recovery = None
+        self.target = self.timer = self.recovery = self.settling = None
 
     def pause(self, outage_ms: int) -> None:
         self.timer = postponed(self.timer, outage_ms)
         self.recovery = postponed(self.recovery, outage_ms)
+        self.settling = postponed(self.settling, outage_ms)
