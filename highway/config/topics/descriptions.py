@@ -14,6 +14,7 @@ from highway.config.topics.alarms import AlarmSection, Number
 from highway.descriptions import SENML, SENML_TIME, DescribedField, Description, as_paths
 from highway.exporting.rows import RESERVED_NAMES
 from highway.readings.decoding import COMMIT_TIME, FIELD_PATTERN
+from highway.readings.fixed_zones import tzdata_name
 from highway.readings.times import ISO_8601, UNITS_PER_S, zone_named
 from highway.readings.values import to_number
 
@@ -79,9 +80,12 @@ def _check_pair(written: object) -> object:
     return written
 
 
-def _check_zone(name: str) -> str:
-    zone_named(name)
-    return name
+def _check_zone(written: object) -> str:
+    if not isinstance(written, str):  # a number could be hours or minutes: some YAML writers turn +10:00 into 600
+        advice = 'write an offset with its minutes and in quotes, such as "+01:00", or the name of a zone'
+        raise ValueError(advice)  # noqa: TRY004  for pydantic
+    zone_named(written)
+    return tzdata_name(written)
 
 
 class FieldSection(Section):
@@ -152,9 +156,11 @@ class DescriptionKeys(Section):
     and HTTP requests can specify a different timestamp field, whose format is detected automatically."""
     time_format: Annotated[str, AfterValidator(_check_format)] | None = None
     """Format of `time_field`: `s`, `ms`, `us` or `ns` for Unix time (epoch), `iso8601`, or a pattern such as
-    `%d.%m.%Y %H:%M:%S`. By default, Unix time and ISO 8601 are detected automatically."""
-    time_zone: Annotated[str, AfterValidator(_check_zone)] | None = None
-    """Time zone, such as `Europe/Berlin`, for timestamps that have no UTC offset. Default: UTC."""
+    `%d.%m.%Y %H:%M:%S`. After a separator, `%H%M` and `%H%M%S` need no leading zeros: `100` is 01:00 with `%H%M`. By
+    default, Unix time and ISO 8601 are detected automatically."""
+    time_zone: Annotated[str, BeforeValidator(_check_zone)] | None = None
+    """Time zone, such as `Europe/Berlin`, for timestamps that have no UTC offset. For a logger that ignores daylight
+    saving time, write an offset of whole hours, such as `+01:00`. Default: UTC."""
     readings: PayloadField | None = None
     """Payload field that contains a list (JSON array) of readings. Use `.` if the whole payload is the list, or `senml`
     for SenML."""

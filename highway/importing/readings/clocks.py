@@ -7,6 +7,8 @@ from functools import lru_cache
 from itertools import product
 from typing import NamedTuple, TypeAlias
 
+from highway.readings.time_patterns import with_leading_zeros
+
 from .zones import zone_or_abbreviation
 
 # A date and time, and its zone abbreviation, if any. The datetime is aware only if the text has UTC or an offset.
@@ -74,6 +76,7 @@ def read_with_pattern(text: str, pattern: str) -> Timestamp:
     those codes in the pattern with candidate literals (24, or an AM/PM or zone found in the text) until `strptime`
     succeeds. It then applies the meaning of the literals itself.
     """
+    text = with_leading_zeros(text, pattern)
     if "%p" not in pattern and "%Z" not in pattern:
         with suppress(ValueError):  # the search below gives the same result, but takes twice as long
             return datetime.strptime(text, pattern), None  # noqa: DTZ007  `FileZone` adds the zone

@@ -13,6 +13,7 @@ from functools import lru_cache
 from itertools import pairwise
 
 from highway.foundations.log_lines import moment_at
+from highway.readings.time_patterns import has_compact_clock
 from highway.readings.times import ISO_8601, UNITS_PER_S, to_time_ms
 
 from .clocks import CLOCK, Timestamp, read_clock, read_iso, read_with_pattern
@@ -76,7 +77,7 @@ class Timestamps:
         """If `chosen_format` (--time-format) is set, no other format is tried.
 
         Otherwise, the topic entry's `entry_format` is tried after the usual formats, because it describes the device's
-        messages and not the file.
+        messages and not the file. A format with `%H%M` is tried first, because ISO 8601 would take its `10` for 10:00.
         """
         self._chosen_format = chosen_format
         self._entry_format = entry_format
@@ -89,6 +90,9 @@ class Timestamps:
         """Parse the timestamp of a row. Raises UnusableFileError."""
         if not text:
             raise UnusableFileError("the row has no time", "add it, or delete the row")
+        if not self._chosen_format and self._entry_format and has_compact_clock(self._entry_format):
+            with suppress(ValueError, OverflowError):
+                return read_with_pattern(text, self._entry_format)
         with suppress(ValueError, OverflowError):
             return _in_format(text, self._chosen_format) if self._chosen_format else self._in_usual_format(text)
         if self._chosen_format:

@@ -322,3 +322,12 @@ def test_parquet_types_become_json_values(read):
     file = pa.BufferOutputStream()
     pq.write_table(pa.table(columns), file)
     assert read(file.getvalue().to_pybytes()) == [("2024-03-12 13:00", {"temp": 21.3, "kwh": 2.5, "gps.lat": 52.5})]
+
+
+def test_a_time_without_leading_zeros_is_read_by_the_flag_or_by_the_entry(read):
+    text = "date,time,v\n" + "".join(f"2024-04-29,{clock},1\n" for clock in (0, 10, 100, 1000, 2400))
+    expected = ["2024-04-29 00:00", "2024-04-29 00:10", "2024-04-29 01:00", "2024-04-29 10:00", "2024-04-30 00:00"]
+    entry = Description(time_field="at", time_format="%Y-%m-%d %H%M")
+    assert [time for time, _ in read(text, time_format=entry.time_format)] == expected
+    assert [time for time, _ in read(text, entry)] == expected
+    assert read("time,v\n2024-04-29 10:00,1", entry) == [("2024-04-29 10:00", {"v": 1})]
