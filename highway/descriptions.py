@@ -24,7 +24,8 @@ class DescribedField(NamedTuple):
     kind: str  # float, integer, boolean or text
     unit: str | None = None
     scale: int | float | None = None
-    valid: tuple[float, float] | None = None  # the (minimum, maximum) of valid values, after applying `scale`
+    valid: tuple[float, float] | None = None  # the (minimum, maximum) of valid values, after `scale` and `add`
+    add: int | float | None = None
 
     @classmethod
     def from_json(cls, members: list[Any]) -> "DescribedField":
@@ -34,8 +35,15 @@ class DescribedField(NamedTuple):
         return field if field.valid is None else field._replace(valid=(field.valid[0], field.valid[1]))
 
     def as_json(self) -> tuple[Any, ...]:
-        """Return the field as a JSON-serialisable tuple. `scale` and `valid` are omitted if neither is set."""
-        return self if self.is_adjusted else (self.name, self.path, self.kind, self.unit)
+        """Return the field as a JSON-serialisable tuple."""
+        return self.name, self.path, self.kind, self.unit, *self.adjustments
+
+    @property
+    def adjustments(self) -> tuple[Any, ...]:
+        """`scale`, `valid` and `add`, without the unset keys that a release before their introduction didn't store."""
+        if self.add is not None:
+            return self.scale, self.valid, self.add
+        return (self.scale, self.valid) if self.is_adjusted else ()
 
     @property
     def paths(self) -> tuple[str, ...]:
@@ -43,9 +51,14 @@ class DescribedField(NamedTuple):
         return (self.path,) if isinstance(self.path, str) else self.path
 
     @property
+    def is_corrected(self) -> bool:
+        """Whether `scale` or `add` changes the value that the sensor sent."""
+        return self.scale is not None or self.add is not None
+
+    @property
     def is_adjusted(self) -> bool:
-        """Whether `scale` or `valid` may change or discard the value that the sensor sent."""
-        return self.scale is not None or self.valid is not None
+        """Whether `scale`, `add` or `valid` may change or discard the value that the sensor sent."""
+        return self.is_corrected or self.valid is not None
 
 
 class TimeKeys(NamedTuple):
@@ -102,6 +115,25 @@ class Description(NamedTuple):
         for key in ("only_changes", "earlier", "by_arrival"):
             if not members[key]:
                 del members[key]
+        return members
+
+    @classmethod
+    def from_stored(cls, members: dict[str, Any]) -> "Description":
+        """Rebuild a description from an object that has the members of `as_stored`."""
+        plain = cls.from_json(members["description"])
+        added = members.get("add", {})
+        return plain._replace(fields=tuple(field._replace(add=added.get(field.name)) for field in plain.fields))
+
+    def as_stored(self) -> dict[str, Any]:
+        """Return the members `description` and, if a field has that key, `add`, for an object in the stored state.
+
+        Release 0.11.0 ignores new members beside `description`, but refuses them within it. That matters even after the
+        key is removed, because the description of a removed entry stays stored.
+        """
+        plain = self._replace(fields=tuple(field._replace(add=None) for field in self.fields))
+        members = {"description": plain.as_json()}
+        if added := {field.name: field.add for field in self.fields if field.add is not None}:
+            members["add"] = added
         return members
 
     @property

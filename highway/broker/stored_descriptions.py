@@ -3,7 +3,7 @@
 Stored readings can't be read correctly without their description, and they outlive their topic entry. In the stored
 state, the description is available to commands, backups, a migration, and every node of a cluster.
 
-    key: DESCRIPTION, the name of the entry's log      value: {"description": <`Description.as_json`>}
+    key: DESCRIPTION, the name of the entry's log      value: `Description.as_stored`, as JSON
 
 A log that was never described has no key.
 """
@@ -21,7 +21,7 @@ from .history_logs import history_log_of
 
 
 def _decode(value: bytes) -> Description:
-    return Description.from_json(json.loads(value)["description"])
+    return Description.from_stored(json.loads(value))
 
 
 def read_descriptions(state: KeyValues) -> dict[str, Description]:
@@ -63,7 +63,7 @@ def description_puts(state: KeyValues, descriptions: Mapping[str, Description]) 
     """Return the key-value changes that store `descriptions`, skipping logs whose description is unchanged."""
     stored = read_descriptions(state)
     return [
-        (DESCRIPTION + log.encode(), json.dumps({"description": description.as_json()}).encode())
+        (DESCRIPTION + log.encode(), json.dumps(description.as_stored()).encode())
         for log, description in descriptions.items()
         if description != stored.get(log, UNDESCRIBED)
     ]

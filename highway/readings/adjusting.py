@@ -1,6 +1,7 @@
-"""Apply a field's `scale` and `valid` settings to its raw values, before the values are converted to their type."""
+"""Apply a field's `scale`, `add` and `valid` to its raw values, before the values are converted to their type."""
 
 import math
+import sys
 from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any
@@ -11,7 +12,7 @@ from .values import to_number
 
 
 def adjusted(field: DescribedField | None, sent: Sequence[Any]) -> Sequence[Any]:
-    """Return a field's raw values with each number multiplied by `scale`, or None if it is then outside `valid`.
+    """Return a field's raw values after `scale` and `add`, with None for each number that is then outside `valid`.
 
     A number in quotes counts as a number. Other values are unchanged, so that a reader can count failed conversions.
     """
@@ -25,29 +26,48 @@ def adjusted(field: DescribedField | None, sent: Sequence[Any]) -> Sequence[Any]
     return [_adjust(field, value) for value in sent]
 
 
-def unscaled(field: DescribedField | None, charted: Any) -> Any:
-    """Invert `scale`: return the raw value that gives `charted`, or the closest float if none gives it exactly."""
-    if field is None or field.scale is None or (number := to_number(charted)) is None:
+def uncorrected(field: DescribedField | None, charted: Any) -> Any:
+    """Invert `scale` and `add`: return the raw value that gives `charted`, or the closest float if none does."""
+    if field is None or not field.is_corrected or (number := to_number(charted)) is None:
         return charted
-    quotient = Decimal(repr(number)) / Decimal(repr(field.scale))
-    closest = float(quotient)
-    candidates = round(quotient), closest, math.nextafter(closest, math.inf), math.nextafter(closest, -math.inf)
-    return next((sent for sent in candidates if _product(sent, field.scale) == number), closest)
+    exact = (Decimal(repr(number)) - Decimal(repr(field.add or 0))) / Decimal(repr(field.scale or 1))
+    closest = float(exact)
+    candidates = [round(exact), closest, math.nextafter(closest, math.inf), math.nextafter(closest, -math.inf)]
+    if field.add is not None:
+        # The sum is rounded, so many raw values give it. Prefer 45.1 °F to 45.10000000000004.
+        candidates.insert(1, float(f"{closest:.12g}"))
+    return next((sent for sent in candidates if _corrected(sent, field.scale, field.add) == number), closest)
+
+
+def without_add(field: DescribedField, value: float) -> float:
+    """Return an adjusted value as it was after `scale`, but before `add`."""
+    return value if field.add is None else _corrected(value, None, -field.add)
 
 
 def _adjust(field: DescribedField, sent: Any) -> Any:
     number = to_number(sent)
     if number is None:
         return sent
-    if field.scale is not None:
-        number = sent = _product(number, field.scale)
+    if field.is_corrected:
+        number = sent = _corrected(number, field.scale, field.add)
     if field.valid is not None and not field.valid[0] <= number <= field.valid[1]:
         return None
     return sent
 
 
-def _product(number: float, scale: float) -> int | float:
-    """Multiply in decimal arithmetic. In binary, 3 times 0.1 is 0.30000000000000004."""
-    if type(number) is int and type(scale) is int:
-        return number * scale
-    return float(Decimal(repr(number)) * Decimal(repr(scale))) or 0.0  # `or 0.0` turns -0.0 into 0.0
+def _corrected(number: float, scale: float | None, add: float | None) -> int | float:
+    """Multiply and add in decimal arithmetic. In binary, 3 times 0.1 is 0.30000000000000004."""
+    factor = scale or 1
+    term = add or 0
+    if type(number) is int and type(factor) is int and type(term) is int:
+        return number * factor + term
+    result = Decimal(repr(number)) * Decimal(repr(factor))
+    if term and result.is_finite():
+        result = _rounded_sum(result, Decimal(repr(term)))
+    return float(result) or 0.0  # `or 0.0` turns -0.0 into 0.0
+
+
+def _rounded_sum(one: Decimal, other: Decimal) -> Decimal:
+    """Add, and keep only the digits that a float has of the larger term. Otherwise 32 °F would be -8e-16 °C."""
+    magnitude = max(abs(one), abs(other)).adjusted()
+    return round(one + other, sys.float_info.dig - 1 - magnitude)

@@ -4,6 +4,7 @@ Numbers come in runs. A run is sorted by time, so `bisect` finds the part of eac
 reduce it without a Python loop over the readings. Runs may come in any order, and may overlap.
 """
 
+import cmath
 import math
 import sys
 from bisect import bisect_left
@@ -22,6 +23,8 @@ INCREASE = "increase"
 CONSUMPTION = "consumption"
 AGGREGATES = ("mean", "min", "max", "last", "count", "sum", INCREASE, CONSUMPTION)
 _TIME_BITS = 64
+_CANCELLED_LENGTH = 1e-6  # a shorter sum of unit vectors is a rounding error, and has no direction
+_DEGREE_DECIMALS = 9  # hides the rounding errors of the trigonometry, which would put north at 359.99999999999994
 _FEW_READINGS = 5  # with fewer readings per interval, sorting the whole run is faster than slicing it by interval
 _CLOCK_CHANGE_MS = 7_200_000  # Daylight saving time makes a step at most this much longer.
 
@@ -255,6 +258,29 @@ class Stepped:
     def points(self) -> list[Point]:
         steps = sorted(self._found.items())
         return [self._steps.point(result, start_ms, newest_ms) for start_ms, (result, _, newest_ms) in steps]
+
+
+class MeanDirection:
+    """Computes each step's circular mean, from 0 to below 360 degrees. Directions that cancel out give no point."""
+
+    def __init__(self, steps: Steps) -> None:
+        self._steps = steps
+        self._found: dict[int, tuple[complex, int]] = {}  # start -> sum of unit vectors, time of the newest reading
+
+    def __len__(self) -> int:
+        return len(self._found)
+
+    def add(self, times: Sequence[int], values: Sequence[float]) -> None:
+        vectors = [cmath.rect(1, math.radians(degrees)) for degrees in values]
+        for start_ms, rows in self._steps.cut(times):
+            total, newest_ms = self._found.get(start_ms, (0j, 0))
+            self._found[start_ms] = sum(vectors[rows], total), max(newest_ms, times[rows.stop - 1])
+
+    def points(self) -> Iterator[Point]:
+        for start_ms, (total, newest_ms) in sorted(self._found.items()):
+            if abs(total) > _CANCELLED_LENGTH:
+                degrees = round(math.degrees(cmath.phase(total)) % 360, _DEGREE_DECIMALS)
+                yield self._steps.point(degrees % 360, start_ms, newest_ms)
 
 
 def _mean(values: Sequence[float]) -> float:

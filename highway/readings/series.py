@@ -2,7 +2,7 @@
 
 import math
 from bisect import bisect_right
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field as dataclass_field
 from itertools import chain, compress
@@ -11,7 +11,7 @@ from typing import Any
 from highway.clock import END_OF_TIME_MS
 from highway.descriptions import SENML, UNDESCRIBED, Description
 
-from .adjusting import adjusted
+from .adjusting import adjusted, without_add
 from .blocks import Block
 from .counters import Consumption, Increase
 from .decoding import (
@@ -64,6 +64,12 @@ class _Field:
             return [one if type(one) is float and math.isfinite(one) else level(one) for one in found], found
         return list(map(self.reader.level, found)), found
 
+    def as_counted(self, numbers: Sequence[float]) -> Sequence[float]:
+        """Return a counter's numbers without `add`, because a reset returns to the device's own 0."""
+        if self._described is None or self._described.add is None:
+            return numbers
+        return [without_add(self._described, number) for number in numbers]
+
 
 @dataclass
 class Series:
@@ -74,6 +80,8 @@ class Series:
     counts_messages: bool = False  # if True, each non-empty reading has the value 1, and `field` is ignored
     horizon_ms: int = END_OF_TIME_MS  # readings dated after this time never become `last`
     timeline: StateTimeline | None = None  # set if the request also asks for the states of text and boolean fields
+    # Creates a replacement for `reduced` before the first number is added, if the reducer depends on the field.
+    reducer_for: Callable[[str], Reducer] | None = None
     messages: int = 0
     missing: int = 0  # messages without the field
     unconverted: int = 0  # messages whose field is not a number, or has a different unit
@@ -125,7 +133,10 @@ class Series:
         self.missing += len(run.times) - len(numbers) - unconverted
         if not numbers:
             return
-        self.reduced.add(times, numbers)
+        if self.reducer_for is not None and self.field is not None:
+            self.reduced = self.reducer_for(self.field)
+            self.reducer_for = None
+        self.reduced.add(times, self._to_reduce(numbers))
         newest = bisect_right(times, self.horizon_ms) - 1
         if newest >= 0 and (self.last is None or times[newest] >= self.last[1]):
             self.last = numbers[newest], times[newest]
@@ -136,13 +147,19 @@ class Series:
         times, numbers, _ = self._numbers_in(run, description)
         if not numbers:
             return
+        first, last = self._to_reduce([numbers[0], numbers[-1]])
         if is_earlier:
-            self.reduced.begin_at(numbers[-1], times[-1])
+            self.reduced.begin_at(last, times[-1])
         else:
-            self.reduced.end_at(numbers[0], times[0])
+            self.reduced.end_at(first, times[0])
         # Take the fields and units from this reading, because the range itself may have no readings.
         if isinstance(self.reduced, Consumption) and not self.fields:
             self._offer_fields(run.within(times[0], times[0] + 1).contents()[0])
+
+    def _to_reduce(self, numbers: Sequence[float]) -> Sequence[float]:
+        if self._field is not None and isinstance(self.reduced, Increase | Consumption):
+            return self._field.as_counted(numbers)
+        return numbers
 
     def _numbers_in(self, run: Run, description: Description) -> tuple[Sequence[int], Sequence[float], int]:
         """Return the times and values of the numeric readings, and the count of values that failed to convert."""

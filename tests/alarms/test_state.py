@@ -287,3 +287,21 @@ def test_a_corrected_filter_evaluates_the_messages_in_the_other_log(tmp_path, ap
         site.alarms()
         after(site, 2)
         assert sorted(site.values.open) == [b"door/front", b"door/quiet"]
+
+
+def test_the_decimals_of_add_do_not_narrow_the_default_margin(site):
+    site.reload(tanks(add=-273.15, alarm={"above": 2}))
+    site.send("tank/1", *({"level": kelvin} for kelvin in [275.2, 275.1, 275.0] * 5 + [274.9]))
+    assert site.changes() == [("above", 2.05), ("ok", 1.75)]
+
+
+@pytest.mark.parametrize("apply", [WatchedSite.reload, WatchedSite.kill])
+def test_an_edit_of_add_evaluates_a_held_value_again(tmp_path, apply):
+    with asyncio.Runner() as runner:
+        site = WatchedSite(tmp_path, runner)
+        site.reload(tanks(alarm={"above": 10}))
+        site.send("tank/1", {"level": 9})
+        assert after(site, 1) == []
+        for add, change in (1.5, ("above", 10.5)), (0, ("ok", 9)):
+            apply(site, tanks(add=add, alarm={"above": 10}))
+            assert site.changes() + after(site, 5) == [change]

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from highway.alarms.kinds import OK
 
-from .rules import RUN_OF_HELD_MS, RUN_OF_READINGS, Rule, decimals_of
+from .rules import RUN_OF_HELD_MS, RUN_OF_READINGS, Rule
 from .timeline import Timer, continued, postponed
 
 
@@ -87,9 +87,9 @@ class ThresholdAlarm:
             transitions.append(Transition(self.settling.start_ms + rule.settling_ms, self.settling.first_ms, OK))
         return min(transitions, default=None)
 
-    def make(self, transition: Transition, value: Any) -> None:
+    def make(self, rule: Rule, transition: Transition, value: Any) -> None:
         """Make a transition that is due, with the current value."""
-        self.enter(transition.state, decimals_of(value))
+        self.enter(transition.state, rule.decimals_of(value))
 
     def enter(self, state: str, decimals: int = 0) -> None:
         """Set the state, and cancel the timers."""

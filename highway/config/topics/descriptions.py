@@ -5,7 +5,16 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Annotated, Any, Literal, Self, TypeAlias
 
-from pydantic import AfterValidator, BeforeValidator, Field, TypeAdapter, WrapValidator, model_validator
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    Field,
+    TypeAdapter,
+    ValidationInfo,
+    WrapValidator,
+    field_validator,
+    model_validator,
+)
 
 from highway.config.files.yaml_loader import Document
 from highway.config.problems import KeyPath
@@ -31,6 +40,8 @@ PayloadField = Annotated[
     matching(FIELD_PATTERN, "is not a field: write speed_kmh, gps.lat or axles.0"),
 ]
 ValueType: TypeAlias = Literal["float", "integer", "boolean", "text"]
+# None is never written out, so a release without the key can read a stored entry that had 0 or `false`.
+_DEFAULT_AS_NONE = AfterValidator(lambda value: value or None)
 _MAX_PATHS = 16
 _ONE_PATH: TypeAdapter[str] = TypeAdapter(PayloadField)
 _PATH_LIST = TypeAdapter(list[PayloadField])
@@ -101,11 +112,32 @@ class FieldSection(Section):
     scale: Number = None
     """Factor applied to each value. For example, 0.1 converts 215 to 21.5. `valid` and `alarm` apply to the scaled
     value."""
+    add: Annotated[Number, _DEFAULT_AS_NONE] = None
+    """Correction (offset) added to each value after `scale`, and before `valid` and `alarm`. For example, -273.15
+    converts kelvin to °C. It also applies to the readings that are already stored."""
     valid: Annotated[list[Number], BeforeValidator(_check_pair), Field(min_length=2, max_length=2)] | None = None
     """The sensor's measuring range, such as `[-55, 84]`. Charts, queries, exports, sinks and alarms treat values
     outside this range as missing."""
+    circular: Annotated[bool, _DEFAULT_AS_NONE] | None = None
+    """With `true`, the value is a direction in degrees, such as that of the wind. The `mean` of 350 and 10 is then 0,
+    not 180."""
     alarm: AlarmSection | None = None
     """Alarm rule for this field, such as `{above: -15, for: 10m}`."""
+
+    @field_validator("scale", "add", "valid", "circular")
+    @classmethod
+    def _check_numeric_type(cls, value: object, info: ValidationInfo) -> object:
+        kind = info.data.get("type")
+        if value is not None and kind in ("boolean", "text"):
+            raise ValueError(f"`{info.field_name}` needs a number, but the type is {kind}: remove one of the two keys")
+        return value
+
+    @field_validator("circular")
+    @classmethod
+    def _check_direction(cls, value: object, info: ValidationInfo) -> object:
+        if value and info.data.get("add"):
+            raise ValueError("`add` would move a `circular` value beyond 0 to 360: remove `add`, and align the sensor")
+        return value
 
     @model_validator(mode="after")
     def _check_alarm(self) -> Self:
@@ -115,9 +147,6 @@ class FieldSection(Section):
 
     @model_validator(mode="after")
     def _check_numbers(self) -> Self:
-        for key in ("scale", "valid"):
-            if getattr(self, key) is not None and self.type in ("boolean", "text"):
-                raise ValueError(f"`{key}` needs a number, but the type is {self.type}: remove one of the two keys")
         if self.scale == 0:
             raise ValueError("with this `scale` every value would be 0: write a factor such as 0.1")
         if self.valid is not None and self.valid[0] > self.valid[1]:
@@ -126,14 +155,14 @@ class FieldSection(Section):
 
     @property
     def kind(self) -> str:
-        """The field's type after scaling: an integer with a fractional `scale` becomes a float."""
-        has_fraction = self.scale is not None and self.scale % 1 != 0
+        """The field's type after its correction: an integer with a fractional `scale` or `add` becomes a float."""
+        has_fraction = any(number % 1 for number in (self.scale, self.add) if number is not None)
         return "float" if self.type == "integer" and has_fraction else self.type
 
     def described(self, name: str) -> DescribedField:
         """Return this field's settings in the form that payload decoders use."""
         valid = None if self.valid is None else (self.valid[0], self.valid[1])
-        return DescribedField(name, as_paths(self.path or name), self.kind, self.unit, self.scale, valid)
+        return DescribedField(name, as_paths(self.path or name), self.kind, self.unit, self.scale, valid, self.add)
 
 
 def _allow_names_alone(schema: dict[str, Any]) -> None:
@@ -176,6 +205,13 @@ class DescriptionKeys(Section):
     def alarms(self) -> dict[str, AlarmSection]:
         """Return the alarm rules, keyed by field name."""
         return {name: field.alarm for name, field in (self.fields or {}).items() if field.alarm is not None}
+
+    def is_circular(self, name: str) -> bool:
+        """Return whether the field with this name, or else with this path, is a direction."""
+        if not self.fields or not any(field.circular for field in self.fields.values()):
+            return False
+        described = self.description().field(name)
+        return described is not None and bool(self.fields[described.name].circular)
 
     def description(self) -> Description:
         """Return this entry's payload description in the form that payload decoders use."""

@@ -1,6 +1,6 @@
 """Turn the cells of a row into the payload that the device would have sent.
 
-Imported readings then need no special handling: `path`, `scale` and `valid` apply as they do to published readings. A
+Imported readings then need no special handling: `path`, `scale`, `add` and `valid` apply as to published readings. A
 payload key may contain dots, so the column `gps.lat` needs no nested object.
 """
 
@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Any
 
 from highway.descriptions import DescribedField, Description
-from highway.readings.adjusting import unscaled
+from highway.readings.adjusting import uncorrected
 from highway.readings.decoding import WHOLE, parse_payload
 from highway.readings.values import to_level
 
@@ -146,7 +146,7 @@ class Fields:
             if field.name == WHOLE and isinstance(value, str):
                 value = parse_payload(value.encode(errors="replace"))
             field.count(line, value)
-            content.setdefault(field.key, value if self._is_raw else unscaled(field.described, value))
+            content.setdefault(field.key, value if self._is_raw else uncorrected(field.described, value))
         if self._is_bare and content.keys() == {_BARE}:
             return content[_BARE]
         if WHOLE not in content:

@@ -17,7 +17,7 @@ from highway.importing.readings.options import Options, TargetEntry
 from highway.importing.readings.spool import Spool
 from highway.importing.readings.table import UnusableFileError
 from highway.importing.readings.zones import zone_written
-from highway.readings.adjusting import adjusted, unscaled
+from highway.readings.adjusting import adjusted, uncorrected
 
 NOW_MS = 1_798_000_000_000  # in December 2026
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -308,7 +308,7 @@ def test_cells_become_what_the_device_would_send(read):
 def test_a_value_that_a_device_can_send_is_charted_unchanged(scale):
     field = DescribedField("v", "v", "float", scale=scale)
     charted = adjusted(field, [number / 10 for number in range(-300, 300)])
-    assert adjusted(field, [unscaled(field, value) for value in charted]) == charted
+    assert adjusted(field, [uncorrected(field, value) for value in charted]) == charted
 
 
 def test_parquet_types_become_json_values(read):

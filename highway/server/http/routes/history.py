@@ -16,6 +16,7 @@ from aiohttp import web
 
 from highway.broker.extensions.replay_requests import From, FromKind, parse_from
 from highway.broker.logs.feed import Feed
+from highway.config.schema import TopicSection
 from highway.descriptions import Description, entry_of
 from highway.foundations.durations import parse_duration
 from highway.foundations.turns import Turns, in_turns
@@ -29,8 +30,10 @@ from highway.readings.reducers import (
     AGGREGATES,
     CONSUMPTION,
     INCREASE,
+    MeanDirection,
     Reducer,
     Stepped,
+    Steps,
     Thinned,
     ThinnedChanges,
     Unthinned,
@@ -261,7 +264,8 @@ class _Query:
         field = self._field or self._default_fields.get(topic)
         points = self._new_points(holds=description.only_changes)
         timeline = StateTimeline(self._new_points(holds=True)) if self._with_states else None
-        self.series[topic] = Series(points, field, self._counts_messages, self._horizon_ms, timeline)
+        mean_for = partial(_new_mean, self._api, self._steps, topic) if self._aggregate == "mean" else None
+        self.series[topic] = Series(points, field, self._counts_messages, self._horizon_ms, timeline, mean_for)
         self._topic_bytes += len(topic)
         return self.series[topic]
 
@@ -318,11 +322,21 @@ async def _encoded_points(topic: bytes, found: Series, members: dict[str, Any], 
         return await _encoded(points, turns)
 
 
-def _how_to_draw(api: Api, topic: bytes, field: str | None) -> dict[str, Any]:
-    """Return a field's chart settings from the current topic entry: `only_changes`, and the alarm thresholds."""
+def _current_entry(api: Api, topic: bytes) -> TopicSection | None:
     place = api.broker.logs.find(topic)
     log = None if place is None else entry_of(place.log.name if isinstance(place, Feed) else place.name)
-    entry = next((entry for entry in api.reloader.settings.file.topics if entry.log == log), None)
+    return next((entry for entry in api.reloader.settings.file.topics if entry.log == log), None)
+
+
+def _new_mean(api: Api, steps: Steps, topic: bytes, field: str) -> Reducer:
+    """Create the reducer for a field's `mean`. The current topic entry says whether the field is `circular`."""
+    entry = _current_entry(api, topic)
+    return MeanDirection(steps) if entry is not None and entry.is_circular(field) else Stepped(steps, "mean")
+
+
+def _how_to_draw(api: Api, topic: bytes, field: str | None) -> dict[str, Any]:
+    """Return a field's chart settings from the current topic entry: `only_changes`, and the alarm thresholds."""
+    entry = _current_entry(api, topic)
     if entry is None:
         return {"only_changes": False, "limits": {}}
     described = api.broker.core.description_of(entry.log).field(field or "")
