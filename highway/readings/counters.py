@@ -34,6 +34,7 @@ class _CounterReadings:
         self._readings = 0
         self.before: Point | None = None
         self.after: Point | None = None
+        self.resets = 0  # the number of resets that the points assume; complete once `points` is exhausted
 
     def __len__(self) -> int:
         return 2 * len(self._found) + self._readings // _PACKED_PER_INTERVAL
@@ -62,11 +63,14 @@ class Increase(_CounterReadings):
     def points(self) -> Iterator[Point]:
         """Yield the increase of each step that has readings. Raises OverflowError."""
         previous = [] if self.before is None else [self.before[0]]
+        self.resets = 0
         # Sort the steps by their newest reading, not by their start. When daylight saving time changes, the start times
         # of steps such as `7m` can be out of order.
         for start_ms, counted in sorted(self._found.items(), key=lambda step: step[1].newest_ms):
             values = [*previous, *counted.values_in_order()]
-            growth = _growth(values[0], values[-1], sum(_resets(values).values()))
+            resets = _resets(values)
+            self.resets += len(resets)
+            growth = _growth(values[0], values[-1], sum(resets.values()))
             yield self._groups.point(growth, start_ms, counted.newest_ms)
             previous = values[-1:]
 
@@ -105,12 +109,13 @@ class Consumption(_CounterReadings):
         """Yield the consumption of each step that overlaps `covered`. Raises OverflowError."""
         if not (covered := self.covered):
             return
-        counter = _CorrectedCounter(self._runs())
+        counter = _CorrectedCounter(self._runs(), covered.start)
         at_start = counter.at(covered.start)
         for start_ms, end_ms in self._steps.between(covered.start, covered.stop):
             at_end = counter.at(end_ms)
             yield self._steps.point(_growth(at_start, at_end), start_ms, self._newest_ms)
             at_start = at_end
+        self.resets = counter.resets
 
     def _runs(self) -> Iterator[tuple[Iterable[int], Iterable[float]]]:
         """Yield the times and the values of all readings, in the order of their times."""
@@ -125,8 +130,10 @@ class Consumption(_CounterReadings):
 class _CorrectedCounter:
     """The value that a counter would have without its resets, interpolated between its readings."""
 
-    def __init__(self, runs: Iterator[tuple[Iterable[int], Iterable[float]]]) -> None:
+    def __init__(self, runs: Iterator[tuple[Iterable[int], Iterable[float]]], from_ms: int) -> None:
         self._runs = runs
+        self._from_ms = from_ms
+        self.resets = 0  # those read so far that affect the growth after `from_ms`
         # These sequences hold the last reading of the previous run, followed by the current run.
         self._times = array("q")
         self._values: list[float] = []
@@ -153,6 +160,7 @@ class _CorrectedCounter:
             for index, lost in resets.items():
                 losses[index] = lost
                 self._lost += lost
+                self.resets += self._times[index] > self._from_ms
             self._corrected = list(map(add, self._values, accumulate(losses)))
 
 

@@ -123,6 +123,11 @@ class Series:
         """Whether this is the increase of a counter whose value before the range is unknown."""
         return self.has_numbers and isinstance(self.reduced, Increase) and self.reduced.before is None
 
+    @property
+    def resets(self) -> int | None:
+        """How many resets a counter's points assume, once all points have been read; None for other aggregates."""
+        return self.reduced.resets if isinstance(self.reduced, Increase | Consumption) else None
+
     def add(self, run: Run, description: Description = UNDESCRIBED) -> None:
         """Add a run of at least one reading. Raises OverflowError."""
         times, numbers, unconverted = self._numbers_in(run, description)

@@ -5,9 +5,11 @@ import { get } from "./api.js";
 import { download, toCsv, toTable } from "./csv.js";
 import { h, put } from "./dom.js";
 import { hasWildcard } from "./filters.js";
+import { number } from "./format.js";
 import { adviceForText } from "./held.js";
 
 const DAY_MS = 86_400_000;
+const MAX_NAMED = 10; // series that the note about resets lists
 const DECIMAL_MARKS = [[".", "point: 1.5"], [",", "comma: 1,5"]];
 
 // Exports a text field as its texts, but a boolean field as 1 and 0, so that a spreadsheet can calculate with it.
@@ -32,6 +34,15 @@ async function rowsOf({ view, series, zone, fromMs, untilMs }) {
   return [...new Set([...starts, ...withReadings])].sort((one, other) => one - other);
 }
 
+// The files have no column for resets, and may hold series that the chart omits, so the page names those series.
+function resetsNote(series) {
+  const affected = series.filter(({ resets }) => resets);
+  if (!affected.length) return "";
+  const named = affected.slice(0, MAX_NAMED).map(({ topic, field, resets }) => `${number(resets)} in ${topic} \u00b7 ${field}`);
+  if (affected.length > MAX_NAMED) named.push(`and some in ${number(affected.length - MAX_NAMED)} more series`);
+  return `The downloaded totals assume counter resets: ${named.join(", ")}. If a drop was a faulty reading, its total is too high.`;
+}
+
 export class Downloads {
   // `loadAll` returns {view, series, zone, stepMs, fromMs, untilMs}. `fail` gets an error.
   constructor(loadAll, fail) {
@@ -40,15 +51,18 @@ export class Downloads {
     this.mark = h("select", { id: "decimal-mark" }, DECIMAL_MARKS.map(([value, label]) => h("option", { value }, label)));
     this.mark.value = (1.5).toLocaleString(navigator.language).includes(",") ? "," : ".";
     const button = (label, write) => h("button", { type: "button", onclick: (event) => this.save(event.target, write) }, label);
+    this.note = h("div", { class: "note", id: "download-note", role: "status" });
     this.element = h("div", { class: "downloads" },
       button("Download table", () => this.saveTable()),
       h("div", {}, h("div", {}, "A row for each step, a column for each sensor"), h("label", {}, "Decimal", this.mark)),
       button("Download CSV", () => this.saveList()),
-      h("div", {}, "A row for each value, for programs"));
+      h("div", {}, "A row for each value, for programs"),
+      this.note);
   }
 
   setView({ step }) {
     this.hasSteps = Boolean(step);
+    put(this.note, "");
   }
 
   async save(button, write) {
@@ -64,6 +78,7 @@ export class Downloads {
   async load(label) {
     const found = await this.loadAll();
     const series = found.series.map(withTexts);
+    put(this.note, resetsNote(series));
     if (series.some(({ points }) => points.length)) return { ...found, series };
     throw new Error(adviceForText(series, found.view) || `${label} needs readings. Choose a range that has some.`);
   }

@@ -36,9 +36,10 @@ const told = (faults) => faults.filter(([count]) => count).map(([count, what]) =
 // What an answer has and what it leaves out, a sentence for each series.
 function describe({ undated, future, series }, asked, isNamed, hasEnd) {
   const ofAll = told([[undated, "without a valid time"], [future, `dated in the future${hasEnd ? "" : " and left out"}`]]);
-  const sentences = (series.length ? series : [{ ...asked, messages: 0 }]).slice(0, MAX_SERIES).map(({ topic, field, unit, messages, missing, unconverted, isState }) => {
+  const sentences = (series.length ? series : [{ ...asked, messages: 0 }]).slice(0, MAX_SERIES).map(({ topic, field, unit, messages, missing, unconverted, resets, isState }) => {
     const lacking = isState ? "without a valid value" : `without ${field ? "this field" : "a number"}`;
     const faults = told([[missing, lacking], [unconverted, unit ? `in which it is no number in ${unit}` : "in which it is no number"]]);
+    if (resets) faults.push(`${counted(resets, "counter reset")} assumed`);
     const name = isNamed ? `${[topic, field].filter(Boolean).join(" \u00b7 ")}: ` : "";
     return name + [counted(messages, "message"), ...faults].join(", ");
   });

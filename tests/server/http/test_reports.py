@@ -234,3 +234,17 @@ def test_a_table_has_the_repeated_hour_twice_and_no_formula(page):
     assert header[1:] == [f"'{FORMULA} temp last", f"'{FORMULA} note last", "absent last"]
     assert [row[1:] for row in rows] == [["-1,5", "'=1.5", ""]] * (7 * 24 + 1)
     assert [row[0] for row in rows].count("2025-10-26 02:00:00") == 2
+
+
+def test_the_chart_and_the_download_say_how_many_resets_they_assume(broker, page):
+    for topic, totals in ("solar/glitch", [900, 300, 902, 903]), ("solar/steady", [900, 901, 902, 903]):
+        readings = [{"ts": ts, "kwh": kwh} for ts, kwh in zip(HOURS, totals, strict=False)]
+        publish_all(broker.port, topic, [json.dumps(one).encode() for one in readings])
+    view = {"from": "earliest", "step": "1d", "aggregate": "increase", "topic": "solar/+", "field": "kwh"}
+    page.goto(f"/#/log/other?{urlencode(view)}")
+    notes = page.locator("#plot-note div", has_text="reset")
+    expect(notes).to_have_text(["solar/glitch \u00b7 kwh: 4 messages, 1 counter reset assumed"])
+    assert table_of(page, ";")[1:] == [["2025-09-20", "903", "3"]]
+    expect(page.locator("#download-note")).to_contain_text("counter resets: 1 in solar/glitch \u00b7 kwh. ")
+    page.locator("#aggregate").select_option("max")
+    expect(page.locator(".history")).not_to_contain_text("counter reset")

@@ -366,6 +366,8 @@ async def history(api: Api, request: web.Request) -> web.Response:
         parts += await _encoded_points(topic, found, names, turns)
     unconverted = asked.undated + sum(found.unconverted for found in asked.series.values())
     headers = {"Highway-Unconverted": str(unconverted), "Highway-Damaged": str(asked.damaged)}
+    if resets := [found.resets for found in asked.series.values() if found.resets is not None]:
+        headers["Highway-Resets"] = str(sum(resets))
     return web.json_response(text=f"[{', '.join(parts)}]", headers=headers)
 
 
@@ -390,6 +392,8 @@ async def series(api: Api, request: web.Request) -> web.Response:
             **_how_to_draw(api, topic, found.field),
         }
         lists = {"points": await _encoded_points(topic, found, {}, turns)}
+        if found.resets is not None:
+            members["resets"] = found.resets
         if found.timeline is not None and found.timeline.readings:
             members["messages_with_state"] = found.timeline.readings
             states = ({"time": time_ms, "text": text} for text, time_ms in found.timeline.states())
