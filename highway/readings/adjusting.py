@@ -35,7 +35,7 @@ def uncorrected(field: DescribedField | None, charted: Any) -> Any:
     candidates = [round(exact), closest, math.nextafter(closest, math.inf), math.nextafter(closest, -math.inf)]
     if field.add is not None:
         # The sum is rounded, so many raw values give it. Prefer 45.1 °F to 45.10000000000004.
-        candidates.insert(1, float(f"{closest:.12g}"))
+        candidates.insert(1, float(f"{closest:.10g}"))
     return next((sent for sent in candidates if _corrected(sent, field.scale, field.add) == number), closest)
 
 

@@ -304,4 +304,4 @@ def test_an_edit_of_add_evaluates_a_held_value_again(tmp_path, apply):
         assert after(site, 1) == []
         for add, change in (1.5, ("above", 10.5)), (0, ("ok", 9)):
             apply(site, tanks(add=add, alarm={"above": 10}))
-            assert site.changes() + after(site, 5) == [change]
+            assert site.changes() + after(site, 1) == [change]

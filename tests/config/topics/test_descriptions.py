@@ -15,7 +15,7 @@ topics:
   - topic: air/+
     log: air
     fields:
-      temp: {path: sensors.t, unit: °C, scale: 0.5, valid: [-55, 84]}
+      temp: {path: sensors.t, unit: °C, scale: 0.5, add: -2, valid: [-55, 84]}
       mode: {type: text}
     only_changes: true
     time_field: at
@@ -28,7 +28,7 @@ topics:
 
 def test_every_key_arrives_and_is_remembered_for_commands(load, tmp_path):
     settings = load(EVERY_KEY)
-    fields = ("temp", "sensors.t", "float", "°C", 0.5, (-55, 84)), ("mode", "mode", "text", None, None, None)
+    fields = ("temp", "sensors.t", "float", "°C", 0.5, (-55, 84), -2), ("mode", "mode", "text", None, None, None, None)
     time_keys = "at", "%d.%m.%Y %H:%M", "Europe/Berlin"
     assert settings.broker.description_of("air/x") == (fields, *time_keys, "samples", True, (), False)
     assert load(to_yaml(settings)).broker.descriptions == settings.broker.descriptions
