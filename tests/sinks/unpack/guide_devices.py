@@ -182,4 +182,10 @@ DEVICES = [
         alarms=["soil/bed"],
         will=("protobuf/bed", b""),
     ),
+    Device(
+        60,
+        {"station/hill": {"data": [{"at": "NOW", "temp": 17.9, "wind": 3.2, "direction": 350, "rain": 2}]}},
+        shown={"station/hill": {"temp": 17.5, "wind": 3.2, "direction": 350, "rain": 0.4}},
+        alarms=["station/hill"],
+    ),
 ]

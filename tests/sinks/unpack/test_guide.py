@@ -127,8 +127,8 @@ def test_the_recipes_use_the_timestamps_of_the_devices_and_the_preview_is_as_pri
             topic.split("/")[0] for topic, chart in charts.items() if any(point["time"] == then_ms for point in chart)
         }
 
-    wait_until(lambda: charted() == {"v3", "application", "plc", "hosts", "plant"}, every=0.1)
-    assert dated() == {"hosts"}, "only Telegraf buffers readings"
+    wait_until(lambda: charted() == {"v3", "application", "plc", "hosts", "plant", "station"}, every=0.1)
+    assert dated() == {"hosts", "station"}, "only Telegraf and the data logger buffer readings"
     assert json.dumps(TAGS) in section(GUIDE, "A list of tags")
     publish(broker, TAGS_TOPIC, json.dumps(TAGS).encode())
     (console,) = blocks(GUIDE, "console")
