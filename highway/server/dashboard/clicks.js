@@ -3,7 +3,8 @@
 // A refresh can put another button under the pointer between the decision to click and the click: rows are sorted anew,
 // a line appears above a table, or Pause becomes Resume. Such a button ignores the pointer until a person can have
 // noticed. The buttons' places on the screen decide, so the cause of a move doesn't matter. Freezing a list under the
-// pointer instead would hide new alarms on a wall display with a parked mouse.
+// pointer instead would hide new alarms on a wall display with a parked mouse. The operator's own click moves no
+// row; see steady.js.
 //
 // The keyboard needs no such pause, because the focus never passes to another action; see `show` in dom.js.
 

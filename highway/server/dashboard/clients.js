@@ -90,7 +90,7 @@ export class ClientsPage {
     this.table = new Table(options);
     show(page, h("section", { class: "card" },
       h("div", { class: "head" }, h("h1", {}, "Clients"), tabs.element, status, h("span", { class: "spacer" }), options.filters?.state, this.table.search),
-      this.table.problem, outcome.element, options.needs, this.table.element));
+      this.table.problem, options.needs, this.table.element, outcome.element));
     this.table.reload();
   }
 

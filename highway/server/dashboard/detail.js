@@ -6,6 +6,7 @@ import { h, put, show, showChanged } from "./dom.js";
 import { number } from "./format.js";
 import { Outcome, card, factsOf, muted } from "./parts.js";
 import { Refresher } from "./refresher.js";
+import { showSteadily } from "./steady.js";
 
 const REFRESH_MS = 3000;
 
@@ -47,8 +48,8 @@ export class DetailPage {
     this.slots = [];
     this.element = h("div", { class: "details" }, h("section", { class: "card" },
       h("div", { class: "head" }, h("a", { class: "muted", href: listAddress }, listTitle), h("h1", { class: "mono" }, name), this.state, h("span", { class: "spacer" }), this.buttons),
-      this.problem, this.outcome.element, needs, this.facts));
-    show(page, this.element);
+      this.problem, needs, this.facts));
+    show(page, h("div", { class: "frame" }, this.element, this.outcome.element));
     this.refresher = new Refresher((signal) => this.refresh(signal), () => REFRESH_MS);
     this.refresher.now();
   }
@@ -71,7 +72,8 @@ export class DetailPage {
     showChanged(this.buttons, buttons);
     showChanged(this.facts, factsOf(facts));
     while (this.slots.length < cards.length) this.slots.push(this.element.appendChild(h("div")));
-    this.slots.forEach((slot, at) => showChanged(slot, cards[at]));
+    const lastWithButtons = this.slots.findLastIndex((slot) => slot.querySelector("[data-action]"));
+    this.slots.forEach((slot, at) => (at <= lastWithButtons ? showSteadily : showChanged)(slot, cards[at]));
   }
 
   close() {

@@ -13,9 +13,20 @@ const REASONS = {
   member_left: ["member left", "sent with QoS 2 to a group member whose session then ended"],
 };
 
+// The broker never accepted these messages, as its configuration demands. They must not look worse than an open alarm.
+const REFUSALS = ["denied", "unmatched"];
+const TEXT_CLASSES = { bad: "alarmed", warn: "warned" };
+
 const wordsOf = (reason) => REASONS[reason] ?? [reason, reason];
 
 export const dropNames = (drops) => drops.map(({ reason }) => wordsOf(reason)[0]).join(", ");
+
+// Returns "bad" after a recent loss of accepted messages, "warn" after recent refusals only, and otherwise "".
+export function dropLevel(drops) {
+  const recent = drops.filter((drop) => drop.is_recent_loss);
+  if (!recent.length) return "";
+  return recent.every(({ reason }) => REFUSALS.includes(reason)) ? "warn" : "bad";
+}
 
 export class DropList {
   constructor() {
@@ -26,10 +37,11 @@ export class DropList {
 
   set(drops) {
     this.element.hidden = !drops.length;
-    showChanged(this.list, drops.map(({ reason, messages, last_ms: lastMs, is_recent_loss: isRecentLoss }) => {
+    showChanged(this.list, drops.map((drop) => {
+      const { reason, messages, last_ms: lastMs } = drop;
       const [, text, href] = wordsOf(reason);
       return h("li", { "data-reason": reason },
-        h("b", { class: isRecentLoss && "alarmed" }, number(messages)),
+        h("b", { class: TEXT_CLASSES[dropLevel([drop])] }, number(messages)),
         href ? h("a", { href }, text) : h("span", {}, text),
         h("span", { class: "when" }, `last ${ago(lastMs)}`));
     }));

@@ -19,12 +19,26 @@ export function rate(value) {
   return value > 0 && value < 10 ? value.toFixed(1) : short(value);
 }
 
-// Returns [number, unit], using the shortest time unit in which the rate is about 1 or more.
-export function frequency(perSecond) {
-  const units = [["/s", 1], ["/min", 60], ["/h", 3600], ["/day", 86_400]];
-  const [unit, seconds] = units.find(([, length]) => !perSecond || perSecond * length >= 0.95) ?? units.at(-1);
-  return [rate(perSecond * seconds), unit];
+const RATE_UNITS = [
+  { symbol: "/s", words: "a second", seconds: 1 },
+  { symbol: "/min", words: "a minute", seconds: 60 },
+  { symbol: "/h", words: "an hour", seconds: 3600 },
+  { symbol: "/day", words: "a day", seconds: 86_400 },
+];
+const LEAST_RATE = 0.001;
+
+// Returns one unit for rates that are shown together: the shortest in which the highest rate is about 1 or more.
+export function rateUnit(ratesPerSecond) {
+  const highest = Math.max(...ratesPerSecond);
+  return RATE_UNITS.find(({ seconds }) => !highest || highest * seconds >= 0.95) ?? RATE_UNITS.at(-1);
 }
+
+export function rateIn(unit, perSecond) {
+  const value = perSecond * unit.seconds;
+  return value > 0 && value < LEAST_RATE ? `< ${LEAST_RATE}` : rate(value);
+}
+
+export const rateText = (perSecond, unit = rateUnit([perSecond])) => `${rateIn(unit, perSecond)} ${unit.symbol}`;
 
 // A value of a sensor, without the noise of binary fractions.
 export function reading(value) {

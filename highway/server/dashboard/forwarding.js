@@ -11,7 +11,7 @@ import { Table, pageOf, plainRow } from "./table.js";
 
 const COLUMNS = [
   { title: "Bridge or sink", sort: "name", isDefault: true },
-  { title: "State", sort: "state" },
+  { title: "State", sort: "state", class: "state" },
   { title: "Backlog", sort: "backlog", isDescending: true, class: "right" },
   { title: "Oldest", sort: "age", isDescending: true, class: "right" },
   { title: "Dead letters", sort: "dead", isDescending: true, class: "right" },
@@ -55,7 +55,7 @@ export class ForwardingPage {
     });
     show(page, h("section", { class: "card" },
       h("div", { class: "head" }, h("h1", {}, "Forwarding"), h("span", { class: "spacer" }), this.table.search),
-      this.table.problem, outcome.element, needs(), this.table.element));
+      this.table.problem, needs(), this.table.element, outcome.element));
     this.table.reload();
   }
 

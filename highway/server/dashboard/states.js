@@ -38,9 +38,9 @@ export function warningsOf({ bad, pending }) {
   return lines.map((line) => h("div", { class: "warned" }, line));
 }
 
-// Such as "temp above -15 °C · began 12 min ago · acknowledged 3 min ago".
+// Such as "temp above -15 °C · urgent · began 12 min ago".
 export function alarmText(alarm) {
-  const { since, urgent, acknowledged_ms: acknowledged } = alarm;
-  const parts = [alarmWords(alarm), urgent && "urgent", `began ${ago(since)}`, acknowledged && `acknowledged ${ago(acknowledged)}`];
+  const { since, urgent } = alarm;
+  const parts = [alarmWords(alarm), urgent && "urgent", `began ${ago(since)}`];
   return parts.filter(Boolean).join(" \u00b7 ");
 }

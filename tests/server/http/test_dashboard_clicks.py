@@ -25,6 +25,8 @@ CLICK_WHEN_DISPLACED = """(button) => {
     document.body.dataset.displaced = "true";
   }).observe(document.body, { subtree: true, childList: true });
 }"""
+RELEASE_ROWS = "import('./dashboard/steady.js').then((steady) => steady.releaseRows())"  # saves the wait
+TOPS = "(elements) => elements.map((element) => Math.round(element.getBoundingClientRect().top + scrollY))"
 
 
 class Action(NamedTuple):
@@ -74,8 +76,8 @@ def agreeing(tab):
     tab.remove_listener("dialog", agree)
 
 
-def serve_two_rows(tab, action, answer):
-    """Serve two copies of a real row, which swap places at the first change. Return the growing list of changes."""
+def serve_two_rows(tab, action, answer, later=(OTHER, AIMED)):
+    """Serve two copies of a real row, and the `later` ones after a change. Return the growing list of changes."""
     changes = []
     real_rows = answer[action.member] if action.member else answer
     template = next(iter(real_rows), {}) | dict(action.fields)
@@ -90,7 +92,7 @@ def serve_two_rows(tab, action, answer):
             changes.append(AIMED if AIMED in route.request.url else OTHER if OTHER in route.request.url else path)
             route.fulfill(json={"text": "it", "waiting": 1})
         elif path == action.route:
-            rows = [row(OTHER), row(AIMED)] if changes else [row(AIMED), row(OTHER)]
+            rows = [row(name) for name in (later if changes else (AIMED, OTHER))]
             route.fulfill(json=answer | {action.member: rows} if action.member else rows)
         elif path == "rights":
             route.fulfill(json={"lacks": None})
@@ -106,13 +108,13 @@ def serve_two_rows(tab, action, answer):
 def test_neither_a_double_click_nor_a_reordering_hits_another_row(action, broker, tab, show):
     changes = serve_two_rows(tab, action, ask(broker, action.route))
     page = show(f"#/{action.address}")
-    # Without the line that reports the outcome, the rows swap their exact places.
-    page.evaluate("document.getElementById('outcome')?.setAttribute('hidden', '')")
     buttons = page.get_by_role("button", name=action.label, exact=True)
     aimed, other = (buttons.and_(page.locator(f"[aria-description*='{name}']")) for name in (AIMED, OTHER))
     aimed.hover()
     aimed.evaluate(CLICK_WHEN_DISPLACED)
-    aimed.dblclick()
+    with page.expect_response(lambda response: response.request.method != "GET"):
+        aimed.dblclick()
+    page.evaluate(RELEASE_ROWS)
     expect(page.locator("body")).to_have_attribute("data-displaced", "true")
 
     other.hover()  # waits until the button takes clicks again
@@ -123,6 +125,51 @@ def test_neither_a_double_click_nor_a_reordering_hits_another_row(action, broker
     with page.expect_response(lambda response: response.request.method != "GET"):
         other.click()
     assert changes == [AIMED, AIMED, OTHER]
+
+
+@pytest.mark.usefixtures("agreeing")
+@pytest.mark.parametrize("action", ACTIONS, ids=lambda action: f"{action.label} at {action.address}")
+def test_a_click_that_removes_a_row_leaves_the_next_button_in_place(action, broker, tab, show):
+    changes = serve_two_rows(tab, action, ask(broker, action.route), later=[OTHER])
+    page = show(f"#/{action.address}", width=390)
+    buttons = page.get_by_role("button", name=action.label, exact=True)
+    aimed, other = (buttons.and_(page.locator(f"[aria-description*='{name}']")) for name in (AIMED, OTHER))
+    other.hover()
+    aimed.hover()
+    place = other.bounding_box()
+    aimed.click()
+    expect(aimed).to_be_hidden()
+    expect(page.locator("#outcome")).to_be_in_viewport(ratio=0.99)
+    assert other.bounding_box() == place
+    with page.expect_response(lambda response: response.request.method != "GET"):
+        other.dispatch_event("click", {"detail": 1})  # `click` would wait for a suspended button
+    assert changes == [AIMED, OTHER]
+    page.evaluate(RELEASE_ROWS)
+    expect(page.locator("[inert]")).to_have_count(0)
+
+
+@pytest.mark.usefixtures("agreeing")
+@pytest.mark.parametrize("width", [390, 1366])
+@pytest.mark.parametrize("address", ["alarms", "sensors"])
+def test_an_operator_works_down_the_alarms_and_the_page_catches_up_afterwards(tmp_path, show, address, width):
+    port = free_port()
+    topics = [{"topic": "cold/+", "log": "cold", "fields": {"temp": {"alarm": {"above": -15}}}}]
+    with BrokerProcess(tmp_path, topics=topics, http={"port": port}) as broker, broker.client("gateway") as gateway:
+        for number in range(8):
+            gateway.publish(f"cold/freezer-{number}", b'{"temp": -2}')
+        page = show(f"#/{address}", port=port, width=width)
+        expect(page.get_by_role("button", name="Acknowledge")).to_have_count(8)
+        rows = page.locator("tbody tr")
+        tops = rows.evaluate_all(TOPS)
+        for row in rows.all()[:3]:
+            for label, result in ("Acknowledge", "acknowledged"), ("Mute", "muted"):
+                row.get_by_role("button", name=label).dispatch_event("click", {"detail": 1})
+                expect(row).to_contain_text(result)
+                expect(page.locator("#outcome")).to_be_in_viewport(ratio=0.99)
+                assert rows.evaluate_all(TOPS) == tops
+        gateway.publish("cold/vaccine", b'{"temp": -2}')
+        expect(rows).to_have_count(9)
+        expect(page.locator("#mutes .line")).to_have_count(3)
 
 
 @pytest.mark.usefixtures("agreeing")

@@ -324,7 +324,7 @@ def test_every_open_alarm_has_a_row_and_can_be_acknowledged_and_muted(tmp_path, 
         waiting = [alarm["topic"] for alarm in ask(broker, "alarms")["alarms"] if alarm["acknowledged_ms"] is None]
         assert waiting == ["cold/will"]
 
-        for answer, part, words in (("soon", "#alarm-problem", "'soon'"), ("2h", "#mutes", "cold/box is muted until")):
+        for answer, part, words in (("soon", "#outcome", "'soon'"), ("2h", "#mutes", "cold/box is muted until")):
             page.once("dialog", lambda dialog, answer=answer: dialog.accept(answer))
             box.get_by_role("button", name="Mute").click()
             expect(page.locator(part)).to_contain_text(words)
@@ -339,7 +339,7 @@ def test_every_open_alarm_has_a_row_and_can_be_acknowledged_and_muted(tmp_path, 
         expect(page.locator("#values .reading")).to_contain_text(["-8 °C", "3 V"])
         assert page.evaluate("document.documentElement.scrollWidth") <= 360
         for left in (2, 1):
-            expect(page.locator("#mutes .line")).to_have_count(left)
+            expect(page.locator("#mutes .line:not([inert])")).to_have_count(left)
             page.get_by_role("button", name="End mute").first.click()
         expect(page.get_by_role("button", name="Mute", exact=True)).to_be_visible()
         assert [mute["topic"] for mute in ask(broker, "alarms/mutes")] == ["yard/+"]
