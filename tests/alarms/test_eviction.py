@@ -1,0 +1,96 @@
+"""A full device list gives up the topics that least resemble a sensor."""
+
+import time
+
+import pytest
+
+from highway import Broker
+from highway.alarms.silence.device_file import DEVICES, StoredDevices, read_devices, write_devices
+from highway.broker.devices import Device
+from tests.harness.broker_process import SMALL_FILES, wait_until
+from tests.harness.http import request
+from tests.harness.raw_client import RawClient
+
+pytestmark = pytest.mark.slow
+
+LIMIT = 400
+TOPICS = [{"topic": "meter/+", "log": "meters", "fields": ["kwh"]}, {"topic": "road/+", "silent_after": "1d"}]
+PERIODIC = (60_000,) * 5
+
+
+@pytest.fixture
+def broker(tmp_path, monkeypatch):
+    monkeypatch.setattr("highway.alarms.silence.watch.CHECK_S", 0.01)
+    monkeypatch.setattr("highway.alarms.silence.eviction._STEP_TOPICS", 7)
+    monkeypatch.setattr("highway.broker.devices.MAX_TOPICS", LIMIT)
+    broker = Broker({"topics": TOPICS, "storage": SMALL_FILES}, data_dir=tmp_path)
+    with broker, RawClient.connected(broker.port, "gateway") as gateway:
+        gateway.publish("config/0", b"1", retain=True)
+    return broker
+
+
+def topics(prefix, count, *, clients=1, intervals_ms=()):
+    return [(f"{prefix}/{number}", f"client-{number % clients}", intervals_ms) for number in range(count)]
+
+
+def names(rows):
+    return {name for name, _, _ in rows}
+
+
+def listed_after_start(broker, data_dir, rows):
+    """Store a list of `rows`, the oldest first. Return the topics that the broker has once it isn't full."""
+    stored = StoredDevices(ends=read_devices(data_dir / DEVICES).ends)
+    for last_ms, (name, client_id, intervals_ms) in enumerate(rows, start=int(time.time() - 7200) * 1000):
+        device = Device(name.encode(), last_ms, client_id, last_ms)
+        device.intervals_ms = intervals_ms
+        stored.topics.append(device)
+    write_devices(data_dir / DEVICES, stored)
+
+    def ask():
+        return request(data_dir / "admin.sock", f"/api/v1/devices?limit={LIMIT}").json()
+
+    with broker:
+        wait_until(lambda: ask()["complete"])
+        return {row["topic"] for row in ask()["devices"]}
+
+
+KEPT = {
+    "dead sensors": topics("farm", 20, clients=20, intervals_ms=PERIODIC),
+    "a gateway with most of the list": topics("farm", 390, intervals_ms=PERIODIC),
+    "two daily reports": topics("farm", 20, intervals_ms=(86_400_000,)),
+    "one report of described sensors": topics("meter", 300),
+    "one report of watched sensors": topics("road", 20),
+    "one report of a sensor with its own connection": [("farm/1", "probe", ())],
+    "one retained message": topics("config", 1),
+}
+
+
+@pytest.mark.parametrize("kept", KEPT.values(), ids=KEPT)
+def test_request_ids_leave_before_older_topics(broker, tmp_path, kept):
+    requests = topics("rpc", LIMIT - len(kept), clients=4)
+    listed = listed_after_start(broker, tmp_path, kept + requests)
+    assert names(kept + requests[-1:]) <= listed
+    assert "rpc/0" not in listed
+
+
+@pytest.mark.parametrize(
+    "requests",
+    [topics("rpc", 380, clients=380), topics("meter", 380), topics("rpc", 380, intervals_ms=(40,))],
+    ids=["random client ids", "under a described entry", "two quick replies"],
+)
+def test_exactly_the_older_half_leaves_and_the_log_names_one(broker, tmp_path, requests, caplog):
+    sensors = KEPT["dead sensors"]
+    assert listed_after_start(broker, tmp_path, sensors + requests) == names(sensors + requests[190:])
+    (line,) = (record for record in caplog.records if "190 topics that were used once" in record.getMessage())
+    assert requests[95][0] in str(vars(line))
+
+
+def test_a_client_that_repeats_its_invented_topics_displaces_no_new_sensor(broker, tmp_path):
+    sensors = [("farm/1", "new", ()), ("farm/2", "dead", PERIODIC)]
+    invented = topics("x", LIMIT - 2, intervals_ms=PERIODIC)
+    assert listed_after_start(broker, tmp_path, sensors + invented) == names(sensors + invented[199:])
+
+
+def test_stored_sensors_are_merged_into_a_list_that_request_ids_have_filled(broker, tmp_path):
+    sensors = KEPT["dead sensors"]
+    assert names(sensors) <= listed_after_start(broker, tmp_path, topics("rpc", 2 * LIMIT) + sensors)
