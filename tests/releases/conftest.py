@@ -1,6 +1,6 @@
 import pytest
 
-from tests.releases.programs import LAST_RELEASE_COMMIT, program_of
+from tests.releases.programs import LAST_RELEASE, LAST_RELEASE_COMMIT, program_of
 from tests.releases.recorded import COMMITS
 
 
@@ -11,6 +11,19 @@ def last_release(tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
+def release_0_10_0(tmp_path_factory):
+    """The command of the newest release without `min_qos` and ordered groups. It has today's format."""
+    return program_of(COMMITS["0.10.0"], tmp_path_factory.mktemp("release"))
+
+
+@pytest.fixture(scope="session")
 def release_0_9_0(tmp_path_factory):
     """The command of the newest release without named groups, tokens and connection events. It has today's format."""
     return program_of(COMMITS["0.9.0"], tmp_path_factory.mktemp("release"))
+
+
+@pytest.fixture(params=["0.10.0", LAST_RELEASE])
+def release_with_groups(request):
+    """The version number and the command of the first and of the last release that has named groups and tokens."""
+    fixture = "last_release" if request.param == LAST_RELEASE else "release_0_10_0"
+    return request.param, request.getfixturevalue(fixture)

@@ -1,11 +1,12 @@
-"""The last release continues a named group after a rollback."""
+"""An earlier release continues a named group after a rollback."""
 
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.jobs import SITE, change, losses, offsets, publish_jobs, shown, worker
-from tests.releases.programs import LAST_RELEASE, release_of
+from tests.releases.programs import release_of
 
 
-def test_parked_jobs_skips_and_losses_survive_a_rollback(tmp_path, last_release):
+def test_parked_jobs_skips_and_losses_survive_a_rollback(tmp_path, release_with_groups):
+    version, program = release_with_groups
     topics = [*SITE["topics"], {"topic": "mail/#", "log": "mail", "retention": "1s"}]
     groups = {"workers": {"topic": "jobs/#", "ordered": True}, "mailers": {"topic": "mail/#"}}
     with BrokerProcess(tmp_path, topics=topics, groups=groups) as broker, worker(broker) as pod:
@@ -18,8 +19,8 @@ def test_parked_jobs_skips_and_losses_survive_a_rollback(tmp_path, last_release)
         broker.kill()
 
         broker.write_config({"topics": topics, "groups": groups | SITE["groups"]})
-        broker.program = last_release
-        assert release_of(broker.start()) == LAST_RELEASE
+        broker.program = program
+        assert release_of(broker.start()) == version
         assert offsets(shown(broker)["skipped"]) == [2]
         assert losses(broker) == ["Group $share/mailers/mail/# has lost 1 message"]
         with worker(broker) as later:

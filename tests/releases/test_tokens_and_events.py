@@ -8,7 +8,7 @@ from tests.harness.connection_events import ENTRY, ONLINE, expect_reasons, wait_
 from tests.harness.http import ask
 from tests.harness.issuer import Issuer
 from tests.harness.raw_client5 import RawClient5
-from tests.releases.programs import LAST_RELEASE, release_of
+from tests.releases.programs import release_of
 
 OWN = {"allow": ["publish", "subscribe"], "topic": "c/%{customer}/#"}
 BACKEND = {"allow": ["publish", "subscribe"], "topic": "#", "anonymous": True}
@@ -49,7 +49,7 @@ def test_a_rollback_and_a_second_upgrade_keep_the_session_the_will_and_the_event
             assert not broker.lines("error|Traceback")
 
 
-def test_the_last_release_grants_nothing_for_missing_or_unknown_claims(tmp_path, last_release):
+def test_release_0_10_0_grants_nothing_for_missing_or_unknown_claims(tmp_path, release_0_10_0):
     for_tokens = {"allow": "publish", "topic": "c/#", "user": ["jwt-*"]}
     with (
         Issuer() as issuer,
@@ -68,10 +68,10 @@ def test_the_last_release_grants_nothing_for_missing_or_unknown_claims(tmp_path,
         leave_will("known", customer="acme")
         broker.stop()
 
-        subprocess.run([*last_release, "config", "check", "-c", broker.data / "last-good.yaml"], check=True)
-        broker.program = last_release
+        subprocess.run([*release_0_10_0, "config", "check", "-c", broker.data / "last-good.yaml"], check=True)
+        broker.program = release_0_10_0
         broker.edit(auth=issuer.auth(OWN, BACKEND, VERSION) | {"anonymous": True})
-        assert release_of(broker.start()) == LAST_RELEASE
+        assert release_of(broker.start()) == "0.10.0"
         backend = broker.client("backend")
         backend.subscribe(("c/acme/state", 1))
         for name in "unknown", "missing", "known":
