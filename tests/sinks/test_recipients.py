@@ -93,7 +93,7 @@ def site(tmp_path, monkeypatch):
     async def send(_service, texts):
         if site.is_down:
             raise TargetError("down")
-        site.phone.append(re.sub(r" \(?(since )?\d{4}-.{14} \w+\)?", "", texts[0]))
+        site.phone.append(re.sub(r" \(?(since )?\d{4}-.{14} [\w+-]+\)?", "", texts[0]))
         return ""
 
     async def load(_service):
