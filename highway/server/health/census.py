@@ -164,6 +164,8 @@ class Census:
         candidates = dict.fromkeys(client_id for one in lists for client_id in one[:MAX_CANDIDATES])
         sessions = filter(None, map(self._broker.sessions.get, candidates))
         confirmed = [session.client_id for session in sessions if self._is_stalled(session)]
+        if not confirmed:
+            return [], 0  # the count may be days old, so the others have probably recovered too
         return confirmed, max(0, max(map(len, lists)) - len(candidates))
 
     def note_waiting(self, client_id: str, messages: int) -> None:

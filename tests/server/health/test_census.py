@@ -146,3 +146,20 @@ def test_the_list_of_clients_is_incomplete_during_the_first_count_and_after_a_lo
         administration.drop_session(harness.broker, "billing")
         harness.settle()
         assert first() == {"total": 1, "complete": True, "first": [[-1, "s19"]]}
+
+
+def test_a_fleet_that_has_recovered_is_not_reported_from_an_old_count(harness):
+    clients = [harness.connect5(f"s{number}", receive_maximum=1) for number in range(MAX_CANDIDATES + 5)]
+    for client in clients:
+        client.subscribe(("command", 1))
+    harness.connect("plant").send(packets.publish("command", b"1", qos=1, packet_id=1) * 2)
+    harness.advance(module.WINDOW_FULL_S + 1)
+    census = Census(harness.broker)
+    census.start(Depth.LARGEST)
+    harness.advance(1)
+    named, others = census.stalled()
+    assert len(named) + others == len(clients)
+
+    for client in clients:
+        client.drain()
+    assert census.stalled() == ([], 0)
