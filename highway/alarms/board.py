@@ -5,8 +5,7 @@ Every cluster node has the complete state. The API's alarm list and the sinks' r
 Owner: the event loop.
 """
 
-from collections.abc import AsyncGenerator, Callable, Iterator
-from itertools import chain
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 
 from highway.broker import Broker
 from highway.broker.access.authorisation import ALARMS
@@ -34,17 +33,22 @@ class Board:
 
     async def open(self, topic_filter: bytes = b"#") -> AsyncGenerator[Alarm, None]:
         """Yield the open alarms of the matching sensors, a few in each turn of the event loop."""
-        sensors = self.own_sensors() if has_wildcard(topic_filter) else [topic_filter]
-        async for sensor in in_steps(sensors):
+        sensors = self.own_sensors() if has_wildcard(topic_filter) else in_steps([topic_filter])
+        async for sensor in sensors:
             if selects(topic_filter, sensor):
                 for alarm in self.own(sensor):
                     yield alarm
         async for alarm in self.gateways.open(topic_filter):
             yield alarm
 
-    def own_sensors(self) -> list[bytes]:
-        """Return the sensors for which this broker has an open alarm."""
-        return list(dict.fromkeys(chain(self._on_values, self._of_silence.raised())))
+    async def own_sensors(self) -> AsyncIterator[bytes]:
+        """Yield the sensors for which this broker has an open alarm, a few in each turn of the event loop."""
+        on_values = dict.fromkeys(self._on_values)
+        async for sensor in in_steps(on_values):
+            yield sensor
+        async for sensor in in_steps(self._of_silence.raised()):
+            if sensor not in on_values:
+                yield sensor
 
     def own(self, sensor: bytes) -> Iterator[Alarm]:
         """Yield the open alarms that this broker has raised for a sensor."""

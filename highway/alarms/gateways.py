@@ -16,6 +16,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Iterable
 from contextlib import aclosing
+from itertools import chain
 from typing import NamedTuple
 
 from pydantic_core import from_json, to_json
@@ -26,7 +27,7 @@ from highway.broker.devices import MAX_TOPICS
 from highway.broker.logs.feed import Feed
 from highway.errors import StorageError
 from highway.foundations.stored_keys import GATEWAY_ALARMS
-from highway.foundations.turns import in_steps
+from highway.foundations.turns import Turns, in_steps
 from highway.mqtt.topics import matches
 from highway.storage import Record
 
@@ -92,6 +93,23 @@ class GatewayAlarms:
         self._wake = asyncio.Event()
         self._has_followed = asyncio.Event()
         self._core.peers.follow(_FILTERS, lambda key: self._add_filter(key.removeprefix(_FILTERS)))
+        # The stored `_OPEN` keys by sensor, so that the health list can count the sensors without reading all keys.
+        # A key may be gone, because a full disk postpones its deletion.
+        self._open_keys: dict[bytes, tuple[bytes, ...]] = {}
+        for key, _ in self._meta.items(_OPEN):
+            self._index(key)
+        self._core.peers.follow(_OPEN, self._index)
+
+    def _index(self, key: bytes) -> None:
+        """Update `_open_keys` after an `_OPEN` key was stored or deleted."""
+        sensor = sensor_of(key.split(b"\0", 2)[1])
+        keys = [other for other in self._open_keys.get(sensor, ()) if other != key]
+        if self._meta.get(key) is not None:
+            keys.append(key)
+        if keys:
+            self._open_keys[sensor] = tuple(keys)
+        else:
+            self._open_keys.pop(sensor, None)
 
     # Access to the stored state, which works on any node.
 
@@ -121,19 +139,23 @@ class GatewayAlarms:
             for alarm in known.latest.open:
                 yield AlarmMessage(known.order, alarm)
 
-    def sensors_with_alarms(self) -> set[bytes]:
-        sensors: set[bytes] = set()
-        for key, stored in self._meta.items(_OPEN):
-            _, topic_name, field = key.split(b"\0", 2)
-            sensor = sensor_of(topic_name)
+    def sensors_with_alarms(self) -> tuple[list[bytes], int]:
+        """Return the first sensors that have an open alarm, and the number of all such sensors."""
+        sensors: list[bytes] = []
+        total = len(self._open_keys)
+        for sensor, keys in self._open_keys.items():
             # This runs in one turn of the event loop, so during a mass outage only the first alarms are decoded.
-            may_be_refuted = not field and len(sensors) < STEP_ALARMS
-            if not (may_be_refuted and any(map(self._is_refuted, _Known.decode(stored).latest.open))):
-                sensors.add(sensor)
-        return sensors
+            if len(sensors) == STEP_ALARMS:
+                break
+            subjects = map(_Known.decode, filter(None, map(self._meta.get, keys)))
+            if all(self._is_refuted(alarm) for known in subjects for alarm in known.latest.open):
+                total -= 1
+            else:
+                sensors.append(sensor)
+        return sensors, total
 
     async def _open_subjects(self, topic_filter: bytes) -> AsyncIterator[tuple[Subject, _Known]]:
-        async for key, _ in in_steps(list(self._meta.items(_OPEN))):
+        async for key in in_steps(chain.from_iterable(list(self._open_keys.values()))):
             _, topic_name, field = key.split(b"\0", 2)
             if selects(topic_filter, sensor_of(topic_name)) and (stored := self._meta.get(key)) is not None:
                 yield (topic_name, field.decode()), _Known.decode(stored)
@@ -153,6 +175,12 @@ class GatewayAlarms:
         name = _name_of(subject)
         return [(kept + name, to_json(known if known.latest.open else (known.order, ()))), (dropped + name, None)]
 
+    def _store(self, changed: dict[Subject, _Known]) -> None:
+        """Store the new state of some subjects. Raises StorageError."""
+        self._core.storage.put([put for subject, known in changed.items() for put in self._puts(subject, known)])
+        for subject in changed:
+            self._index(_OPEN + _name_of(subject))
+
     async def forget(self, topic_filter: bytes) -> int:
         """Clear the matching alarms without waiting for their gateway.
 
@@ -160,7 +188,7 @@ class GatewayAlarms:
         """
         count = 0
         async for subject, known in self._open_subjects(topic_filter):
-            self._core.storage.put(self._puts(subject, _Known(known.order, Latest())))
+            self._store({subject: _Known(known.order, Latest())})
             count += 1
         return count
 
@@ -191,10 +219,11 @@ class GatewayAlarms:
     async def catch_up(self, topic_names: Iterable[bytes]) -> bool:
         """Follow the gateway alarms among `topic_names`, and wait briefly until the logs are read. False on timeout."""
         before = self.topic_filters
-        # One search in all names, because a search in each of 100,000 would delay clients by 50 ms. No name has a NUL.
-        pieces = b"\0".join([b"", *topic_names]).split(ALARMS)[:-1]
-        for prefix in {piece.rpartition(b"\0")[2] for piece in pieces if b"\0" in piece}:
-            self.expect(prefix + ALARMS)
+        async for names in Turns().parts_of(topic_names):
+            # One search in many names is much faster than a search in each. No name has a NUL.
+            pieces = b"\0".join([b"", *names]).split(ALARMS)[:-1]
+            for prefix in {piece.rpartition(b"\0")[2] for piece in pieces if b"\0" in piece}:
+                self.expect(prefix + ALARMS)
         if not self.topic_filters:
             return True
         has_followed = self._has_followed
@@ -285,7 +314,7 @@ class GatewayAlarms:
             if known is not None and message.order > known.order:
                 changed[subject] = known.after(message)
         if changed:
-            self._core.storage.put([put for subject, known in changed.items() for put in self._puts(subject, known)])
+            self._store(changed)
 
     def _new(self) -> _Known | None:
         """Count a new (topic, field) pair and return its initial state; None at `MAX_SUBJECTS`."""

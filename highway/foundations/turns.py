@@ -11,9 +11,12 @@ All of them need an asyncio task. `highway.broker` runs without asyncio, and has
 """
 
 import asyncio
+import heapq
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from typing import Protocol, TypeVar
+from itertools import islice
+from operator import itemgetter
+from typing import Any, Protocol, TypeVar
 
 from highway.clock import Clock
 
@@ -21,6 +24,7 @@ T = TypeVar("T")
 
 _TURN_S = 0.001
 STEP_ITEMS = 200  # suits items that take about 20 us each, such as alarms
+_SORTED_AT_ONCE = 500  # rows; that takes about a millisecond
 
 # `GrowingTurns` may run twice as long as the clients' last turn. Evaluating a reading takes longer than storing it, so
 # with a smaller share a busy broker's alarms would fall ever further behind.
@@ -46,6 +50,13 @@ class Turns:
             await asyncio.sleep(0)
             self._end = time.monotonic() + _TURN_S
 
+    async def parts_of(self, items: Iterable[T]) -> AsyncIterator[list[T]]:
+        """Yield a copy of `items` in short lists. Use it where an item takes less time than a look at the clock."""
+        copied = list(items)
+        for start in range(0, len(copied), STEP_ITEMS):
+            await self.give_way()
+            yield copied[start : start + STEP_ITEMS]
+
 
 async def in_turns(items: Iterable[T]) -> AsyncIterator[T]:
     """Iterate over `items`, yielding to the event loop before the first item and then once per millisecond."""
@@ -63,6 +74,17 @@ async def in_steps(items: Iterable[T]) -> AsyncIterator[T]:
         yield item
         if not number % STEP_ITEMS:
             await asyncio.sleep(0)
+
+
+async def first_in_order(rows: Sequence[T], key: Callable[[T], Any], count: int, *, is_reversed: bool) -> list[T]:
+    """Return the first `count` rows in the order of `key`, yielding to the event loop while sorting."""
+    count = min(count, len(rows))  # a count from a request may be too large for `islice` on a 32-bit system
+    parts = []
+    async for at in in_turns(range(0, len(rows), _SORTED_AT_ONCE)):
+        part = rows[at : at + _SORTED_AT_ONCE]
+        parts.append(sorted(zip(map(key, part), part, strict=True), key=itemgetter(0), reverse=is_reversed)[:count])
+    merged = heapq.merge(*parts, key=itemgetter(0), reverse=is_reversed)
+    return [row async for _, row in in_turns(islice(merged, count))]
 
 
 class GrowingTurns:

@@ -81,7 +81,7 @@ def test_the_logs_of_gateways_are_read_only_when_they_grow(centre, monkeypatch):
         running.cancel()
 
     centre.run(followed())
-    assert (follower.sensors_with_alarms(), len(rounds)) == ({b"site7/a", b"site7/b"}, 2)
+    assert (follower.sensors_with_alarms(), len(rounds)) == (([b"site7/a", b"site7/b"], 2), 2)
 
 
 def test_a_silence_that_its_gateway_never_clears_is_not_listed_while_the_sensor_sends(centre):
@@ -91,7 +91,7 @@ def test_a_silence_that_its_gateway_never_clears_is_not_listed_while_the_sensor_
     for seconds, heard_ms in (5, now_ms - 1), (5, now_ms + 9000), (60, 0):  # a backlog, a new message, and no more
         centre.clock.advance(seconds)
         devices.note_dated(b"site7/a", "gateway", heard_ms)
-        counts.append((len(centre.open()), len(centre.board.gateways.sensors_with_alarms())))
+        counts.append((len(centre.open()), centre.board.gateways.sensors_with_alarms()[1]))
     assert counts == [(1, 1), (0, 0), (1, 1)]
 
 

@@ -86,7 +86,7 @@ class SilenceAlarms:
 
     def raised(self) -> Iterator[bytes]:
         """Yield the topics whose last alarm said `silent`."""
-        return (key[len(_PREFIX) :] for key, _ in self._meta.items(_PREFIX))
+        return (key[len(_PREFIX) :] for key, _ in self._meta.items(SILENCE_ALARM))
 
     def open_alarm(self, sensor: bytes) -> Alarm | None:
         """Return the open alarm of a sensor; None unless it is silent."""

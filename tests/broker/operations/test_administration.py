@@ -416,3 +416,19 @@ def test_a_stored_session_still_knows_that_a_crash_lost_nothing(tmp_path):
     session.note_gap(b"", "a", Gap(*gap))  # as it is loaded
     (missed,) = administration.session_detail(session)["missed"]
     assert (missed["reason"], missed["may_be_loss"]) == ("unclean-stop", False)
+
+
+@pytest.mark.parametrize("topic_filter", ["#", "$share/workers/#"])
+def test_a_session_may_end_while_its_places_are_listed(tmp_path, topic_filter):
+    harness = BrokerHarness(tmp_path, per_topic={"other": 10})
+    client = harness.connect("c", clean=False).send(packets.subscribe(1, (topic_filter, 1)))
+    client.send(packets.publish("a", b"1") + packets.publish("b", b"1"))
+    session = harness.broker.sessions["c"]
+    assert len(list(administration.places_of(session))) > 1
+
+    places = administration.places_of(session)
+    first = next(places)
+    administration.drop_session(harness.broker, "c")
+    harness.settle()
+    assert list(places) == []
+    assert administration.session_detail(session, places=[first])["client"] == "c"

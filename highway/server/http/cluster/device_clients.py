@@ -1,15 +1,11 @@
 """Answer other cluster nodes' queries about this node's clients. Those nodes use the answers in the device list."""
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from highway.broker import Broker
 from highway.broker.devices import Refusal
-from highway.broker.operations import administration
-from highway.server.http.measurements.lags import BRIEF_WAIT_S, lags_of
-
-_STEP_CLIENTS = 50  # clients to summarise in one turn of the event loop
+from highway.server.http.measurements.lags import BRIEF_WAIT_S, summaries_of
 
 
 async def refusals(broker: Broker, _: None) -> dict[str, Refusal]:
@@ -32,17 +28,7 @@ async def active_times(broker: Broker, client_ids: list[str]) -> dict[str, int]:
 
 async def summaries(broker: Broker, client_ids: list[str]) -> dict[str, dict[str, Any]]:
     """Return client id -> session summary, for the clients with a session on this node."""
-    found = {}
-    await lags_of(
-        broker, [broker.sessions[one] for one in client_ids if one in broker.sessions], max_wait_s=BRIEF_WAIT_S
-    )
-    for number, client_id in enumerate(client_ids):
-        if not number % _STEP_CLIENTS:
-            await asyncio.sleep(0)
-        session = broker.sessions.get(client_id)
-        if session is not None:
-            found[client_id] = administration.session_summary(session)
-    return found
+    return await summaries_of(broker, client_ids, BRIEF_WAIT_S)
 
 
 QUESTIONS: dict[str, Callable[[Broker, Any], Awaitable[Any]]] = {

@@ -9,17 +9,16 @@ from collections.abc import Callable
 from typing import Any, TypedDict
 
 from highway.broker import Broker
-from highway.broker.operations.administration import user_of
+from highway.broker.operations.administration import is_catching_up, user_of
 from highway.broker.sessions.session import Session
-from highway.foundations.turns import in_turns
+from highway.foundations.turns import Turns, first_in_order, in_turns
 from highway.server.health.census import Census, Depth
 
-from .name_order import first_in_order, name_key
+from .name_order import name_key
 
 ORDERS = ("waiting", "client", "user", "since")
 STATES = ("all", "connected", "offline", "behind")
 WAIT_S = 0.25
-_STEP_SESSIONS = 500
 
 
 class Question(TypedDict):
@@ -40,7 +39,7 @@ class Ranks(TypedDict):
     first: list[list[Any]]
 
 
-def searched_text(session: Session) -> str:
+def _searched_text(session: Session) -> str:
     """Return the names that a search looks at, casefolded and one per line."""
     peer = "" if session.connection is None else session.connection.link.peer
     return f"{session.client_id}\n{user_of(session) or ''}\n{peer}".casefold()
@@ -61,31 +60,33 @@ class ClientRanks:
         if needs_counts:
             await self._census.count(Depth.ALL, WAIT_S)
         is_complete = self._census.has_counted_all or not needs_counts
-        selected = await self._select(state, question["search"])
+        selected = await self.select(state, question["search"])
         key = self._key(sort)
         first = await first_in_order(selected, key, question["count"], is_reversed=question["is_reversed"])
         ranks = [list(key(session)) async for session in in_turns(first)]
         return {"total": len(selected), "complete": is_complete, "first": ranks}
 
-    async def _select(self, state: str, search: str) -> list[Session]:
-        has_state: Callable[[Session], bool] | None = {
-            "connected": lambda session: session.connection is not None,
-            "offline": lambda session: session.connection is None,
-            "behind": self._is_behind,
-        }.get(state)
-        sessions = self._broker.sessions
-        if state == "behind":  # usually few of the sessions
-            client_ids = list(self._counts.keys() | {session.client_id for session in sessions.stuck.current()})
-            candidates = [session async for one in in_turns(client_ids) if (session := sessions.get(one)) is not None]
-        else:
-            candidates = list(sessions.values())
+    async def select(self, state: str, search: str) -> list[Session]:
+        """Return the sessions that have one of the STATES, and contain the casefolded text `search`."""
+        sessions = await self._behind() if state == "behind" else self._broker.sessions.values()
+        is_connected = {"connected": True, "offline": False}.get(state)
         selected: list[Session] = []
-        async for at in in_turns(range(0, len(candidates), _STEP_SESSIONS)):
-            step = candidates[at : at + _STEP_SESSIONS]
-            if has_state is not None:
-                step = list(filter(has_state, step))
-            selected += [session for session in step if search in searched_text(session)] if search else step
+        async for part in Turns().parts_of(sessions):
+            in_state = (
+                part if is_connected is None else [one for one in part if (one.connection is not None) == is_connected]
+            )
+            selected += [one for one in in_state if search in _searched_text(one)] if search else in_state
         return selected
+
+    async def _behind(self) -> list[Session]:
+        sessions = self._broker.sessions
+        stuck = [one.client_id for one in sessions.stuck.current() if one.client_id not in self._counts]
+        # Each session is looked up just before its examination, because it may end between two turns.
+        return [
+            session
+            async for client_id in in_turns([*self._counts, *stuck])
+            if (session := sessions.get(client_id)) is not None and self._is_behind(session)
+        ]
 
     def _is_behind(self, session: Session) -> bool:
         """Return whether more waits for a session than the live messages on their way, or the backlog of its group."""
@@ -95,7 +96,7 @@ class ClientRanks:
             return False
         if session.connection is None:
             return any(reader.subscriptions for reader in session.subscriptions.readers)
-        return any(not cursor.live for cursor in session.subscriptions.cursors())
+        return is_catching_up(session)
 
     def _key(self, sort: str) -> Callable[[Session], tuple[int | str, str]]:
         """Return the function for the sort keys. They consist of JSON values, so that nodes can exchange them."""

@@ -1,15 +1,15 @@
 """The query parameters with which the dashboard's tables search, sort and page."""
 
-from collections.abc import Callable, Collection, Sequence
+import json
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from aiohttp import web
 
+from highway.foundations.turns import first_in_order, in_turns
 from highway.server.http.openapi import COUNT, FLAG, Schema, query
 from highway.server.http.problems import Problem
 from highway.server.http.routes.records import parse_flag, parse_number
-
-from .name_order import first_in_order
 
 T = TypeVar("T")
 
@@ -38,6 +38,12 @@ def parse_choice(request: web.Request, name: str, choices: Collection[str]) -> s
     if text not in choices:
         raise Problem(400, f"no {name}", f"{name}={text!r}: choose one of {', '.join(choices)}")
     return text
+
+
+async def json_list(rows: Iterable[object]) -> web.Response:
+    """Answer with a list of any length. Encoding all its rows in one call would delay live messages."""
+    encoded = [json.dumps(row) async for row in in_turns(rows)]
+    return web.json_response(text=f"[{', '.join(encoded)}]")
 
 
 class Listing(NamedTuple):

@@ -2,15 +2,11 @@
 
 import heapq
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
 from itertools import islice
-from operator import itemgetter
-from typing import Any, TypeVar
 
 from highway.foundations.turns import in_turns
-
-T = TypeVar("T")
 
 _MAX_KNOWN = 10_000
 _NUMBER = re.compile(rb"([0-9]+)")
@@ -82,16 +78,6 @@ async def in_order(
     """Return a slice of the sorted topics, yielding to the event loop while sorting."""
     first = islice(await ordered(topics, is_reversed=is_reversed), _at_most(stop, topics))
     return [topic async for topic in in_turns(first)][start:]
-
-
-async def first_in_order(rows: Sequence[T], key: Callable[[T], Any], count: int, *, is_reversed: bool) -> list[T]:
-    """Return the first `count` rows in the order of `key`, yielding to the event loop while sorting."""
-    parts = []
-    async for at in in_turns(range(0, len(rows), _SORTED_AT_ONCE)):
-        part = rows[at : at + _SORTED_AT_ONCE]
-        parts.append(sorted(zip(map(key, part), part, strict=True), key=itemgetter(0), reverse=is_reversed)[:count])
-    merged = heapq.merge(*parts, key=itemgetter(0), reverse=is_reversed)
-    return [row async for _, row in in_turns(islice(merged, _at_most(count, rows)))]
 
 
 def _at_most(count: int | None, rows: Sequence[object]) -> int:

@@ -1,6 +1,5 @@
 """The open alarms for the device and sensor lists, including alarms that gateways have raised."""
 
-from collections import defaultdict
 from collections.abc import Iterator
 
 from highway.alarms.alarm import Alarm
@@ -12,14 +11,11 @@ from highway.server.http.api import Api
 class RowAlarms:
     """The open alarms, as one request sees them. Details are computed only for the rows that are shown."""
 
-    def __init__(self, api: Api, of_gateways: dict[bytes, list[Alarm]]) -> None:
+    def __init__(self, api: Api) -> None:
         self._board = api.monitor.board
-        self._of_gateways = of_gateways
-        wrong_elsewhere = (topic for topic, alarms in of_gateways.items() if any(one.state != SILENT for one in alarms))
-        self.with_wrong_value = {*api.monitor.values.open, *wrong_elsewhere}  # includes alarms for missing values
-        self.silent_elsewhere = {
-            topic for topic, alarms in of_gateways.items() if any(one.state == SILENT for one in alarms)
-        }
+        self._of_gateways: dict[bytes, list[Alarm]] = {}
+        self.with_wrong_value = set(api.monitor.values.open)  # includes alarms for missing values
+        self.silent_elsewhere: set[bytes] = set()
 
     @classmethod
     async def now(cls, api: Api) -> "RowAlarms":
@@ -29,14 +25,20 @@ class RowAlarms:
         """
         gateways = api.monitor.board.gateways
         await gateways.catch_up(api.broker.core.devices.topics)
-        of_gateways: defaultdict[bytes, list[Alarm]] = defaultdict(list)
+        alarms = cls(api)
         async for alarm in gateways.open(b"#"):
-            of_gateways[alarm.sensor].append(alarm)
-        return cls(api, dict(of_gateways))
+            alarms._add_of_gateway(alarm)
+        return alarms
 
-    def topics(self) -> list[bytes]:
-        """Return all topics that have an open alarm."""
-        return list(dict.fromkeys([*self._board.own_sensors(), *self._of_gateways]))
+    def _add_of_gateway(self, alarm: Alarm) -> None:
+        topic = alarm.sensor
+        self._of_gateways.setdefault(topic, []).append(alarm)
+        (self.silent_elsewhere if alarm.state == SILENT else self.with_wrong_value).add(topic)
+
+    async def topics(self) -> list[bytes]:
+        """Return all topics that have an open alarm; twice if a topic has one both here and at its gateway."""
+        own = [topic async for topic in self._board.own_sensors()]
+        return [*own, *self._of_gateways]
 
     def of(self, topic: bytes) -> Iterator[Alarm]:
         yield from self._board.own(topic)

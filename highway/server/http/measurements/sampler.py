@@ -7,7 +7,7 @@ import asyncio
 import heapq
 from collections import deque
 from itertools import pairwise
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any
 
 from highway import __version__
@@ -16,7 +16,8 @@ from highway.broker.history_logs import history_log_of
 from highway.broker.logs.feed import Feed
 from highway.broker.operations import administration
 from highway.config.files.units import UNLIMITED, format_duration, format_size
-from highway.foundations.turns import in_turns
+from highway.foundations.coroutines import run
+from highway.foundations.turns import Turns, first_in_order, in_turns
 from highway.metrics.histogram import quantile
 from highway.server.health.census import MAX_CANDIDATES, Depth
 from highway.server.health.findings import Health
@@ -95,21 +96,31 @@ class Sampler:
         if len(broker.logs.feeds) <= MAX_LOGS:  # with more logs, no rate samples are taken for `rates`
             ends = {name: feed.log.log_end_offset for name, feed in broker.logs.feeds.items()}
             self._ends.append((broker.core.clock.monotonic(), ends))
-        self._meters = self._metered(self._meters, {name: self._counted(name) for name in COUNTERS})
+        for name in COUNTERS:
+            self._meters[name] = self._sampled(self._meters.get(name), self._counted(name))
         if len(broker.logs.feeds) <= MAX_LOGS or self._sample_count % MANY_LOGS_INTERVAL == 0:
-            ends = {name: feed.log.log_end_offset for name, feed in broker.logs.feeds.items()}
-            self._log_meters = self._metered(self._log_meters, ends)
+            run(self._sample_logs())
         self._syncs.append(list(broker.core.storage.sync_seconds.counts))
         self._drops.sample()
         self._sample_count += 1
 
-    def _metered(self, meters: dict[str, Meter], counts: dict[str, int]) -> dict[str, Meter]:
-        """Feed each of `counts` to its meter, creating meters as needed; return only those meters."""
+    async def _sample_logs(self) -> None:
+        """Update the meter of each log, and drop the meters of removed logs."""
+        meters: dict[str, Meter] = {}
+
+        def sample(feed: Feed) -> None:
+            log = feed.log
+            meters[log.name] = self._sampled(self._log_meters.get(log.name), log.log_end_offset)
+
+        await self._broker.core.for_each(list(self._broker.logs.feeds.values()), sample)
+        self._log_meters = meters
+
+    def _sampled(self, meter: Meter | None, count: int) -> Meter:
+        """Feed a count to a meter, or else to a new one; return that meter."""
         now = self._broker.core.clock.monotonic()
-        found = {name: meters.get(name) or Meter(now, count) for name, count in counts.items()}
-        for name, count in counts.items():
-            found[name].sample(now, count)
-        return found
+        meter = meter or Meter(now, count)
+        meter.sample(now, count)
+        return meter
 
     def _mean(self, meter: Meter | None) -> dict[str, float]:
         now = self._broker.core.clock.monotonic()
@@ -147,12 +158,8 @@ class Sampler:
 
     async def _compute_state(self) -> dict[str, Any]:
         broker, storage = self._broker, self._broker.core.storage
-        totals = await self.totals()
         readers = await self._readers()
-        feeds = list(broker.logs.feeds.items())
-        if len(feeds) > MAX_LOGS:
-            feeds = heapq.nlargest(MAX_LOGS, feeds, key=lambda item: (item[1].rate, item[1].visible_end))
-        logs = [self._describe_log(feed, totals.get(name, LogTotals())) for name, feed in feeds]
+        logs = await self._logs()
         p99 = self.sync_p99_s
         return {
             **administration.status(broker),
@@ -169,7 +176,7 @@ class Sampler:
             "growth_bytes_per_second": self.health.disk.growth,
             "days_left": self.health.disk.days_left,
             "logs": logs,
-            "logs_hidden": len(broker.logs.feeds) - len(logs),
+            "logs_hidden": max(0, len(broker.logs.feeds) - MAX_LOGS),
             "readers": readers,
             "has_fields": any(entry.fields for entry in self._reloader.settings.file.topics),
             "commands_to_try": self._commands_to_try(),
@@ -186,16 +193,32 @@ class Sampler:
 
     def _commands_to_try(self) -> list[str]:
         """Return commands to try on a new broker, until it has delivered a message or stored more than a few."""
-        is_new = not self._broker.core.counters.publish_sent and all(
-            feed.visible_end < FEW_MESSAGES for feed in self._broker.logs.feeds.values()
-        )
+        feeds = self._broker.logs.feeds.values()
+        has_few = len(feeds) <= MAX_LOGS and all(feed.visible_end < FEW_MESSAGES for feed in feeds)
+        is_new = has_few and not self._broker.core.counters.publish_sent
         return self._reloader.listeners.commands_to_try(self._reloader.settings) if is_new else []
 
-    def _describe_log(self, feed: Feed, totals: LogTotals) -> dict[str, Any]:
+    async def _logs(self) -> list[dict[str, Any]]:
+        """Describe all logs, or the MAX_LOGS busiest ones."""
+        totals = await self.totals()
+        feeds = list(self._broker.logs.feeds.values())
+        if len(feeds) > MAX_LOGS:
+            feeds = await first_in_order(feeds, attrgetter("rate", "visible_end"), MAX_LOGS, is_reversed=True)
+        turns = Turns()
+        logs = []
+        for feed in feeds:
+            await turns.give_way()
+            if feed.log.name in self._broker.logs.feeds:  # it may have been removed meanwhile
+                logs.append(await self._describe_log(feed, totals.get(feed.log.name, LogTotals()), turns))
+        return logs
+
+    async def _describe_log(self, feed: Feed, totals: LogTotals, turns: Turns) -> dict[str, Any]:
         fields = describe_log(self._broker, feed, totals)
         fields["mean"] = self._mean(self._log_meters.get(feed.log.name))
-        fields["live"] = sum(cursor.live for cursor in feed.cursors)
-        fields["catchup"] = len(feed.cursors) - fields["live"]
+        fields["live"] = 0
+        async for cursors in turns.parts_of(feed.cursors):
+            fields["live"] += sum(cursor.live for cursor in cursors)
+        fields["catchup"] = fields["readers"] - fields["live"]
         incidents = [gap for gap in fields.pop("gaps") if gap["reason"] not in (RETENTION, SKIPPED)]
         # The newest crash or damage that may have lost messages, or else the newest crash.
         fields["incident"] = max(incidents, key=itemgetter("may_be_loss", "when_ms"), default=None)

@@ -15,11 +15,12 @@ from prometheus_client.utils import floatToGoString
 
 from highway.broker import Broker
 from highway.broker.delivery.groups.cursor import GroupCursor
+from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Counts, Feed, messages_between
 from highway.broker.operations.groups import group_summary
 from highway.config.problems import render_path
 from highway.config.schema import LimitsSection
-from highway.foundations.turns import in_turns
+from highway.foundations.turns import Turns, in_turns
 from highway.metrics import METRICS, Histogram
 from highway.metrics.table import COUNTER, HISTOGRAM
 from highway.server.http.api import Api
@@ -55,8 +56,9 @@ _OF_GROUP_SUMMARY = {
 async def metrics(api: Api, request: web.Request) -> web.Response:
     """Return the metrics for Prometheus."""
     broker, totals, groups = api.broker, await api.sampler.totals(), await _groups(api)
+    subscribers = await _subscribers(broker)
     storage = _storage(broker, api.sampler.health.disk.free_bytes)
-    values = {**_clients(broker), **_subscribers(broker), **groups, **storage, **_server(api.reloader)}
+    values = {**_clients(broker), **subscribers, **groups, **storage, **_server(api.reloader)}
     values["silent_topics"] = dict(api.monitor.devices.silent)
     values |= _histories(api.reloader.histories.status())
     values["value_alarms"] = api.monitor.values.counts()
@@ -111,23 +113,34 @@ def _clients(broker: Broker) -> dict[str, Any]:
     }
 
 
-def _subscribers(broker: Broker) -> dict[str, Any]:
-    lag = dict.fromkeys(map(entry_of, broker.logs.feeds), 0)
+async def _subscribers(broker: Broker) -> dict[str, Any]:
+    lag: dict[str, int] = {}
     live = catchup = 0
-    for name, feed in broker.logs.feeds.items():
-        for cursor in feed.cursors:
-            if cursor.live:
-                live += 1
-            else:
-                catchup += 1
-            if isinstance(cursor, GroupCursor):
-                start, end, returned, _ = cursor.remaining()
-                behind = messages_between(feed.log, start, end) + len(returned)
-            else:
-                behind = 0 if cursor.live else messages_between(feed.log, cursor.next_offset, feed.visible_end)
-            lag[entry_of(name)] = max(lag[entry_of(name)], behind)
+    turns = Turns()
+    for name, feed in list(broker.logs.feeds.items()):
+        await turns.give_way()
+        entry = entry_of(name)
+        lag.setdefault(entry, 0)
+        async for cursors in turns.parts_of(feed.cursors):
+            for cursor in cursors:
+                if cursor.live:
+                    live += 1
+                else:
+                    catchup += 1
+                may_lag = not cursor.live or isinstance(cursor, GroupCursor)
+                if may_lag and cursor.is_in_use:
+                    lag[entry] = max(lag[entry], _records_behind(cursor))
+                    await turns.give_way()
     offline = broker.core.counters.clients_disconnected
     return {"subscribers": {"live": live, "catchup": catchup, "offline": offline}, "catchup_lag_records": lag}
+
+
+def _records_behind(cursor: Cursor) -> int:
+    feed = cursor.feed
+    if isinstance(cursor, GroupCursor):
+        start, end, returned, _ = cursor.remaining()
+        return messages_between(feed.log, start, end) + len(returned)
+    return messages_between(feed.log, cursor.next_offset, feed.visible_end)
 
 
 async def _groups(api: Api) -> dict[str, Any]:
