@@ -294,6 +294,7 @@ def test_no_signed_token_with_a_mutated_required_claim_is_admitted(seed):
 
 @pytest.mark.parametrize("seed", seeds(4))
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.filterwarnings("ignore:invalid character .* Base64:FutureWarning")  # from PyJWT on Python 3.15
 def test_no_mutated_key_set_admits_a_forged_token(algorithm, seed):
     chance, key, forger = random.Random(seed), Key("first", algorithm), Key("forger", algorithm)
     forged = [forger.sign(CLAIMS, kid="first"), forger.sign(CLAIMS, kid=None)]
