@@ -33,7 +33,7 @@ def get(broker, path):
     return request(broker.data / "admin.sock", f"/api/v1/{path}")
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def broker(tmp_path_factory):
     with SiteBroker(tmp_path_factory.mktemp("history"), topics=[ENTRY]) as broker:
         publish_all(broker.port, "site/1", [b"%d" % number for number in range(COUNT)])

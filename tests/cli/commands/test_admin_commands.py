@@ -152,6 +152,7 @@ def test_a_session_can_be_moved_and_deleted(admin, broker):
     assert json.loads(admin("sessions", "drop", "moved", "--json").out) == {"client": "moved", "dropped": True}
     with broker.client("dropped", clean=False) as client:
         assert not client.session_present
+    assert admin("sessions", "drop", "dropped").code == 0  # other tests count the sessions
 
 
 @pytest.mark.parametrize(

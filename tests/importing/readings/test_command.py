@@ -229,10 +229,11 @@ def test_replace_keeps_the_imports_of_other_sensors(room, broker, tmp_path):
     assert {"topic": other.topic, "temp": 1} in map(json.loads, ran.out.splitlines())
 
 
-def test_imports_are_found_in_the_former_entry_of_a_topic(room, broker):
+def test_imports_are_found_in_the_former_entry_of_a_topic(room, broker, request):
     room.write((1, 1))
     room.apply()
     broker.reload(topics=[ROOMS | {"topic": room.topic, "log": "moved"}, *ENTRIES])
+    request.addfinalizer(lambda: broker.reload(topics=ENTRIES))
     assert room.apply()["new"] == 0
     room.write((1, 2))
     room.apply("--replace")
