@@ -14,8 +14,8 @@ from typing import Any
 from highway.broker import Broker
 from highway.broker.history_logs import is_history_log, message_log_of
 from highway.broker.logs.feed import messages_between
-from highway.broker.logs.retention_hooks import RetentionHooks
 from highway.broker.recent_losses import Part, loss_puts
+from highway.broker.retention_hooks import RetentionStep
 from highway.errors import StorageError
 from highway.foundations.log_lines import counted
 from highway.storage import AGE, SIZE
@@ -57,8 +57,8 @@ class Histories:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._waits: set[asyncio.Task[None]] = set()  # tasks that copy messages before a size limit deletes them
         self._one_span = asyncio.Lock()
+        broker.core.before_retention.register(RetentionStep.WRITE_HISTORIES, self._before_retention)
         storage = broker.core.storage
-        storage.before_retention = RetentionHooks(self._before_retention, storage.before_retention)
         if storage.cluster is not None:
             storage.cluster.handlers[_WANTED] = self._want
 

@@ -8,8 +8,8 @@ from highway.alarms.monitor import Monitor
 from highway.bridge.bridge import Bridge
 from highway.broker import Broker
 from highway.broker.logs.feed import Feed
-from highway.broker.logs.retention_hooks import RetentionHooks
 from highway.broker.message import Message
+from highway.broker.retention_hooks import RetentionStep
 from highway.config.forwarders.bridges import BridgeSection
 from highway.config.forwarders.sinks import SinkSection
 from highway.forwarding.forwarder import TICK_S, Forwarder
@@ -40,8 +40,7 @@ class Bridges:
         # Runs one `_examine` at a time, because retention may affect thousands of logs at once.
         self._examining = asyncio.Lock()
         broker.dispatcher.watch_own_values(self._take_own_value)
-        storage = broker.core.storage
-        storage.before_retention = RetentionHooks(self._before_retention, storage.before_retention)
+        broker.core.before_retention.register(RetentionStep.COUNT_UNFORWARDED, self._before_retention)
 
     async def configure(self, bridges: Mapping[str, BridgeSection], sinks: Mapping[str, SinkSection]) -> None:
         """Start, restart and stop bridges and sinks. Unchanged ones stay connected, and read positions are kept."""

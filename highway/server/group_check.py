@@ -4,10 +4,10 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from highway.broker import Broker
-from highway.broker.delivery.groups.counting import Waiting
 from highway.broker.delivery.groups.dropped_jobs import left_to_successors, seek_command
 from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.groups.names import foreign_warning
+from highway.broker.logs.counting import Waiting
 from highway.config.changes.plan import Change
 
 from .group_lookups import GroupLookups

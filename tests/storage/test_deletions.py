@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker.logs.retention_hooks import RetentionHooks
+from highway.broker.retention_hooks import RetentionHooks, RetentionStep
 from highway.storage import AGE, ORDER, SIZE, Durability, LogSettings
 from highway.storage.log.size_limit import choose_segments
 from tests.storage.harness import SMALL, StorageHarness
@@ -122,8 +122,9 @@ def test_retention_never_takes_the_segment_that_replaced_a_damaged_empty_one():
 
 def test_each_hook_waits_for_the_one_before_it():
     first, second, ended = [], [], []
-    slot = RetentionHooks(lambda *call: second.append(call), None)
-    slot = RetentionHooks(lambda *call: first.append(call), slot)
+    slot = RetentionHooks()
+    slot.register(RetentionStep.COUNT_LOST_JOBS, lambda *call: second.append(call))
+    slot.register(RetentionStep.COPY_AWAITED, lambda *call: first.append(call))
     slot("a", 7, AGE, lambda: ended.append(True))
     assert not second
     first[0][-1]()

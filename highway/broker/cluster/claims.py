@@ -33,8 +33,8 @@ from functools import partial
 from typing import NamedTuple
 
 from highway.broker.core import Core
-from highway.broker.delivery.groups.counting import Remaining
 from highway.broker.delivery.groups.registry import Groups
+from highway.broker.logs.counting import Remaining
 from highway.broker.sessions.stored_format import decode_offsets, encode_offsets, group_key
 from highway.foundations.stored_keys import COMPARED, GROUP_HISTORY, GROUP_POSITION, NAMED_GROUP, SETTLED, SUBSCRIPTION
 from highway.mqtt.topics import SHARE_PREFIX

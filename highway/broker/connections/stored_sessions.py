@@ -6,11 +6,11 @@ from operator import itemgetter
 from typing import Any
 
 from highway.broker.core import Puts
-from highway.broker.delivery.groups.counting import Remaining
 from highway.broker.delivery.groups.cursor import GroupCursor
 from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.groups.registry import Groups, filter_of
 from highway.broker.extensions.replay_requests import ReplayOptions
+from highway.broker.logs.counting import Remaining
 from highway.broker.logs.router import Router
 from highway.broker.logs.subscription import Subscription
 from highway.broker.message import Message

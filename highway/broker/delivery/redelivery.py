@@ -2,7 +2,7 @@
 
 from highway.broker.logs.cursor import Cursor
 from highway.broker.logs.feed import Feed
-from highway.broker.logs.loader import READ_RETRY_S, EmptyRange
+from highway.broker.logs.loader import READ_RETRY_S
 from highway.broker.logs.subscription import DENIED, NOTHING, DeliveryOptions, without_identifiers
 from highway.broker.message import Message
 from highway.broker.sessions.inflight import MAX_PACKET_ID, RELEASED, SENT_1, SENT_2, Entry
@@ -73,10 +73,7 @@ def _resend_first(outlet: Outlet, packet_id: int, entry: Entry) -> bool:
         batch = loader.read(where)
         if batch is None:
             return False
-        if isinstance(batch, EmptyRange):
-            found = ordinary.router.copies.record(cursor.feed, where)
-        else:
-            found = batch.record_at(where)
+        found = ordinary.router.messages.record_in(batch, cursor.feed, where)
         if found is None:
             _report_deleted(recipient, cursor, where)
             return True
@@ -181,8 +178,8 @@ def _skip_first(recipient: Recipient, reason: str, record: Record) -> None:
 def _report_deleted(recipient: Recipient, cursor: Cursor, offset: int) -> None:
     """Report a gap, because retention or damage removed the first message to resend, and perhaps later ones."""
     inflight = recipient.inflight
-    copies = recipient.session.subscriptions.router.copies
-    next_copy = copies.offsets(cursor.feed, cursor.reader.filters, offset + 1, most=1)
+    router = recipient.session.subscriptions.router
+    next_copy = router.copies.offsets(cursor.feed, cursor.reader.filters, offset + 1, most=1)
     start = min([cursor.feed.log.log_start_offset, *next_copy])  # the first offset that is still readable
     end = offset  # the end of the deleted range
     gone: list[int] = []
@@ -190,12 +187,12 @@ def _report_deleted(recipient: Recipient, cursor: Cursor, offset: int) -> None:
         other, where, state = inflight.get(packet_id) or (None, 0, RELEASED)
         if not isinstance(where, int) or other is not cursor or state == RELEASED:
             break
-        is_deleted_too = end <= where < start and where not in copies.in_log(cursor.feed)
+        is_deleted_too = end <= where < start and not router.messages.exists(cursor.feed, where)
         if gone and not is_deleted_too:
             break
         gone.append(packet_id)
         end = where + 1
-    is_read = isinstance(cursor, SessionCursor) and cursor.reader.cursors.get(cursor.feed) is cursor
+    is_read = isinstance(cursor, SessionCursor) and cursor.is_in_use
     if is_read and not cursor.live and end == cursor.next_offset < start <= cursor.feed.visible_end:
         cursor.report_gap(offset, start)  # one notice covers these messages and the unsent deleted messages after them
         cursor.handed_over(start)

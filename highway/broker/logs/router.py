@@ -26,6 +26,7 @@ from .cursor import Reader
 from .feed import Feed
 from .harmless_gaps import HarmlessGaps
 from .message_copies import Copy
+from .stored_messages import StoredMessages
 from .subscribers import Filters, Subscribers
 from .subscription import Subscription
 from .topic_logs import Logs, TopicLogs
@@ -125,6 +126,7 @@ class Router:
         self.filters = Filters()
         self.refills = Refills(core, self.filters, logs)
         self.copies = logs.copies
+        self.messages = StoredMessages(logs.copies)
         self.harmless_gaps = HarmlessGaps(core.storage.meta)
 
     def exceeded_by(self, topic: bytes) -> str:

@@ -10,13 +10,13 @@ import shlex
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
+from highway.broker.logs.counting import Remaining, Tally, Waiting, total
 from highway.broker.logs.feed import NO_LIMIT
 from highway.errors import StorageError
 from highway.foundations.record_fields import COMMIT_MS, OFFSET
 from highway.mqtt.topics import intersection
 from highway.storage import Record
 
-from .counting import Remaining, Tally, Waiting, total
 from .cursor import GroupCursor
 from .group import Group
 from .registry import Groups, filter_of
@@ -47,7 +47,7 @@ class Unfinished(NamedTuple):
     def tally(self, topic_filter: bytes | None = None) -> Tally:
         """Return a new tally, because the cursor's own follows the group's position."""
         group = self.cursor.reader
-        return Tally(self.cursor.feed, topic_filter or group.topic_filter, group.router.copies)
+        return Tally(self.cursor.feed, topic_filter or group.topic_filter, group.router.messages)
 
 
 def unfinished_jobs(group: Group) -> list[Unfinished]:

@@ -9,11 +9,10 @@ from collections import Counter
 from typing import NamedTuple
 
 from highway.broker.core import Core
+from highway.broker.logs.counting import Remaining, Tally, Waiting, total
 from highway.broker.logs.feed import Feed
-from highway.broker.logs.message_copies import MessageCopies
+from highway.broker.logs.stored_messages import StoredMessages
 from highway.foundations.log_lines import REPEAT_S, about, counted
-
-from .counting import Remaining, Tally, Waiting, total
 
 logger = logging.getLogger("highway.broker")
 
@@ -36,9 +35,9 @@ class _Backlog(NamedTuple):
 class Endings:
     """Counts the backlogs of ended groups, and logs one line for each group and REPEAT_S."""
 
-    def __init__(self, core: Core, copies: MessageCopies) -> None:
+    def __init__(self, core: Core, messages: StoredMessages) -> None:
         self._core = core
-        self._copies = copies
+        self._messages = messages
         self._uncounted: dict[bytes, list[_Backlog]] = {}  # by group
         self._logged: set[bytes] = set()  # the groups that have had their line in this period
         self._unlogged: Counter[str] = Counter()  # the further "ends" and their "messages" in this period
@@ -49,7 +48,7 @@ class Endings:
         if remaining.start >= remaining.end and not remaining.offsets:
             return
         _, _, topic_filter = source.split(b"/", 2)
-        backlog = _Backlog(feed.log.name, Tally(feed, topic_filter, self._copies), remaining)
+        backlog = _Backlog(feed.log.name, Tally(feed, topic_filter, self._messages), remaining)
         if source in self._uncounted:
             self._uncounted[source].append(backlog)
         elif self._is_closed or len(self._uncounted) >= _MAX_GROUPS:

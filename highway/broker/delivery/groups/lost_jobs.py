@@ -21,16 +21,16 @@ from functools import partial
 from typing import NamedTuple
 
 from highway.broker.logs.backlog import offset_of
+from highway.broker.logs.counting import Remaining, Tally, Waiting
 from highway.broker.logs.feed import messages_between
-from highway.broker.logs.retention_hooks import RetentionHooks
 from highway.broker.recent_losses import Part, loss_puts
+from highway.broker.retention_hooks import RetentionStep
 from highway.broker.turns import let_others_run
 from highway.clock import SHORT_RETENTION_MS
 from highway.errors import StorageError
 from highway.foundations.record_fields import OFFSET
 from highway.foundations.stored_keys import RECENT_LOSS
 
-from .counting import Remaining, Tally, Waiting
 from .cursor import GroupCursor
 from .registry import Groups
 
@@ -55,15 +55,13 @@ class LostJobs:
     """Counts the deleted jobs of all named groups. Call `review` every REVIEW_S."""
 
     def __init__(self, groups: Groups) -> None:
-        """Create this after `AwaitedMessages`, whose copies must exist before the count."""
         self._groups = groups
         self._core = groups.core
-        self._copies = groups.router.copies
+        self._messages = groups.router.messages
         self._without_jobs: dict[GroupCursor, range] = {}  # the offsets that were searched in vain
         self._paused_until = 0.0  # monotonic time
         self._is_closed = False
-        storage = self._core.storage
-        storage.before_retention = RetentionHooks(storage.before_retention, self._before_retention)
+        self._core.before_retention.register(RetentionStep.COUNT_LOST_JOBS, self._before_retention)
 
     def close(self) -> None:
         """Cancel all tasks, and mark the jobs that have arrived since the last review. Close the sessions first.
@@ -110,7 +108,7 @@ class LostJobs:
     async def _count(self, cursor: GroupCursor, end: int) -> None:
         self._review_mark(cursor)  # an unannounced deletion may have come first
         group = cursor.reader
-        tally = Tally(cursor.feed, group.topic_filter, self._copies)
+        tally = Tally(cursor.feed, group.topic_filter, self._messages)
         has_jobs = True
         with suppress(StorageError):  # the log reports its read errors itself, and the count is an upper bound
             has_jobs = bool(await tally.first(self._uncounted(cursor, end), 1))
@@ -123,7 +121,7 @@ class LostJobs:
         mark = self._mark(cursor)
         uncounted = self._uncounted(cursor, end)
         waiting = tally.known(uncounted) if has_jobs else Waiting()
-        copied = _among(uncounted, self._copies.offsets(cursor.feed, group.filters))
+        copied = _among(uncounted, self._messages.copies.offsets(cursor.feed, group.filters))
         held = {offset for offset in cursor.edits.with_members() if mark.counted_until <= offset < end}
         if waiting.messages or held:
             mark = _Mark(max(end, mark.counted_until), sorted({*mark.watched, *copied, *held}))
@@ -175,8 +173,7 @@ class LostJobs:
         counted_until, watched, next_job = self._mark(cursor)
         log_start = cursor.feed.log.log_start_offset
         remaining = cursor.remaining()
-        copies = self._copies.in_log(cursor.feed)
-        lost = _among(remaining, [offset for offset in watched if offset < log_start and offset not in copies])
+        lost = _among(remaining, self._messages.deleted(cursor.feed, watched))
         if watched:  # this examines all messages in flight
             watched = sorted(cursor.edits.unfinished(watched) - lost)
 
@@ -199,7 +196,7 @@ class LostJobs:
         feed = cursor.feed
         waiting = self._uncounted(cursor, feed.visible_end)
         unsearched = waiting._replace(start=searched.stop) if waiting.start in searched else waiting
-        found = await Tally(feed, cursor.reader.topic_filter, self._copies).first(unsearched, 1)
+        found = await Tally(feed, cursor.reader.topic_filter, self._messages).first(unsearched, 1)
         if not found:
             self._without_jobs[cursor] = range(waiting.start, waiting.end)
         else:

@@ -5,26 +5,25 @@ the log once, through the topic index, and remembers how many messages matched t
 messages, and the frame in which the group stands. Nothing is read or remembered until somebody asks.
 """
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from functools import partial
 from typing import NamedTuple
 
-from highway.broker.logs.feed import Feed, messages_between
-from highway.broker.logs.message_copies import MessageCopies
 from highway.broker.turns import let_others_run
-from highway.errors import OffsetError, StorageError
-from highway.foundations.coroutines import answer_to
+from highway.errors import StorageError
 from highway.foundations.log_lines import counted
 from highway.foundations.record_fields import COMMIT_MS, OFFSET, TOPIC
 from highway.mqtt.topics import matches
-from highway.storage import Columns, Record, RecordBatch
+from highway.storage import Columns, Record
+
+from .feed import Feed, messages_between
+from .stored_messages import StoredMessages, next_records
 
 # Counting ends after this many messages of a log, so that an abandoned group doesn't make each start read a huge log.
 MAX_COUNTED = 1_000_000
 _SPAN_OFFSETS = 1024  # small batches are merged into spans of up to this many offsets
-_NO_RECORDS = Columns((), (), (), (), (), ())
 
 
 class Remaining(NamedTuple):
@@ -71,11 +70,11 @@ class _Span(NamedTuple):
 class Tally:
     """The messages of one topic filter in one log. Run its coroutines with `turns.Lookups`, one at a time."""
 
-    def __init__(self, feed: Feed, topic_filter: bytes, copies: MessageCopies) -> None:
+    def __init__(self, feed: Feed, topic_filter: bytes, messages: StoredMessages) -> None:
         self._feed = feed
         self._topic_filter = topic_filter
         self._filters = frozenset([topic_filter])  # the index caches its look-ups by the identity of this object
-        self._copies = copies
+        self._messages = messages
         self._start = self._end = 0  # the range of offsets that `_spans` covers
         self._spans: deque[_Span] = deque()
         self._counted = 0  # the messages in all spans
@@ -87,7 +86,7 @@ class Tally:
         log = self._feed.log
         start, singles = self._divide(remaining)
         times = [time_ms for time_ms in map(self._singles.get, singles) if time_ms is not None]
-        unexamined = sum(offset not in self._singles for offset in singles)
+        unexamined = len([offset for offset in singles if offset not in self._singles])
         unexamined += messages_between(log, start, remaining.end)
 
         spans = [span for span in self._spans if start < span.end and span.start < remaining.end]
@@ -114,11 +113,10 @@ class Tally:
 
     def _divide(self, remaining: Remaining) -> tuple[int, list[int]]:
         """Return where the messages that are still in the log begin, and the sorted offsets of those before."""
-        log_start, copies = self._feed.log.log_start_offset, self._copies.in_log(self._feed)
-        start = max(remaining.start, log_start)
-        kept = self._copies.offsets(self._feed, self._filters, remaining.start)
-        singles = {offset for offset in remaining.offsets if offset >= log_start or offset in copies}
-        return start, sorted(singles.union(offset for offset in kept if offset < min(start, remaining.end)))
+        start = max(remaining.start, self._feed.log.log_start_offset)
+        kept = self._messages.copies.offsets(self._feed, self._filters, remaining.start)
+        singles = {*remaining.offsets, *kept[: bisect_left(kept, min(start, remaining.end))]}
+        return start, sorted(singles.difference(self._messages.deleted(self._feed, remaining.offsets)))
 
     async def _move_start(self, start: int) -> None:
         spans = self._spans
@@ -153,7 +151,9 @@ class Tally:
     async def _look_up(self, offsets: list[int], deadline: float) -> None:
         self._singles = {offset: self._singles[offset] for offset in offsets if offset in self._singles}
         for offset in offsets:
-            if offset not in self._singles and self._feed.core.clock.monotonic() < deadline:
+            if offset not in self._singles:
+                if self._feed.core.clock.monotonic() >= deadline:
+                    return
                 record = await self.record_at(offset)
                 self._singles[offset] = None if record is None else record[COMMIT_MS]
 
@@ -161,10 +161,8 @@ class Tally:
 
     async def record_at(self, offset: int) -> Record | None:
         """Return the matching message at an offset, or its copy; None if there is none."""
-        record = self._copies.record(self._feed, offset)
-        if record is None and offset >= self._feed.log.log_start_offset:
-            batch = await self._batch(offset, frozenset())
-            record = None if batch is None else batch.record_at(offset)
+        await let_others_run()
+        record = await self._messages.record_at(self._feed, offset)
         return record if record is not None and matches(self._topic_filter, record[TOPIC]) else None
 
     async def first(self, remaining: Remaining, most: int) -> list[Record]:
@@ -172,7 +170,9 @@ class Tally:
         start, singles = self._divide(remaining)
         found: list[Record] = []
         for offset in singles:
-            if len(found) < most and (record := await self.record_at(offset)) is not None:
+            if len(found) >= most:
+                break
+            if (record := await self.record_at(offset)) is not None:
                 found.append(record)
         return found + await self.records(start, remaining.end, most=most - len(found))
 
@@ -186,24 +186,7 @@ class Tally:
 
     async def _read(self, start: int, end: int) -> tuple[Columns, int]:
         """Return the matching messages of the next batch in [start, end), and the offset at which to continue."""
-        log = self._feed.log
-        batch = await self._batch(max(start, log.log_start_offset), self._filters)
-        if batch is None:
-            has_lost_start = start < log.log_start_offset < end  # retention has overtaken the read
-            return _NO_RECORDS, log.log_start_offset if has_lost_start else end
-        columns = batch.columns()
-        inside = range(batch.index_of(max(start, log.log_start_offset)), batch.index_of(end))
-        names = {name for name in set(columns.topics[inside.start : inside.stop]) if matches(self._topic_filter, name)}
-        return columns.select([index for index in inside if columns.topics[index] in names]), min(batch.end_offset, end)
-
-    async def _batch(self, offset: int, topic_filters: frozenset[bytes]) -> RecordBatch | None:
         await let_others_run()
-        log = self._feed.log
-        batch: RecordBatch | StorageError | None = log.read(offset)
-        if batch is None:
-            batch = await answer_to(partial(log.load, offset, topics=topic_filters))
-        if isinstance(batch, OffsetError):
-            return None
-        if isinstance(batch, StorageError):
-            raise batch
-        return batch
+        columns, inside, following = await next_records(self._feed, self._filters, start, end)
+        names = {name for name in set(columns.topics[inside.start : inside.stop]) if matches(self._topic_filter, name)}
+        return columns.select([index for index in inside if columns.topics[index] in names]), following

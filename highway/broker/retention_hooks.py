@@ -1,0 +1,32 @@
+"""Let several parts of the broker see messages before retention deletes them, in a fixed order."""
+
+from collections.abc import Callable
+from enum import Enum, auto
+from functools import partial
+
+from highway.storage import BeforeRetention
+
+
+class RetentionStep(Enum):
+    """The steps before a deletion, in their order."""
+
+    WRITE_HISTORIES = auto()
+    COUNT_UNFORWARDED = auto()
+    COPY_AWAITED = auto()  # after the slow steps, during which sessions may fall behind
+    COUNT_LOST_JOBS = auto()  # after the copying, because a job with a copy isn't lost
+
+
+class RetentionHooks:
+    """The broker's `Engine.before_retention`. Each step's hook runs when the previous hook calls `proceed`."""
+
+    def __init__(self) -> None:
+        self._hooks: dict[RetentionStep, BeforeRetention] = {}
+
+    def register(self, step: RetentionStep, hook: BeforeRetention) -> None:
+        self._hooks[step] = hook
+
+    def __call__(self, log: str, end: int, reason: str, proceed: Callable[[], None]) -> None:
+        for step in reversed(RetentionStep):
+            if step in self._hooks:
+                proceed = partial(self._hooks[step], log, end, reason, proceed)
+        proceed()
