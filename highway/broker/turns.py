@@ -15,7 +15,7 @@ delays the lookups of other clients only by single reads. The search ends when i
 """
 
 from collections import OrderedDict, deque
-from collections.abc import Awaitable, Callable, Generator, Hashable
+from collections.abc import Awaitable, Callable, Generator, Hashable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from types import coroutine
@@ -33,6 +33,7 @@ TURN_S = 0.002
 # When deliveries have a backlog, their time slice grows to the time that the rest of the event loop took, up to
 # MAX_TURNS * TURN_S. Otherwise a reconnecting fleet would log in faster than it receives its messages.
 MAX_TURNS = 4
+STEP_ITEMS = 200  # a lookup handles this many cheap items, such as positions, without a pause
 
 
 class TimerHandle(Protocol):
@@ -216,6 +217,14 @@ class ReadSlots:
 def let_others_run() -> Generator[None, object, None]:
     """Give the other lookups a turn. Only a lookup may await this."""
     yield
+
+
+async def for_each_in_lookup(items: Iterable[T], call: Callable[[T], object]) -> None:
+    """Call `call` with each item, and `let_others_run` after every STEP_ITEMS."""
+    for number, item in enumerate(items, 1):
+        call(item)
+        if not number % STEP_ITEMS:
+            await let_others_run()
 
 
 class Cancellable:

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from highway.broker import awaited_messages
+from highway.broker.logs import copy_costs
 from highway.history.writer import Writer
 from highway.jetstream import retention
 from highway.storage import LogSettings, Wish
@@ -190,7 +190,7 @@ def test_a_session_is_told_of_its_loss_if_retention_could_not_wait_for_its_node(
 
 
 def test_only_sessions_with_too_many_commands_are_told_of_a_gap(limited, monkeypatch):
-    monkeypatch.setattr(awaited_messages, "MAX_WAITING", 1)
+    monkeypatch.setattr(copy_costs, "MAX_WAITING", 1)
     node, other = limited
     sleep(node, "a", "door/#")
     sleep(other, "b", "+/lock")

@@ -7,6 +7,9 @@ reader gets a notice for a gap that had no message for that reader.
 A filter with a long backlog keeps its oldest messages, and loses the later ones. Its *spared* range before that loss is
 stored in the same form under `K/<log> NUL <filter>`. Otherwise each kept message would come with a notice for the other
 topics' offsets before it. A cluster has no spared ranges, because its nodes' ranges can only grow when they are merged.
+
+Once the later messages are deleted, nothing shows that the backlog was long, which decides the order of eviction
+(`copy_costs`). The range of such readers' positions is therefore stored too, under `K/<log> NUL NUL <filter>`.
 """
 
 import json
@@ -37,6 +40,10 @@ class _Range:
 
 def _name_of_spared(log: str, topic_filter: bytes) -> str:
     return f"{log}\0{topic_filter.decode()}"
+
+
+def _name_of_long(log: str, topic_filter: bytes) -> str:
+    return f"{log}\0\0{topic_filter.decode()}"
 
 
 def _begin_at(log: str, known: _Range, start: int) -> Puts:
@@ -98,7 +105,26 @@ class HarmlessGaps:
 
     def unspare(self, log: str, topic_filter: bytes) -> Puts:
         """Forget the spared range of a filter."""
-        name = _name_of_spared(log, topic_filter)
+        return self._forget(_name_of_spared(log, topic_filter))
+
+    def long_until(self, feed: Feed, topic_filter: bytes) -> int:
+        """Return the offset below which the readers of a filter were found to have a long backlog."""
+        known = self._ranges.get(_name_of_long(feed.log.name, topic_filter))
+        return 0 if known is None else known.end
+
+    def note_long(self, feed: Feed, topic_filter: bytes, end: int) -> Puts:
+        """Raise `long_until` to `end`."""
+        if end <= self.long_until(feed, topic_filter):
+            return []
+        name = _name_of_long(feed.log.name, topic_filter)
+        self._ranges[name] = _Range(0, end)
+        return _begin_at(name, self._ranges[name], 0)
+
+    def forget_filter(self, log: str, topic_filter: bytes) -> Puts:
+        """Forget both ranges of a filter that has no copy left."""
+        return self.unspare(log, topic_filter) + self._forget(_name_of_long(log, topic_filter))
+
+    def _forget(self, name: str) -> Puts:
         return [] if self._ranges.pop(name, None) is None else [(HARMLESS_GAP + name.encode(), None)]
 
     def extend(self, feed: Feed, end: int, losers: Iterable[bytes]) -> Puts:

@@ -8,7 +8,7 @@ Each is stored once, under `k/<log> NUL <offset, u64>`, however many sessions wa
 
 import struct
 from bisect import bisect_left, insort
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from io import BytesIO
 
@@ -101,6 +101,14 @@ class MessageCopies:
 
     def in_log(self, feed: Feed) -> Mapping[int, Copy]:
         return self._logs[feed].copies if feed in self._logs else {}
+
+    def filters(self, feed: Feed) -> list[bytes]:
+        """Return the topic filters that have copies in a log."""
+        return list(self._logs[feed].offsets) if feed in self._logs else []
+
+    def of_filter(self, feed: Feed, topic_filter: bytes) -> Sequence[int]:
+        """Return the sorted offsets of a filter's copies. The result is valid only until the copies change."""
+        return self._logs[feed].offsets.get(topic_filter, ()) if feed in self._logs else ()
 
     def holds_below(self, feed: Feed, end: int) -> bool:
         """Return whether any message below offset `end` may still exist, in the log or as a copy."""

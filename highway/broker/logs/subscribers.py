@@ -1,10 +1,11 @@
 """The readers of each topic filter, online or not, and what their backlogs must keep for them."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 
 from highway.broker.small_mappings import NO_ITEMS, with_item, without
 from highway.broker.topic_tables import TopicMap
+from highway.broker.turns import for_each_in_lookup
 
 from . import backlog as limits
 from .backlog import Backlog, Backlogs
@@ -66,6 +67,15 @@ class Subscribers:
         """Yield each subscription with the offset at which it continues in a log."""
         for reader, subscription in chain(self.online.items(), self.offline.items()):
             yield subscription, reader.position_of(subscription, feed)
+
+    async def for_each_position(self, feed: Feed, call: Callable[[Reader, Subscription, int], object]) -> None:
+        """Like `positions`, with pauses, because a whole fleet may share a filter. Only a lookup may await this."""
+
+        def visit(reader: Reader) -> None:
+            if subscription := self.online.get(reader) or self.offline.get(reader):
+                call(reader, subscription, reader.position_of(subscription, feed))
+
+        await for_each_in_lookup([*self.online, *self.offline], visit)
 
     def needed_from(self, feed: Feed, backlog: Backlog) -> int:
         """Return an offset below which no reader can use a backlog."""

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from highway.broker.delivery.groups import counting
+from highway.broker.logs import counting
 from highway.broker.operations import groups
 from highway.broker.operations.waiting import NothingToSkipError
 from highway.mqtt import ReasonCode

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker import awaited_messages
+from highway.broker.logs import copy_costs
 from highway.broker.recent_losses import recent_losses
 from highway.storage import Durability
 from tests.broker.awaited_messages import command, flood, start
@@ -73,7 +73,7 @@ def test_finished_jobs_leave_neither_a_loss_nor_a_mark(harness):
 
 @pytest.mark.parametrize(("jobs", "lost"), [(3, []), (5, [2])])
 def test_a_size_limit_loses_only_the_jobs_beyond_the_copies(tmp_path, monkeypatch, jobs, lost):
-    monkeypatch.setattr(awaited_messages, "MAX_WAITING", 3)
+    monkeypatch.setattr(copy_costs, "MAX_WAITING", 3)
     harness = start(tmp_path)
     configure(harness, named_groups={b"$share/g/door/#": None})
     command(harness, *[b"1"] * jobs)

@@ -1,0 +1,129 @@
+"""How many messages flood protection copies for each reader, and which copies it evicts first when it is full.
+
+    evicted    copies
+    first      of long backlogs, which lose messages anyway, and mostly belong to abandoned sessions
+    then       of other backlogs, such as the parts of a device's update
+    last       the first few of each filter. Otherwise the megabytes of dashboards that left an hour ago would displace
+               the command of a sensor that sleeps for a month
+
+Within each class, the copies with the highest cost go first. `Allowance` defines the cost.
+"""
+
+import heapq
+import math
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from .feed import NO_LIMIT
+from .message_copies import Copy
+
+# Limits per log for the copies of one subscription, or of one session's unacknowledged messages.
+MAX_WAITING = 1000
+MAX_WAITING_BYTES = 1024 * 1024
+# Added to the waiting time in a copy's cost, so that size decides between readers that were all connected recently.
+_GRACE_MS = 10 * 60 * 1000
+_FEW_COPIES = 32
+_FEW_BYTES = 64 * 1024
+# Added to the costs of the first two classes. Nodes exchange costs, so these values must not change.
+_OF_LONG_BACKLOG = 3 << 61
+_BEYOND_FEW = 1 << 62
+
+_Key = tuple[str, int]  # the log and the offset of a copy
+
+
+class Claim(NamedTuple):
+    """A reader waits for the messages from `position` on, and was last connected at the commit time `seen_ms`."""
+
+    position: int
+    seen_ms: int
+    is_long: bool = False  # whether more than MAX_BACKLOG messages have arrived for it
+
+
+class Allowance:
+    """Enforces the per-reader limits on one filter's message copies, which must be passed in offset order.
+
+    Each copy is charged to the reader whose position is closest before it. That suffices, because a reader further back
+    would reach its limits sooner. A copy's eviction cost is bytes times waiting time:
+
+        bytes           of that reader's copies, up to this one
+        waiting time    since the reader was last connected, or since the first of these messages, whichever is earlier
+
+    So the newest copies of a large backlog cost most, and those of a dead sensor cost more with each day.
+    """
+
+    def __init__(self, claims: Iterable[Claim], now_ms: int, *, times: int = 1) -> None:
+        self._ahead = sorted(claims, reverse=True)
+        self._now_ms = now_ms
+        self._most, self._most_bytes = times * MAX_WAITING, times * MAX_WAITING_BYTES
+        self._is_open = self._is_long = False
+        self._count = self._size = self._seen_ms = self._since_ms = 0
+        self._filter_count = self._filter_size = 0  # the copies of all readers
+
+    def next_admitted(self, offset: int) -> int:
+        """Advance to `offset`; return the first offset from there on that `admits` accepts, or NO_LIMIT."""
+        if self.admits(offset):
+            return offset
+        return self._ahead[-1].position if self._ahead else NO_LIMIT
+
+    def admits(self, offset: int) -> bool:
+        """Advance to `offset`; return whether a reader waits for that message and is still within its limits."""
+        while self._ahead and self._ahead[-1].position <= offset:
+            _, seen_ms, self._is_long = self._ahead.pop()
+            self._seen_ms = max(self._seen_ms, seen_ms)
+            self._is_open, self._count, self._size = True, 0, 0
+        return self._is_open and self._count < self._most and self._size < self._most_bytes
+
+    def take(self, copy: Copy) -> int:
+        """Count the copy of the offset that was just admitted, and return its cost."""
+        if not self._count:
+            self._since_ms = min(self._seen_ms, copy.commit_ms)
+        size = copy.size
+        self._count += 1
+        self._size += size
+        cost = self._size * (max(0, self._now_ms - self._since_ms) + _GRACE_MS)
+        is_among_few = self._filter_count < _FEW_COPIES and self._filter_size < _FEW_BYTES
+        self._filter_count += 1
+        self._filter_size += size
+        if is_among_few:
+            return cost
+        return cost + (_OF_LONG_BACKLOG if self._is_long else _BEYOND_FEW)
+
+    def close(self) -> None:
+        """Refuse further copies until `admits` reaches the next reader's position."""
+        self._is_open = False
+
+
+def within_reach(offsets: list[int], positions: Iterable[int], *, times: int) -> Iterator[list[int]]:
+    """Yield runs of a filter's sorted copies that include all that `Allowance` admits, without examining any copy."""
+    end = 0
+    for position in sorted(positions):
+        first = bisect_left(offsets, position)
+        stop = first + times * MAX_WAITING
+        yield offsets[max(first, end) : stop]
+        end = stop
+        if end >= len(offsets):
+            return
+
+
+class Ranking:
+    """The copies, ordered by cost for eviction. A copy that several readers wait for has its lowest cost."""
+
+    def __init__(self, made_at: float) -> None:
+        self.made_at = made_at  # monotonic time
+        self._costs: dict[_Key, int] = {}
+        self._heap: list[tuple[int, _Key]] = []  # (negated cost, key); items that differ from `_costs` are stale
+
+    def add(self, key: _Key, cost: int) -> None:
+        if cost < self._costs.get(key, math.inf):
+            self._costs[key] = cost
+            heapq.heappush(self._heap, (-cost, key))
+
+    def pop_above(self, cost: int) -> _Key | None:
+        """Remove and return the costliest copy, if it costs more than `cost`."""
+        while self._heap and -self._heap[0][0] > cost:
+            negative, key = heapq.heappop(self._heap)
+            if self._costs.get(key) == -negative:
+                del self._costs[key]
+                return key
+        return None

@@ -1,0 +1,202 @@
+"""Find out which readers wait for the messages of a log, for flood protection (`awaited_messages`).
+
+Only a lookup (see `turns`) may await these methods. They pause, so that a large fleet stops no client. Readers go on
+during a pause, and their messages go from unsent to unacknowledged. Therefore ask for the positions first.
+"""
+
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from .connections.all_sessions import Sessions
+from .core import Core
+from .delivery.groups.group import Group
+from .logs import backlog as backlog_limits
+from .logs.copy_costs import Allowance, Claim, within_reach
+from .logs.cursor import Cursor, Reader, SessionOrGroup
+from .logs.feed import NO_LIMIT, Feed
+from .logs.router import Router
+from .logs.subscribers import Subscribers
+from .logs.subscription import Subscription
+from .sessions.inflight import RELEASED
+from .sessions.session import Session
+from .turns import for_each_in_lookup, let_others_run
+
+# Existing copies may fill this many allowances: a crash rewinds a reader to its unacknowledged messages, which were
+# copied under a separate allowance.
+_ALLOWANCES = 2
+
+
+class Claims(NamedTuple):
+    """The readers of one filter in one log."""
+
+    with_qos: list[Claim]  # those with QoS 1 or 2, for which messages are copied
+    lowest: int  # the lowest position of all, or NO_LIMIT
+
+    @property
+    def lowest_with_qos(self) -> int:
+        return min(self.with_qos).position if self.with_qos else NO_LIMIT
+
+
+class Unacknowledged(NamedTuple):
+    """The offsets in a log that one session or group may have to send again, and the readers that have sent them."""
+
+    offsets: list[int]
+    readers: set[Reader]
+
+
+@dataclass(slots=True)
+class NeededCopies:
+    """Which of one log's message copies the sessions still need."""
+
+    costs: dict[int, int] = field(default_factory=dict)  # offset -> eviction cost, or 0 if not asked for
+    in_flight: set[int] = field(default_factory=set)
+    # The lowest reader position for each filter. This includes QoS 0 subscriptions, although nothing is copied for
+    # them.
+    lowest: dict[bytes, int] = field(default_factory=dict)
+    examined: int = 0  # the number of readers and copies that were examined one by one
+
+    def claim(self, offset: int, cost: int) -> None:
+        self.costs[offset] = min(cost, self.costs.get(offset, cost))
+
+    def add_in_flight(self, offsets: Iterable[int]) -> None:
+        self.in_flight.update(offsets)
+
+    def add_position(self, topic_filter: bytes, position: int) -> None:
+        self.lowest[topic_filter] = min(position, self.lowest.get(topic_filter, position))
+
+
+class WaitingReaders:
+    """Examines the sessions and groups of this broker."""
+
+    def __init__(self, core: Core, router: Router, sessions: Sessions) -> None:
+        self._core = core
+        self._router = router
+        self._copies = router.copies
+        self._sessions = sessions
+
+    # Unsent messages.
+
+    async def claims(self, subscribers: Subscribers, feed: Feed) -> Claims:
+        """Return where the readers of a filter continue in a log."""
+        long_until = self._long_until(subscribers.topic_filter, feed)
+        with_qos: list[Claim] = []
+        lowest = NO_LIMIT
+
+        def add(reader: Reader, subscription: Subscription, position: int) -> None:
+            nonlocal lowest
+            lowest = min(lowest, position)
+            if subscription.qos:
+                with_qos.append(Claim(position, self._seen_ms(reader), is_long=position < long_until))
+
+        await subscribers.for_each_position(feed, add)
+        return Claims(with_qos, lowest)
+
+    def _long_until(self, topic_filter: bytes, feed: Feed) -> int:
+        """Return the offset below which the readers of a filter are known to have a long backlog."""
+        long_until = self._router.harmless_gaps.long_until(feed, topic_filter)
+        log_start = feed.log.log_start_offset
+        in_log = 0
+        if (backlog := self._router.filters.backlogs.find(topic_filter, feed)) is not None:
+            long_until = max(long_until, backlog.floor)
+            in_log = len(backlog.entries) - backlog.index_of(log_start)
+        # After a restart, a backlog lacks the messages that exist only as copies.
+        copied = self._copies.of_filter(feed, topic_filter)
+        excess = bisect_left(copied, log_start) - max(0, backlog_limits.MAX_BACKLOG - in_log)
+        return max(long_until, copied[excess - 1] + 1) if excess > 0 else long_until
+
+    def _seen_ms(self, reader: Reader) -> int:
+        """Return the commit time at which a client of a reader was last connected."""
+        if reader.is_online:
+            return self._core.time.now_ms()
+        owner = reader.session_or_group
+        assert isinstance(owner, Session | Group)
+        return owner.since_ms if isinstance(owner, Session) else owner.seen_ms
+
+    # Unacknowledged messages.
+
+    async def unacknowledged(self, feed: Feed) -> list[Unacknowledged]:
+        """Return the messages of a log that each session or group may have to send again."""
+        found: dict[Session | Group, Unacknowledged] = {}
+
+        def add(session: Session) -> None:
+            if session.inflight:
+                found[session] = _in_flight(session, feed)
+
+        await for_each_in_lookup(self._sessions_of(feed), add)
+        # Without a pause, because a group's messages move between the group and its members in both directions.
+        for group in self._groups_of(feed):
+            for session in group.holders:
+                add(session)
+            if feed in group.cursors:
+                found[group] = Unacknowledged(group.cursors[feed].owed, {group})
+        return [one for one in found.values() if one.offsets]
+
+    def claims_in_flight(self, readers: Collection[Reader]) -> list[Claim]:
+        return [Claim(0, max(map(self._seen_ms, readers), default=0))]
+
+    def _sessions_of(self, feed: Feed) -> list[Session]:
+        """Return the sessions that may have read a log. A fleet may have one single-topic log for each session."""
+        if feed.all_cursors is None:
+            return list(self._sessions.values())
+        return [one for one in _owners_of(feed.all_cursors) if isinstance(one, Session)]
+
+    def _groups_of(self, feed: Feed) -> list[Group]:
+        if feed.all_cursors is None:
+            return list(self._sessions.groups.values())
+        return [one for one in _owners_of(feed.all_cursors) if isinstance(one, Group) and one.is_alive]
+
+    # Existing copies.
+
+    async def needs(self, feed: Feed, *, with_costs: bool) -> NeededCopies:
+        """Return which of a log's copies are still needed. Only `with_costs` makes this examine each copy."""
+        needs = NeededCopies()
+        now_ms = self._core.time.now_ms()
+        for topic_filter in self._copies.filters(feed):
+            await let_others_run()
+            if (subscribers := self._router.filters.get(topic_filter)) is None:
+                continue
+            claims = await self.claims(subscribers, feed)
+            needs.examined += len(claims.with_qos)
+            needs.add_position(topic_filter, claims.lowest)
+            offsets = list(self._copies.of_filter(feed, topic_filter))
+            if with_costs:
+                await self.charge(feed, offsets, Allowance(claims.with_qos, now_ms, times=_ALLOWANCES), needs.claim)
+            else:
+                for run in within_reach(offsets, {claim.position for claim in claims.with_qos}, times=_ALLOWANCES):
+                    needs.costs.update(dict.fromkeys(run, 0))
+                    await let_others_run()
+
+        for offsets, readers in await self.unacknowledged(feed):
+            await let_others_run()
+            copied = sorted(self._copies.in_log(feed).keys() & offsets)
+            needs.add_in_flight(copied)
+            if with_costs:
+                allowance = Allowance(self.claims_in_flight(readers), now_ms, times=NO_LIMIT)
+                await self.charge(feed, copied, allowance, needs.claim)
+        return needs
+
+    async def charge(
+        self, feed: Feed, offsets: list[int], allowance: Allowance, note: Callable[[int, int], None] = lambda *_: None
+    ) -> None:
+        """Charge existing copies to an allowance, and call `note` with the offset and cost of each admitted one."""
+
+        def charge_one(offset: int) -> None:
+            if allowance.admits(offset) and (copy := self._copies.in_log(feed).get(offset)) is not None:
+                note(offset, allowance.take(copy))
+
+        await for_each_in_lookup(offsets, charge_one)
+
+
+def _owners_of(cursors: Iterable[Cursor]) -> set[SessionOrGroup]:
+    return {cursor.reader.session_or_group for cursor in cursors}
+
+
+def _in_flight(session: Session, feed: Feed) -> Unacknowledged:
+    found = Unacknowledged([], set())
+    for _, (cursor, where, state) in session.inflight:
+        if cursor is not None and cursor.feed is feed and isinstance(where, int) and state != RELEASED:
+            found.offsets.append(where)
+            found.readers.add(cursor.reader)
+    return found
