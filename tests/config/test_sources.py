@@ -384,12 +384,8 @@ def test_a_value_of_the_wrong_type_is_refused(text, expected, problems):
     assert problem.startswith(expected)
 
 
-def test_a_retention_below_one_segment_causes_a_warning(load, tmp_path):
-    (warning,) = load("topics:\n  - {topic: a, log: x, retention_bytes: 1MiB}\n").warnings
-    assert warning.replace(f"{tmp_path}/", "") == (
-        "c.yaml:2:5: topics[0]: retention_bytes (1MiB) is below segment_bytes (64MiB), and only whole segments are "
-        "deleted: lower segment_bytes as well"
-    )
+def test_a_small_retention_needs_no_other_key(load):
+    assert not load("topics:\n  - {topic: a, log: x, retention_bytes: 1MiB}\n").warnings
 
 
 def test_the_environment_overrides_the_file(load):

@@ -249,3 +249,25 @@ def test_a_reserve_of_the_wrong_size_is_replaced():
         harness.filesystem.overwrite(RESERVE, content)
         harness.reopen()
         assert len(harness.filesystem.content(RESERVE)) == SMALL.reserve_bytes
+
+
+def test_a_snapshot_that_cannot_fit_is_not_written_again_and_again():
+    disk = Disk(capacity=None, checkpoint_bytes=20_000)
+    harness, filesystem = disk.harness, disk.harness.filesystem
+    keys = [b"r/%d" % number for number in range(300)]
+    for key in keys:
+        harness.storage.put([(key, bytes(1000))], SAFE)
+        harness.settle()
+    filesystem.capacity = 10**9
+    filesystem.capacity -= filesystem.free_bytes(DIRECTORY) - 300_000
+    while harness.storage.fault is None:
+        harness.storage.put([(keys[0], bytes(1000))], SAFE)
+        harness.settle()
+    assert "snapshot" in str(harness.storage.fault)
+
+    before = len(filesystem.operations)
+    harness.advance(30, step=1)
+    assert [one for one in filesystem.operations[before:] if one.path == RESERVE or "meta" in one.path.parts] == []
+    harness.free_disk()
+    harness.advance(2, step=1)
+    assert disk.publish("safe")

@@ -35,6 +35,9 @@ _CRC_BYTES = 4
 _KEPT_SNAPSHOTS = 2
 # Bytes encoded per turn of the event loop, which takes about a millisecond.
 _PART_BYTES = 128 * 1024
+# A file needs more space than its size, for the file system's own records, and to fill its last block.
+_OVERHEAD_DIVISOR = 50
+_BLOCK_BYTES = 4096
 COPY_SUFFIX = ".copy"
 SNAPSHOT_SUFFIX = ".snap"
 
@@ -67,6 +70,17 @@ async def write_snapshot(
         await in_pool(files.discard)
         raise
     return files.size
+
+
+async def space_for_snapshot(
+    items: Iterable[tuple[bytes, bytes]], in_pool: Callable[[Callable[[], None]], Awaitable[None]]
+) -> int:
+    """Return the free disk space that `write_snapshot` needs, without writing anything."""
+    size = _HEADER.size + _CRC_BYTES
+    for part, _ in _encode(items):
+        size += len(part)
+        await in_pool(lambda: None)  # lets the loop thread serve clients
+    return 2 * (size + size // _OVERHEAD_DIVISOR + _BLOCK_BYTES)  # the snapshot and its copy
 
 
 def _encode(items: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int]]:

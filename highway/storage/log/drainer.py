@@ -77,8 +77,7 @@ class Drainer:
     def _start_drain(self) -> bool:
         if self._writer.busy or not self._committer.can_write:
             return False
-        flush_bytes = self._writer.settings.flush_bytes
-        batches = self._tail.drainable(self._committer.synced, self._log.high_watermark, flush_bytes)
+        batches = self._tail.drainable(self._committer.synced, self._log.high_watermark, self._writer.job_bytes)
         if not batches:
             return False
         self._log.renew_base_time()
@@ -134,6 +133,13 @@ class Drainer:
         for frame in outcome.frames:
             if frame.end_offset > self._log.log_start_offset:
                 self._core.cache.add(self._log.log_id, frame)
+        if self._writer.must_roll_now:
+            self.roll(partial(self._drain_further, count, size), at_once=True)
+        else:
+            self._drain_further(count, size)
+
+    def _drain_further(self, count: int, size: int) -> None:
+        """Continue after `count` batches with `size` bytes have left the tail."""
         if self._flush is not None:
             self._continue_flush()
         elif self._tail.bytes >= self._writer.settings.flush_bytes:

@@ -42,11 +42,13 @@ def plan(
     they are deleted by age only below the offset `expirable_end`.
     """
     total = sum(fact.length for fact in facts)
+    # A preview lists the tail too, without a length.
+    newest = max((number for number, fact in enumerate(facts) if fact.records and fact.length), default=len(facts))
     reasons = []
-    for fact, following in pairwise(facts):
+    for number, (fact, following) in enumerate(pairwise(facts)):
         if fact.last_ms < expired_ms and following.base_offset <= expirable_end:
             reasons.append(AGE)
-        elif retention_bytes is not None and total > retention_bytes and total > fact.length:
+        elif retention_bytes is not None and total > retention_bytes and number < newest:
             reasons.append(SIZE)
         else:
             break

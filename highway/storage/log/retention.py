@@ -35,7 +35,7 @@ from .deletions import AGE, ORDER, SIZE
 from .log import Log
 from .plans import Plan, Round, plan, plan_round
 from .segment_facts import SegmentFacts, facts_of, is_oversized, joined_parts, parts_of
-from .writer import SETTLING_CHECKPOINTS, roll_bytes
+from .writer import SETTLING_CHECKPOINTS
 
 # The preview of a new retention also includes the messages that will expire within this time, because an operator who
 # notices a mistake could not correct it quickly enough to save them.
@@ -93,8 +93,9 @@ def _units(log: Log, segments: Sequence[Segment], settings: LogSettings, max_byt
     """Return the facts of a log's segments, with the oversized ones in parts. Call it in the pool."""
     units: list[SegmentFacts] = []
     for segment, whole in zip(segments, facts_of(segments, log.last_ms), strict=True):
-        if whole.records and is_oversized(segment, settings, max_bytes):
-            units += parts_of(segment, whole, log.log_start_offset, roll_bytes(settings, max_bytes))
+        roll_bytes = log.writer.roll_bytes(segment, settings, max_bytes)
+        if whole.records and is_oversized(segment, settings, max_bytes, roll_bytes):
+            units += parts_of(segment, whole, log.log_start_offset, roll_bytes)
         else:
             units.append(whole)
     return units

@@ -16,8 +16,6 @@ from highway.errors import CorruptionError
 from highway.storage.segment.segment import Segment
 from highway.storage.settings import LogSettings
 
-from .writer import roll_bytes
-
 
 class SegmentFacts(NamedTuple):
     """The properties of a segment, or of a part of one, that retention depends on."""
@@ -52,13 +50,13 @@ def facts_of(segments: Sequence[Segment], last_ms: int) -> list[SegmentFacts]:
     return facts
 
 
-def is_oversized(segment: Segment, settings: LogSettings, max_bytes: int | None) -> bool:
+def is_oversized(segment: Segment, settings: LogSettings, max_bytes: int | None, roll_bytes: int) -> bool:
     """Return whether a size limit deletes a segment in parts. Its index must have been loaded."""
     has_limit = settings.retention_bytes is not None or max_bytes is not None
     if not has_limit or settings.cleanup == "compact" or segment.damaged:
         return False
     # Allow a margin, because the last write can take an ordinary segment beyond `roll_bytes`.
-    return segment.length > 2 * roll_bytes(settings, max_bytes) + settings.flush_bytes
+    return segment.length > 2 * roll_bytes + settings.flush_bytes
 
 
 def parts_of(segment: Segment, whole: SegmentFacts, log_start: int, part_bytes: int) -> Iterator[SegmentFacts]:

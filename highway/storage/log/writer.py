@@ -8,6 +8,7 @@ Only one job of a log runs at a time, so it may change the active segment withou
 """
 
 import logging
+import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -31,8 +32,9 @@ SETTLING_CHECKPOINTS = 3
 # frames.
 _MAX_SMALL_FRAMES = 4096
 
-# Segments are sized so that at least this many fit into `max_bytes`. Deleting one segment then leaves most messages.
+# Segments are sized so that at least this many fit into a size limit. Deleting one segment then leaves most messages.
 _SEGMENTS_IN_LIMIT = 8
+_MIN_STEP_BYTES = 64 * 1024  # each segment costs two files and their syncs, and there may be thousands of logs
 
 
 class Written(NamedTuple):
@@ -54,11 +56,11 @@ def roll_age_ms(settings: LogSettings) -> int:
     return max(1000, min(settings.segment_age_ms, settings.retention_ms // 8))
 
 
-def roll_bytes(settings: LogSettings, max_bytes: int | None) -> int:
-    """Return the size at which an active segment is sealed."""
-    if max_bytes is None:
-        return settings.segment_bytes
-    return min(settings.segment_bytes, max_bytes // _SEGMENTS_IN_LIMIT)
+def _step_bytes(settings: LogSettings) -> float:
+    """Return the most that `retention_bytes` should delete at a time."""
+    if settings.retention_bytes is None:
+        return math.inf
+    return max(_MIN_STEP_BYTES, settings.retention_bytes // _SEGMENTS_IN_LIMIT)
 
 
 class LogWriter:
@@ -75,6 +77,36 @@ class LogWriter:
         self.settings = settings
         self.segments = segments  # oldest first; the last one is active
         self.busy = False
+        # The newest segment of the last run: its base offset, and its length. A clean stop seals only a long one.
+        self._inherited: tuple[int, float] = -1, 0
+        if self._active is not None:
+            self._inherited = self._active.base_offset, math.inf if self._active.sealed else self._active.length
+
+    def roll_bytes(self, segment: Segment, settings: LogSettings, max_bytes: int | None) -> int:
+        """Return the size at which a segment is sealed under these limits.
+
+        `retention_bytes` doesn't count for a newest segment that was already larger when the log was opened. Up to
+        0.11.0, that segment could hold many times the limit, and an upgrade must not delete its messages.
+        """
+        size = settings.segment_bytes
+        if max_bytes is not None:
+            size = min(size, max_bytes // _SEGMENTS_IN_LIMIT)
+        base_offset, length = self._inherited
+        is_inherited = segment.base_offset == base_offset == self.segments[-1].base_offset
+        step = _step_bytes(settings)
+        return size if is_inherited and length > step else int(min(size, step))
+
+    @property
+    def job_bytes(self) -> int:
+        """How much to `write` at a time. A job stays within one segment, so it must be small if the segments are."""
+        return int(min(self.settings.flush_bytes, _step_bytes(self.settings) / 2))
+
+    @property
+    def must_roll_now(self) -> bool:
+        """Whether the active segment is full, and the next start would mistake it for one of an earlier release."""
+        active = self.segments[-1]
+        size = self.roll_bytes(active, self.settings, self._max_bytes)
+        return active.length > size and size == _step_bytes(self.settings) < self.settings.segment_bytes
 
     def close(self) -> None:
         """Close the active segment, without a sync."""
@@ -123,9 +155,9 @@ class LogWriter:
         return active
 
     def _is_full(self, active: Segment, now_ms: int) -> bool:
-        if active.length >= roll_bytes(self.settings, self._max_bytes) or active.small_frames >= _MAX_SMALL_FRAMES:
+        if active.length >= self.roll_bytes(active, self.settings, self._max_bytes):
             return True
-        if active.has_large_postings:
+        if active.small_frames >= _MAX_SMALL_FRAMES or active.has_large_postings:
             return True
         try:
             return self.is_old(active, now_ms) and active.next_offset > active.base_offset

@@ -8,9 +8,9 @@ Any write that fails for lack of space ends in a call of `SpaceGuard.hit`. Then:
    be stored twice, but is never lost.
 2. The file RESERVE is deleted. With that space the journal writes the queued entries. A checkpoint writes tails to
    segments and frees journal files, and retention deletes segments or copies their remaining parts.
-3. Every second the guard checks whether there is space for RESERVE and the next journal file. If so, it creates RESERVE
-   again and writes a checkpoint as a test. If that succeeds, appends are accepted again; otherwise RESERVE is deleted
-   again.
+3. Every second the guard checks whether there is space for RESERVE, the next journal file, and a snapshot that has not
+   fitted. If so, it creates RESERVE again and writes a checkpoint as a test. If that succeeds, appends are accepted
+   again; otherwise RESERVE is deleted again.
 
 Reading needs no space and continues throughout.
 """
@@ -80,9 +80,9 @@ class SpaceGuard:
 
     @property
     def _headroom(self) -> int:
-        """The space that must be free in addition to RESERVE: for the next journal file, and for retention's copies."""
+        """The space that must be free in addition to RESERVE: for a journal file, retention's copies and a snapshot."""
         journal_bytes = 0 if self._files.has_spare and self._size else self._files.file_bytes
-        return journal_bytes + self._reaper.copy_bytes
+        return journal_bytes + self._reaper.copy_bytes + self._checkpointer.space_for_snapshot
 
     async def _wait_for_space(self) -> None:
         """Free some space, and accept appends again when a test checkpoint shows that there is enough."""
