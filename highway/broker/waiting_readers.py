@@ -13,7 +13,7 @@ from .connections.all_sessions import Sessions
 from .core import Core
 from .delivery.groups.group import Group
 from .logs import backlog as backlog_limits
-from .logs.copy_costs import Allowance, Claim, within_reach
+from .logs.copy_costs import Allowance, Claim, admitted
 from .logs.cursor import Cursor, Reader, SessionOrGroup
 from .logs.feed import NO_LIMIT, Feed
 from .logs.router import Router
@@ -150,7 +150,7 @@ class WaitingReaders:
     # Existing copies.
 
     async def needs(self, feed: Feed, *, with_costs: bool) -> NeededCopies:
-        """Return which of a log's copies are still needed. Only `with_costs` makes this examine each copy."""
+        """Return which of a log's copies are still needed. Their costs take much longer to find."""
         needs = NeededCopies()
         now_ms = self._core.time.now_ms()
         for topic_filter in self._copies.filters(feed):
@@ -164,7 +164,8 @@ class WaitingReaders:
             if with_costs:
                 await self.charge(feed, offsets, Allowance(claims.with_qos, now_ms, times=_ALLOWANCES), needs.claim)
             else:
-                for run in within_reach(offsets, {claim.position for claim in claims.with_qos}, times=_ALLOWANCES):
+                positions = {claim.position for claim in claims.with_qos}
+                for run in admitted(self._copies.in_log(feed), offsets, positions, times=_ALLOWANCES):
                     needs.costs.update(dict.fromkeys(run, 0))
                     await let_others_run()
 

@@ -12,7 +12,8 @@ Within each class, the copies with the highest cost go first. `Allowance` define
 import heapq
 import math
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from .feed import NO_LIMIT
@@ -94,16 +95,17 @@ class Allowance:
         self._is_open = False
 
 
-def within_reach(offsets: list[int], positions: Iterable[int], *, times: int) -> Iterator[list[int]]:
-    """Yield runs of a filter's sorted copies that include all that `Allowance` admits, without examining any copy."""
-    end = 0
-    for position in sorted(positions):
+def admitted(
+    copies: Mapping[int, Copy], offsets: list[int], positions: Iterable[int], *, times: int
+) -> Iterator[list[int]]:
+    """Yield the runs of a filter's sorted `offsets` that `Allowance` admits. Without the costs, that is many times quicker."""
+    for position, following in pairwise([*sorted(positions), NO_LIMIT]):
         first = bisect_left(offsets, position)
-        stop = first + times * MAX_WAITING
-        yield offsets[max(first, end) : stop]
-        end = stop
-        if end >= len(offsets):
-            return
+        run = offsets[first : min(first + times * MAX_WAITING, bisect_left(offsets, following))]
+        run = [offset for offset in run if offset in copies]  # the caller may have paused
+        sizes = [copies[offset].size for offset in run]
+        bytes_before = list(accumulate(sizes, initial=0))
+        yield run[: bisect_left(bytes_before, times * MAX_WAITING_BYTES)]
 
 
 class Ranking:

@@ -28,13 +28,14 @@ class Copy:
     To save memory, the content exists only in `value`, the same bytes object that the storage holds.
     """
 
-    __slots__ = ("offset", "topic_filters", "value")
+    __slots__ = ("offset", "size", "topic_filters", "value")
 
     def __init__(self, record: Record, topic_filters: frozenset[bytes]) -> None:
         self.offset, flags, commit_ms, topic_name, properties, payload = record
         self.topic_filters = topic_filters
         head = _HEAD.pack(flags, commit_ms, len(topic_name), len(properties), len(payload))
         self.value = b"".join((head, topic_name, properties, payload, b"\0".join(sorted(topic_filters))))
+        self.size = _size_of(self)
 
     @classmethod
     def load(cls, offset: int, value: bytes) -> "Copy":
@@ -42,6 +43,7 @@ class Copy:
         _, _, *lengths = _HEAD.unpack_from(value)
         copy.offset, copy.value = offset, value
         copy.topic_filters = frozenset(value[_HEAD.size + sum(lengths) :].split(b"\0")) - {b""}
+        copy.size = _size_of(copy)
         return copy
 
     @property
@@ -56,10 +58,10 @@ class Copy:
         commit_ms: int = _HEAD.unpack_from(self.value)[1]
         return commit_ms
 
-    @property
-    def size(self) -> int:
-        separators = max(0, len(self.topic_filters) - 1)
-        return _COPY_BYTES + len(self.value) - _HEAD.size - separators
+
+def _size_of(copy: Copy) -> int:
+    separators = max(0, len(copy.topic_filters) - 1)
+    return _COPY_BYTES + len(copy.value) - _HEAD.size - separators
 
 
 @dataclass(slots=True)

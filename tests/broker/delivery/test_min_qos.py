@@ -1,8 +1,11 @@
 """`min_qos: 1` sends a log's QoS 0 messages with QoS 1 to the clients that would get them again."""
 
+from dataclasses import replace
+
 import pytest
 
-from highway.storage import Durability
+from highway.broker import TopicEntry
+from highway.storage import Durability, LogSettings
 from tests.broker.harness import BrokerHarness
 from tests.broker.workers import NAMED, publish, work, worker
 
@@ -61,3 +64,19 @@ def test_a_reload_applies_to_the_jobs_that_wait_and_to_connected_workers(harness
     harness.change_entries("jobs", min_qos=0)
     publish(harness, [50], qos=0)
     assert levels(second) == [0]
+
+
+@pytest.mark.parametrize("stop", ["settle", "restart", "kill"])
+@pytest.mark.parametrize("min_qos", [0, 1])
+def test_the_messages_of_a_renamed_log_follow_the_entry_that_has_their_topics_now(harness, stop, min_qos):
+    worker(harness, "archive", group="jobs/#", **PERSISTENT).drop()
+    publish(harness, range(3), qos=0)
+    for name in "renamed", "again":
+        harness.logs = [LogSettings(name), harness.logs[1]]
+        harness.storage.change_logs(harness.logs)
+        entries = TopicEntry(b"jobs/#", name, min_qos=min_qos), TopicEntry(b"#", "other", min_qos=1 - min_qos)
+        harness.settings = replace(harness.settings, entries=entries)
+        harness.broker.reconfigure(harness.settings)
+        harness.advance(2)
+        getattr(harness, stop)()
+    assert levels(harness.connect5("archive", **PERSISTENT)) == [min_qos] * 3
