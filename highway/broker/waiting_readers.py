@@ -130,7 +130,7 @@ class WaitingReaders:
             for session in group.holders:
                 add(session)
             if feed in group.cursors:
-                found[group] = Unacknowledged(group.cursors[feed].owed, {group})
+                found[group] = Unacknowledged(group.cursors[feed].to_keep, {group})
         return [one for one in found.values() if one.offsets]
 
     def claims_in_flight(self, readers: Collection[Reader]) -> list[Claim]:

@@ -43,7 +43,7 @@ class ClaimEdits(PositionEdits):
     def with_members(self) -> set[int]:
         claims = self._cursor.claims()
         elsewhere = [] if claims is None else self._claimed_elsewhere(claims)
-        return super().with_members().union(*elsewhere).difference(self._cursor.dropped, self._cursor.owed)
+        return super().with_members().union(*elsewhere).difference(self._cursor.dropped, self._cursor.to_keep)
 
     def _claimed_elsewhere(self, claims: Claims) -> list[range]:
         here = self._storage.node

@@ -151,7 +151,7 @@ def test_expired_jobs_pass_their_turn_on(harness):
 def test_at_the_limit_the_group_moves_at_the_pace_of_the_busy_topic(harness, monkeypatch):
     monkeypatch.setattr(cursor, "MAX_HELD_BACK", 3)
     holder, job = hold_first(harness, 10)
-    assert max(len(one.parked) for one in group(harness).cursors.values()) <= 3
+    assert max(len(one.owed.parked) for one in group(harness).cursors.values()) <= 3
     finish(holder, job)
     assert one_by_one(holder) == list(range(1, 10))
 
