@@ -20,7 +20,7 @@ def release(tmp_path_factory):
 
 
 def api(broker, path):
-    return request(broker.data_dir / "admin.sock", f"/api/v1/{path}").json()
+    return request(broker.data / "admin.sock", f"/api/v1/{path}").json()
 
 
 def miss(broker, name, count, size):

@@ -86,6 +86,11 @@ class Roster:
                 seat = Seat(self._place, self._core.time.now_ms(), has_stopped=True)
                 self._change(lambda seats: seats | {self._node: seat}, done=lambda: None)
 
+    def place_of(self, node: str) -> str | None:
+        """Return the host and data directory of a node, unless it has only just started."""
+        seat = self._seats().get(node)
+        return None if seat is None else seat.place
+
     def lost(self) -> list[tuple[str, int]]:
         """Return (host and data directory, commit time of leaving) for each node that died and hasn't been replaced."""
         seats = self._updated(self._seats()).values()

@@ -60,9 +60,9 @@ export class GroupPage extends DetailPage {
     };
   }
 
-  memberParts({ client, online, unacknowledged }) {
+  memberParts({ client, online, unacknowledged, standing_by: isStandingBy }) {
     return [
-      clientLink(client), online ? pill("connected", "good") : pill("offline"), muted(`${number(unacknowledged)} unacknowledged`),
+      clientLink(client), online ? pill(isStandingBy ? "standing by" : "connected", "good") : pill("offline"), muted(`${number(unacknowledged)} unacknowledged`),
       online ? h("span", { class: "when" }, disconnectButton(this.outcome, client)) : null,
     ];
   }

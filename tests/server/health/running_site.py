@@ -73,9 +73,9 @@ class Site(ExitStack):
         self._servers.callback(server.end)
         return server
 
-    def start_as_node(self):
+    def start_as_node(self, **settings):
         self.nats = self.new_nats_server()
-        self.start(storage=storage_of(self.nats))
+        self.start(storage=storage_of(self.nats), **settings)
 
     def other_node(self, name):
         return Broker(self.config | {"data_dir": str(self.folder / name)})

@@ -7,7 +7,7 @@ import pytest
 from highway.server.health import groups
 from highway.server.health.kinds import ProblemKind
 from tests.broker.harness import BrokerHarness
-from tests.broker.workers import GROUP, NAMED, finish, publish, worker
+from tests.broker.workers import GROUP, NAMED, finish, publish, skip, worker
 from tests.harness.broker_process import wait_until
 from tests.harness.raw_client import RawClient
 from tests.server.health.examples import member
@@ -40,6 +40,38 @@ def test_a_full_ordered_group_is_reported_only_once_it_stops_moving(tmp_path):
     harness.advance(11)
     (finding,) = groups.stopped(harness.broker)
     assert finding.text.endswith("--offset 3")
+
+
+def test_a_forgotten_job_is_reported_after_an_hour_if_others_wait_behind_it(tmp_path):
+    harness = BrokerHarness(tmp_path, named_groups=NAMED, ordered_groups=frozenset(NAMED))
+    worker(harness)
+    publish(harness, [0], topic="jobs/alone")
+    publish(harness, [1, 2], topic="jobs/pump")
+    harness.advance(3599)
+    assert not list(groups.topics_behind(harness.broker))
+    harness.advance(1)
+    (finding,) = groups.topics_behind(harness.broker)
+    assert "jobs/pump" in finding.text
+    assert finding.text.endswith(f"if the worker is stuck, run: highway groups skip '{GROUP}' --log other --offset 1")
+    skip(harness, offset=2)
+    assert not list(groups.topics_behind(harness.broker))
+
+
+@pytest.mark.parametrize(("waiting", "is_reported"), [(1, False), (5, True)])
+def test_a_moving_topic_is_reported_only_if_it_holds_the_group_at_its_limit(
+    tmp_path, monkeypatch, waiting, is_reported
+):
+    monkeypatch.setattr("highway.broker.delivery.groups.cursor.MAX_HELD_BACK", 3)
+    harness = BrokerHarness(tmp_path, named_groups=NAMED, ordered_groups=frozenset(NAMED))
+    pod = worker(harness)
+    publish(harness, range(1 + waiting), topic="jobs/pump")
+    for _ in range(6):
+        assert not list(groups.topics_behind(harness.broker))
+        harness.advance(600)
+        publish(harness, [0], topic="jobs/pump")
+        finish(pod, pod.message())
+    texts = [finding.text for finding in groups.topics_behind(harness.broker)]
+    assert ["jobs/pump" in text and "skip" not in text for text in texts] == [True] * is_reported
 
 
 @pytest.mark.slow

@@ -119,5 +119,6 @@ class OwedOffsets:
         self._at_hand.pop(offset, None)
 
     def clear(self) -> None:
-        for part in (self.queue, self._at_hand, *self._aside.values()):
-            part.clear()
+        self.take_queue()
+        for offsets in self._aside.values():
+            offsets.clear()

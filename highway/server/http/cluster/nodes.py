@@ -4,11 +4,13 @@ import asyncio
 import heapq
 import re
 from collections import Counter
+from collections.abc import Callable, Iterable
 from functools import partial
 from operator import itemgetter
 from typing import Any
 
 from highway.errors import StorageError
+from highway.server.health import ordered_nodes
 from highway.server.health.finding import HealthFinding
 from highway.server.health.findings import Health
 from highway.server.health.kinds import ProblemKind
@@ -53,7 +55,7 @@ class NodeSampler(Sampler):
     def start(self) -> None:
         counting = partial(self._others.keep_counting, HISTORY_INTERVAL * INTERVAL_S)
         self._counting = self._broker.core.tasks.keep("counters of the nodes", counting)
-        self._cluster.handlers |= {"counters": self._own_counters, "overview": lambda _: self._compute_state()}
+        self._cluster.handlers |= {"counters": self._own_counters, "overview": self._own_overview}
         self._cluster.handlers |= {name: partial(answer, self._broker) for name, answer in QUESTIONS.items()}
         self._cluster.handlers["client_ranks"] = self._own_ranks
         super().start()
@@ -65,11 +67,19 @@ class NodeSampler(Sampler):
     async def _own_counters(self, _: None) -> dict[str, int]:
         return {name: getattr(self._broker.core.counters, name) for name in COUNTERS}
 
+    async def _own_overview(self, _: None) -> dict[str, Any]:
+        return await self._compute_state() | {"ordered_groups": ordered_nodes.report_of(self._broker)}
+
+    def _compare(self, overviews: dict[str, Any]) -> Iterable[HealthFinding]:
+        reports = {node: overview.get("ordered_groups", {}) for node, overview in overviews.items()}  # 0.11.0 has none
+        reports[self._broker.core.storage.node] = ordered_nodes.report_of(self._broker)
+        return ordered_nodes.findings(reports, self.health.describe_node)
+
     async def _own_ranks(self, question: Question) -> dict[str, Ranks]:
         return {"ranks": await self.client_ranks.first(question)}
 
     async def of_all_nodes(self, own: dict[str, Any]) -> dict[str, Any]:
-        return await self._others.add_to(own, MAX_READERS)
+        return await self._others.add_to(own, MAX_READERS, self._compare)
 
     async def ask_nodes(self, question: str, argument: object = None) -> list[tuple[str, Any]]:
         if argument == []:  # no names
@@ -104,8 +114,13 @@ class OtherNodes:
                 last[name] += new
                 self.counted[name] += new
 
-    async def add_to(self, own: dict[str, Any], max_readers: int) -> dict[str, Any]:
-        """Merge this node's status or overview with the figures of the other nodes."""
+    async def add_to(
+        self,
+        own: dict[str, Any],
+        max_readers: int,
+        compare: Callable[[dict[str, Any]], Iterable[HealthFinding]] = lambda _: (),
+    ) -> dict[str, Any]:
+        """Merge this node's status or overview with those of the other nodes, in which `compare` may find problems."""
         answers, silent = await ask_others(self._cluster, "overview", None, _ANSWER_S)
         self._count(answers)
         nodes = [own, *answers.values()]
@@ -116,7 +131,7 @@ class OtherNodes:
         missing = [
             HealthFinding(ProblemKind.MISSING_FIGURES, f"Figures are missing: {why}").as_json() for why in silent
         ]
-        joined["attention"] = [*_distinct_problems(nodes), *missing]
+        joined["attention"] = [*_distinct_problems(nodes), *(one.as_json() for one in compare(answers)), *missing]
         if "readers" in own:
             readers = [reader for node in nodes for reader in node["readers"]]
             joined["readers"] = heapq.nlargest(max_readers, readers, key=itemgetter("lag"))

@@ -23,6 +23,7 @@ from tests.broker.workers import (
     worker,
 )
 from tests.harness import packets5
+from tests.harness.timing import calls_of
 
 ORDERED = frozenset(NAMED)
 PERSISTENT = {"clean_start": False, "session_expiry_interval": 3600}
@@ -186,3 +187,43 @@ def test_messages_wait_for_their_topic_only_while_a_member_is_online(harness, mo
     assert shown(harness).items() >= {"ordered": True, "waiting": 5, "waiting_for_topic": 5}.items()
     leave(holder)
     assert shown(harness).items() >= {"waiting": 6, "waiting_for_topic": 0}.items()
+
+
+@pytest.mark.parametrize("is_skipped", [False, True])
+def test_a_frozen_worker_does_not_collect_the_topics(harness, is_skipped):
+    frozen, healthy = worker(harness, "frozen"), worker(harness, "healthy")
+    publish(harness, [0], topic="jobs/0")
+    if is_skipped:
+        skip(harness)
+    for number in range(1, 9):
+        publish(harness, [number], topic=f"jobs/{number}")
+        assert one_by_one(healthy) == [number]
+    assert frozen.numbers() == [0]
+
+
+def test_idle_workers_take_turns(harness):
+    pods = [worker(harness, f"pod-{number}") for number in range(3)]
+    for number, pod in enumerate(pods * 2):
+        publish(harness, [number])
+        assert one_by_one(pod) == [number]
+
+
+def test_a_window_counts_as_full_once_a_job_waits_for_it(harness):
+    inflight = worker(harness, receive_maximum=1).client.recipient.inflight
+    publish(harness, [0], topic="jobs/0")
+    assert inflight.full_since_ms is None
+    publish(harness, [1], topic="jobs/1")
+    assert inflight.full_since_ms is not None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("topics", [1, 300], ids=["idle workers", "saturated workers"])
+def test_a_job_costs_the_same_with_200_workers(tmp_path, topics):
+    def calls_with(count):
+        harness = BrokerHarness(tmp_path / str(count), ENTRIES, named_groups=NAMED, ordered_groups=ORDERED)
+        pods = [worker(harness, f"pod-{number}", receive_maximum=1) for number in range(count)]
+        for number in range(300):
+            publish(harness, [number], topic=f"jobs/{number % topics}")
+        return calls_of(lambda: [finish(pod, pod.message()) for pod in (pods * 5)[:20]])
+
+    assert calls_with(200) < 1.2 * calls_with(4)

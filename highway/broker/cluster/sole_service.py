@@ -1,0 +1,82 @@
+"""Ordered groups in a cluster: one node at a time serves each of the group's logs, and `topic_turns` does the rest.
+
+The rule: a node claims an ordered group's messages only while no other running node holds any in that log, and it never
+self-delivers. The claims then give exclusion, a drain before each handover, and a dead node's jobs, oldest first. So no
+owner is stored. The price is that workers at other nodes stand by, even if those of the serving node hang.
+
+A claimed message is sent only if
+
+- the claims were confirmed recently. A node that is cut off would otherwise keep sending its parked messages after
+  another node has taken them over;
+- no older message has yet to be claimed, such as one that this node released when its last member left.
+
+The alternative is that all nodes serve, and wait for earlier offsets in each other's claims. That is faster only with
+hundreds of busy topics, and doubles the CPU time of a backlog.
+"""
+
+import math
+from collections.abc import Set as AbstractSet
+
+from highway.broker.core import Core
+from highway.broker.logs.feed import NO_LIMIT
+
+from .claims import Claims, node_of
+
+# Messages are sent for this long after the start of a successful update of the claims. No node is fenced sooner after it
+# has last reached the NATS servers: see `ABSENT_S` in `jetstream.clients`.
+CONFIRMED_S = 2.0
+
+
+class SoleService:
+    """Decides when this node may claim and send an ordered group's messages of one log. Times are monotonic."""
+
+    __slots__ = ("_confirmed_until", "_core", "_first_unclaimed", "moved_at", "unconfirmed_since")
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._confirmed_until = -math.inf
+        self._first_unclaimed = NO_LIMIT
+        self.unconfirmed_since: float | None = None  # set while a message waits for a confirmation
+        self.moved_at = core.clock.monotonic()  # when this node began to serve, or last finished a message
+
+    def first_elsewhere(self, claims: Claims | None) -> int:
+        """Return the lowest offset that another running node holds, or NO_LIMIT."""
+        storage = self._core.storage
+        firsts = [
+            min(ranges)[0]
+            for holder, ranges in (claims.claimed.items() if claims else ())
+            if ranges and node_of(holder) != storage.node and not storage.is_gone(node_of(holder))
+        ]
+        return min(firsts, default=NO_LIMIT)
+
+    def is_elsewhere(self, claims: Claims | None) -> bool:
+        """Return whether another node serves the log now. A node without the key `ordered` may be self-delivering."""
+        storage = self._core.storage
+        writers = {node_of(holder) for holder in claims.writers} - {storage.node} if claims else ()
+        return self.first_elsewhere(claims) < NO_LIMIT or not all(map(storage.is_gone, writers))
+
+    def wait_behind(self, first_unclaimed: int, claims: Claims | None) -> None:
+        """Send nothing from this offset on, unless another node prevents its claim.
+
+        Several nodes hold messages just after the key was set. They must finish those, and not wait for each other.
+        """
+        self._first_unclaimed = NO_LIMIT if self.is_elsewhere(claims) else first_unclaimed
+
+    def may_send(self, offset: int) -> bool:
+        """Return whether a claimed message may be sent now. If this sets `unconfirmed_since`, update the claims."""
+        now = self._core.clock.monotonic()
+        if now < self._confirmed_until:
+            return offset <= self._first_unclaimed
+        if self.unconfirmed_since is None:
+            self.unconfirmed_since = now
+        return False
+
+    def note_update(self, begun_at: float, held_before: AbstractSet[int], held: AbstractSet[int]) -> None:
+        """Note a successful update of the claims, and the offsets that this node held before and after it."""
+        now = self._core.clock.monotonic()
+        self._confirmed_until = begun_at + CONFIRMED_S
+        has_moved = not held_before or not held_before <= held
+        if has_moved:
+            self.moved_at = now
+        if now < self._confirmed_until or not held:
+            self.unconfirmed_since = None
