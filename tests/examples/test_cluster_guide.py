@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import json
 import os
 import re
@@ -141,14 +142,35 @@ def start_node(stack, folder, server):
     return stack.enter_context(node), http_port
 
 
+def start_haproxy(stack, folder, nodes):
+    """Start the guide's HAProxy; return the sensors' port, the workers' port, and a TLS context that trusts both."""
+    authority, port, workers_port = Authority(folder / "public"), free_port(), free_port()
+    certificate = {"/etc/haproxy/mqtt.pem": authority.server().both}
+    text = on_loopback("haproxy.cfg", {":8883": f"127.0.0.1:{port}"} | certificate)
+    text += on_loopback("haproxy-workers.cfg", {":8884": f"127.0.0.1:{workers_port}"} | certificate)
+    text = re.sub(r"(?m)^  (user|group) .*\n", "", text)
+    servers = ""
+    for node, http_port in nodes:
+        wait_until(lambda: request(http_port, "/readyz").status == 200)  # noqa: B023  it is called at once
+        servers += f"  server {node.directory.name} 127.0.0.1:{node.port} port {http_port}\n"
+    text = re.sub(r"(?m)(^  server .*\n)+", servers, text)
+    text = text.replace("global\n", f"global\n  stats socket {folder / 'stats'}\n")
+    (folder / "haproxy.cfg").write_text(text)
+    stack.enter_context(serving(["haproxy", "-db", "-f", folder / "haproxy.cfg"], workers_port))
+    return port, workers_port, ssl.create_default_context(cafile=authority.cafile)
+
+
+def haproxy_status(folder, section, server_name):
+    with socket.socket(socket.AF_UNIX) as stats, stats.makefile() as answer:
+        stats.connect(str(folder / "stats"))
+        stats.sendall(b"show stat\n")
+        rows = {(row["# pxname"], row["svname"]): row for row in csv.DictReader(answer)}
+    return rows[section, server_name]["status"]
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is not installed")
 def test_behind_haproxy_a_returning_sensor_causes_no_request_between_nodes(certificates, tmp_path):
-    authority, port = Authority(tmp_path / "public"), free_port()
-    trusting = ssl.create_default_context(cafile=authority.cafile)
-    text = on_loopback("haproxy.cfg", {":8883": f"127.0.0.1:{port}", "/etc/haproxy/mqtt.pem": authority.server().both})
-    text = re.sub(r"(?m)^  (user|group) .*\n", "", text)
-
     def wake(client_id, kind, **login):
         with kind(port, tls=trusting) as sensor:
             is_known = sensor.login(client_id, username="sensor", password=b"secret", **login)
@@ -169,12 +191,7 @@ def test_behind_haproxy_a_returning_sensor_causes_no_request_between_nodes(certi
         server = GuideServer(certificates)
         stack.callback(server.end)
         nodes = [start_node(stack, tmp_path / name, server) for name in ("node-1", "node-2")]
-        text = text.partition("  server node-1")[0]
-        for node, http_port in nodes:
-            wait_until(lambda: request(http_port, "/readyz").status == 200)  # noqa: B023  it is called at once
-            text += f"  server {node.directory.name} 127.0.0.1:{node.port} port {http_port}\n"
-        (tmp_path / "haproxy.cfg").write_text(text)
-        stack.enter_context(serving(["haproxy", "-db", "-f", tmp_path / "haproxy.cfg"], port))
+        port, _, trusting = start_haproxy(stack, tmp_path, nodes)
         tap = stack.enter_context(NatsPeer(certificates, server.port, "node"))
         assert tap.exchange(b'CONNECT {"verbose":false}\r\nSUB hw.node.* 1\r\n') == []
 
@@ -189,3 +206,34 @@ def test_behind_haproxy_a_returning_sensor_causes_no_request_between_nodes(certi
             assert request(node.data / "admin.sock", "/api/v1/status").json()["attention"] == []
             metrics = request(node.data / "admin.sock", "/metrics").body.decode()
             assert float(re.search(r'highway_subscribers{state="offline"} (\S+)', metrics)[1]) > 0, "it has no sensor"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is not installed")
+def test_the_workers_port_keeps_all_workers_at_one_node_even_after_a_failed_node_returns(certificates, tmp_path):
+    def join(*numbers):
+        for number in numbers:
+            worker = stack.enter_context(RawClient(port, tls=trusting))
+            worker.login(f"worker-{number}", username="sensor", password=b"secret")
+            worker.subscribe(("$share/workers/plant/#", 1))
+
+    def workers_at(node):
+        metrics = request(node.data / "admin.sock", "/metrics").body.decode()
+        return sum(map(float, re.findall(r"highway_group_members_online{.*} (\S+)", metrics)))
+
+    with ExitStack() as stack:
+        server = GuideServer(certificates)
+        stack.callback(server.end)
+        nodes = [start_node(stack, tmp_path / name, server) for name in ("node-1", "node-2")]
+        (first, _), (second, _) = nodes
+        _, port, trusting = start_haproxy(stack, tmp_path, nodes)
+        join(0, 1, 2)
+        wait_until(lambda: workers_at(first) == 3, every=0.2)
+
+        first.kill()
+        wait_until(lambda: haproxy_status(tmp_path, "workers", "node-1") == "DOWN", every=0.2)
+        join(0, 1, 2)
+        first.start()
+        wait_until(lambda: haproxy_status(tmp_path, "workers", "node-1") == "UP", every=0.2)
+        join(3, 4, 5)
+        wait_until(lambda: workers_at(second) == 6, every=0.2)
