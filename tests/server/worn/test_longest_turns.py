@@ -43,12 +43,6 @@ JOB_CALLS_PER_LOG = 25
 # The stores with a turn that still grows, and its cause. Their reports must be right nevertheless.
 GROWING = {
     "one_stopped_subscriber_after_a_crash": "a refill of the backlogs sorts and selects all filters at once",
-    "topic_logs_of_a_live_subscriber": "the search for a session's waiting messages passes all idle logs at once",
-    "copies_for_many_sessions": "all copies are tidied at once",
-    "many_copies_for_each_session": "all copies are tidied at once",
-    "abandoned_groups": "all groups are ranked at once before they are counted",
-    "parked_jobs": "all parked jobs are counted at once",
-    "held_jobs": "all held-back jobs are counted at once",
 }
 
 
