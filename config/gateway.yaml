@@ -21,11 +21,18 @@ bridges:
     # username: site7
     # password: {file: site7.password}
     topics:
+      # - {from: "plant/door/#", to: "site7/%t", send: immediately} # doesn't wait for send_interval
+      # - {from: "plant/solar/#", to: "site7/%t", send: latest} # only each topic's last value of an interval
       - {from: "plant/#", to: "site7/%t"} # plant/press/temperature becomes site7/plant/press/temperature
       - 'commands/# in 1 "" site7/' # site7/commands/press becomes commands/press here
     # rate_limit: 64KiB/s # leave bandwidth for others on a slow link
+    # On a metered link, collect the readings and send them together. Read docs/metered-links.md first.
+    # send_interval: 5m
+    # keepalive: 10m
 
 topics:
+  # A message with `send: immediately` takes the waiting messages of its log along, so give it another log.
+  # - {topic: "plant/door/#", log: doors, retention: 30d}
   - topic: plant/#
     log: plant
     # After a power cut, readings of the last 10 seconds may be missing. `durability: SAFE` loses none, but each message costs a

@@ -19,6 +19,7 @@ from highway.mqtt.client import ClientProtocol
 from highway.mqtt.packets import Packet, PingrespPacket
 
 from .http_proxy import open_tunnel
+from .meter import Meter
 from .traffic import Traffic
 
 if TYPE_CHECKING:
@@ -226,12 +227,14 @@ async def open_tcp(
 
 
 async def _open(
-    address: str, section: BridgeSection, timeout_s: float
+    address: str, section: BridgeSection, timeout_s: float, meter: Meter | None
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connect with TCP, and then with TLS. Raises OSError, ConnectionFailedError or CertificateError."""
     host, _ = parse_address(address)
     context = None if section.tls is None else await asyncio.to_thread(section.tls.context, host)
     reader, writer = await open_tcp(address, section, timeout_s)
+    if meter is not None:
+        meter.attach(writer.transport)
     if context is not None:
         try:
             async with asyncio.timeout(timeout_s):
@@ -246,15 +249,20 @@ async def _open(
 
 
 async def connect(
-    address: str, section: BridgeSection, packet: ConnectPacket, timeout_s: float | None = None
+    address: str,
+    section: BridgeSection,
+    packet: ConnectPacket,
+    timeout_s: float | None = None,
+    meter: Meter | None = None,
 ) -> tuple[BridgeConnection, ConnackPacket]:
     """Connect to `address` (HOST:PORT) and log in. TCP, TLS and the login may each take `timeout_s`.
 
+    The caller must detach `meter` when it closes the connection, and after a failure.
     Raises ConnectionFailedError, or CertificateError if a certificate or key file can't be used.
     """
     timeout_s = timeout_s or section.connect_timeout / 1000
     try:
-        streams = await _open(address, section, timeout_s)
+        streams = await _open(address, section, timeout_s, meter)
         websocket = _new_websocket(address) if section.transport == "websocket" else None
         connection = BridgeConnection(packet.protocol_version, *streams, websocket)
         try:

@@ -10,6 +10,7 @@ from highway.config.forwarders.bridges import BridgeSection
 from highway.mqtt import MAX_PACKET_BYTES, V5, ConnackPacket, ConnectPacket, Properties, PropertyId, ReasonCode
 
 from .connection import BridgeConnection, ConnectionFailedError, InvalidAnswerError, NoAnswerError, connect
+from .meter import Meter
 
 logger = logging.getLogger("highway.bridge")
 
@@ -107,10 +108,11 @@ def _may_concern_will(error: ConnectionFailedError, *, was_highway: bool) -> boo
 class BridgeHandshake:
     """Opens the connections of one bridge."""
 
-    def __init__(self, section: BridgeSection) -> None:
+    def __init__(self, section: BridgeSection, meter: Meter | None = None) -> None:
         self.timeout_s = section.connect_timeout / 1000  # applies to each step (TCP, TLS, login) of the next attempt
         self._abandoned = 0  # counts the timed-out attempts whose CONNECT may still arrive
         self._section = section
+        self._meter = meter
         self._plain: set[str] = set()  # addresses that refuse the bridge bit, or user properties
 
     async def connect(
@@ -184,8 +186,10 @@ class BridgeHandshake:
     async def _log_in(self, address: str, packet: ConnectPacket) -> tuple[BridgeConnection, Peer]:
         """Connect, with a will that the other broker supports: 5.0 [MQTT-3.2.2-12], [MQTT-3.2.2-13]."""
         while True:
+            if self._meter is not None:
+                self._meter.detach()  # the other broker must see the previous attempt end before the next begins
             try:
-                connection, connack = await connect(address, self._section, packet, self.timeout_s)
+                connection, connack = await connect(address, self._section, packet, self.timeout_s, self._meter)
             except NoAnswerError:
                 self._abandoned = min(self._abandoned + 1, MAX_ABANDONED)
                 longest_s = max(self._section.backoff[1], MIN_GROWTH * self._section.connect_timeout) / 1000

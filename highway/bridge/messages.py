@@ -38,6 +38,7 @@ from highway.storage import FLAG_RETAIN, Record
 
 from .handshake import Peer
 
+METERED_ZSTD_LEVEL = 9  # with `send_interval`, bytes cost more than CPU time
 MAX_ROUTES = 65_536  # size of the cache that maps topics to routes
 # The most bytes that the header and an identity (user properties or a stamp) add to topic, properties and payload.
 _MAX_ADDED_BYTES = MAX_PRODUCER_BYTES + 100
@@ -132,6 +133,13 @@ def retained_now(core: Core, topic_name: bytes) -> Message | None:
     return message
 
 
+def split_origin(flags: int, stored: bytes) -> tuple[str, bytes, Trail]:
+    """Return a record's publisher, its own properties, and the trail of the bridges that it has crossed."""
+    publisher, properties = split_publisher(flags, stored)
+    properties, trail = split_trail(properties)
+    return publisher, properties, NO_TRAIL if flags & FLAG_COPIED_TRAIL else trail
+
+
 class Encoder:
     """Encodes the messages of one connection."""
 
@@ -150,13 +158,9 @@ class Encoder:
     def head(self, flags: int, commit_ms: int, stored: bytes) -> MessageHead:
         """Return the head of a message that is sent now."""
         time = self._core.storage.time
-        publisher, properties = split_publisher(flags, stored)
-        properties, trail = split_trail(properties)
-        if flags >= FLAG_COPIED_TRAIL:  # one comparison for the two highest flags, which are rare
-            if flags & FLAG_COPIED_TRAIL:
-                trail = NO_TRAIL
-            if flags & FLAG_WILL and self._peer.highway:
-                properties += IS_WILL
+        publisher, properties, trail = split_origin(flags, stored)
+        if flags & FLAG_WILL and self._peer.highway:
+            properties += IS_WILL
         unexpired = remaining(properties, commit_ms, time.age_ms)  # 5.0 [MQTT-3.3.2-5], [MQTT-3.3.2-6]
         original_ms = trail.original_ms or time.original_ms(commit_ms)
         longer = Trail(trail.hops + 1, original_ms, is_reversed=not self._peer.highway)
@@ -221,5 +225,5 @@ class Encoder:
             payloads,
         )
         properties = identity(producer.name, bundle.sequences[0])
-        payload = encode_bundle(bundle)
+        payload = encode_bundle(bundle, METERED_ZSTD_LEVEL if self._section.send_interval else 1)
         return encode_publish(V5, BUNDLE_TOPIC, payload, qos=1, packet_id=packet_id, properties=properties)

@@ -79,6 +79,7 @@ class Order:
             elif reader is not reader.track.retry and self._advances(former.feed, former.end, is_live=is_live):
                 reader.unread(offset)
                 self._stopped.setdefault(former.feed, {}).setdefault((former.end, is_live), set()).add(reader)
+                self._release(former)
                 return chosen
             else:
                 reason = f"older messages of the topic wait in log {former.feed.log.name}"
@@ -86,6 +87,12 @@ class Order:
         if not chosen:  # if there are messages, `Outbound` marks the reader as ready after sending them
             self._positions.notify(reader)
         return chosen
+
+    def _release(self, former: FormerLog) -> None:
+        """Send a former log's messages without waiting for `send_interval`, because a newer message is due."""
+        for reader in self._positions.logs[former.feed].ranges:
+            if reader.gate is not None and reader.next_offset < former.end:
+                reader.gate.release()
 
     def _is_unfinished(self, former: FormerLog, reader: SourceReader) -> bool:
         """Return whether a former log has unsent, unacknowledged or refused messages, on any topic."""

@@ -11,7 +11,7 @@ Owner: the event loop.
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import NamedTuple
 
@@ -51,6 +51,9 @@ MAX_SPAN = 3 * WINDOW
 # A third-party broker may discard messages above its rate limit. This many windows at the start of a connection must
 # each be fully acknowledged before the next is sent, so that no message overtakes a discarded one.
 WHOLE_WINDOWS = 10
+# With `send_interval`, the opening window grows by this factor, because each additional bundle costs about 500 bytes.
+METERED_GROWTH = 16
+MIN_METERED_CHUNK_BYTES = 16 * 1024  # with `send_interval`, a low `rate_limit` must not prevent compression
 _HEADER_BYTES = 9  # the combined overhead of a small PUBLISH and its PUBACK
 
 
@@ -117,13 +120,19 @@ class Outbound:
         self._awaits_all = False
         self._tests_suspect = False
         self._received_bytes = 0  # what the connection had received at the last `tick`
-        # The opening window limits the messages in flight, and doubles with each acknowledgement. Starting at 1
+        # The opening window limits the messages in flight, and grows with each acknowledgement. Starting at 1
         # isolates a message that makes the other broker disconnect, and lets a slow link deliver a bundle within
         # `ack_timeout`.
         self._opening = 1 if peer.max_qos else self._max_inflight
+        self._growth = 2
         rate = section.rate_limit
         self._bucket = None if rate is None else TokenBucket(rate, self._now())
         self._chunk_bytes = CHUNK_BYTES if rate is None else min(CHUNK_BYTES, rate.amount // rate.seconds // 4)
+        if section.send_interval and self._has_bundles:
+            self._growth = METERED_GROWTH
+            self._chunk_bytes = max(self._chunk_bytes, MIN_METERED_CHUNK_BYTES)
+        self._progress = asyncio.Event()  # set when a position may have moved, and when the connection ends
+        self._has_ended = False
 
     @staticmethod
     def _now() -> float:
@@ -154,14 +163,28 @@ class Outbound:
                 await self._wait()
                 continue
             reader = first if first is not None and first in ready else self._next_reader()
-            first = None
             records = await self._order.read(reader, capacity)
+            self._progress.set()
+            if records or not self._section.send_interval:  # the scan of the suspect's round may take several reads
+                first = None
             if records:
                 self._send(reader, records)
                 # A reader that has reached MAX_SPAN becomes ready again at its next acknowledgement.
                 if reader.next_offset < reader.position + MAX_SPAN:
                     self._positions.notify(reader)
                 await self._pause()
+
+    async def wait_until_answered(self, ends: Mapping[SourceReader, int]) -> None:
+        """Wait until each reader's messages below an offset are answered, or the connection has ended."""
+        for reader, end in ends.items():
+            while reader.position < min(end, reader.end) and not self._has_ended:
+                self._progress.clear()
+                await self._progress.wait()
+
+    def end(self) -> None:
+        """Note that the connection has ended."""
+        self._has_ended = True
+        self._progress.set()
 
     def tick(self) -> None:
         """Widen the opening window while acknowledgements wait behind incoming data. Call this about once a second."""
@@ -366,7 +389,7 @@ class Outbound:
         self._counters.resent += bisect_left(flight.offsets, flight.reader.highest)
 
     def _widen(self) -> None:
-        self._opening = min(2 * self._opening, self._max_inflight)
+        self._opening = min(self._growth * self._opening, self._max_inflight)
 
     # Answers.
 
@@ -456,6 +479,7 @@ class Outbound:
         self._awaits_all &= bool(self.inflight)
         self._widen()
         flight.reader.release(packet_id)
+        self._progress.set()
         self._positions.notify(flight.reader)
         self._order.answered(flight.reader.track)
         self._positions.wake.set()  # other readers can use the freed capacity, even if this reader's log is gone

@@ -4,6 +4,7 @@ Owner: the event loop.
 """
 
 import asyncio
+from collections.abc import Iterable
 from itertools import takewhile
 
 from highway.broker import Broker
@@ -28,7 +29,8 @@ TURN_MESSAGES = 200  # retained messages to examine in one turn of the event loo
 class OwnValues:
     """Queues the messages that the broker generates without a log, such as `$SYS` values and alarm corrections.
 
-    While the bridge is disconnected, only the newest message of each topic is kept. The queue is only in memory.
+    While the bridge is disconnected, or a value waits for `send_interval`, only the newest message of each topic is
+    kept. The queue is only in memory.
     """
 
     def __init__(self, broker: Broker, rules: list[TopicRule], positions: Positions) -> None:
@@ -43,19 +45,24 @@ class OwnValues:
         # This number is added to MAX_QUEUED, because a large plant's birth certificates alone may exceed that limit.
         self._certificates = len(self._missed)
 
-    def add(self, message: Message, *, is_connected: bool) -> None:
-        """Take a new value on a topic that the bridge forwards."""
-        self._missed[message.topic_name] = message
-        if is_connected:
-            self.queue_missed()
+    def add(self, message: Message, *, waits: bool) -> None:
+        """Take a new value on a topic that the bridge forwards. If it `waits`, it is sent after `queue_missed`."""
+        if waits:
+            self._missed[message.topic_name] = message
+        else:
+            self._missed.pop(message.topic_name, None)
+            self._queue([message])
 
     def queue_missed(self) -> None:
-        """Queue the values that have waited for a connection."""
+        """Queue the values that have waited for a connection, or for the end of an interval."""
+        self._queue(self._missed.values())
+        self._missed.clear()
+
+    def _queue(self, messages: Iterable[Message]) -> None:
         while len(self.source.records) > MAX_QUEUED + self._certificates:
             self.source.records.popitem(last=False)
-        for message in self._missed.values():
+        for message in messages:
             _append(self.source, message, self._time.now_ms())
-        self._missed.clear()
 
     def trim(self) -> None:
         """Remove the queued values that no longer need to be sent or retried."""

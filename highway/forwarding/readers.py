@@ -173,6 +173,23 @@ class SourceReader(ABC):
         self.unread(offset)
 
 
+class Gate(ABC):
+    """Stands between a `RangeReader` and its source, and lets messages wait or leaves them out."""
+
+    @abstractmethod
+    async def read(self, offset: int, most: int) -> tuple[Sequence[Record], int]:
+        """Read like `MessageSource.read`, but stop before the messages that wait. Raises StorageError."""
+
+    @property
+    @abstractmethod
+    def has_more(self) -> bool:
+        """Whether another `read` would make progress now."""
+
+    @abstractmethod
+    def release(self) -> None:
+        """Let the waiting messages pass, and wake the reader."""
+
+
 class RangeReader(SourceReader):
     """Reads a range of offsets, except messages that wait for a retry.
 
@@ -186,6 +203,7 @@ class RangeReader(SourceReader):
         self.stored: tuple[int, int] | None = None  # the position and end as they were last stored
         # If true, `read` returns waiting messages too, and the caller must check `Refusals.holds_back`.
         self.returns_waiting = False
+        self.gate: Gate | None = None
         # (gap, lost count, unwanted count) for counted losses; `unread` subtracts those that will be found again.
         self._counted: list[tuple[Gap, int, int]] = []
         self._examined = range(0)  # the offsets that `examine` has read ahead of their deletion
@@ -213,7 +231,10 @@ class RangeReader(SourceReader):
         while self.next_offset < self.visible_end and not track.retry.goes_first:
             offset = self.next_offset
             wanted = SCAN_RECORDS if track.refusals.blocked else most
-            records, following = await track.source.read(offset, self.visible_end, wanted)
+            if self.gate is None:
+                records, following = await track.source.read(offset, self.visible_end, wanted)
+            else:
+                records, following = await self.gate.read(offset, wanted)
             if self.next_offset != offset:
                 continue  # the reader was moved in the meantime
             if track.refusals and not self.returns_waiting:
@@ -224,6 +245,10 @@ class RangeReader(SourceReader):
             if records:
                 return records
             await asyncio.sleep(0)
+            if self.gate is not None:
+                if self.gate.has_more:
+                    track.notify(self)  # continue after the other readers, because a gate may leave out millions
+                break
         return ()
 
     def _without_waiting(self, records: Sequence[Record], following: int, most: int) -> tuple[Sequence[Record], int]:

@@ -178,12 +178,18 @@ bridge_lag_seconds{bridge}: gauge, seconds
     Age of the oldest record that a bridge or sink has not sent yet, or 0 if there is none.
 bridge_expected_lag_seconds{bridge}: gauge, seconds
     How long the configuration may hold a record back: a Parquet sink's `period`, a `notify` sink's longest `pause`, or
-    the longest gap in a bridge's `schedule`. The longest `delay` of the forwarded logs is added.
+    a bridge's `send_interval` plus the longest gap in its `schedule`. The longest `delay` of the forwarded logs is
+    added.
 bridge_messages_total{bridge, result}: counter, messages
     Messages of a bridge or sink, by result: `acknowledged`, `resent`, `received`, `expired`, `looped` (stopped by
     `max_hops`), `skipped` (dead letters) or `lost` (deleted before forwarding). `unconverted` counts conversion
     failures: wrongly typed values, messages containing none of the sink's fields, and invalid `unpack` items.
-    `sequence_gaps` is the number of gaps in Sparkplug sequence numbers.
+    `sequence_gaps` is the number of gaps in Sparkplug sequence numbers. `thinned` counts the messages that
+    `send: latest` has left out, which are no data loss.
+bridge_sent_bytes_total{bridge}: counter, bytes
+    Bytes that a bridge has sent, including TLS, TCP/IP headers and retransmissions. Absent without Linux 4.19 or newer.
+bridge_received_bytes_total{bridge}: counter, bytes
+    Bytes that a bridge has received, including TLS and TCP/IP headers. Absent without Linux 4.19 or newer.
 """
 
 # Matches one metric in `_TABLE`: a line `name{labels}: kind, unit`, followed by the indented help text.

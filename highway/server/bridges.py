@@ -54,6 +54,9 @@ class Bridges:
             return
         async with self._changing:
             replaced = self._open_urls(sinks)
+        for bridge in self.by_name.values():
+            if isinstance(bridge, Bridge):
+                bridge.end_round()
         try:
             await self._apply(sections)
         finally:

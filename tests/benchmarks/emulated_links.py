@@ -11,9 +11,11 @@ import os
 import socket
 import struct
 import subprocess
+import sys
+from collections import Counter
 from typing import NamedTuple
 
-__all__ = ["Link", "Network"]
+__all__ = ["Link", "Network", "in_private_network"]
 
 TUNSETIFF, TUN_WITHOUT_HEADER = 0x400454CA, 0x1001
 IPV4_WITHOUT_OPTIONS = 0x45
@@ -24,6 +26,12 @@ address add 10.77.0.1/32 dev slow
 link set slow mtu {MTU} txqueuelen 20000 up
 route add 10.77.1.0/24 dev slow congctl cubic
 """
+
+
+def in_private_network(program: str) -> list[str]:
+    """Return the command that runs Python code in a private network namespace."""
+    as_root = ["--map-root-user"] if os.geteuid() else []
+    return ["unshare", "--net", *as_root, sys.executable, "-c", program]
 
 
 class Link(NamedTuple):
@@ -39,6 +47,7 @@ class Network:
     """Links that lead back to this machine. The running event loop forwards their packets."""
 
     def __init__(self) -> None:
+        self.carried_bytes: Counter[str] = Counter()  # both directions, by the name of the link
         self._links: dict[bytes, Link] = {}
         self._busy_until: dict[tuple[Link, bool], float] = {}
         self._device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
@@ -65,6 +74,7 @@ class Network:
         if (sent_at - now) * link.bytes_per_s > link.queue_bytes:
             return
         self._busy_until[direction] = sent_at
+        self.carried_bytes[link.name] += len(packet)
         # Swapping the addresses turns the packet into an incoming one, and keeps its checksums valid.
         incoming = packet[:12] + destination + source + packet[20:]
         self._loop.call_at(sent_at + link.round_trip_s / 2, os.write, self._device, incoming)

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 import tempfile
 import time
 from pathlib import Path
 
-from tests.benchmarks.emulated_links import Link, Network
+from tests.benchmarks.emulated_links import Link, Network, in_private_network
 from tests.benchmarks.fleet_clients import Clients
 from tests.benchmarks.replay import say
 from tests.benchmarks.report import markdown_table
@@ -100,9 +99,8 @@ async def measure() -> None:
 
 def main() -> None:
     """Replace this process with one that runs `measure` in a private network namespace."""
-    as_root = ["--map-root-user"] if os.geteuid() else []
     program = "import asyncio; from tests.benchmarks.slow_links import measure; asyncio.run(measure())"
-    os.execvp("unshare", ["unshare", "--net", *as_root, sys.executable, "-c", program])
+    os.execvp("unshare", in_private_network(program))
 
 
 if __name__ == "__main__":

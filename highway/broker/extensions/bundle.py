@@ -74,7 +74,7 @@ def _arrays(count: int, blocks: int) -> str:
     return f">{count}Q{count}s{count}H{count}I{blocks}H"
 
 
-def encode_bundle(bundle: Bundle) -> bytes:
+def encode_bundle(bundle: Bundle, zstd_level: int = 1) -> bytes:
     """Encode a bundle as a compressed payload. The caller must keep its size within MAX_BUNDLE_BYTES."""
     sequences, flags, topic_names, properties, payloads = bundle
     topics = b"\0".join(topic_names)
@@ -83,7 +83,8 @@ def encode_bundle(bundle: Bundle) -> bytes:
         sequences, (bytes(flags),), map(numbers.__getitem__, properties), map(len, payloads), map(len, numbers)
     )
     head = pack(_HEAD, len(payloads), len(numbers), len(topics))
-    return compress(b"".join([head, pack(_arrays(len(payloads), len(numbers)), *columns), *numbers, topics, *payloads]))
+    arrays = pack(_arrays(len(payloads), len(numbers)), *columns)
+    return compress(b"".join([head, arrays, *numbers, topics, *payloads]), zstd_level)
 
 
 def is_bundle(packet: PublishPacket) -> bool:

@@ -15,6 +15,7 @@ const COLUMNS = [
   { title: "Backlog", sort: "backlog", isDescending: true, class: "right" },
   { title: "Oldest", sort: "age", isDescending: true, class: "right" },
   { title: "Dead letters", sort: "dead", isDescending: true, class: "right" },
+  { title: "Traffic", class: "right" },
   { title: "Last error", class: "long" },
   { title: "", class: "actions" },
 ];
@@ -24,6 +25,10 @@ const PILLS = { connected: "good", connecting: "warn", waiting: "warn", paused: 
 const needs = () => needsNotes("Pause, Resume and Retry need", "Retry needs");
 const ageOf = ({ lag_records: backlog, lag_seconds: seconds }) => (backlog ? span(seconds) : muted("–"));
 const deadLettersOf = ({ set_aside: count }) => h("span", { class: count > 0 && "warned" }, number(count));
+
+// Sinks have no byte counters, and neither has a bridge on a system that can't count.
+const hasTraffic = (one) => one.bytes_sent !== undefined;
+const trafficOf = (one) => (hasTraffic(one) ? `${sizeText(one.bytes_sent + one.bytes_received)} in ${span(one.counted_seconds)}` : muted("–"));
 
 // The broker's word `waiting` would be mistaken for waiting messages.
 const stateOf = ({ state, error }) => pill(state === "waiting" ? "not connected" : state, state === "connected" && error ? "warn" : PILLS[state]);
@@ -49,7 +54,7 @@ export class ForwardingPage {
       keyOf: ({ bridge }) => bridge,
       createRow: plainRow((one) => [
         [h("a", { href: forwarderAddress(one.bridge) }, one.bridge), h("small", { class: "muted" }, [one.kind, one.address].filter(Boolean).join(" to "))],
-        stateOf(one), number(one.lag_records), ageOf(one), deadLettersOf(one), one.error ?? muted("–"), buttonsOf(one, outcome),
+        stateOf(one), number(one.lag_records), ageOf(one), deadLettersOf(one), trafficOf(one), one.error ?? muted("–"), buttonsOf(one, outcome),
       ]),
       whyEmpty: ({ search }) => (search ? "No bridge or sink matches the search." : "The configuration has no bridges and no sinks. A gateway that sends to this broker is under Clients."),
     });
@@ -67,6 +72,11 @@ export class ForwardingPage {
 function deadLetterParts({ log, from, to, reason }) {
   const offsets = from === to ? `offset ${from}` : `offsets ${from} to ${to}`;
   return [h("span", {}, reason), h("a", { class: "muted", href: messageAddress(log, from) }, `${offsets} of log ${log}`)];
+}
+
+function trafficFacts(one) {
+  if (!hasTraffic(one)) return {};
+  return { Sent: sizeText(one.bytes_sent), Received: sizeText(one.bytes_received), "Counted for": span(one.counted_seconds) };
 }
 
 const rejectedParts = ({ topic, reason }) => [h("span", { class: "mono" }, topic), h("span", {}, reason)];
@@ -94,6 +104,8 @@ export class ForwarderPage extends DetailPage {
         Delivered: number(one.acknowledged),
         "Dead letters": deadLettersOf(one),
         Lost: number(one.lost),
+        Thinned: one.thinned ? number(one.thinned) : null,
+        ...trafficFacts(one),
       },
       cards: [
         one.error && card("Last error", h("p", { class: "problem" }, one.error)),

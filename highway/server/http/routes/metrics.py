@@ -13,6 +13,7 @@ from prometheus_client.metrics_core import Metric as Family
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
+from highway.bridge.bridge import Bridge
 from highway.broker import Broker
 from highway.broker.delivery.groups.cursor import GroupCursor
 from highway.broker.logs.cursor import Cursor
@@ -177,6 +178,7 @@ def _server(reloader: Reloader) -> dict[str, Any]:
     expiries = {render_path(file.key): file.expiries for file in reloader.expiring_files()}
     return {
         **_configured_periods(reloader),
+        **_bridge_bytes(reloader),
         "failing_tasks": len(tasks.failing()),
         "task_failures_total": tasks.totals(),
         "reload_success": int(reloader.failure is None),
@@ -192,6 +194,16 @@ def _server(reloader: Reloader) -> dict[str, Any]:
         "bridge_messages_total": {
             (name, result): count for name, bridge in bridges.items() for result, count in bridge.results().items()
         },
+    }
+
+
+def _bridge_bytes(reloader: Reloader) -> dict[str, dict[str, int]]:
+    """Return the bytes of the bridges, if this system can count them."""
+    bridges = [one for one in reloader.bridges.by_name.values() if isinstance(one, Bridge)]
+    usages = {bridge.name: usage for bridge in bridges if (usage := bridge.meter.usage()) is not None}
+    return {
+        "bridge_sent_bytes_total": {name: usage.bytes_sent for name, usage in usages.items()},
+        "bridge_received_bytes_total": {name: usage.bytes_received for name, usage in usages.items()},
     }
 
 

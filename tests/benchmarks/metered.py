@@ -1,0 +1,271 @@
+"""Measure what a gateway's link carries in a month, beside a mosquitto bridge: `python -m tests.benchmarks.metered`.
+
+Each bridge has TLS and an emulated link of its own, on which all IP packets of both directions are counted. All bridges
+run at once and in real time: five minutes to settle, and then ten that count. A run fails if too few messages arrive.
+`--scale` shortens all times, and so changes how TCP fills its packets. It needs Linux, /dev/net/tun, `unshare` and `ip`.
+"""
+
+import argparse
+import asyncio
+import json
+import random
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+import trustme
+import yaml
+
+from highway.cli.steps.load_generator import LoadError
+from tests.benchmarks import peers
+from tests.benchmarks.emulated_links import Link, Network, in_private_network
+from tests.benchmarks.running import Running
+from tests.harness import packets
+from tests.harness.broker_process import ROOT, BrokerProcess, free_port
+from tests.harness.certificates import Certificate
+from tests.harness.raw_client import RawClient
+
+MONTH_S = 30 * 86_400
+SETTLING_S = 310
+COUNTED_S = 600  # a multiple of each interval
+STEP_S = {"sensors": 3, "solar": 0.2}  # the time between two devices that publish
+UNREAD_STEPS = 20  # acknowledgements are read this much later, so that a delayed one doesn't slow the load
+TOPICS = {"sensors": 20, "solar": 50}
+MESSAGES_PER_S = {"sensors": 20 / 60, "solar": 50}
+
+
+class Setup(NamedTuple):
+    load: str
+    interval_s: int = 0
+    send: str = "all"
+    gateway: str = "Highway"
+    centre: str = "Highway"
+
+    @property
+    def name(self):
+        words = [self.load]
+        if self.interval_s:
+            words.append(f"send_interval: {self.interval_s // 60}m, send: {self.send}")
+        if self.centre != self.gateway:
+            words.append(f"to {self.centre}")
+        return ", ".join(words)
+
+    @property
+    def expected_messages(self):
+        if self.send == "latest":
+            return TOPICS[self.load] * COUNTED_S / self.interval_s
+        return MESSAGES_PER_S[self.load] * COUNTED_S
+
+
+SETUPS = [
+    setup
+    for load in STEP_S
+    for setup in (
+        Setup(load, gateway="mosquitto", centre="mosquitto"),
+        Setup(load),
+        Setup(load, 60),
+        Setup(load, 300),
+        Setup(load, 300, "latest"),
+        Setup(load, 300, centre="mosquitto"),
+        Setup(load, 300, "latest", centre="mosquitto"),
+    )
+]
+
+
+def sensor_messages(step):
+    """Return the reading of one of 20 sensors: about 110 bytes of JSON."""
+    number = step % 20
+    noise = random.Random(step).gauss
+    reading = {
+        "time": 1_800_000_000 + 3 * step,
+        "temperature": round(noise(15 + number / 2, 0.3), 2),
+        "humidity": round(noise(40 + number, 1), 1),
+        "pressure": round(noise(1013, 0.3), 1),
+        "battery": 99 - number,
+        "rssi": round(noise(-60 - number, 2)),
+    }
+    return {f"sensors/hall/climate-{number:02}": reading}
+
+
+def solar_messages(step):
+    """Return the ten values of one of five devices. Half of the values change."""
+    device = step % 5
+    noise = random.Random(step).gauss
+    means = {"dc/voltage": 13.2, "dc/current": 26.4, "dc/power": 348, "pv/voltage": 52.8, "pv/power": 366}
+    values = {name: round(noise(mean + device, mean / 250), 2) for name, mean in means.items()}
+    values |= {"charge": 87.5, "state": 3, "error": 0, "yield/total": 1204.3 + device, "relay/state": 0}
+    return {f"solar/c0619ab12345/charger/{device}/{name}": {"value": value} for name, value in values.items()}
+
+
+def publish(load, ports, scale):
+    """Publish a load at each gateway, for the whole run."""
+    messages_of = sensor_messages if load == "sensors" else solar_messages
+    with ExitStack() as stack:
+        clients = [stack.enter_context(RawClient(port)) for port in ports]
+        for client in clients:
+            client.login(load)
+        started = time.monotonic()
+        for step in range(int((SETTLING_S + COUNTED_S) / STEP_S[load])):
+            time.sleep(max(0, started + step * STEP_S[load] * scale - time.monotonic()))
+            encoded = [
+                packets.publish(topic, json.dumps(value).encode(), qos=1, packet_id=number)
+                for number, (topic, value) in enumerate(messages_of(step).items(), 10 * step + 1)
+            ]
+            for client in clients:
+                client.send(b"".join(encoded))
+                if step >= UNREAD_STEPS:
+                    for _ in encoded:
+                        client.read_packet()
+
+
+class Sites:
+    """A gateway and a central broker of each kind, with a bridge for each setup."""
+
+    def __init__(self, folder, stack, scale):
+        self._folder = folder
+        self._stack = stack
+        self._scale = scale
+        self._mosquitto = peers.program("mosquitto")
+        usable = [setup for setup in SETUPS if self._mosquitto or setup.centre != "mosquitto"]
+        self.setups = {f"site{number}": setup for number, setup in enumerate(usable)}
+        self.network = Network()
+        self.arrived = Counter()
+        self._hosts = {
+            site: self.network.add(Link(site, int(125_000 / scale), 0.1 * scale, 65_536)) for site in self.setups
+        }
+        self._tls_ports = {"Highway": free_port(), "mosquitto": free_port()}
+        authority = trustme.CA()
+        self._cafile = folder / "ca.pem"
+        authority.cert_pem.write_to_path(self._cafile)
+        self._certfile = Certificate(folder, "centre", authority.issue_cert(*self._hosts.values())).both
+
+    def start(self):
+        """Start all brokers, and return the ports of the gateways."""
+        self._watch(self._highway_centre())
+        if not self._mosquitto:
+            return [self._highway_gateway()]
+        listener = f"listener {self._tls_ports['mosquitto']}\n" + peers.MOSQUITTO_TLS.format(certificate=self._certfile)
+        self._watch(self._start_mosquitto("mosquitto-centre", listener))
+        return [self._highway_gateway(), self._mosquitto_gateway()]
+
+    def _address(self, site):
+        return f"{self._hosts[site]}:{self._tls_ports[self.setups[site].centre]}"
+
+    def _new_highway(self, name, **settings):
+        (self._folder / name).mkdir()
+        return BrokerProcess(self._folder / name, **settings)
+
+    def _highway_centre(self):
+        centre = self._new_highway("centre")
+        tls = {"certfile": str(self._certfile), "keyfile": str(self._certfile)}
+        listeners = {
+            "local": {"bind": "127.0.0.1", "port": centre.port},
+            "tls": {"bind": "0.0.0.0", "port": self._tls_ports["Highway"], "tls": tls},
+        }
+        centre.write_config({"listeners": listeners, "auth": {"anonymous": True}, "insecure": True})
+        return self._stack.enter_context(centre).port
+
+    def _highway_gateway(self):
+        shipped = yaml.safe_load((ROOT / "config" / "gateway.yaml").read_text("utf-8"))
+        entries = [shipped["topics"][0] | {"topic": f"{load}/#", "log": load} for load in STEP_S]
+        bridges = {
+            site: {
+                "addresses": [self._address(site)],
+                "tls": {"cafile": str(self._cafile)},
+                "client_id": site,
+                "send_interval": f"{round(setup.interval_s * self._scale * 1000)}ms",
+                "keepalive": "10m" if setup.interval_s else "1m",
+                "topics": [
+                    {"from": f"{setup.load}/#", "to": f"{site}/%t", "send": setup.send},
+                    f'commands/# in 1 "" {site}/',
+                ],
+            }
+            for site, setup in self.setups.items()
+            if setup.gateway == "Highway"
+        }
+        gateway = self._new_highway("gateway", topics=entries, storage=shipped["storage"], bridges=bridges)
+        return self._stack.enter_context(gateway).port
+
+    def _mosquitto_gateway(self):
+        bridges = [
+            f"connection {site}\naddress {self._address(site)}\nbridge_cafile {self._cafile}\n"
+            f'topic {setup.load}/# out 1 "" {site}/\ntopic commands/# in 1 "" {site}/\n'
+            for site, setup in self.setups.items()
+            if setup.gateway == "mosquitto"
+        ]
+        return self._start_mosquitto("mosquitto-gateway", "".join(bridges))
+
+    def _start_mosquitto(self, name, lines):
+        """Start mosquitto without the TCP_NODELAY of the other benchmarks, which would cost it more packets."""
+
+        def settings(_folder, port, _certificate):
+            common = f"user root\nallow_anonymous true\nmax_queued_messages 1000000\nlistener {port} 127.0.0.1\n"
+            return {"mosquitto.conf": common + lines}
+
+        peer = replace(peers.mosquitto(self._mosquitto), settings=settings)
+        return self._stack.enter_context(Running(peer, self._folder / name)).start().port
+
+    def _watch(self, port):
+        """Count each site's messages at a central broker, until that broker ends."""
+        office = RawClient(port)
+        office.login("office", keep_alive=0)
+        office.subscribe(("#", 0))
+
+        def count():
+            with office, suppress(OSError):
+                while packet := office.read_packet():
+                    self.arrived[packets.parse_publish(*packet).topic.partition("/")[0]] += 1
+
+        threading.Thread(target=count, daemon=True).start()
+
+
+async def measure(scale):
+    """Print the result of `megabytes` as JSON. The process must be in a private network namespace."""
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        sites = Sites(Path(folder), stack, scale)
+        ports = await asyncio.to_thread(sites.start)
+        loads = asyncio.gather(*(asyncio.to_thread(publish, load, ports, scale) for load in STEP_S))
+        await asyncio.sleep(SETTLING_S * scale)
+        sites.arrived.clear()
+        sites.network.carried_bytes.clear()
+        await asyncio.sleep(COUNTED_S * scale)
+        figures = {}
+        for site, setup in sites.setups.items():
+            share = sites.arrived[site] / setup.expected_messages
+            assert share > 0.95 * min(scale, 1), f"{setup.gateway}, {setup.name}: only {share:.0%} have arrived"
+            month_bytes = sites.network.carried_bytes[site] * MONTH_S / COUNTED_S
+            figures.setdefault(setup.gateway, {})[setup.name] = round(month_bytes / 1e6, 1)
+        await loads
+        await asyncio.to_thread(stack.close)  # the links must keep working, for the gateway's last round
+    json.dump(figures, sys.stdout)
+
+
+@cache
+def megabytes(scale):
+    """Return the MB a month by kind of gateway and name of the setup. Bytes hardly vary, so one run serves all callers."""
+    program = f"import asyncio; from tests.benchmarks.metered import measure; asyncio.run(measure({scale}))"
+    done = subprocess.run(in_private_network(program), cwd=ROOT, capture_output=True, text=True, check=False)
+    if done.returncode:
+        reason = done.stderr.strip().rpartition("\n")[2]
+        raise LoadError(f"{reason}\n{done.stderr}")
+    return json.loads(done.stdout)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--scale", type=float, default=1.0, help="all times, as a part of the real ones")
+    for gateway, figures in megabytes(parser.parse_args().scale).items():
+        for name, figure in figures.items():
+            sys.stdout.write(f"{figure:>10,} MB  {gateway}: {name}\n")
+
+
+if __name__ == "__main__":
+    main()
