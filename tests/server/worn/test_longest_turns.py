@@ -40,11 +40,6 @@ FREE_CALLS_OF_ONE_FUNCTION = 1050
 # A checkpoint needs the state of all logs at one moment, and a round of retention begins with a look at each log.
 JOB_CALLS_PER_LOG = 25
 
-# The stores with a turn that still grows, and its cause. Their reports must be right nevertheless.
-GROWING = {
-    "one_stopped_subscriber_after_a_crash": "a refill of the backlogs sorts and selects all filters at once",
-}
-
 
 async def watch(site):
     """Make each request, and let the periodic jobs run. Return the answers."""
@@ -102,14 +97,9 @@ def growth(small, large, items):
             yield f"{calls} x {function}"
 
 
-def case_of(fill):
-    cause = GROWING.get(fill.__name__, "")
-    return pytest.param(fill, marks=pytest.mark.xfail(bool(cause), reason=cause, raises=pytest.fail.Exception))
-
-
 @pytest.mark.slow
 @IGNORE_PGPY
-@pytest.mark.parametrize("fill", [case_of(fill) for fill in STORES])
+@pytest.mark.parametrize("fill", STORES)
 def test_a_fuller_store_is_reported_without_longer_turns(fill, tmp_path):
     items = 10 * STORES[fill]
     small = peaks_of(fill, STORES[fill], tmp_path / "small")
