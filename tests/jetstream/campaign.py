@@ -1,10 +1,13 @@
 """Kill, pause and cut off parts of a cluster under load: `python -m tests.jetstream.campaign 50 [SEED [FAULT ...]]`.
 
-Publishers with QoS 1 and 2 write at both nodes, while retention deletes by size in one log and by age in another.
+Publishers with QoS 1 and 2 write at both nodes, while retention deletes by size in two logs and by age in another.
 In each round, half of the clients move their sessions to the other node. After each fault, the log and two subscribers
 must have every message in order, and those with QoS 2 once; so must two members of a group together, in any order. All
 nodes must have the same offsets and retained messages. A crowd of sleeping sensors is spread anew whenever a node comes or
 goes; some of them wake after each round, and must have their session and their command. A fault such as `pause-node:180` says how many seconds it lasts.
+
+An ordered group has a backlog during each fault, and a node's fault hits the node that serves the group. No job may be lost,
+overtake another of its topic, or run beside it. One job in each round crashes its workers until `max_deliveries` skips it.
 """
 
 from __future__ import annotations
@@ -24,16 +27,19 @@ from pathlib import Path
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.fork_server import ForkServer
-from tests.harness.http import request
+from tests.harness.http import ask, request
 from tests.jetstream.cluster import Cluster
+from tests.jetstream.ordered_work import OrderedWork
 from tests.jetstream.roaming import WINDOW, RoamingPublisher, RoamingSubscriber, number_in
 
 TOPICS = [
     {"topic": "safe/#", "log": "safe", "durability": "SAFE", "retention_bytes": "1MiB", "segment_bytes": "1MiB"},
     {"topic": "sleepers/#", "log": "sleepers", "durability": "SAFE"},
     {"topic": "brief/#", "log": "brief", "durability": "SAFE", "retention": "15s"},
+    {"topic": "jobs/#", "log": "jobs", "durability": "SAFE", "retention_bytes": "1MiB", "segment_bytes": "1MiB"},
 ]
-SETTINGS = {"topics": TOPICS, "limits": {"connect_rate_per_address": "60000/m"}}
+GROUPS = {"turns": {"topic": "jobs/#", "ordered": True, "max_deliveries": 3}}
+SETTINGS = {"topics": TOPICS, "groups": GROUPS, "limits": {"connect_rate_per_address": "60000/m"}}
 # Servers that have stopped in the normal way have a Raft snapshot. The pause outlasts their window for duplicates.
 FIRST_FAULTS = ("stop-servers", "pause-node:180")
 FAULTS = (
@@ -50,6 +56,7 @@ FAULTS = (
 )
 MESSAGES = 100  # of each publisher in a round; the log must hold those of two rounds
 RECOVERY_S = 120
+BACKLOG, SLOW_JOB_S = 60, 0.3  # of each topic during a fault: the work outlasts the lease of a node that is cut off
 SLEEPERS, WAKING = 400, 8  # enough that a node with all of them gives some away
 SETTLED_ROUNDS = 12  # by then the log is full
 
@@ -69,7 +76,9 @@ class Campaign:
         self.publishers = [*self.safe, *(RoamingPublisher(f"brief/{index}", 1, order) for index, order in orders)]
         self.subscribers = [RoamingSubscriber(f"reader-{index}", order) for index, order in orders]
         self.members = [RoamingSubscriber(f"member-{index}", order, "$share/g/safe/#") for index, order in orders]
-        self.clients = [*self.publishers, *self.subscribers, *self.members]
+        self.ordered = OrderedWork(cluster.nodes)
+        self.publishers += self.ordered.publishers
+        self.clients = [*self.publishers, *self.subscribers, *self.members, *self.ordered.workers]
         self.stored = {}  # (topic, number) by offset
 
     def run(self, faults):
@@ -87,7 +96,8 @@ class Campaign:
                     figures = f"{time.monotonic() - began:.1f} s, {len(self.stored)} stored, {start} deleted"
                     self._check_conditions(number, fault, start)
                     moves = sum(client.moves for client in self.clients)
-                    print(f"{number} {fault}: {figures}, {moves} sessions moved", flush=True)  # noqa: T201
+                    figures += f", {moves} sessions moved, {self.ordered.ledger.handovers} handovers of the group"
+                    print(f"{number} {fault}: {figures}", flush=True)  # noqa: T201
             except BaseException:
                 for node in self.cluster.nodes:
                     print(node.directory.name, *node.stderr[-40:], sep="\n")  # noqa: T201
@@ -111,6 +121,7 @@ class Campaign:
             client.subscribe((f"sleepers/{number}/set", 1))
 
     def _round(self, fault):
+        self._begin_backlog()
         for publisher in self.publishers:
             publisher.window = WINDOW
             publisher.goal += MESSAGES
@@ -119,6 +130,7 @@ class Campaign:
         time.sleep(self.random.uniform(0.3, self.lead_s))
         name, _, seconds = fault.partition(":")
         self._fail(name, float(seconds or self.random.random()))
+        self.ordered.set_pace(0)
         for publisher in self.publishers:
             publisher.window = MESSAGES  # the rest at once, which saves many round trips
             publisher.goal += 1
@@ -126,12 +138,24 @@ class Campaign:
             lambda: all(one.is_done for one in self.publishers), timeout=RECOVERY_S, every=0.1, what="publishing"
         )
 
+    def _begin_backlog(self):
+        """Give the ordered group more jobs than it can finish during a fault, and a poisonous one among them."""
+        self.ordered.set_pace(SLOW_JOB_S)
+        publishers = self.ordered.publishers
+        unlucky = self.random.choice(publishers)
+        self.ordered.ledger.poison.add((unlucky.topic, unlucky.goal + self.random.randrange(BACKLOG)))
+        for publisher in publishers:
+            publisher.window = BACKLOG
+            publisher.goal += BACKLOG
+        wait_until(lambda: all(one.is_done for one in publishers), timeout=RECOVERY_S, what="the backlog")
+
     def _parts(self, target):
         """Return the servers, nodes or proxies that a fault hits."""
         cluster = self.cluster
+        node = self.ordered.ledger.serving or cluster.nodes[0]
         return {
-            "": lambda: cluster.proxies[self.random.choice(cluster.nodes)],
-            "node": lambda: [self.random.choice(cluster.nodes)],
+            "": lambda: cluster.proxies[node],
+            "node": lambda: [node],
             "server": lambda: [self.random.choice(cluster.servers)],
             "leader": lambda: [cluster.leader_of("HW_log-safe")],
             "servers": lambda: cluster.servers,
@@ -176,6 +200,7 @@ class Campaign:
                 )
                 _check_numbers(subscriber.name, publisher, list(received))
             self._check_group(publisher)
+        self.ordered.check(RECOVERY_S)
         assert not [fault for client in self.clients for fault in client.faults]
         return min(records)
 
@@ -218,6 +243,8 @@ class Campaign:
                 assert list(server.directory.rglob("S-*/snapshots/snap.*")), f"{server.name} has no Raft snapshot"
         if rounds >= SETTLED_ROUNDS:
             assert start, "retention has deleted nothing"
+            assert ask(self.cluster.nodes[0], "logs/jobs")["log_start_offset"], "retention has deleted no job"
+            assert self.ordered.ledger.handovers, "only one node has served the ordered group"
             assert sum(client.moves for client in self.clients) >= rounds, "sessions don't move"
             writers = set().union(*(publisher.written_at for publisher in self.safe))
             assert writers == set(self.cluster.nodes), "a node has written nothing"

@@ -103,7 +103,7 @@ class HostNode(BrokerProcess):
         settings = yaml.safe_load((GUIDE / "highway.yaml").read_text())
         settings["listeners"]["campaign"] = {"bind": host.address, "port": self.port, "auth": {"anonymous": True}}
         limits = settings["limits"] | SETTINGS["limits"]
-        self.write_config(settings | {"topics": SETTINGS["topics"], "limits": limits, "insecure": True})
+        self.write_config(settings | SETTINGS | {"limits": limits, "insecure": True})
 
     def spawn(self):
         with self.host.entered():
