@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from contextlib import closing
+from itertools import product
 
 import pytest
 
@@ -24,6 +25,7 @@ from tests.harness.commands import highway
 from tests.harness.log_reader import read_log
 from tests.harness.raw_client import close_all
 from tests.jetstream.harness import JetStreamHarness
+from tests.jetstream.ordered_work import GROUP, OrderLedger
 from tests.jetstream.server import NatsServer
 
 COUNT = 6000
@@ -317,3 +319,45 @@ def test_unused_offsets_before_the_first_message_are_no_loss_after_a_migration_a
     assert migrate(old, cluster).code == migrate(cluster, back).code == 0
     with opened(back.data) as storage:
         assert lost_between(storage.logs["a"], 0, 502) == 1 + start - 500
+
+
+@pytest.mark.parametrize("end", ["stop", "kill"])
+def test_an_ordered_groups_backlog_keeps_its_order_in_a_migration_to_a_cluster_and_back(tmp_path, server, end):
+    groups = {"turns": {"topic": "jobs/#", "ordered": True}}
+    old, cluster, back = (
+        broker(tmp_path / name, at, groups=groups) for name, at in (("old", None), ("new", server), ("back", None))
+    )
+    ledger, topics = OrderLedger(), ["jobs/a", "jobs/b", "jobs/c"]
+
+    def work_until(node, last):
+        """Finish each topic's jobs below `last`, and keep that one in a persistent session."""
+        pod = node.client(f"pod-{last}", clean=False)
+        pod.auto_ack = False
+        pod.subscribe((GROUP, 1))
+        held = []
+        while len(held) < len(topics):
+            jobs = [pod.message(), *pod.waiting_messages()]
+            for job in jobs:
+                ledger.begin("pod", node, job.topic, int(job.payload))
+            assert ledger.faults == []
+            for job in jobs:
+                if int(job.payload) == last:
+                    held.append(job)
+                else:
+                    ledger.finish(job.topic, int(job.payload))
+                    pod.send(packets.ack(0x40, job.packet_id))
+        pod.subscribe(("news", 1))  # stores the jobs in flight
+        for job in held:
+            ledger.abandon(job.topic)
+
+    for node, target, first, last in (old, cluster, 0, 3), (cluster, back, 10, 6), (back, None, 20, 29):
+        with node:
+            app = node.client("app")
+            for number, topic in product(range(first, first + 10), topics):
+                app.publish(topic, b"%d" % number)
+            work_until(node, last)
+            getattr(node, end)()
+        if target is not None:
+            result = migrate(node, target)
+            assert result.code == 0, result
+    ledger.check(dict.fromkeys(topics, 29))

@@ -1,5 +1,6 @@
 """One node at a time serves an ordered group, so each topic keeps its order while workers and nodes come and go."""
 
+import math
 import runpy
 
 import pytest
@@ -9,7 +10,7 @@ from highway.broker.cluster import group_cursor
 from highway.broker.cluster.sole_service import CONFIRMED_S
 from highway.jetstream import clients
 from tests.broker.workers import GROUP, NAMED, configure, finish, group, leave, publish, worker
-from tests.jetstream.nodes import SESSION, take_over
+from tests.jetstream.nodes import SESSION, add_log, take_over
 from tests.jetstream.services import Nodes
 
 ORDERED = frozenset(NAMED)
@@ -107,7 +108,7 @@ def test_a_node_sends_nothing_until_the_servers_confirm_its_old_claims(nodes, mo
     claims, delayed = nodes[0].storage.cluster.claims, []
     with monkeypatch.context() as patch:
         patch.setattr(claims, "change", lambda *update: delayed.append(update))
-        nodes[0].clock.advance(CONFIRMED_S)
+        nodes[0].clock.ahead_s += math.ceil(CONFIRMED_S)
         finish(holder, job)
         assert not holder.messages()
     claims.change(*delayed.pop())
@@ -153,3 +154,65 @@ def test_jobs_that_the_serving_nodes_workers_may_not_read_go_to_another_node(nod
     publish(node, range(5), topic="jobs/trusted")
     nodes.save()
     assert one_by_one(nodes, worker(other, "trusted")) == [*range(5)]
+
+
+@pytest.mark.parametrize("end", ["finish", "leave", "kill"])
+def test_a_moved_topic_waits_for_its_jobs_at_another_node(nodes, end):
+    name = "$share/workers/new/#"
+    node, other = nodes.add(2, named_groups={name.encode(): None}, ordered_groups=frozenset([name.encode()]))
+    holder = worker(node, "holder", group=name)
+    publish(node, [0, 1], "new/1")
+    nodes.follow()
+    spare = worker(other, "spare", group=name)
+    for one in nodes:
+        add_log(one)
+    nodes.follow()
+    publish(other, [2, 3], "new/1")
+    assert one_by_one(nodes, spare) == []
+    job = holder.message()
+    if end == "finish":
+        finish(holder, job)
+        assert one_by_one(nodes, holder, spare) == [1, 2, 3]
+        return
+    if end == "leave":
+        leave(holder)
+    else:
+        nodes.stop(node)
+        take_over(other, node)
+    assert one_by_one(nodes, spare) == [0, 1, 2, 3]
+
+
+def await_last_attempt(nodes):
+    """Let the first of four jobs fail once. Return a silent worker at the serving node, and one that stands by."""
+    holder, _, spare = hold_first(nodes)
+    for node in nodes:
+        configure(node, named_groups={GROUP.encode(): 2})
+    silent = worker(nodes[0], "silent")
+    holder.drop()
+    assert one_by_one(nodes, silent, spare) == []
+    return silent, spare
+
+
+@pytest.mark.parametrize("is_last_worker", [False, True])
+def test_a_topic_goes_on_after_its_last_attempt_has_failed(nodes, monkeypatch, is_last_worker):
+    silent, spare = await_last_attempt(nodes)
+    nodes[0].clock.ahead_s += math.ceil(CONFIRMED_S)  # the attempt needs a new confirmation
+    second = worker(nodes[0], "second")
+    nodes.save()
+    assert second.numbers() == [0]
+    if is_last_worker:
+        leave(silent)
+    with monkeypatch.context() as patch:
+        patch.setattr(nodes[0], "settle", lambda: None)  # the skip waits for the other node, so both must run
+        second.drop()
+    nodes.settle()
+    assert one_by_one(nodes, spare if is_last_worker else silent) == [1, 2, 3]
+
+
+def test_a_job_that_waits_for_its_last_attempt_moves_to_another_node_with_its_topic(nodes):
+    silent, spare = await_last_attempt(nodes)
+    leave(silent)
+    assert one_by_one(nodes, spare) == [0, 1, 2, 3]
+    leave(spare)
+    publish(nodes[0], [4, 5])
+    assert one_by_one(nodes, worker(nodes[0])) == [4, 5]
