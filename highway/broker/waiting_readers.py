@@ -26,6 +26,7 @@ from .turns import for_each_in_lookup, let_others_run
 # Existing copies may fill this many allowances: a crash rewinds a reader to its unacknowledged messages, which were
 # copied under a separate allowance.
 _ALLOWANCES = 2
+_COPIES_PER_READER = 10  # examining this many copies takes about as long as examining one reader
 
 
 class Claims(NamedTuple):
@@ -55,7 +56,7 @@ class NeededCopies:
     # The lowest reader position for each filter. This includes QoS 0 subscriptions, although nothing is copied for
     # them.
     lowest: dict[bytes, int] = field(default_factory=dict)
-    examined: int = 0  # the number of readers and copies that were examined one by one
+    examined: int = 0  # the work that finding this out has taken, as a number of readers
 
     def claim(self, offset: int, cost: int) -> None:
         self.costs[offset] = min(cost, self.costs.get(offset, cost))
@@ -158,9 +159,9 @@ class WaitingReaders:
             if (subscribers := self._router.filters.get(topic_filter)) is None:
                 continue
             claims = await self.claims(subscribers, feed)
-            needs.examined += len(claims.with_qos)
             needs.add_position(topic_filter, claims.lowest)
             offsets = list(self._copies.of_filter(feed, topic_filter))
+            needs.examined += len(claims.with_qos) + len(offsets) // _COPIES_PER_READER
             if with_costs:
                 await self.charge(feed, offsets, Allowance(claims.with_qos, now_ms, times=_ALLOWANCES), needs.claim)
             else:
