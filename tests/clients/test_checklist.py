@@ -62,7 +62,7 @@ def has_subscribed(broker):
 @pytest.mark.parametrize("language", ["python", "js"])
 def test_a_receiver_misses_nothing_after_a_silent_link_its_own_kill_and_the_brokers(tmp_path, request, language):
     interpreter = request.getfixturevalue("mqtt_js") if language == "js" else sys.executable
-    password = add_users(tmp_path / "passwd", "office")["office"]["password"]
+    password = add_users(tmp_path / "passwd", "archive")["archive"]["password"]
     auth = {"anonymous": True, "password_file": "passwd"}
     with BrokerProcess(tmp_path, auth=auth, defaults={"min_qos": 1}) as broker, FaultProxy(broker.port) as link:
         receiver = Receiver(tmp_path, interpreter, language, link.port, password)

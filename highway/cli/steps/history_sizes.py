@@ -14,7 +14,7 @@ from highway.history.writer import longest_wait_ms
 from highway.storage.checking.directory_view import is_data_directory, look_at
 from highway.storage.recovery.log_recovery import RecoveredLog
 
-_READING_BYTES = 4  # typical stored size of a reading with five decimal numbers; see docs/history.md
+_READING_BYTES = 4  # a reading with five decimal numbers, with some overhead; see docs/history.md
 _MINUTE_MS = 60_000
 
 

@@ -200,7 +200,7 @@ class DescriptionKeys(Section):
     alarm_time: Literal["timestamp", "arrival"] | None = None
     """Which time alarms and current values follow. With `arrival`, the last message to arrive is the current one,
     whatever the device's clock says. Use it for sensors that send each reading at once. Charts, queries and history
-    still use `time_field`. Default: `timestamp`, which suits data loggers that upload old readings."""
+    still use `time_field`. `timestamp` suits data loggers that upload old readings. Default: `timestamp`."""
 
     def alarms(self) -> dict[str, AlarmSection]:
         """Return the alarm rules, keyed by field name."""

@@ -1,4 +1,4 @@
-"""The rules that `ordered` and `max_deliveries` add to the named group, as docs/programs.md states them."""
+"""The rules that `ordered` and `max_deliveries` add to the named group, as docs/workers.md states them."""
 
 from typing import NamedTuple
 

@@ -1,0 +1,77 @@
+"""Generate docs/command-reference.md from the help of the commands."""
+
+import inspect
+import re
+import textwrap
+from collections.abc import Iterator
+
+import click
+
+from highway.cli.console.help_texts import EXIT_CODES, SECTIONS, examples_of
+from highway.cli.console.positions import FORMS, TIME_FORMS
+from highway.cli.main import highway
+
+_HEAD = """# Command reference
+
+This page has every command and flag. `highway COMMAND --help` and `man highway` show the same texts. See also
+[which broker a command uses](commands.md#which-broker-a-command-uses)."""
+# A code span, a flag, or a character that Markdown would interpret.
+_MARKUP = re.compile(r"(?P<code>`[^`]+`)|(?P<flag>(?<![\w-])--?[a-zA-Z][\w-]*)|[*<\\$]")
+
+
+def command_reference() -> str:
+    """Return the page."""
+    context = click.Context(highway, info_name="highway", **highway.context_settings)
+    blocks = [_HEAD, *_options(highway.get_params(context), context), EXIT_CODES]
+    blocks += [*_paragraphs(FORMS), *_paragraphs(TIME_FORMS)]
+    for heading, names in SECTIONS.items():
+        blocks.append(f"## {heading}")
+        for name in names:
+            blocks += _command(name, context, level=3)
+    blocks.append("## Aliases")
+    for name in highway.list_commands(context):
+        if not any(name in names for names in SECTIONS.values()):
+            blocks += _command(name, context, level=3)
+    return "\n\n".join(blocks) + "\n"
+
+
+def _command(name: str, parent: click.Context, level: int) -> Iterator[str]:
+    """Yield the blocks for a command of a group, and for all commands below it."""
+    command = parent.command.get_command(parent, name)
+    context = click.Context(command, parent, name)
+    yield f"{'#' * level} {context.command_path}"
+    yield f"`{' '.join([context.command_path, *command.collect_usage_pieces(context)])}`"
+    yield from _paragraphs(inspect.cleandoc(command.help))
+    yield from _options(command.params, context)
+    if isinstance(command, click.Group):
+        for below in command.list_commands(context):
+            yield from _command(below, context, level + 1)
+    else:
+        yield "\n".join(["```sh", *examples_of(context.command_path), "```"])
+
+
+def _paragraphs(text: str) -> Iterator[str]:
+    """Yield the blocks for a help text. As in click, a paragraph that begins with a backspace keeps its lines."""
+    for paragraph in filter(str.strip, text.split("\n\n")):
+        first, _, rest = paragraph.strip("\n").partition("\n")
+        yield f"```\n{textwrap.dedent(rest)}\n```" if first.strip() == "\b" else _as_markdown(paragraph)
+
+
+def _options(parameters: list[click.Parameter], context: click.Context) -> Iterator[str]:
+    """Yield the table of options, if there are any."""
+    rows = []
+    for parameter in parameters:
+        if isinstance(parameter, click.Option) and (record := parameter.get_help_record(context)):
+            flags, meaning = (cell.replace("|", "\\|") for cell in (record[0], _as_markdown(record[1])))
+            rows.append(f"| `{flags}` | {meaning} |")
+    if rows:
+        yield "\n".join(["| option | meaning |", "|---|---|", *rows])
+
+
+def _as_markdown(text: str) -> str:
+    def marked(found: re.Match[str]) -> str:
+        if found["flag"]:
+            return f"`{found[0]}`"
+        return found["code"] or f"\\{found[0]}"
+
+    return _MARKUP.sub(marked, " ".join(text.split()))

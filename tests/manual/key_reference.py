@@ -1,0 +1,255 @@
+"""Generate docs/configuration.md from the schema of the configuration."""
+
+import re
+from typing import Any
+
+from highway.config.changes.plan import NEXT_START, RESTART, effect_of
+from highway.config.schema import LogKeys, json_schema
+
+_SECRET = "SecretFileSection"  # several keys have this section, and the page shows it once
+_HEAD = """# Configuration
+
+This page lists all keys. [highway.yaml](../config/highway.yaml) and [topics.yaml](../config/topics.yaml) are commented examples.
+To reconfigure a running broker, see [Operations](operations.md#change-the-configuration). For logs and topic entries, see [Concepts](concepts.md).
+
+Values come from these sources, and later ones take precedence:
+
+1. the defaults,
+2. the main file (`highway serve -c FILE`),
+3. the files `conf.d/*.yaml` beside the main file, in alphabetical order,
+4. environment variables such as `HIGHWAY__LISTENERS__LOCAL__PORT=1884`,
+5. the options `--data-dir`, `--listen` and `--http`.
+
+Sections and lists in a `conf.d` file are merged with those from earlier files. List items are appended. `null` removes a key, as in `listeners: {local: null}`.
+
+## Writing values
+
+| value | forms | refused as ambiguous |
+|---|---|---|
+| duration | `90s`, `1h30m`, `1.5h`, `7 days`, `2 weeks`, `18mo` (30 days each), `10 years` (365 days each) | `90` (no unit), `1M` (minute or month) |
+| size | `64KiB` (powers of 1024), `1.5GB`, `10 kb` (powers of 1000) | `64` (no unit), `64M`, `64Mb`, `1.500GB` |
+| rate | `300/m` (per minute), `10/sec`, `64KiB/s` | `64kb/s` (bits or bytes) |
+| boolean | `true`, `yes`, `on`; `false`, `no`, `off` | |
+| keyword | case-insensitive: `SAFE`, `safe` | |
+| `bind` of a listener or of `http` | `127.0.0.1`, `127.0.0.1:1883`, `"[::1]:1883"` | a port that contradicts `port` |
+| path | `data` (relative to the main file), `~/data` | |
+
+The [JSON schema](../config/highway.schema.json) accepts fewer value formats than the broker does. To avoid editor warnings, use the formats that `highway config show` prints.
+
+`${NAME}` in a value expands to that environment variable. An unset variable is an error, unless you give a default, as in `${NAME:-text}`.
+Write `$${` for a literal `${`. Inside YAML's `{...}` and `[...]`, a value that contains a variable must be quoted.
+
+`highway config check` validates the configuration, and prints up to 50 problems. Check again after fixing them, because an invalid value can hide other
+errors of its own section or of a section that depends on it, and a syntax error or misplaced key can hide errors anywhere.
+
+The command also warns of likely mistakes, such as `user: "*"`, several filters or user names in one string, `plant/*` instead of `plant/#`, typographic
+quotes, or `equals: open, ajar`. A warning names the key, and doesn't change how the value is read. If a device really sends a text with a comma, put the
+text in quotes.
+
+Configuration files may be UTF-8 or UTF-16, with or without a byte order mark, and with any line endings. For the maximum file sizes, see [Limits](limits.md).
+
+## Reading the tables
+
+| column | says |
+|---|---|
+| default | What applies if you omit the key. A **required** key must be present whenever its section is. All other keys are optional, unless their meaning names a condition. |
+| restart | Whether a change needs a restart. With "no", `highway reload` applies it. "New connections" and the like mean that the existing ones keep the old value. |
+
+A reload can add and remove listeners and topic entries. `highway config diff` says when each of your changes takes effect.
+
+## Top-level keys
+"""
+# The rules that are too long for the row of a key, by the section that they follow.
+_RULES = {
+    "topics": """
+### Topics without an entry
+
+Messages that match no entry in `topics` are stored in the log `other` for one day, up to 256 MiB. To change these limits, add a final entry
+such as `{topic: "#", log: other, retention: 30d}`. `highway config check` prints the effective limits. To refuse unmatched messages, set `unmatched: reject`.
+
+The log `other` inherits the `defaults` section, except for `delay`, `cleanup` and `per_topic`. The `defaults` section can raise that log's age and
+size limits, but can't lower them. For example, `defaults: {retention: 30d}` keeps unmatched messages for 30 days. The broker then drops the 256 MiB limit,
+which could otherwise delete messages before they are 30 days old. To keep a size limit, set `retention_bytes` too.
+
+### Topics that begin with `$`
+
+Clients may publish on topics such as `$aws/things/press`. An entry such as `topic: $aws/#` assigns these topics to a log. Without such an
+entry, they go to the log of your `#` entry, or to `other` if you have none.
+[Some configurations](../highway/broker/README.md#logs-for-dollar-topics) use the log `_dollar` instead, which keeps messages for one day, up to 256 MiB.
+
+The filter `#` doesn't match `$` topics in a subscription, a bridge, a sink or an access rule. `highway tail` and `highway export` include `$` topics
+when they read a whole log. However, exports omit the bridges' `$SYS` connection state messages.
+
+### Several readings in one message
+
+With `readings`, each list item becomes a row in queries and exports. The rows share the message's offset, and each row's `payload` is the item's JSON. Field paths are relative to the
+item, and fields outside the list apply to every item. An item that is a single value has one field, named `value`. An item such as
+`[1797570000, 20.5]` has the fields `0` and `1`.
+
+With `readings: senml`, a SenML pack (RFC 8428), in JSON or [unpacked from CBOR](devices.md#cbor), yields one reading for each combination of timestamp and base name. Units come from the pack. SenML's relative times are measured from
+when the message was first stored. If the `readings` key is unset, a pack yields a single reading, which contains the last value for each record name.
+""",
+    "topics: fields": """
+| payload | `path` |
+|---|---|
+| `21.5`, `ON` or `{"value": 21.5}` | `value` |
+| `{"gps": {"lat": 48.1}}` | `gps.lat` |
+| `{"axles": [2, 3]}` | `axles.0` |
+| `{"SDS0X1": {"PM2.5": 7.1}}` | `SDS0X1.PM2.5` |
+| SenML: `[{"bn": "dev:", "n": "temp", "v": 21.5}]` | `temp` or `dev:temp` |
+
+Three paths are special: `.` is the whole payload, `$commit_ms` is the time when the message was stored, and `bt` is the time of the last record in a SenML pack.
+
+Values not listed in `fields` remain accessible by path. If you define a field `temp` with `scale: 0.1`, queries for `temp` return the scaled value. To read the
+unscaled value, add another field, such as `raw: {path: temp}`.
+
+| `type` | accepted values |
+|---|---|
+| `float` | Numbers, optionally with quotes or leading zeros. Decimal commas (`21,5`) and units (`21.5 C`) are invalid. |
+| `integer` | 64-bit integers, quoted or unquoted |
+| `boolean` | `true`/`false`, `ON`/`OFF` and `1`/`0` (case-insensitive), charted as 1 and 0 |
+| `text` | any value, with lists and objects written as JSON |
+
+In a numeric field, `nan`, `inf`, `ovf` and `""` are treated as missing, like `null`.
+The payload parser accepts Latin-1 text, a byte order mark and a trailing NUL byte. Commands report failed type
+conversions on standard error, and the dashboard shows them below the chart. Sinks count the failures as `unconverted`.
+""",
+    "storage": """
+The keys for NATS servers and their logins apply only to the `jetstream` engine. This table's sizes, rates and intervals apply only to the `embedded` engine.
+With a small disk or `memory_budget`, the broker [reduces some sizes](../highway/storage/README.md#limitations).
+""",
+    "topics: fields: alarm": """
+See [Alarms](alarms.md) for examples and the evaluation rules.
+""",
+}
+
+
+# Where the schema has no default value, a description may state the default in such a sentence.
+_STATED_DEFAULT = re.compile(r" Default: (.+?)\.(?= |$)")
+# The defaults that neither the schema nor such a sentence gives, and the keys that only a validator requires.
+_DEFAULTS = {
+    "listeners": "`local`, on 127.0.0.1:1883",
+    "http.token": "**required** beyond loopback",
+    "auth.jwt.jwks": "from `issuer`",
+    "auth.acl.allow": "**required** without `deny`",
+    "auth.acl.deny": "**required** without `allow`",
+    "sinks.unpack.descriptors": "**required** for Protobuf",
+    "sinks.unpack.message": "**required** for Protobuf",
+    "storage.servers": "**required** for `jetstream`",
+    "listeners.max_inflight": "`limits.max_inflight`",
+    "listeners.origins": "depends on the login",
+    "listeners.tls.login": "`either`",
+    "listeners.tls.ciphers": "AES and ChaCha20",
+    "listeners.auth.jwt": "`true`",
+    "topics.time_format": "detected",
+    "topics.log": "from `topic`",
+    "topics.fields.scale": "`1`",
+    "topics.fields.add": "`0`",
+    "topics.fields.circular": "`false`",
+    "topics.fields.alarm.margin": "[about 2%](alarms.md#hysteresis)",
+    "topics.fields.alarm.missing_after": "[`silent_after`](alarms.md#missing-values)",
+    "bridges.client_id": "generated",
+    "bridges.state_topic": "a `$SYS` topic",
+    "bridges.local_state_topic": "a `$SYS` topic",
+    "bridges.tls.ciphers": "AES and ChaCha20",
+}
+# The keys for which it depends on the change whether a reload applies it.
+_RESTARTS = {
+    "listeners": "some keys",
+    "defaults": "some keys",
+    "topics": "some keys",
+    "limits": "some keys",
+    "http": "to add or remove",
+    "http.token": "to remove",
+    "http.read_token": "no",
+    "listeners.tls": "to add or remove",
+    "secret.file": "as for its key",
+}
+
+
+def key_reference() -> str:
+    """Return the page."""
+    schema = json_schema()
+    parts = [_HEAD, _table("", schema, schema["$defs"])]
+    for name, key in schema["properties"].items():
+        for title, section in _sections(name, key, schema["$defs"]):
+            properties, note = section["properties"], ""
+            if title == "topics":
+                properties = {key: value for key, value in properties.items() if key not in LogKeys.model_fields}
+                note = " An entry also accepts all keys listed under [defaults](#defaults)."
+            table = _table(title.replace(": ", ".") + ".", section | {"properties": properties}, schema["$defs"])
+            parts += [f"\n## {title}\n\n{section['description']}{note}\n", table]
+            if title in _RULES:
+                parts.append(_RULES[title].rstrip())
+    secret = schema["$defs"][_SECRET]
+    parts += [f"\n## Secrets\n\n{secret['description']}\n", _table("secret.", secret, schema["$defs"])]
+    return "\n".join(parts) + "\n"
+
+
+def _sections(path: str, key: dict[str, Any], definitions: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
+    """Return (title, section) for all sections that the value of a key can contain."""
+    found: list[tuple[str, dict[str, Any]]] = []
+    for name in _references(key):
+        if name == _SECRET:
+            continue
+        section = definitions[name]
+        found.append((path, section))
+        for inner, value in section["properties"].items():
+            found += _sections(f"{path}: {inner}", value, definitions)
+    return found
+
+
+def _references(value: Any) -> list[str]:
+    """Return the names of the sections that a key refers to."""
+    if isinstance(value, list):
+        return [name for item in value for name in _references(item)]
+    if not isinstance(value, dict):
+        return []
+    own = [value["$ref"].rpartition("/")[2]] if "$ref" in value else []
+    return own + [name for key, item in value.items() if key != "default" for name in _references(item)]
+
+
+def _table(prefix: str, section: dict[str, Any], definitions: dict[str, Any]) -> str:
+    """Return the table of a section, whose keys' paths begin with `prefix`."""
+    rows = ["| key | default | restart | meaning |", "|---|---|---|---|"]
+    for name, key in section["properties"].items():
+        path = prefix + name
+        meaning = _meaning(key, definitions)
+        if name in section.get("required", ()):
+            default = "**required**"
+        elif stated := _STATED_DEFAULT.search(meaning):
+            default = re.sub(r"^(\d\w*|true|false)$", r"`\1`", stated[1])
+            meaning = meaning.replace(stated[0], "")
+        else:
+            default = _DEFAULTS.get(path) or _default(path, key)
+        rows.append(f"| `{name}` | {default} | {_RESTARTS.get(path) or _restart(path)} | {meaning} |")
+    return "\n".join(rows)
+
+
+def _meaning(key: dict[str, Any], definitions: dict[str, Any]) -> str:
+    (section, *_) = [definitions[found] for found in _references(key)] or [{}]
+    meaning = (key.get("description") or section.get("description", "")).replace("|", "\\|").replace("<", "\\<")
+    if _SECRET in _references(key):
+        meaning += " See [Secrets](#secrets)."
+    values = [f"`{choice}`" for choice in key.get("enum", ())]
+    if not all(value in meaning for value in values):
+        meaning += f" Values: {', '.join(values)}."
+    return meaning
+
+
+def _default(path: str, key: dict[str, Any]) -> str:
+    default = key.get("default")
+    if path in ("logging", "reload", "limits", "auth", "defaults", "storage"):
+        return f"see [{path}](#{path})"
+    if default in (None, [], ""):
+        return "none"
+    return f"`{str(default).lower() if isinstance(default, bool) else default}`"
+
+
+def _restart(path: str) -> str:
+    effect = effect_of(re.sub(r"^defaults\.", "topics.", path))
+    if effect in (RESTART, NEXT_START):
+        return "**yes**"
+    if effect.startswith(" for "):
+        return f"no ({effect.removeprefix(' for ')})"
+    return "no"

@@ -1,0 +1,55 @@
+"""The generated references agree with the program."""
+
+import re
+
+import click
+import pytest
+
+from highway.cli.main import highway
+from highway.config.schema import json_schema
+from tests.harness.guides import ROOT, section
+
+KEYS = (ROOT / "docs" / "configuration.md").read_text("utf-8")
+COMMANDS = (ROOT / "docs" / "command-reference.md").read_text("utf-8")
+
+
+def commands_below(group, path):
+    context = click.Context(group)
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
+        yield f"{path} {name}", command
+        if isinstance(command, click.Group):
+            yield from commands_below(command, f"{path} {name}")
+
+
+def test_each_command_is_listed_with_all_its_flags():
+    for path, command in commands_below(highway, "highway"):
+        text = COMMANDS.partition(f"# {path}\n")[2].partition("\n#")[0]
+        assert text, path
+        first_cells = " ".join(re.findall(r"^\| `(.+?)`", text, re.MULTILINE))
+        flags = {flag for parameter in command.params for flag in parameter.opts if flag.startswith("-")}
+        assert flags <= set(re.findall(r"-[\w-]+", first_cells)), path
+
+
+def test_the_required_keys_are_marked():
+    required = {key for part in json_schema()["$defs"].values() for key in part.get("required", ())}
+    assert set(re.findall(r"`(\w+)` \| \*\*required\*\* \|", KEYS)) == required
+
+
+@pytest.mark.parametrize(
+    ("title", "row"),
+    [
+        ("storage", "| `max_bytes` | `unlimited` | **yes** |"),
+        ("defaults", "| `on_corruption` | `gap` | **yes** |"),
+        ("defaults", "| `min_qos` | `0` | no |"),
+        ("listeners: tls", "| `certfile` | **required** | no (new connections) |"),
+        ("listeners: auth", "| `password_file` | `auth.password_file` | no |"),
+        ("http", "| `read_token` | none | no |"),
+    ],
+)
+def test_a_key_has_its_default_and_says_whether_it_needs_a_restart(title, row):
+    assert row in section(KEYS, title)
+
+
+def test_no_key_has_its_default_only_in_its_meaning():
+    assert re.findall(r"`(\w+)` \| none \|.*(?:Default:|By default|The default)", KEYS) == []
