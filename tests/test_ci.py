@@ -14,7 +14,7 @@ from tests.harness.broker_process import ROOT
 
 pytestmark = pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="the source archive has no CI files")
 
-STEPS = ["install", "check", "short", "rest", "mutations", "without_c"]
+STEPS = ["install", "check", "manual", "short", "rest", "mutations", "without_c"]
 SKIPPING_TESTS = """
 import pytest
 @pytest.mark.parametrize("reason", ["nginx is not installed", "nginx is not installed", "needs IPv6"])
@@ -57,6 +57,7 @@ def test_the_jobs_with_rollback_tests_check_out_the_earlier_releases():
         ("nothing", None),
         ("speedups", "install"),
         ("lint", "check"),
+        ("check-manual", "manual"),
         ("test", "short"),
         ("mutations", "mutations"),
         ("fuzz-speedups", "without_c"),

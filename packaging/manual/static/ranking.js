@@ -1,0 +1,58 @@
+// Sphinx finds the pages that have all words of a query, but gives most of them the same score. This ranks each page by
+// its best section, links to that section, and quotes it. conf.py writes PAGES.
+/* global PAGES, Scorer, Stemmer, splitQuery, stopwords */
+
+// The points for having the whole query in each place. A page's question is its row in docs/README.md.
+const POINTS = { question: 4, title: 2, heading: 3, text: 3, phrase: 2 };
+const EXCERPT_WORDS = 24;
+const WORDS_BEFORE_MATCH = 6;
+
+const stemmer = new Stemmer();
+const knownStems = new Map();
+
+function stemOf(word) {
+  if (!knownStems.has(word)) knownStems.set(word, stemmer.stemWord(word));
+  return knownStems.get(word);
+}
+
+function stemsOf(text) {
+  return splitQuery(text.toLowerCase()).filter((word) => !stopwords.has(word)).map(stemOf);
+}
+
+const wanted = stemsOf(new URLSearchParams(location.search).get("q") ?? "");
+
+/** Return how much of the query a short text has, from 0 to 1. A part counts little. */
+function coverage(text) {
+  const stems = stemsOf(text);
+  return (wanted.filter((stem) => stems.includes(stem)).length / wanted.length) ** 2;
+}
+
+function scoreOf({ heading, text }) {
+  const stems = stemsOf(`${heading} ${text}`);
+  const mentions = Math.min(...wanted.map((word) => stems.filter((stem) => stem === word).length));
+  const frequency = mentions / (mentions + 2); // each further mention adds less
+  const hasPhrase = ` ${stems.join(" ")} `.includes(` ${wanted.join(" ")} `);
+  return POINTS.heading * coverage(heading) + POINTS.text * frequency + (hasPhrase ? POINTS.phrase : 0);
+}
+
+function excerptOf(text) {
+  const words = text.split(" ");
+  const match = words.findIndex((word) => coverage(word) > 0);
+  const start = Math.max(0, match - WORDS_BEFORE_MATCH);
+  const end = start + EXCERPT_WORDS;
+  return `${start > 0 ? "… " : ""}${words.slice(start, end).join(" ")}${end < words.length ? " …" : ""}`;
+}
+
+// A result begins with its page, title, anchor, description and score. Sphinx shows equal results once.
+Scorer.score = (result) => {
+  const page = PAGES[result[0]];
+  if (!page || wanted.length === 0) return result[4];
+  const scores = page.sections.map(scoreOf);
+  const highest = Math.max(...scores);
+  const title = page.sections[0].heading;
+  const best = page.sections[coverage(title) === 1 ? 0 : scores.indexOf(highest)];
+  result[1] = best.heading === title ? title : `${title} > ${best.heading}`;
+  result[2] = `#${best.anchor}`;
+  result[3] = excerptOf(best.text);
+  return highest + POINTS.title * coverage(title) + POINTS.question * coverage(page.question);
+};
