@@ -56,3 +56,10 @@ def test_a_segment_that_is_already_larger_at_the_start_is_sealed_by_its_age(stop
     assert store(harness, 80) == 1680
     harness.clock.advance(86_400)
     assert 400 <= store(harness, 80) <= 512
+
+
+def test_a_compacted_log_keeps_a_quiet_topic_while_outdated_values_of_another_exceed_the_limit():
+    harness = opened(replace(LIMITED, cleanup="compact"), settings=ROOMY)
+    harness.append("a", b"only value", topic=b"quiet")
+    store(harness, 1200)
+    assert 0 in harness.contents("a")

@@ -57,8 +57,12 @@ def roll_age_ms(settings: LogSettings) -> int:
 
 
 def _step_bytes(settings: LogSettings) -> float:
-    """Return the most that `retention_bytes` should delete at a time."""
-    if settings.retention_bytes is None:
+    """Return the most that `retention_bytes` should delete at a time.
+
+    A compacted log keeps its large segments. Small ones could fill the limit before compaction reaches them, and
+    retention would then delete the only records of quiet topics.
+    """
+    if settings.retention_bytes is None or settings.cleanup == "compact":
         return math.inf
     return max(_MIN_STEP_BYTES, settings.retention_bytes // _SEGMENTS_IN_LIMIT)
 
