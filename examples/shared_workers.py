@@ -32,7 +32,10 @@ def stop(*_):
 
 
 def on_connect(client, userdata, flags, reason_code, properties):
-    client.subscribe("$share/workers/jobs/#", qos=1)
+    if reason_code.is_failure:
+        print(f"the broker refused the connection: {reason_code}", file=sys.stderr)
+    else:
+        client.subscribe("$share/workers/jobs/#", qos=1)
 
 
 def on_message(client, userdata, message):
