@@ -175,7 +175,7 @@ REPEATED = {
     "tell gateways the time": "highway.broker.connections.gateway_clocks.GatewayClocks.tell",
     "look for breaks": "highway.broker.operations.broker_uptime.Uptime._look_for_break",
     "retention": "highway.storage.engine.Storage._reap",
-    "take samples": "highway.server.http.measurements.sampler.Sampler._metered",
+    "take samples": "highway.server.http.measurements.sampler.Sampler._sampled",
 }
 INTERVALS = (
     "highway.tasks.FIRST_PAUSE_S",

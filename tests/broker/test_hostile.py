@@ -422,7 +422,8 @@ def test_a_refused_connect_leaves_no_state(tmp_path: Path, settings: dict[str, o
     assert peer.link.closed
     peer.drop()
     harness.advance(60.0)
-    assert (keys(harness), set(harness.broker.sessions), harness.broker.clients) == (before, {"there"}, {})
+    report = [b"J/f\0max_sessions"] if "max_sessions" in settings else []  # for the health list; it names no client
+    assert (keys(harness), set(harness.broker.sessions), harness.broker.clients) == (report + before, {"there"}, {})
     assert (harness.storage.logs["other"].log_end_offset, len(harness.broker.sessions.wills._timers)) == (0, 0)
     harness.restart()
     assert set(harness.broker.sessions) == {"there"}

@@ -366,6 +366,9 @@ def test_retention_can_delete_a_segment_that_is_being_rewritten(monkeypatch):
     harness.storage.maintainer.begin_round()
     harness.settle()
     harness.advance(2)
+    harness.store("a", b"newest")  # a size limit never deletes the newest message
+    harness.log("a").drain()
+    harness.settle()
     assert harness.storage.maintainer.running
     harness.storage.reap()
     harness.settle()
@@ -375,7 +378,7 @@ def test_retention_can_delete_a_segment_that_is_being_rewritten(monkeypatch):
     assert harness.filesystem.listdir(directory) == [f"{200:020d}.log"]
     harness.append("a", b"next")
     harness.settle()
-    assert harness.contents("a") == {200: b"next"}
+    assert harness.contents("a") == {200: b"newest", 201: b"next"}
 
 
 def test_large_frames_are_not_rewritten():

@@ -33,7 +33,9 @@ def test_a_group_is_listed_and_shown_by_either_name(site):
         listed = [(one["group"], one["named"], one["waiting"], one["unacknowledged"]) for one in ask(site, "groups")]
         assert listed == [(GROUP, True, 12, 0), ("$share/audit/jobs/+", False, 0, 12)]
         assert [one["name"] for one in ask(site, "groups?limit=1")] == ["workers"]
-        assert shown(site, "audit")["clients"] == [{"client": "spy", "online": True, "unacknowledged": 12}]
+        assert shown(site, "audit")["clients"] == [
+            {"client": "spy", "online": True, "unacknowledged": 12, "standing_by": False}
+        ]
     assert offsets(shown(site, "workers")["next"]) == offsets(shown(site, GROUP)["next"]) == list(range(10))
 
 
