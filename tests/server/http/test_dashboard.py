@@ -333,6 +333,7 @@ def test_topics_are_a_tree_with_last_values_and_charts(tmp_path: Path, show: Cal
         publish_all(broker.port, f"plant/hall/{HOSTILE_TOPIC}", [HOSTILE])
         page = show("#/topics", port=port)
         expect(page.locator("#status")).to_have_text("151 topics")
+        page.reload()  # on a busy machine, the first answer may have had only one pump, which the page then opens
         rows = page.locator(".tree li")
         expect(rows).to_have_count(2 + 100)  # levels with a single one below them are open
         page.get_by_role("button", name="Show more").click()
