@@ -407,7 +407,7 @@ def test_unacknowledged_messages_do_not_hold_up_retention(tmp_path_factory: pyte
 
         publish_more()
         held = holds.messages(10)
-        wait_until(lambda: publish_more() > 10, what="retention")
+        wait_until(lambda: publish_more() > 2000, what="retention of more than flood protection keeps")
         for message in held:
             holds.send(packets.ack(0x40, message.packet_id))  # the log doesn't have them any more
         holds.auto_ack = True
