@@ -11,6 +11,12 @@ def last_release(tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
+def release_0_11_0(tmp_path_factory):
+    """The command of the newest release without `send_interval`, `add` and `circular`. It has today's format."""
+    return program_of(COMMITS["0.11.0"], tmp_path_factory.mktemp("release"))
+
+
+@pytest.fixture(scope="session")
 def release_0_10_0(tmp_path_factory):
     """The command of the newest release without `min_qos` and ordered groups. It has today's format."""
     return program_of(COMMITS["0.10.0"], tmp_path_factory.mktemp("release"))

@@ -1,16 +1,16 @@
-"""The last release is the centre of a gateway with `send_interval`, and continues that gateway after a rollback."""
+"""Release 0.11.0 is the centre of a gateway with `send_interval`, and continues that gateway after a rollback."""
 
 from highway.server.reloader import LAST_GOOD
 from tests.bridge.conftest import TOPICS, Bridged
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.log_reader import read_log
 from tests.harness.publisher import publish_all
-from tests.releases.programs import LAST_RELEASE, release_of
+from tests.releases.programs import release_of
 
 
-def test_a_rollback_sends_the_backlog_unthinned_and_repeats_nothing(tmp_path, last_release):
+def test_a_rollback_sends_the_backlog_unthinned_and_repeats_nothing(tmp_path, release_0_11_0):
     centre = BrokerProcess(tmp_path)
-    centre.program = last_release
+    centre.program = release_0_11_0
     site = Bridged(tmp_path / "gateway", centre.port, topics=[{"from": "plant/#"}])
     metered = site.bridge | {"send_interval": "1d", "topics": [{"from": "plant/#", "send": "latest"}]}
     with centre, site.process as gateway:
@@ -24,8 +24,8 @@ def test_a_rollback_sends_the_backlog_unthinned_and_repeats_nothing(tmp_path, la
             end()
 
         gateway.config.write_text(stored_without_keys)
-        gateway.program = last_release
-        assert release_of(gateway.start()) == LAST_RELEASE
+        gateway.program = release_0_11_0
+        assert release_of(gateway.start()) == "0.11.0"
         assert site.wait_until_sent()["lost"] == 0
         assert [record.payload for record in read_log(centre.port, "plant/#")] == [b"2", b"3", b"4"]
     assert gateway.lines("ERROR") == []

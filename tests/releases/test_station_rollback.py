@@ -1,4 +1,4 @@
-"""The last release opens the data of stations that have had `add`, `circular` and a fixed offset."""
+"""Release 0.11.0 opens the data of stations that have had `add`, `circular` and a fixed offset."""
 
 import json
 from datetime import UTC, datetime
@@ -10,7 +10,7 @@ from tests.harness.broker_process import wait_until
 from tests.harness.publisher import publish_all
 from tests.history.api import get
 from tests.jetstream.server import NatsServer
-from tests.releases.programs import LAST_RELEASE, release_of
+from tests.releases.programs import release_of
 from tests.releases.stored import storage_of
 
 RIVER = {"topic": "river/+", "log": "river", "time_field": "at"}
@@ -42,7 +42,7 @@ def switch_to(broker, program):
 
 
 @pytest.mark.parametrize("engine", ["embedded", "jetstream"])
-def test_the_last_release_continues_once_the_keys_are_removed(tmp_path, request, last_release, engine):
+def test_0_11_0_continues_once_the_keys_are_removed(tmp_path, request, release_0_11_0, engine):
     settings = {}
     if engine == "jetstream":
         nats = NatsServer()
@@ -55,8 +55,8 @@ def test_the_last_release_continues_once_the_keys_are_removed(tmp_path, request,
         assert is_mill_flooded(broker, "river/a")
         broker.reload(topics=[RIVER | {"time_zone": "Etc/GMT-1", "fields": PLAIN}])
 
-        switch_to(broker, last_release)
-        assert release_of(broker) == LAST_RELEASE
+        switch_to(broker, release_0_11_0)
+        assert release_of(broker) == "0.11.0"
         points = get(broker, "history", topic="river/mill")
         assert [point["value"] for point in points] == [13.11, 10.42]
         assert points[0]["time"] == datetime(2025, 7, 1, tzinfo=UTC).timestamp() * 1000
@@ -66,12 +66,12 @@ def test_the_last_release_continues_once_the_keys_are_removed(tmp_path, request,
     assert broker.lines("ERROR") == []
 
 
-def test_a_flood_during_a_rollback_restarts_the_four_hours(tmp_path, last_release):
+def test_a_flood_during_a_rollback_restarts_the_four_hours(tmp_path, release_0_11_0):
     with SiteBroker(tmp_path, topics=[RIVER | {"fields": PLAIN}]) as broker:
         current = broker.program
         send(broker, {1: 13.11, 2: 12.42})
         assert is_mill_flooded(broker, "river/a")
-        switch_to(broker, last_release)
+        switch_to(broker, release_0_11_0)
         send(broker, {7: 13.11})
         assert is_mill_flooded(broker, "river/b")
         switch_to(broker, current)
