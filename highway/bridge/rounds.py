@@ -12,6 +12,7 @@ the messages instead would save the second read, but their memory would have no 
 
 Nothing is stored. After a crash, the scan finds the same rounds again, or joins some, but never splits one. That
 matters: a split could send a thinned message after its replacement, which the other broker then drops as a duplicate.
+A power cut that takes the end of a sent round would split it too, so a round with `latest` is synced before it is sent.
 
 Owner: the event loop.
 """
@@ -20,7 +21,9 @@ import asyncio
 import logging
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from operator import attrgetter
 from zlib import crc32
 
@@ -28,12 +31,13 @@ from highway.broker.extensions.bundle import MAX_BUNDLE_BYTES
 from highway.broker.logs.feed import Feed
 from highway.broker.publishing.requests import WINDOW
 from highway.config.forwarders.bridges import BridgeSection
+from highway.errors import StorageError
 from highway.forwarding.readers import NO_END, Gate, RangeReader
 from highway.forwarding.sources import SCAN_RECORDS
 from highway.foundations.log_lines import about
 from highway.foundations.record_fields import COMMIT_MS, OFFSET, PAYLOAD
-from highway.storage import FLAG_RETAIN, Record
-from highway.storage.interface import Times
+from highway.storage import FLAG_RETAIN, Durability, Engine, Record
+from highway.storage_access.callbacks import result_of
 
 from .send_modes import SendModes
 
@@ -49,11 +53,12 @@ TURN_RECORDS = 16 * SCAN_RECORDS
 class Rounds:
     """What the logs of one bridge share: the intervals, the early ends of rounds, and the count of thinned messages."""
 
-    def __init__(self, time: Times, name: str, section: BridgeSection, client_id: str) -> None:
+    def __init__(self, storage: Engine, name: str, section: BridgeSection, client_id: str) -> None:
         assert section.send_interval
         self.modes = SendModes(name, section)
         self.thinned = 0
-        self._time = time
+        self._storage = storage
+        self._time = storage.time
         self._name = name
         self._interval_ms = section.send_interval
         self._phase_ms = crc32(client_id.encode()) % self._interval_ms  # a fleet must not send in the same second
@@ -91,6 +96,11 @@ class Rounds:
         """Return the offset at which `end` has last ended a log's round; 0 if it never has."""
         return self._early_ends.get(log, 0)
 
+    async def sync(self) -> None:
+        """Wait until a power cut can't take the stored messages."""
+        with suppress(StorageError):  # with a full or failed disk, sending is the only way to save the messages
+            await result_of(partial(self._storage.after, Durability.SAFE))
+
     def warn_of_full_round(self, log: str) -> None:
         if self._has_warned:
             return
@@ -113,6 +123,10 @@ class _Round:
     _last: dict[bytes, int] = field(default_factory=dict)
     _last_retained: dict[bytes, int] = field(default_factory=dict)
     _bytes: int = 0
+
+    @property
+    def has_latest(self) -> bool:
+        return bool(self._last or self._last_retained)
 
     def note_latest(self, record: Record) -> bool:
         """Let a message replace the earlier ones of its topic. Return False if the round can't take another topic."""
@@ -149,6 +163,7 @@ class _RoundGate(Gate):
         self._ended: list[_Round] = []
         self._open: _Round | None = None
         self._counted_end = 0  # `Rounds.thinned` includes the messages below this offset, even if they are read again
+        self._synced_end = 0  # the messages below this offset survive a power cut
 
     @property
     def _released_end(self) -> int:
@@ -166,7 +181,16 @@ class _RoundGate(Gate):
     async def read(self, offset: int, most: int) -> tuple[Sequence[Record], int]:
         self._move_to(offset)
         await self._scan(offset + WINDOW)  # several short rounds of a backlog can share a bundle
+        await self._sync_replacements()
         return await self._gather(offset, most)
+
+    async def _sync_replacements(self) -> None:
+        """Sync the ended rounds with `latest`. If a replacement were lost, the next run would send an older value."""
+        first_unsynced = bisect_right(self._ended, self._synced_end, key=_END)
+        if any(one.has_latest for one in self._ended[first_unsynced:]):
+            end = self._reader.visible_end  # one sync serves a whole backlog
+            await self._rounds.sync()
+            self._synced_end = end
 
     def _move_to(self, offset: int) -> None:
         """Forget the rounds that the reader has passed, or all rounds if the reader has left the known offsets."""

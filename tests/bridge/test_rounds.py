@@ -52,7 +52,7 @@ async def test_nothing_waits_with_an_interval_of_zero(site):
 
 def test_the_gateways_of_a_fleet_send_at_different_times(site):
     section = BridgeSection(**site.keys)
-    fleet = [rounds.Rounds(site.gateway.storage.time, "up", section, f"site{number}") for number in range(20)]
+    fleet = [rounds.Rounds(site.gateway.storage, "up", section, f"site{number}") for number in range(20)]
     seconds = {sum(one.interval_at(1000 * second) for second in range(INTERVAL_S)) for one in fleet}
     assert len(seconds) > 15
 

@@ -2,12 +2,16 @@
 
 import random
 from collections import defaultdict
+from functools import partial
 from itertools import count
 
 import pytest
 
 from highway.bridge import bridge, rounds
+from highway.storage import Durability
+from highway.storage_access.callbacks import result_of
 from tests.bridge.commands import in_loop, losses
+from tests.bridge.in_process import settled
 from tests.bridge.metered_site import INTERVAL_S, Site, read
 from tests.harness.depth import seeds
 from tests.storage.simulated_filesystem import Crash
@@ -36,7 +40,7 @@ class Ledger:
         site = self.site
         await site.start()
         faults = [site.disconnect, site.connect, site.connect, site.crash, site.restart, self.lose_answers]
-        faults += [self.cut_power, self.reload, self.step_clock, self.check]
+        faults += [self.cut_power, self.switch_off, self.reload, self.step_clock, self.check]
         for _ in range(STEPS):
             await self.random.choice([self.publish, self.publish, self.wait, self.random.choice(faults)])()
         return await self.check()
@@ -56,6 +60,18 @@ class Ledger:
 
     async def cut_power(self):
         await self.site.crash(self.random.choice([Crash.NOTHING, Crash.SUBSET, Crash.TORN]))
+
+    async def switch_off(self):
+        """Sync in the middle of a round, and cut the power as soon as the round is sent, as a vehicle does."""
+        site = self.site
+        for _ in range(2):
+            await settled(site.gateway, result_of(partial(site.gateway.storage.after, Durability.SAFE)))
+            for log in "ac":
+                site.store(f"{log}/latest/x", next(self.numbers))
+                site.store(f"{log}/latest/retained", next(self.numbers), retain=True)
+        for log in "ac":
+            await site.publish(f"{log}/now/door", next(self.numbers))
+        await site.crash(Crash.NOTHING)
 
     async def reload(self):
         await self.site.reload(max_inflight=self.random.choice([3, 50, 2000]))
@@ -80,11 +96,12 @@ class Ledger:
                 assert arrived == stored, topic
                 continue
             assert at_centre[topic][-1] >= arrived[-1] == stored[-1], topic
+            assert at_centre[topic][-1] == max(at_centre[topic]), topic  # no replaced value has returned
             thinned += len(stored) - len(arrived)
             if topic.endswith("retained"):
                 assert retained[topic] == at_centre[topic][-1:], topic
             else:
-                assert arrived == sorted(set(arrived)), topic
+                assert at_centre[topic] == sorted(set(at_centre[topic])), topic
         await site.reload(send_interval=self.random.choice(["7s", "1m", f"{INTERVAL_S}s"]))
         return thinned
 
