@@ -26,11 +26,17 @@ class _Part(NamedTuple):
     topic_filter: bytes
     exclude: tuple[bytes, ...]
     mode: SendMode
+    is_two_way: bool = False
 
     def covers(self, topic_filter: bytes) -> bool:
         """Return whether all topics of a filter belong to this part."""
         is_partly_excluded = any(intersection(topic_filter, excluded) for excluded in self.exclude)
         return _is_within(topic_filter, [self.topic_filter]) and not is_partly_excluded
+
+    def hides(self, later: "_Part") -> bool:
+        """Return whether this part leaves no topic to a later one."""
+        only_here = tuple(one for one in self.exclude if not _is_within(one, later.exclude))
+        return self._replace(exclude=only_here).covers(later.topic_filter)
 
 
 def _is_within(topic_filter: bytes, others: Sequence[bytes]) -> bool:
@@ -44,12 +50,13 @@ def _outgoing(section: BridgeSection) -> Iterator[tuple[int, TopicRule]]:
 
 def _parts(section: BridgeSection) -> list[_Part]:
     """Split the outgoing items into their two-way topics and the rest. The first part that matches a topic applies."""
-    incoming = [rule for rule in section.rules() if rule.inbound]
+    incoming = [rule for item in section.topics for rule in rules_of(item) if rule.inbound]
     parts = []
     for number, rule in _outgoing(section):
         for fetching in incoming:
             exclude = (*rule.exclude, *_sent_to(rule, fetching.exclude))
-            parts += [_Part(number, one, exclude, "immediately") for one in _sent_to(rule, [fetching.topic_filter])]
+            two_way = _sent_to(rule, [fetching.topic_filter])
+            parts += [_Part(number, one, exclude, "immediately", is_two_way=True) for one in two_way]
         parts.append(_Part(number, rule.topic_filter, rule.exclude, rule.send_mode(rule.topic_filter)))
     return parts
 
@@ -83,6 +90,22 @@ def check_send_intervals(document: Document, bridges: Mapping[str, BridgeSection
             parts = _parts(section)
             for number, rule in _outgoing(section):
                 _check_item(document, (*path, "topics", number), section, rule, parts, number)
+            if parts and not any(_waiting_parts(parts)):
+                document.warn((*path, "send_interval"), _why_nothing_waits(parts))
+
+
+def _waiting_parts(parts: Sequence[_Part]) -> Iterator[_Part]:
+    for index, part in enumerate(parts):
+        if part.mode != "immediately" and not any(earlier.hides(part) for earlier in parts[:index]):
+            yield part
+
+
+def _why_nothing_waits(parts: Sequence[_Part]) -> str:
+    two_way = next((part for part in parts if part.is_two_way), None)
+    if two_way is None:
+        return "has no effect, because all outgoing topics are sent immediately; remove it"
+    what = f"has no effect, because two-way topics such as {two_way.topic_filter.decode()!r} are sent immediately"
+    return f"{what}; give the readings an `out` item, and let the `in` and `both` items match only the commands"
 
 
 def _conflicts(section: BridgeSection) -> Iterator[tuple[KeyPath, str]]:
@@ -135,6 +158,7 @@ def warn_of_waiting_logs(
 ) -> None:
     """Warn of logs that are sent too often, or keep messages too briefly. `entries` includes the built-in ones."""
     retentions_ms = {log.name: log.retention_ms for log in logs}
+    compacted = {log.name for log in logs if log.cleanup == "compact"}
     # Without an entry of their own, `$` topics are stored in the log of `#`, although that filter doesn't match them.
     entries = [*entries, *(replace(one, topic_filter=DOLLAR_TOPICS) for one in entries if one.topic_filter == b"#")]
     for name, section in bridges.items():
@@ -144,6 +168,8 @@ def warn_of_waiting_logs(
         for index, entry in enumerate(entries):
             stored = list(_stored_parts(parts, entry, entries[:index]))
             mistakes = [*_shared_log(stored, entry), *_short_lives(stored, section, entry, retentions_ms[entry.log])]
+            if entry.log in compacted:
+                mistakes += _compacted_away(stored, entry)
             for part, text in mistakes:
                 document.warn(("bridges", name, "topics", part.number), text)
 
@@ -171,6 +197,14 @@ def _shared_log(stored: Sequence[_Part], entry: TopicEntry) -> Iterator[tuple[_P
             what = f"each message on {urgent} is sent immediately, and takes the `latest` values of {waiting} along"
             remedy = f"add a topic entry for {narrower} at the top of `topics`"
             yield part, f"{what}, because they share the log {entry.log}; {remedy}"
+
+
+def _compacted_away(stored: Sequence[_Part], entry: TopicEntry) -> Iterator[tuple[_Part, str]]:
+    for part in stored:
+        if part.mode == "all":
+            remedy = "set `cleanup: delete`, or give them an item with `send: latest` or `send: immediately`"
+            what = f"compaction of log {entry.log} can delete waiting messages on {part.topic_filter.decode()!r}"
+            yield part, f"{what}; {remedy}"
 
 
 def _short_lives(

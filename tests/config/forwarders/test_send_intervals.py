@@ -16,6 +16,7 @@ DOORS = {"from": "plant/door/#", "to": "site7/%t", "send": "immediately"}
 ALARMS = {"from": "$highway/alarms/#", "to": "site7/%t"}
 FETCHED_DOORS = 'plant/door/# in 1 "" site7/'
 PLANT = {"topic": "plant/#", "log": "plant", "retention": "30d"}
+COMPACTED = PLANT | {"cleanup": "compact"}
 OWN_LOG = [{"topic": "plant/door/#", "log": "doors"}, PLANT]
 
 
@@ -69,6 +70,13 @@ def test_conflicting_keys_are_refused_with_a_remedy(load, items, keys, expected)
         ([ALL], {"entries": [PLANT | {"expires_after": "9m"}]}, "are never collected"),
         ([LATEST], {"entries": [PLANT | {"expires_after": "9m"}]}, "could expire while they wait"),
         ([FETCHED_DOORS], {}, "has no effect on the topics that come from the other broker"),
+        ([ALL], {"entries": [COMPACTED]}, "compaction of log plant can delete waiting messages on 'plant/#'"),
+        ([ALL], {"defaults": {"cleanup": "compact"}}, "set `cleanup: delete`"),
+        (['# both 1 "" site7/', ALARMS], {}, "two-way topics such as '#'"),
+        ([ALL, '# in 1 "" site7/'], {}, "two-way topics such as 'plant/#'"),
+        ([ALL | {"exclude": ["plant/debug"]}, '# in 1 "" site7/'], {}, "two-way topics"),
+        (["# both 1"], {"local_state_topic": "link"}, "two-way topics such as '#'"),
+        ([DOORS, ALARMS], {}, "all outgoing topics are sent immediately"),
     ],
 )
 def test_costly_settings_get_one_warning_with_a_remedy(load, items, keys, expected):
@@ -86,9 +94,14 @@ def test_costly_settings_get_one_warning_with_a_remedy(load, items, keys, expect
         ([LATEST, ALARMS], {"entries": []}),
         ([DOORS, ALL | {"max_age": "10m"}], {"entries": [PLANT | {"retention": "10m", "expires_after": "10m"}]}),
         ([DOORS | {"qos": 0, "max_age": "5s"}, ALL], {"entries": [OWN_LOG[0] | {"expires_after": "5s"}, PLANT]}),
-        ([ALL | {"from": "plant/door/#", "max_age": "5s"}, FETCHED_DOORS, ALARMS | {"max_age": "1m"}], {}),
+        ([ALL | {"from": "plant/door/#", "max_age": "5s"}, FETCHED_DOORS, ALARMS | {"max_age": "1m"}, ALL], {}),
         ([ALL, ALL | {"from": "$SYS/broker/uptime", "qos": 0}], {"send_interval": "1d"}),
         ([ALL | {"qos": 0, "max_age": "1s"}, DOORS], {"send_interval": "0s", "live_first": True}),
+        ([LATEST], {"entries": [COMPACTED]}),
+        ([ALL], {"entries": [COMPACTED], "send_interval": "0s"}),
+        ([ALL], {"entries": [PLANT | {"cleanup": "delete"}], "defaults": {"cleanup": "compact"}}),
+        ([DOORS, ALL], {"entries": [OWN_LOG[0] | {"cleanup": "compact"}, PLANT]}),
+        (['setpoints/# both 1 "" site7/', ALL], {}),
     ],
 )
 def test_correct_settings_get_no_warning(load, items, keys):
