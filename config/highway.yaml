@@ -49,6 +49,11 @@ http:
   # A second token, which can read everything and change nothing: for Grafana and Prometheus.
   # read_token:
   #   file: http-read-token
+  # A token for each person, whose name the log and acknowledged alarms show. The roles are read, acknowledge and admin.
+  # tokens:
+  #   nina:
+  #     file: nina.token
+  #     role: acknowledge
 
 # Whether listeners that are open to the network (such as 0.0.0.0) may let clients connect without a password or a
 # certificate. As long as this is false, such a listener is an error.

@@ -1,8 +1,11 @@
 """Acknowledgements: a person has seen an open alarm, and needs no reminder. All nodes of a cluster know them.
 
-    Q/ NUL <topic> NUL <state> NUL <field>    JSON: `since_ms` and `serial` of the alarm, and when it was acknowledged
+    Q/ NUL <topic> NUL <state> NUL <field>        JSON: `since_ms` and `serial` of the alarm, and when it was acknowledged
+    Q/ NUL <topic> NUL NUL <state> NUL <field>    JSON: that time again, and the name of the token that was used
 
-The key is not deleted when its alarm clears, but with the next acknowledgement. A leftover key doesn't acknowledge the
+The name has a key of its own, because 0.12.0 unpacks exactly three items. It counts only if the two times are equal.
+
+A key is not deleted when its alarm clears, but with the next acknowledgement. A leftover key doesn't acknowledge the
 next alarm of the same field, because that alarm has another `since_ms` or `serial`.
 
 Owner: the event loop.
@@ -25,6 +28,10 @@ def _name_of(alarm: Alarm) -> str:
     return f"{alarm.topic_name.decode()}\0{alarm.state}\0{alarm.field}"
 
 
+def _person_key_of(alarm: Alarm) -> str:
+    return f"{alarm.topic_name.decode()}\0\0{alarm.state}\0{alarm.field}"
+
+
 class Acknowledgements:
     """The stored acknowledgements. They can be added while the disk is full."""
 
@@ -40,10 +47,18 @@ class Acknowledgements:
         since_ms, serial, time_ms = from_json(stored)
         return int(time_ms) if (since_ms, serial) == (alarm.since_ms, alarm.serial) else None
 
-    async def add(self, all_open: AsyncIterable[Alarm], is_meant: Callable[[Alarm], bool]) -> int:
+    def person_of(self, alarm: Alarm) -> str | None:
+        """Return who acknowledged an open alarm; None if nobody did, or if they had no named token."""
+        stored = self._state.get(_person_key_of(alarm))
+        if stored is None:
+            return None
+        time_ms, person = from_json(stored)
+        return str(person) if time_ms == self.time_of(alarm) else None
+
+    async def add(self, all_open: AsyncIterable[Alarm], is_meant: Callable[[Alarm], bool], person: str | None) -> int:
         """Acknowledge the open alarms that `is_meant` selects, and delete the acknowledgements of cleared alarms.
 
-        Returns the number selected, including those already acknowledged. Raises StorageError.
+        Returns the number selected, including those already acknowledged, which keep their person. Raises StorageError.
         """
         # Listed before the first await, so that an acknowledgement from a concurrent request isn't deleted.
         outdated = set(self._state.names())
@@ -51,10 +66,13 @@ class Acknowledgements:
         values: dict[str, bytes | None] = {}
         async for alarm in all_open:
             outdated.discard(_name_of(alarm))
+            outdated.discard(_person_key_of(alarm))
             if is_meant(alarm):
                 count += 1
                 if self.time_of(alarm) is None:
                     values[_name_of(alarm)] = to_json([alarm.since_ms, alarm.serial, now_ms])
+                    if person is not None:
+                        values[_person_key_of(alarm)] = to_json([now_ms, person])
             self._store(values, least=STEP_ALARMS)
         async for name in in_steps(outdated):
             values[name] = None

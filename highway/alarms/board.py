@@ -61,7 +61,7 @@ class Board:
             is_urgent = silence.urgent or self._has_urgent_rule(sensor)  # the rule may be newer than the alarm
             yield silence._replace(urgent=is_urgent)
 
-    async def acknowledge(self, topic_filter: bytes, field: str | None = None) -> int:
+    async def acknowledge(self, topic_filter: bytes, field: str | None = None, person: str | None = None) -> int:
         """Acknowledge the open alarms of the matching sensors, only those on `field` if it is given.
 
         Returns the number of these alarms. Raises StorageError.
@@ -70,4 +70,4 @@ class Board:
         def is_meant(alarm: Alarm) -> bool:
             return field in (None, alarm.field) and selects(topic_filter, alarm.sensor)
 
-        return await self.acknowledgements.add(self.open(), is_meant)
+        return await self.acknowledgements.add(self.open(), is_meant, person)

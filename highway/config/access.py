@@ -16,10 +16,10 @@ from highway.config.advice.rule_warnings import rule_warnings
 from highway.config.advice.token_rules import token_rule_warning
 from highway.config.auth.passwords import PasswordFileError, Passwords, load_passwords
 from highway.config.auth.tokens import TokenSettings, read_token_settings
-from highway.config.files.secret_files import Secret, SecretError, find_secret_file, read_secret, read_token
+from highway.config.files.secret_files import Secret, SecretError, find_secret_file, read_secret
 from highway.config.files.yaml_loader import Document
 from highway.config.problems import KeyPath, Mark, is_secret_name
-from highway.config.schema import AclRuleSection, AuthSection, ConfigFile, HttpSection, ListenerSection
+from highway.config.schema import AclRuleSection, AuthSection, ConfigFile, ListenerSection
 from highway.foundations.log_lines import counted
 
 _AUTH: KeyPath = ("auth",)
@@ -42,20 +42,6 @@ class PluginSettings:
     def secret_files(self) -> list[Path]:
         """The paths of the secret files that the plugin's options refer to."""
         return list(_secret_files(self.options))
-
-
-@dataclass(frozen=True, slots=True)
-class HttpTokens:
-    """The HTTP API's tokens, as read from their files when the configuration was loaded."""
-
-    full: Secret | None = None
-    read_only: Secret | None = None
-
-
-def read_tokens(http: HttpSection | None) -> HttpTokens:
-    """Read the token files that the `http` section names. Raises SecretError."""
-    sections = () if http is None else (http.token, http.read_token)
-    return HttpTokens(*(None if section is None else read_token(Path(section.file)) for section in sections))
 
 
 @dataclass(frozen=True, slots=True)

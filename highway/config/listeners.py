@@ -1,16 +1,15 @@
 """Check the listeners for duplicate addresses, unusable certificates and unauthenticated network access."""
 
-import re
 import time
 from pathlib import Path
 from typing import Any, TypeVar
 
 from pydantic import ValidationError
 
-from highway.config.access import read_tokens
 from highway.config.files.secret_files import secret_file_fault
 from highway.config.files.units import is_loopback
 from highway.config.files.yaml_loader import Document
+from highway.config.http_tokens import check_tokens
 from highway.config.problems import KeyPath
 from highway.config.schema import HttpSection, ListenerSection, TlsSection
 from highway.config.sections import Section
@@ -96,16 +95,8 @@ def _check_http(document: Document, seen: dict[tuple[str, int], KeyPath]) -> Non
     http = _valid(HttpSection, document.tree.get("http"), document)
     if http is None:
         return
-    tokens = read_tokens(http)
-    for key, token in ("token", tokens.full), ("read_token", tokens.read_only):
-        if token is not None and not re.fullmatch(r"[\x21-\x7e]{16,}", token.value):
-            document.add(
-                ("http", key, "file"),
-                f"{token.path}: a token has 16 or more letters, digits and signs, on one line without spaces",
-            )
-    if tokens.read_only is not None and (tokens.full is None or tokens.full.value == tokens.read_only.value):
-        document.add(("http", "read_token"), "restricts nothing unless `token` is set to a different secret")
-    elif http.token is None and not is_loopback(http.bind):
+    check_tokens(document, http)
+    if http.token is None and not is_loopback(http.bind):
         document.add(
             ("http", "bind"),
             f"{http.bind} is open to the network, and the HTTP API has no token; "

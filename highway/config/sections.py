@@ -25,7 +25,7 @@ from pydantic.json_schema import JsonSchemaValue
 from pydantic_core import core_schema
 
 from highway.broker.access.token_bucket import Rate
-from highway.config.files.secret_files import find_secret_file, read_secret
+from highway.config.files.secret_files import find_secret_file, is_missing, read_secret
 from highway.config.files.text_files import is_special_file
 from highway.config.files.units import (
     UNLIMITED,
@@ -251,6 +251,15 @@ FilePath = Annotated[str, Field(min_length=1), AfterValidator(absolute_path)]
 def _path_of_secret(name: str, info: ValidationInfo) -> str:
     """Return the absolute path of a secret file. Raises SecretError if the file is unusable."""
     return str(read_secret(find_secret_file(name, info.context or Path())).path.absolute())
+
+
+def _path_of_optional_secret(name: str, info: ValidationInfo) -> str:
+    """Like `_path_of_secret`, but the file may be missing."""
+    path = find_secret_file(name, info.context or Path())
+    return str(path.absolute()) if is_missing(path) else _path_of_secret(name, info)
+
+
+OptionalSecretPath = Annotated[str, Field(min_length=1), AfterValidator(_path_of_optional_secret)]
 
 
 class SecretFileSection(Section):

@@ -162,6 +162,9 @@ _RESTARTS = {
     "http": "to add or remove",
     "http.token": "to remove",
     "http.read_token": "no",
+    "http.tokens": "no",
+    "http.tokens.file": "no",
+    "http.tokens.role": "no",
     "listeners.tls": "to add or remove",
     "secret.file": "as for its key",
 }

@@ -105,9 +105,10 @@ def _open_alarms(data_dir: Path, topic_filter: str, limit: int) -> tuple[list[Ro
 def _row(alarm: Row) -> dict[str, str]:
     is_open = alarm["until_ms"] is None
     until_ms = time.time() * 1000 if is_open else alarm["until_ms"]
+    by_person = f" by {alarm['acknowledged_by']}" if "acknowledged_by" in alarm else ""
     notes = {
         "urgent": alarm["urgent"],
-        "acknowledged": alarm["acknowledged_ms"] is not None,
+        f"acknowledged{by_person}": alarm["acknowledged_ms"] is not None,
         f"muted until {_time(alarm['muted_until_ms'] or 0)}": alarm["muted_until_ms"] is not None,
     }
     return {

@@ -27,6 +27,7 @@ from highway.cli.installation.service_files import load_for_service
 from highway.cli.steps.history_sizes import history_sizes
 from highway.config import Source
 from highway.config.changes.plan import make_plan
+from highway.config.files.units import is_loopback
 from highway.config.files.yaml_output import dump_yaml, origins, shown_tree
 from highway.config.problems import render_path
 from highway.config.schema import json_schema, topics_json_schema
@@ -82,6 +83,10 @@ def check(file: Path | None, config_file: Path | None) -> int:
         if entry.alarms() and entry.silent_after is None:
             hint = f"hint: the entry {entry.topic} has alarms but no silent_after, so it won't tell of a dead device"
             remark(f"{hint}; set it only if its devices also send at regular times" if entry.only_changes else hint)
+    http = settings.file.http
+    if http is not None and http.tokens and not is_loopback(http.bind):
+        remedy = 'see "The dashboard behind a proxy" in docs/access.md'
+        remark(f"hint: the HTTP port is unencrypted, so others on the network can read the tokens; {remedy}")
     addresses = ", ".join(item.address for item in settings.file.listeners.values())
     logs = ", ".join(log.name for log in settings.logs if not is_history_log(log.name))
     text = f"{source.path or 'built-in configuration'}: valid; listens on {addresses}; logs: {logs or 'none'}"

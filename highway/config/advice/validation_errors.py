@@ -69,6 +69,8 @@ def _wrong_value(document: Document, path: KeyPath, detail: ErrorDetails) -> str
     is_secret = bool(path) and is_secret_name(str(path[-1]))
     if text == _SECTION and path[:1] == ("sinks",) and path[2:3] == ("notify",):
         return "these URLs are secrets: put them into a file of their own, and write `notify: {urls: {file: PATH}}`"
+    if text == _SECTION and path[:2] == ("http", "tokens"):
+        return "write each entry as `NAME: {file: PATH, role: ROLE}`, and put the token itself into that file"
     if text == _SECTION and is_secret:
         return "a secret is not written here: put it into a file of its own, and write {file: PATH}"
     if (

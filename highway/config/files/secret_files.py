@@ -52,6 +52,15 @@ def find_secret_file(name: str, folder: Path) -> Path:
     return path
 
 
+def is_missing(path: Path) -> bool:
+    """Return whether a file is known not to exist. A file in a folder that can't be entered isn't missing."""
+    try:
+        path.stat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return False
+
+
 def is_credential(path: Path) -> bool:
     """Return whether a file is the copy that systemd made for `LoadCredential=` when the service started."""
     credentials = os.environ.get("CREDENTIALS_DIRECTORY")

@@ -1,15 +1,14 @@
 """Decides which HTTP requests are allowed.
 
 On the unix socket, every request is allowed, because only the broker's user can open the socket. Over TCP, a request
-must present the token if one is configured, except for `/` and `_OPEN_PATHS`. The read-only token allows only GET and
-HEAD.
+must present a token if one is configured, except for `/` and `_OPEN_PATHS`. Every token may read everything. Its role
+decides which changes it may make.
 
 If no token is configured, the TCP listener is on the loopback interface. Requests from other sites' web pages are then
 refused. Most changes are refused too, if MQTT clients are subject to logins or access rules.
 """
 
 import asyncio
-import hmac
 from collections.abc import Callable
 from pathlib import Path
 from typing import cast
@@ -18,23 +17,24 @@ from urllib.parse import urlsplit
 from aiohttp import web
 from aiohttp.typedefs import Middleware
 
-from highway.config.access import HttpTokens
 from highway.config.files.secret_files import Secret
 from highway.config.files.units import is_loopback
+from highway.config.http_tokens import HttpTokens
 from highway.config.settings import Settings
 
+from .callers import CALLER, LOCAL, SOCKET, Caller, token_holder
 from .problems import Handler, HttpProtocol, Problem
 
-# Request key: whether the caller may read everything. Versions of aiohttp that have RequestKey warn about string keys,
-# which would fail the request in a program that turns warnings into errors.
-AUTHORISED = web.RequestKey("authorised", bool) if hasattr(web, "RequestKey") else "authorised"
 # Request key: the token that the caller would need to make changes (see `models.Rights`). Unset if none is needed.
 LACKS = web.RequestKey("lacks", str) if hasattr(web, "RequestKey") else "lacks"
 
 # Paths that need no token: the dashboard's files, because the page itself asks for the token, and the health checks for
 # load balancers.
 _OPEN_PATHS = ("/dashboard/", "/livez", "/readyz")
-_READING = ("GET", "HEAD")
+READING_METHODS = ("GET", "HEAD")
+# The only changes that roles other than `admin` may make, so a new route is closed to them. Muting is left out on
+# purpose: one mute can silence every alarm for a year.
+_CHANGES_BY_ROLE = {"read": (), "acknowledge": (("POST", "/api/v1/alarms/ack"),)}
 # Routes that may make changes even if no token is configured, because existing programs rely on that. Add a route only
 # if it is less powerful than one of these: for example, `skip` does less than deleting the session.
 _CHANGES_WITHOUT_TOKEN = (
@@ -59,7 +59,7 @@ _SOCKET_ONLY = (
 def authorise(
     token: Callable[[], HttpTokens] | str | None, settings: Callable[[], Settings] | None = None
 ) -> Middleware:
-    """Return the middleware that sets AUTHORISED, and refuses requests that are not allowed.
+    """Return the middleware that sets CALLER and LACKS, and refuses requests that are not allowed.
 
     `token` is a function that returns the current tokens, or a fixed token. `settings` returns the current
     configuration.
@@ -68,25 +68,47 @@ def authorise(
 
     @web.middleware
     async def authorised(request: web.Request, handler: Handler) -> web.StreamResponse:
-        over_tcp = is_over_tcp(request.transport)
-        tokens = token() if callable(token) else fixed
-        if over_tcp and tokens.full is None:
-            _refuse_foreign_pages(request)
-            if settings is not None and _restricts_clients(settings()):
-                request[LACKS] = "configured token"
-                _refuse_changes(request)
-        may_change = not over_tcp or tokens.full is None or _has_token(request, tokens.full)
-        if not may_change:
+        caller = _identify(request, token() if callable(token) else fixed)
+        if caller is None:
+            if request.path != "/" and not request.path.startswith(_OPEN_PATHS):
+                detail = "send `Authorization: Bearer TOKEN` with the token of `http: token:`"
+                raise Problem(401, "token wanted", detail)
+            return await handler(request)
+        request[CALLER] = caller
+        if caller == LOCAL and settings is not None and _restricts_clients(settings()):
+            request[LACKS] = "configured token"
+            _refuse_changes(request)
+        if caller.role != "admin":
             request[LACKS] = "full token"
-        is_allowed = request[AUTHORISED] = may_change or _has_token(request, tokens.read_only)
-        cast("HttpProtocol", request.protocol).is_trusted |= is_allowed
-        if not is_allowed and request.path != "/" and not request.path.startswith(_OPEN_PATHS):
-            raise Problem(401, "token wanted", "send `Authorization: Bearer TOKEN` with the token of `http: token:`")
-        if is_allowed and not may_change and request.method not in _READING:
-            raise Problem(403, "read-only token", "this token can only read; use the token of `http: token:`")
+        cast("HttpProtocol", request.protocol).is_trusted = True
+        if request.method not in READING_METHODS:
+            _check_change(request, caller)
         return await handler(request)
 
     return authorised
+
+
+def _identify(request: web.Request, tokens: HttpTokens) -> Caller | None:
+    """Return who has sent a request, or None if it lacks a valid token. Raises Problem for another site's page."""
+    if not is_over_tcp(request.transport):
+        return SOCKET
+    if tokens.full is None:
+        _refuse_foreign_pages(request)
+        return LOCAL
+    return token_holder(request, tokens)
+
+
+def _check_change(request: web.Request, caller: Caller) -> None:
+    """Refuse a change that the caller's token doesn't allow."""
+    # A sign-on proxy that adds a person's token also adds it to the requests that other sites' pages send (CSRF).
+    if caller.is_named and request.headers.get("Sec-Fetch-Site") in ("cross-site", "same-site"):
+        raise Problem(403, "another origin", "pages of other sites can't make changes with a named token")
+    if caller.role == "admin" or (request.method, request.path) in _CHANGES_BY_ROLE[caller.role]:
+        return
+    if caller.is_named:
+        detail = f"{caller.name} has the role `{caller.role}`, which doesn't allow this; `http: tokens:` sets the roles"
+        raise Problem(403, "not allowed for this role", detail)
+    raise Problem(403, "read-only token", "this token can only read; use the token of `http: token:`")
 
 
 def is_over_tcp(transport: asyncio.BaseTransport | None) -> bool:
@@ -111,7 +133,7 @@ def _restricts_clients(settings: Settings) -> bool:
 def _refuse_changes(request: web.Request) -> None:
     """Refuse a change without a token, which would let any local user bypass the MQTT logins and access rules."""
     resource = request.match_info.route.resource  # None for an unknown path or method
-    if request.method in _READING or resource is None:
+    if request.method in READING_METHODS or resource is None:
         return
     if resource.canonical not in (*_CHANGES_WITHOUT_TOKEN, *_SOCKET_ONLY):
         raise Problem(
@@ -136,11 +158,3 @@ def _refuse_foreign_pages(request: web.Request) -> None:
     origin = request.headers.get("Origin")
     if origin not in (None, f"http://{request.host}"):
         raise Problem(403, "another origin", f"pages of {origin} have no access")
-
-
-def _has_token(request: web.Request, token: Secret | None) -> bool:
-    if token is None:
-        return False
-    scheme, _, shown = request.headers.get("Authorization", "").partition(" ")
-    is_equal = hmac.compare_digest(shown.strip().encode("utf-8", "surrogateescape"), token.value.encode())
-    return scheme.lower() == "bearer" and is_equal

@@ -11,13 +11,13 @@ from urllib.parse import quote
 
 from aiohttp import web
 
-from highway.config.files.units import format_address
 from highway.foundations.log_lines import about
 from highway.foundations.typos import nearest
 
 from . import names_in_query
-from .authorisation import AUTHORISED
-from .openapi import FLAG, PATHS, Schema
+from .callers import CALLER
+from .openapi import FLAG, Schema, query_parameters
+from .problems import peer_of
 
 logger = logging.getLogger("highway.server")
 
@@ -29,24 +29,20 @@ _MAX_NAME_CHARS = 40
 
 async def name_ignored_parameters(request: web.Request, response: web.StreamResponse) -> None:
     """Report ignored parameters, on aiohttp's `on_response_prepare`. Values are omitted: they may be secrets."""
-    if not request.get(AUTHORISED) or not request.query_string:
+    if CALLER not in request or not request.query_string:
         return
     resource = request.match_info.route.resource  # None for an unknown path or method
-    path = "" if resource is None else resource.canonical
-    operation = PATHS.get(path, {}).get("get" if request.method == "HEAD" else request.method.lower())
-    if operation is None:
+    known = query_parameters(request)
+    if resource is None or known is None:
         return
-    known = {one["name"]: one["schema"] for one in operation["parameters"] if one["in"] == "query"}
     found = islice(_ignored(request, known), _MAX_NAMED)
     ignored = {quote(name, safe="", errors="replace")[:_MAX_NAME_CHARS]: why for name, why in found}
     if not ignored:
         return
     response.headers[HEADER] = ", ".join(ignored)
-    address = request.get_extra_info("peername")
-    # Format the peer as HOST:PORT, because the log then writes repeats of this line only once a minute.
-    peer = format_address(*address[:2]) if isinstance(address, tuple) else "unix:admin.sock"
+    peer = about(peer=peer_of(request))
     reasons = ", ".join(f"{name} ({why})" for name, why in ignored.items())
-    logger.warning("HTTP: %s %s: ignored parameters: %s", request.method, path, reasons, extra=about(peer=peer))
+    logger.warning("HTTP: %s %s: ignored parameters: %s", request.method, resource.canonical, reasons, extra=peer)
 
 
 def _ignored(request: web.Request, known: dict[str, Schema]) -> Iterator[tuple[str, str]]:

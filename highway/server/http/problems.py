@@ -50,6 +50,12 @@ class Problem(Exception):  # noqa: N818  it is a problem detail
         )
 
 
+def peer_of(request: web.Request) -> str:
+    """Return a request's sender as HOST:PORT. With this field, the log writes repeats of a line only once a minute."""
+    address = request.get_extra_info("peername")
+    return format_address(*address[:2]) if isinstance(address, tuple) else "unix:admin.sock"
+
+
 @web.middleware
 async def answer_problems(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Turn the exceptions of handlers into problem details."""

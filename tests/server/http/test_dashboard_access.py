@@ -3,16 +3,20 @@
 import os
 import re
 import shutil
-import socket
-import subprocess
+import ssl
+from contextlib import closing
+from http.client import HTTPSConnection
 from pathlib import Path
 from urllib.parse import quote
 
 import pytest
 from playwright.sync_api import expect
 
-from tests.harness.broker_process import BrokerProcess, free_port, wait_until
+from tests.harness.access import serving
+from tests.harness.broker_process import BrokerProcess, free_port
+from tests.harness.certificates import Authority
 from tests.harness.jobs import SITE, publish_jobs
+from tests.harness.timing import PATIENCE_S
 from tests.server.http.sites import site, troubled_day
 
 ROOT = Path(__file__).parents[3]
@@ -121,29 +125,45 @@ def test_the_token_form_stays_at_every_address_and_says_what_is_wrong(visit):
     expect(page.locator("h1")).to_have_text("Clients")
 
 
-def is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
+def nginx_recipe(start):
+    (recipe,) = re.findall(rf"```nginx\n({start}.*?)```", (ROOT / "docs/access.md").read_text(), re.DOTALL)
+    return recipe
+
+
+def running_nginx(directory, server, port):
+    if NGINX is None:
+        pytest.skip("nginx is not installed")
+    folders = "".join(f"{name}_temp_path {name};" for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+    (directory / "nginx.conf").write_text(
+        f"daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {folders} {server} }}"
+    )
+    return serving([NGINX, "-p", directory, "-c", "nginx.conf", "-e", "stderr"], port)
 
 
 @pytest.fixture
 def nginx(tmp_path):
     """Run nginx with the manual's recipe. Yield its port, and the port at which it expects the broker."""
-    if NGINX is None:
-        pytest.skip("nginx is not installed")
     outer, inner = free_port(), free_port()
-    (recipe,) = re.findall(r"```nginx\n(location /highway/.*?)```", (ROOT / "docs/access.md").read_text(), re.DOTALL)
-    folders = "".join(f"{name}_temp_path {name};" for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-    server = f"server {{ listen 127.0.0.1:{outer}; {recipe.replace('8080', str(inner))} }}"
-    (tmp_path / "nginx.conf").write_text(
-        f"daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {folders} {server} }}"
-    )
-    with subprocess.Popen([NGINX, "-p", tmp_path, "-c", "nginx.conf", "-e", "stderr"]) as process:
-        try:
-            wait_until(lambda: is_listening(outer), what="nginx")
-            yield outer, inner
-        finally:
-            process.kill()
+    recipe = nginx_recipe("location /highway/").replace("8080", str(inner))
+    with running_nginx(tmp_path, f"server {{ listen 127.0.0.1:{outer}; {recipe} }}", outer):
+        yield outer, inner
+
+
+def test_the_nginx_block_for_a_lan_serves_changes_and_event_streams_over_https(broker, http_port, tmp_path):
+    port = free_port()
+    authority = Authority(tmp_path)
+    authority.server()
+    server = nginx_recipe("server").replace(":8080", f":{http_port}").replace("listen 443", f"listen 127.0.0.1:{port}")
+    context = ssl.create_default_context(cafile=authority.cafile)
+    headers = {"Authorization": f"Bearer {TOKEN}"}
+    with (
+        running_nginx(tmp_path, server.replace("/etc/highway", str(tmp_path)), port),
+        closing(HTTPSConnection("127.0.0.1", port, timeout=PATIENCE_S, context=context)) as connection,
+    ):
+        connection.request("POST", "/api/v1/alarms/ack?topic=nothing", headers=headers)
+        assert connection.getresponse().read() == b'{"acknowledged": 0}'
+        connection.request("GET", "/api/v1/events", headers=headers)
+        assert any(line.startswith(b"data: ") for line in connection.getresponse())
 
 
 def skip_first_message(page):

@@ -17,6 +17,7 @@ from yarl import URL
 
 from highway.errors import HighwayError
 from highway.foundations.process import socket_address
+from highway.server.http.callers import FORWARDED_HEADER
 from highway.server.http.names_in_query import with_name_in_path
 from highway.server.http.problems import Handler, Problem, answer_problems
 from highway.server.http.routes import user_sessions
@@ -29,7 +30,6 @@ from .nodes import ask_others
 _LISTS = ("/api/v1/sessions", "/api/v1/bridges")
 _OF_ONE_NODE = re.compile(r"/api/v1/(?:sessions|bridges|disconnect)(?:[/?]|$)")
 _FORGET = ("DELETE", "/api/v1/devices")
-_FORWARDED = "Highway-Forwarded"  # a request with this header is answered locally, and not forwarded again
 _ANSWER_S = 10.0
 
 
@@ -38,14 +38,16 @@ def forward(cluster: Cluster) -> Middleware:
 
     @web.middleware
     async def forwarded(request: web.Request, handler: Handler) -> web.StreamResponse:
-        if _FORWARDED not in request.headers and (request.method, request.path) == _FORGET:
+        if FORWARDED_HEADER in request.headers:
+            return await handler(request)
+        if (request.method, request.path) == _FORGET:
             return await _forget_everywhere(cluster, request, handler)
         is_route = request.match_info.http_exception is None
-        if _FORWARDED not in request.headers and is_route and request.path.startswith(cluster_groups.PATH):
+        if is_route and request.path.startswith(cluster_groups.PATH):
             return await cluster_groups.answer_for_all(cluster, request)
-        if _FORWARDED not in request.headers and is_route and request.path == user_sessions.PATH:
+        if is_route and request.path == user_sessions.PATH:
             return await user_sessions.answer_for_all(cluster, request)
-        if _FORWARDED in request.headers or not _OF_ONE_NODE.match(request.raw_path):
+        if not _OF_ONE_NODE.match(request.raw_path):
             return await handler(request)
         own = await answer_problems(request, handler)
         is_list = request.path in _LISTS and request.method == "GET"
@@ -106,7 +108,7 @@ async def answer_node(socket_path: Path, method: str, path: str) -> dict[str, An
         with socket_address(socket_path) as address:
             async with (
                 ClientSession(connector=UnixConnector(address)) as session,
-                session.request(method, url, headers={_FORWARDED: "1"}) as answer,
+                session.request(method, url, headers={FORWARDED_HEADER: "1"}) as answer,
             ):
                 headers = {"Warning": answer.headers["Warning"]} if "Warning" in answer.headers else {}
                 text = await answer.text()

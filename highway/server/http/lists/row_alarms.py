@@ -1,11 +1,22 @@
 """The open alarms for the device and sensor lists, including alarms that gateways have raised."""
 
 from collections.abc import Iterator
+from typing import TypeVar
 
 from highway.alarms.alarm import Alarm
+from highway.alarms.board import Board
 from highway.alarms.kinds import SILENT
 from highway.server.http import models
 from highway.server.http.api import Api
+
+_Row = TypeVar("_Row", models.Alarm, models.OpenAlarm, models.Silence)
+
+
+def with_person(row: _Row, alarm: Alarm, board: Board) -> _Row:
+    """Add `acknowledged_by` to the row of an open alarm if the person is known, and return the row."""
+    if row["acknowledged_ms"] is not None and (person := board.acknowledgements.person_of(alarm)):
+        row["acknowledged_by"] = person
+    return row
 
 
 class RowAlarms:
@@ -46,22 +57,22 @@ class RowAlarms:
 
     def on_values(self, topic: bytes) -> list[models.OpenAlarm]:
         """Return the alarms on the values of a topic, as the API shows them."""
-        return [
-            {
-                "field": alarm.field,
-                "state": alarm.state,
-                "condition": alarm.condition,
-                "no_data": alarm.kind.no_data,
-                "value": alarm.value,
-                "limit": alarm.limit,
-                "since": alarm.since_ms,
-                "unit": alarm.unit,
-                "urgent": alarm.urgent,
-                "acknowledged_ms": self._board.acknowledgements.time_of(alarm),
-            }
-            for alarm in self.of(topic)
-            if alarm.state != SILENT
-        ]
+        return [self._on_value(alarm) for alarm in self.of(topic) if alarm.state != SILENT]
+
+    def _on_value(self, alarm: Alarm) -> models.OpenAlarm:
+        row: models.OpenAlarm = {
+            "field": alarm.field,
+            "state": alarm.state,
+            "condition": alarm.condition,
+            "no_data": alarm.kind.no_data,
+            "value": alarm.value,
+            "limit": alarm.limit,
+            "since": alarm.since_ms,
+            "unit": alarm.unit,
+            "urgent": alarm.urgent,
+            "acknowledged_ms": self._board.acknowledgements.time_of(alarm),
+        }
+        return with_person(row, alarm, self._board)
 
     def silence(self, topic: bytes) -> models.Silence | None:
         """Return the alarm for the silence of a topic, as the API shows it."""
@@ -69,4 +80,5 @@ class RowAlarms:
         if alarm is None:
             return None
         acknowledged_ms = self._board.acknowledgements.time_of(alarm)
-        return {"since": alarm.since_ms, "urgent": alarm.urgent, "acknowledged_ms": acknowledged_ms}
+        row: models.Silence = {"since": alarm.since_ms, "urgent": alarm.urgent, "acknowledged_ms": acknowledged_ms}
+        return with_person(row, alarm, self._board)

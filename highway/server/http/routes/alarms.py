@@ -18,8 +18,10 @@ from highway.errors import StorageError
 from highway.foundations.turns import in_turns
 from highway.server.http import models
 from highway.server.http.api import Api, topic_filter_in
+from highway.server.http.callers import CALLER
 from highway.server.http.lists.listing import Listing, searching, sorting
 from highway.server.http.lists.name_order import order_key
+from highway.server.http.lists.row_alarms import with_person
 from highway.server.http.openapi import COUNT, FLAG, json_of, list_of, operation, query
 from highway.server.http.problems import Problem
 
@@ -78,10 +80,10 @@ async def open_alarms(api: Api, request: web.Request) -> web.Response:
         if _contains(alarm, listing.search) and (not only_muted or muted.until_ms(alarm.sensor))
     ]
     page = await listing.page(found, _OPEN_ORDERS[listing.sort])
-    rows = [
-        _describe(alarm, acknowledged_ms=acknowledged_ms, muted_until_ms=muted.until_ms(alarm.sensor) or None)
-        async for alarm, acknowledged_ms in in_turns(page)
-    ]
+    rows = []
+    async for alarm, acknowledged_ms in in_turns(page):
+        row = _describe(alarm, acknowledged_ms=acknowledged_ms, muted_until_ms=muted.until_ms(alarm.sensor) or None)
+        rows.append(with_person(row, alarm, board))
     if request.query.get("current") == "true":
         await _add_current_values(api, request, rows)
     answer: models.Alarms = {"total": len(found), "complete": is_complete, "alarms": rows}
@@ -131,7 +133,9 @@ async def acknowledge_alarms(api: Api, request: web.Request) -> web.Response:
     """Stop the reminders of alarms that are open now."""
     topic_filter = _sensors_in(request)
     await api.monitor.catch_up()
-    count = await api.monitor.board.acknowledge(topic_filter, request.query.get("field"))
+    caller = request[CALLER]
+    person = caller.name if caller.is_named else None
+    count = await api.monitor.board.acknowledge(topic_filter, request.query.get("field"), person)
     logger.info("alarms acknowledged by an operator: filter=%r alarms=%d", topic_filter.decode(), count)
     await api.synced()
     return web.json_response({"acknowledged": count})
