@@ -45,6 +45,13 @@ class RefusedError(StorageError):
         self.code = code
 
 
+class RunningNodeError(StorageError):
+    """A command needs all nodes to be stopped."""
+
+    def __init__(self) -> None:
+        super().__init__("a node of this cluster is running", "stop all nodes first; the NATS servers must run")
+
+
 def error_of(what: str, error: dict[str, Any]) -> StorageError:
     """Convert an error reply from the NATS servers into an exception."""
     code, why = error.get("err_code", 0), str(error.get("description"))

@@ -21,7 +21,7 @@ class TimeSearch:
 
     async def oldest_ms(self, first: int) -> int | None:
         """Return the commit time of the oldest record at or after sequence number `first`, or None."""
-        message = await self._read_records(seq=first)
+        message = await self.read_records(seq=first)
         return None if message is None else decode_entry(message.data, self._stream).first_ms or message.time_ms
 
     async def newest_ms(self, first: int, last: int) -> int:
@@ -41,14 +41,14 @@ class TimeSearch:
         JetStream doesn't know the original times of records that `highway migrate` copied. For those records, this
         method does a binary search up to sequence number `last`.
         """
-        found = await self._read_records(start_time=rfc3339(max(0, wall_ms)))
+        found = await self.read_records(start_time=rfc3339(max(0, wall_ms)))
         if found is None or self._last_ms_of(found) >= wall_ms:
             return found
         before, end = found.sequence, last + 1
         found = None
         while before + 1 < end:
             middle = (before + end) // 2
-            message = await self._read_records(seq=middle)
+            message = await self.read_records(seq=middle)
             if message is not None and self._last_ms_of(message) < wall_ms:
                 before = message.sequence
             else:
@@ -60,7 +60,7 @@ class TimeSearch:
         messages = await self._link.read(f"HW_{self._stream}", limit=1, **start)
         return messages[0] if messages else None
 
-    async def _read_records(self, **start: int | str) -> Stored | None:
+    async def read_records(self, **start: int | str) -> Stored | None:
         """Like `read_one`, but skip stream messages that contain no records."""
         message = await self.read_one(**start)
         while message is not None and not decode_entry(message.data, self._stream).records:

@@ -10,14 +10,14 @@ from zstandard import compress
 from highway.errors import NodeExpelledError, StorageError
 from highway.jetstream import calls
 from highway.jetstream.errors import RefusedError
-from highway.jetstream.versions import FORMAT, format_of
+from highway.jetstream.versions import FORMAT, SPARSE_FORMAT, format_of
 from highway.storage import LogSettings
 from tests.harness.timing import PATIENCE_S
 from tests.jetstream.harness import JetStreamHarness
 
 # What the releases up to 0.2.0 ask for before they change anything else.
 EARLIER_KEYS = {"name": "HW_keys", "subjects": ["hw.keys"], "storage": "file", "num_replicas": 1, "allow_direct": True}
-LATER = ["hw.keys", f"hw.format.{FORMAT + 1}"]
+LATER = ["hw.keys", f"hw.format.{SPARSE_FORMAT + 1}"]
 
 
 @pytest.fixture

@@ -90,6 +90,21 @@ class Drainer:
         roll = not is_protected or self._is_active_damaged()
         self._core.pool.submit(partial(self._writer.write, batches, self._core.time.now_ms(), roll=roll), self._drained)
 
+    async def write_directly(self, batch: RecordBatch) -> None:
+        """Write a batch that isn't in the tail. The tail must be empty, and the drainer idle. Raises StorageError."""
+        self._writer.busy = True
+        try:
+            roll = not await self._protect_last_block()
+            work = partial(self._writer.write, [batch], self._core.time.now_ms(), roll=roll)
+            written = await self._core.pool.call(work)
+            self._take_active(written.segment)
+            self._tail.segment_end = batch.end_offset
+        except OSError as error:
+            raise storage_error(error, f"log {self._log.name}: can't write its segment") from error
+        finally:
+            self._writer.busy = False
+            self._continue_flush()
+
     async def _protect_last_block(self) -> bool:
         """Copy the active segment's last block to the journal if needed; return whether appending is now safe.
 

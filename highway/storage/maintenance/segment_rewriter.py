@@ -12,19 +12,16 @@ A telemetry record takes about 190 B in a frame of its own, and 20 B in a frame 
 """
 
 import logging
-from array import array
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from operator import sub
 from typing import NamedTuple, TypeAlias
 
 from highway.errors import CorruptionError
-from highway.foundations.record_fields import COMMIT_MS, OFFSET, TOPIC
+from highway.foundations.record_fields import COMMIT_MS
 from highway.storage.disk.filesystem import FileSystem
-from highway.storage.segment.byte_order import to_big_endian
 from highway.storage.segment.format import CODECS, FRAME_RECORDS, FrameHeader, SegmentHeader
 from highway.storage.segment.index import SparseIndex
-from highway.storage.segment.records import MAX_DELTA_MS, Record, RecordBatch, SparseBatch, encode_record
+from highway.storage.segment.records import MAX_DELTA_MS, Record, RecordBatch, batch_of
 from highway.storage.segment.segment import COPY_SUFFIX, INDEX_SUFFIX, Segment
 from highway.storage.settings import LogSettings
 
@@ -197,23 +194,7 @@ class _Copy:
         """Write the frame with the collected records."""
         if self._start < 0:
             return
-        records, start, end = self._records, self._start, self._end
-        times = [record[COMMIT_MS] for record in records] or [self._last_ms]
-        base_ms = min(times)
-        data = b"".join(
-            [
-                encode_record(topic, flags, time_ms - base_ms, properties, payload)
-                for _, flags, time_ms, topic, properties, payload in records
-            ]
-        )
-        topics = {record[TOPIC] for record in records}
-        if len(records) == end - start:
-            batch = RecordBatch(start, len(records), base_ms, max(times), data, topics)
-        else:
-            offsets = [record[OFFSET] for record in records]
-            distances = to_big_endian(array("I", map(sub, offsets, [start, *offsets])))
-            batch = SparseBatch(start, end, len(records), base_ms, max(times), distances + data, topics)
-        self._append(batch, self._epoch)
+        self._append(batch_of(self._start, self._end, self._records, self._last_ms), self._epoch)
         self._records, self._bytes, self._start = [], 0, -1
 
     def _append(self, batch: RecordBatch, epoch: int) -> None:
