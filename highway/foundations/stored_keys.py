@@ -1,7 +1,8 @@
 """The table of all key prefixes in the broker's key-value state.
 
 To add a kind of key, define its prefix here, and import the prefix in the module that owns the key. That module
-documents the rest of the key and the value. `highway.erasure.state` must also define how an erasure treats the key.
+documents the rest of the key and the value. `highway.erasure.state` must also define how an erasure treats the key,
+and `highway.importing.migration.times` where the value has commit times.
 Once a release has stored a prefix, never remove the prefix or change its meaning.
 
 Most prefixes are one character and a slash, because the engines group keys by their first two bytes.

@@ -1,11 +1,14 @@
 """Run a command, and kill it directly after it has created or renamed its nth file, folder or socket.
 
 python -m tests.harness.killed_command N WORD ...
+
+With FUNCTION@N in place of N, kill it before the nth call of a function, such as `shutil.rmtree@2`.
 """
 
 import io
 import itertools
 import os
+import pkgutil
 import signal
 import socket
 import subprocess
@@ -42,8 +45,21 @@ def files_of_root(directory):
     return [path for path in directory.rglob("*") if 0 in (path.lstat().st_uid, path.lstat().st_gid)]
 
 
-def run(arguments):
-    last_step, words = int(arguments[0]), arguments[1:]
+def before_call(function, number, action, patch=setattr):
+    """Call `action` before the nth call of the function with a dotted name."""
+    path, _, name = function.rpartition(".")
+    owner = pkgutil.resolve_name(path)
+    original, calls = getattr(owner, name), itertools.count(1)
+
+    def call(*arguments, **options):
+        if next(calls) == number:
+            action()
+        return original(*arguments, **options)
+
+    patch(owner, name, call)
+
+
+def _kill_after_file(last_step):
     steps = itertools.count(1)
 
     def counted(function, is_step=lambda *_: True):
@@ -58,6 +74,15 @@ def run(arguments):
     os.open = counted(os.open, lambda _path, flags, *_: flags & os.O_CREAT)
     os.mkdir, os.rename = counted(os.mkdir), counted(os.rename)
     socket.socket.bind = counted(socket.socket.bind)
+
+
+def run(arguments):
+    step, *words = arguments
+    function, _, number = step.rpartition("@")
+    if function:
+        before_call(function, int(number), lambda: os.kill(os.getpid(), signal.SIGKILL))
+    else:
+        _kill_after_file(int(number))
     sys.stdin = io.TextIOWrapper(io.BytesIO(b"a password\n"))
     return main.run(words)
 

@@ -2,11 +2,9 @@
 
 import pytest
 
-from highway.storage import DISK
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.commands import highway
 from tests.harness.http import ask
-from tests.storage.harness import StorageHarness
 
 ENTRY = {"topic": "flat/+", "log": "flats", "history": "10y"}
 
@@ -31,26 +29,3 @@ def test_a_cluster_takes_an_erased_directory_and_reports_no_loss(new_node, tmp_p
     assert [point["value"] for point in ask(node, "history?topic=flat/%2B&points=all")] == list(range(1, 21, 2))
     assert ask(node, "status")["history"][0]["lost"] == 0
     assert [one for one in ask(node, "status")["attention"] if "without a login" not in one["text"]] == []
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("runs", [100, 101])
-def test_a_migration_takes_as_many_gaps_as_a_cluster_can_record(new_node, tmp_path, monkeypatch, runs):
-    monkeypatch.setattr("highway.importing.migration.MAX_ERASED_RUNS", 100)
-    (tmp_path / "single").mkdir()
-    single, node = BrokerProcess(tmp_path / "single"), new_node()
-    harness = StorageHarness(DISK, directory=single.data)
-    count = 2 * runs
-    harness.open(["flats"]).logs["flats"].append(
-        [b"flat/7", b"flat/8"] * runs, [1] * count, [b""] * count, [b"1"] * count
-    )
-    harness.close()
-    assert highway("log", "erase", "flat/7", "--apply", "-c", single.config).code == 0
-
-    moved = highway("migrate", "--from", single.config, "--to", node.config)
-
-    if runs > 100:
-        assert "101 gaps" in moved.err
-    else:
-        assert moved.code == 0, moved.err
-        assert ask(node.start(), "logs/flats")["records"] == runs

@@ -7,7 +7,7 @@ import pytest
 
 from highway.broker.logs.feed import gaps_between
 from highway.cli.console.output import progress
-from highway.importing.migration import _copy_logs
+from highway.importing.migration.logs import copy_logs
 from highway.jetstream.link import Link
 from highway.storage import RETENTION, SKIPPED, UNCLEAN_STOP
 from highway.storage_access.callbacks import result_of
@@ -54,7 +54,7 @@ def test_messages_that_were_deleted_before_a_migration_stay_deleted(new_node, de
     old.store("a", b"0")
     old.store("a", b"1")
     trim(old, deleted)
-    new.complete(_copy_logs(old.storage, new.storage, progress, {}))
+    new.complete(copy_logs(old.storage, new.storage, progress, {}))
     assert_gaps_also_after_a_restart(new, [(0, deleted, RETENTION)])
     assert new.store("a", b"2") == 2
 

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-import signal
-import subprocess
-import sys
 from contextlib import closing
 from itertools import product
 
@@ -20,8 +17,9 @@ from highway.storage.checking.stored_records import iterate_records
 from highway.storage.disk.filesystem import FileSystem
 from tests.cli.data_directory import NoTimers, flip
 from tests.harness import packets
-from tests.harness.broker_process import ROOT, BrokerProcess
+from tests.harness.broker_process import BrokerProcess
 from tests.harness.commands import highway
+from tests.harness.killed_command import is_killed_at
 from tests.harness.log_reader import read_log
 from tests.harness.raw_client import close_all
 from tests.jetstream.harness import JetStreamHarness
@@ -34,32 +32,13 @@ LOGS = [
     for name in ("a", "b")
 ]
 
-# Runs `highway migrate`, and kills the process before the n-th call of a function.
-KILLED = """
-import os, signal, sys
-from highway.cli.main import run
-from highway.importing import migration
-
-name, left, *words = sys.argv[1:]
-function, left = getattr(migration, name), int(left)
-
-def killing(*arguments, **options):
-    global left
-    left -= 1
-    if not left:
-        os.kill(os.getpid(), signal.SIGKILL)
-    return function(*arguments, **options)
-
-setattr(migration, name, killing)
-run(words)
-"""
 MOMENTS = [
-    ("_copy_logs", 1),
-    ("encode_record", 1500),
-    ("encode_record", 5500),  # in the second log
-    ("_put", 4),
-    ("_compare", 1),
-    ("_mark", 2),
+    "importing.migration.moves.copy_logs@1",
+    "storage.segment.records.encode_record@1500",
+    "storage.segment.records.encode_record@5500",  # in the second log
+    "importing.migration.state.put@3",
+    "importing.migration.moves.compare@1",
+    "importing.migration.moves._mark@2",
 ]
 
 
@@ -181,9 +160,7 @@ def test_a_named_group_keeps_its_jobs_in_a_migration_to_a_cluster_and_back(tmp_p
 
 
 def kill_at(moment, old, new):
-    words = [*map(str, moment), "migrate", "--from", old.config, "--to", new.config]
-    killed = subprocess.run([sys.executable, "-c", KILLED, *words], capture_output=True, check=False, cwd=ROOT)
-    assert killed.returncode == -signal.SIGKILL, (moment, killed)
+    assert is_killed_at(f"highway.{moment}", "migrate", "--from", old.config, "--to", new.config), moment
 
 
 def contents(directory):
@@ -246,16 +223,20 @@ def test_a_target_with_other_data_is_refused_and_left_as_it_is(tmp_path, server)
 
 
 def test_unsupported_migrations_are_refused_before_anything_is_copied(tmp_path, server):
-    cluster = broker(tmp_path / "new", server)
-    for name, settings, why in (
-        ("compact", {"cleanup": "compact"}, "plant: `cleanup: compact` can't be moved"),
-        ("topics", {"per_topic": True}, "plant: the logs of `per_topic: true` can't be moved"),
+    entry = {"topic": "plant/#", "log": "plant"}
+    cluster = broker(tmp_path / "new", server, topics=[entry])
+    for name, settings, topics, why in (
+        ("compact", {"cleanup": "compact"}, ["1"], "quiet topics (keep `cleanup: compact` in the new configuration)"),
+        ("many", {"per_topic": True}, range(101), "has created 101 logs, and a cluster can take 100 (keep this broker"),
+        ("long", {"per_topic": True}, ["ü" * 38], "is too long for a NATS stream (keep this broker"),
     ):
-        old = broker(tmp_path / name, topics=[{"topic": "plant/#", "log": "plant", **settings}])
-        with old:
-            old.client("publisher").publish("plant/1", b"1")
+        old = broker(tmp_path / name, topics=[entry | settings])
+        with old, old.client("publisher") as publisher:
+            for topic in topics:
+                publisher.publish(f"plant/{topic}", b"1")
         assert_refused(old, cluster, 1, why)
         assert_refused(old, old, 1, "both configurations have `storage.engine: embedded`")
+    assert server.state()["streams"] == 0
     assert_refused(broker(tmp_path / "unused"), cluster, 1, "has no messages and no sessions (check --from)")
     cluster.config.write_text("storage: {engine: jetstream}")
     assert migrate(old, cluster).code == 2

@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from functools import partial
 from pathlib import Path
 
 import click
@@ -44,7 +45,7 @@ def migrate(source: Path | None, target: Path, config_file: Path | None) -> int:
     old, new = _settings_of(source or config_file), _settings_of(target)
     started = time.monotonic()
     with keeping_owner(old.data_dir), keeping_owner(new.data_dir):
-        moved = asyncio.run(run_migration(old, new, progress))
+        moved = asyncio.run(run_migration(old, new, progress, partial(say, err=True)))
     seconds = time.monotonic() - started
     fields = {**moved._asdict(), "logs": [log._asdict() for log in moved.logs], "seconds": round(seconds, 3)}
     state = f"{moved.sessions:,} sessions and {moved.retained:,} retained messages"

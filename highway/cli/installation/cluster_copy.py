@@ -7,12 +7,14 @@ import re
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from highway.cli.console.output import progress
+from highway.cli.console.terminal import say
 from highway.config import Settings, Source
 from highway.config.last_run import LAST_GOOD
 from highway.errors import ConfigError
@@ -76,4 +78,4 @@ def move_to_cluster(directory: Path, settings: Settings) -> None:
     """Copy a data directory to an empty cluster. Raises StorageError."""
     from highway.importing.migration import in_directory, migrate  # noqa: PLC0415  slow to import
 
-    asyncio.run(migrate(in_directory(settings, directory), settings, progress))
+    asyncio.run(migrate(in_directory(settings, directory), settings, progress, partial(say, err=True)))
