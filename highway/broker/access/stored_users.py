@@ -1,6 +1,7 @@
 """Users that were created through the API. Like bans, they are part of the stored state.
 
-    Y/<user>    when the user was created and last rotated, and the hashes of its secrets, oldest first (JSON)
+    Y/<user>    when the user was created and last rotated, and the hashes of its secrets, oldest first (JSON).
+                With claims, also `claims` (see `stored_claims`) and `reduced_ms`, whose times are commit times
     y/<user>    the hash of the newest secret that it has logged in with after a rotation
 
 A rotation adds a secret. An older secret becomes invalid when a newer one is used, or at its deadline. So a device that
@@ -8,6 +9,8 @@ has slept through several rotations can log in with whichever secret has reached
 
 Only operators write Y/, and only logins give y/ a value. The keys are separate because the last write of a key wins in
 a cluster. With a single key, a login at one node could undo a removal or a rotation at another node.
+
+The claims share the key Y/, so that a release without claims keeps them at a rotation, and removes them with the user.
 
 A secret is random and too long to guess, so its hash needs no salt and no rounds.
 """
@@ -21,11 +24,13 @@ from typing import Any, NamedTuple, TypeAlias
 
 from pydantic_core import from_json, to_json
 
+from highway.broker.small_mappings import NO_ITEMS
 from highway.clock import Clock
 from highway.errors import StorageError
 from highway.foundations.stored_keys import STORED_USER, USED_SECRET
 from highway.storage import Durability, Engine
 
+from .stored_claims import ALWAYS, StoredClaims
 from .urgent_state import UrgentState
 
 MAX_SECRETS = 8  # limit per user, because a program may keep rotating the secret of a device that never returns
@@ -86,6 +91,24 @@ class StoredUsers:
         start = next((place for place, (digest, _) in enumerate(secrets) if digest.encode() == used), 0)
         return secrets[start:]
 
+    def claims_of(self, name: str | None) -> StoredClaims:
+        """Return a user's claims, which are empty if `name` is no stored user."""
+        return StoredClaims(self._field(name, "claims") or {})
+
+    def reduced_ms(self, name: str | None) -> int | None:
+        """Return the commit time at which a user last lost a value of a claim, or None."""
+        reduced_ms: int | None = self._field(name, "reduced_ms")
+        return reduced_ms
+
+    def has_changed_claims(self, name: str | None) -> bool:
+        """Return whether a user has lost a value of a claim, or has one that doesn't cover all stored messages."""
+        starts = (start_ms for values in self.claims_of(name).values() for start_ms in values.values())
+        return any(start_ms != ALWAYS for start_ms in starts) or self.reduced_ms(name) is not None
+
+    def _field(self, name: str | None, key: str) -> Any:
+        value = None if name is None else self._users.get(name)
+        return None if value is None else from_json(value).get(key)
+
     # Logins.
 
     def is_correct(self, name: str, password: bytes) -> bool | None:
@@ -121,13 +144,27 @@ class StoredUsers:
 
     # Changes.
 
-    def add(self, secrets: Mapping[str, str]) -> None:
-        """Create users. `secrets` maps each name to its secret."""
+    def add(self, secrets: Mapping[str, str], claims: Mapping[str, StoredClaims] = NO_ITEMS) -> None:
+        """Create users. `secrets` maps each name to its secret. The caller applies `claims` to the users' sessions."""
         now_ms = self._clock.now_ms()
-        rows = {
-            name: to_json({"since_ms": now_ms, "rotated_ms": None, "secrets": [(_hash(secret.encode()), None)]})
-            for name, secret in secrets.items()
-        }
+        rows = {}
+        for name, secret in secrets.items():
+            row: dict[str, Any] = {"since_ms": now_ms, "rotated_ms": None, "secrets": [(_hash(secret.encode()), None)]}
+            if claims.get(name):
+                row["claims"] = claims[name]
+            rows[name] = to_json(row)
+        self._users.put(rows)
+
+    def set_claims(self, claims: Mapping[str, StoredClaims]) -> None:
+        """Replace the claims of existing users, by name. The caller applies them to the users' sessions."""
+        rows = {}
+        for name, new in claims.items():
+            row = self._row(name)
+            assert row is not None
+            lost = self.claims_of(name).without(new.as_lists())
+            if lost:
+                row["reduced_ms"] = self._storage.time.now_ms()
+            rows[name] = to_json(row | {"claims": new})
         self._users.put(rows)
 
     def rotate(self, secrets: Mapping[str, str], until_ms: int | None) -> None:
