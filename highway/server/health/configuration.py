@@ -14,7 +14,9 @@ def findings(reloader: Reloader) -> Iterator[HealthFinding]:
     yield from _certificates(reloader)
     if (failure := reloader.failure) is not None:
         text = f"The last reload failed, and the old configuration is still in force: {failure.error}"
-        yield HealthFinding(ProblemKind.FAILED_RELOAD, text, when_ms=failure.when_ms)
+        # Leave the error out of notifications, because it may quote a line of the files.
+        brief = "The last reload failed, so changes don't apply, and the next start may fail; see: highway status"
+        yield HealthFinding(ProblemKind.FAILED_RELOAD, text, when_ms=failure.when_ms, text_to_tell=brief)
     if reloader.shared_topics is not None and (text := reloader.shared_topics.warning):
         yield HealthFinding(ProblemKind.OTHER_TOPICS, as_sentence(text))
     for log, text in reloader.holds.warnings().items():

@@ -10,7 +10,8 @@ from tests.broker.harness import BrokerHarness
 from tests.broker.workers import GROUP, NAMED, finish, publish, skip, worker
 from tests.harness.broker_process import wait_until
 from tests.harness.raw_client import RawClient
-from tests.server.health.examples import member
+from tests.server.health.examples import DENYING, member
+from tests.sinks.mail_server import IGNORE_PGPY
 
 
 @pytest.fixture(autouse=True)
@@ -94,3 +95,62 @@ def test_the_command_frees_a_stopped_group(site, qos, is_dropped, clean):
         (finding,) = site.found(ProblemKind.ORDERED_GROUP_STOPPED)
         site.command(*shlex.split(finding.text.partition("run: highway")[2]))
         assert [job.payload for job in other.messages(3)] == [b"1", b"2", b"3"]
+
+
+def halts(harness):
+    return [finding.kind for finding in groups.halted(harness.broker)]
+
+
+@pytest.mark.parametrize(
+    ("is_named", "failures", "has_worker", "is_notified"),
+    [
+        (True, 0, False, False),
+        (True, 2, False, False),
+        (True, 3, False, True),
+        (True, 9, True, False),
+        (True, 10, True, True),
+        (False, 10, True, False),
+    ],
+)
+def test_a_crash_loop_is_notified_but_a_deployment_is_not(tmp_path, is_named, failures, has_worker, is_notified):
+    harness = BrokerHarness(tmp_path, named_groups=NAMED if is_named else {})
+    absent = harness.connect5("absent", session_expiry_interval=60)  # keeps an unnamed group alive
+    absent.subscribe((GROUP, 1))
+    absent.drop()
+    publish(harness, [0], topic="jobs/customer")
+    for _ in range(failures):
+        worker(harness).drop()
+    if has_worker:
+        worker(harness)
+    assert bool(list(groups.stuck(harness.broker))) == (failures >= 3)
+    assert halts(harness) == [ProblemKind.STUCK_GROUP] * is_notified
+    assert "customer" not in str(list(groups.halted(harness.broker)))
+
+
+def test_a_full_ordered_group_is_notified_only_behind_an_old_job(tmp_path):
+    harness = BrokerHarness(tmp_path, named_groups=NAMED, ordered_groups=frozenset(NAMED))
+    publish(harness, range(9))
+    pod = worker(harness)
+    for _ in range(3):
+        harness.advance(groups.LONG_JOB_S - 1)
+        assert halts(harness) == []
+        finish(pod, pod.message())
+    harness.advance(groups.LONG_JOB_S)
+    assert halts(harness) == [ProblemKind.ORDERED_GROUP_STOPPED]
+    pod.drop()
+    harness.advance(groups.LONG_JOB_S)
+    assert halts(harness) == []  # nightly jobs wait without a worker
+
+
+@IGNORE_PGPY
+@pytest.mark.slow
+def test_unreadable_jobs_are_notified_only_at_the_limit_and_with_a_worker(site, monkeypatch):
+    monkeypatch.setattr(groups, "MAX_HELD_BACK", 2)
+    site.start(groups={"workers": {"topic": "meter/+"}}, auth=DENYING)
+    with member(site):
+        site.publish(1, topic="meter/secret")
+        wait_until(lambda: site.found(ProblemKind.GROUP_HOLDS_BACK))
+        assert site.call(site.health.to_notify) == []
+        site.publish(2, topic="meter/secret")
+        wait_until(lambda: site.call(site.health.to_notify))
+    wait_until(lambda: not site.call(site.health.to_notify))
