@@ -25,6 +25,7 @@ bridges:
       # - {from: "plant/solar/#", to: "site7/%t", send: latest} # only each topic's last value of an interval
       - {from: "plant/#", to: "site7/%t"} # plant/press/temperature becomes site7/plant/press/temperature
       - 'commands/# in 1 "" site7/' # site7/commands/press becomes commands/press here
+      # - {from: "$highway/alarms/$SYS/health", to: "site7/%t"} # a full disk or a loss raises an alarm at the centre
     # rate_limit: 64KiB/s # leave bandwidth for others on a slow link
     # On a metered link, collect the readings and send them together. Read docs/metered-links.md first.
     # send_interval: 5m
@@ -33,6 +34,8 @@ bridges:
 topics:
   # A message with `send: immediately` takes the waiting messages of its log along, so give it another log.
   # - {topic: "plant/door/#", log: doors, retention: 30d}
+  # Fast values with `send: latest` split the other readings of their log into small bundles, which compress badly.
+  # - {topic: "plant/solar/#", log: solar, sync_interval: 10s, retention: 30d, segment_bytes: 8MiB}
   - topic: plant/#
     log: plant
     # After a power cut, readings of the last 10 seconds may be missing. `durability: SAFE` loses none, but each message costs a

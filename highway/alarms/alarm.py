@@ -7,10 +7,10 @@ from typing import Any, NamedTuple, TypeAlias
 
 from pydantic_core import from_json
 
-from highway.broker.access.authorisation import ALARMS
+from highway.broker.access.authorisation import ALARMS, HEALTH_ALARMS
 from highway.mqtt.topics import matches
 
-from .kinds import CLEARED, KINDS, MISSING, OK, UNWATCHED, AlarmKind, condition_of, kind_of
+from .kinds import CLEARED, HEALTH, KINDS, MISSING, OK, UNWATCHED, AlarmKind, condition_of, kind_of
 
 # Size limits for parsing, because any client may have published on a gateway's alarm topics. Real alarms are far
 # smaller.
@@ -59,14 +59,19 @@ class Alarm(NamedTuple):
         return self.state not in CLEARED
 
     @property
+    def is_of_health(self) -> bool:
+        """Whether the alarm reports a gateway's health problem."""
+        return bool(self.field) and self.topic_name.endswith(HEALTH_ALARMS)
+
+    @property
     def kind(self) -> AlarmKind:
         """The kind of an open alarm."""
-        return kind_of(self.state, self.field)
+        return HEALTH if self.is_of_health else kind_of(self.state, self.field)
 
     @property
     def condition(self) -> str:
-        """What is wrong, such as `above -15 °C`."""
-        return condition_of(self.state, self.limit, self.unit)
+        """What is wrong, such as `above -15 °C`; "" for a health problem, which has no rule."""
+        return HEALTH.condition if self.is_of_health else condition_of(self.state, self.limit, self.unit)
 
     def continues(self, earlier: "Alarm") -> bool:
         """Return whether this message repeats the alarm `earlier`, as happens when a `missing` alarm clears."""

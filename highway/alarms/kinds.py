@@ -63,6 +63,10 @@ KINDS = {
     ),
 }
 
+# A gateway's health problem is an `equals` alarm, whose field names the problem and whose value describes it.
+_UNHEALTHY = "{sensor}: {value} (since {since})."
+HEALTH = AlarmKind(label="on a gateway's health", condition="", sentence=_UNHEALTHY, reminder=_UNHEALTHY)
+
 # Generic wording for unknown kinds of alarms, which a gateway with a newer release may send.
 _UNKNOWN_ON_FIELD = AlarmKind(
     label="of another kind",
@@ -93,5 +97,7 @@ def condition_of(state: str, limit: object, unit: str | None) -> str:
 
 def describe_alarm(alarm: Mapping[str, Any]) -> str:
     """Return the field and the condition of an alarm as the API lists it, such as `temp above -15 °C`."""
-    condition = condition_of(alarm["state"], alarm["limit"], alarm["unit"])
-    return f"{alarm['field']} {condition}" if alarm["field"] else condition
+    condition = alarm.get("condition")
+    if condition is None:
+        condition = condition_of(alarm["state"], alarm["limit"], alarm["unit"])
+    return " ".join(filter(None, [alarm["field"], condition]))

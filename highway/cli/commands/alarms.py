@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from highway.alarms.kinds import describe_alarm
+from highway.alarms.kinds import HEALTH, describe_alarm
 from highway.broker.access.authorisation import ALARMS
 from highway.cli.clients.admin_socket import ask, check_topic_filter
 from highway.cli.console.exits import CommandError, Exit
@@ -106,16 +106,18 @@ def _row(alarm: Row) -> dict[str, str]:
     is_open = alarm["until_ms"] is None
     until_ms = time.time() * 1000 if is_open else alarm["until_ms"]
     by_person = f" by {alarm['acknowledged_by']}" if "acknowledged_by" in alarm else ""
+    is_of_health = alarm.get("condition") == HEALTH.condition
     notes = {
         "urgent": alarm["urgent"],
         f"acknowledged{by_person}": alarm["acknowledged_ms"] is not None,
         f"muted until {_time(alarm['muted_until_ms'] or 0)}": alarm["muted_until_ms"] is not None,
+        _value(alarm["value"]): is_of_health,  # a whole sentence would widen the VALUE column of all rows
     }
     return {
         "STATE": "open" if is_open else "ended",
         "TOPIC": alarm["topic"],
         "ALARM": describe_alarm(alarm),
-        "VALUE": _value(alarm["value"]),
+        "VALUE": "-" if is_of_health else _value(alarm["value"]),
         "CURRENT": _current(alarm.get("current")),
         "SINCE": _time(alarm["since_ms"]),
         "FOR": span(max(0, until_ms - alarm["since_ms"]) / 1000),

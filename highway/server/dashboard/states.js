@@ -38,9 +38,9 @@ export function warningsOf({ bad, pending }) {
   return lines.map((line) => h("div", { class: "warned" }, line));
 }
 
-// Such as "temp above -15 °C · urgent · began 12 min ago".
+// Such as "temp above -15 °C · urgent · began 12 min ago". A gateway's health problem has a text instead of a condition.
 export function alarmText(alarm) {
-  const { since, urgent } = alarm;
-  const parts = [alarmWords(alarm), urgent && "urgent", `began ${ago(since)}`];
+  const { condition, value, since, urgent } = alarm;
+  const parts = [condition ? alarmWords(alarm) : value, urgent && "urgent", `began ${ago(since)}`];
   return parts.filter(Boolean).join(" \u00b7 ");
 }

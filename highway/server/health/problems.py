@@ -52,6 +52,12 @@ class HealthProblem:
     told: dict[tuple[Hashable, str, bool], float] = field(default_factory=dict)
     # Sink name -> when its last delivered alert was queued. Used only for site-wide problems.
     delivered: dict[str, float] = field(default_factory=dict)
+    is_forwarded: bool = False  # a bridge has sent it as an alarm
+
+    def has_lasted(self, now: float) -> bool:
+        """Return whether the problem has outlasted the notification delay of its kind."""
+        delay_s = self.finding.kind.row.notify_after_s
+        return delay_s is not None and now - self.began_at >= delay_s
 
 
 class HealthProblems:
@@ -110,16 +116,20 @@ class HealthProblems:
         for all_clear in [all_clear for all_clear in self._open if all_clear not in current]:
             self._note_absence(self._open[all_clear], listeners, now, sender)
 
+    @property
+    def open(self) -> list[HealthProblem]:
+        """The current problems, and those that await their all-clear."""
+        return list(self._open.values())
+
     def pending_s(self, now: float) -> dict[str, float]:
         """Return how long each current problem has lasted whose alert isn't due yet, by its all-clear text."""
         current = {all_clear: problem for all_clear, problem in self._open.items() if problem.gone_at is None}
         return {all_clear: now - one.began_at for all_clear, one in current.items() if not self._is_due(one, now)}
 
     def _is_due(self, problem: HealthProblem, now: float) -> bool:
-        row = problem.finding.kind.row
-        if row.is_of_site and self._store is None:
+        if problem.finding.kind.row.is_of_site and self._store is None:
             return False
-        return row.notify_after_s is not None and now - problem.began_at >= row.notify_after_s
+        return problem.has_lasted(now)
 
     def _notify(
         self, problem: HealthProblem, findings: list[HealthFinding], listeners: Listeners, now: float, sender: str
@@ -155,7 +165,7 @@ class HealthProblems:
         if problem.gone_at is None:
             problem.gone_at = now
         _, count = self._ended.get(all_clear, (now, 0))
-        is_known = bool(problem.told or problem.delivered)
+        is_known = bool(problem.told or problem.delivered or problem.is_forwarded)
         # An unreported problem also stays open for a while, so a bridge that keeps reconnecting counts as one long
         # failure.
         calm_s = CALM_S[min(count, len(CALM_S) - 1)] if is_known else CALM_S[0]

@@ -1,15 +1,17 @@
-"""Run the health checks, and send health alerts through the sinks that deliver alarms. Owner: the event loop."""
+"""Run the health checks, and send health alerts through alarm sinks and bridges. Owner: the event loop."""
 
 import asyncio
 import socket
 from collections.abc import Callable, Hashable
 from functools import partial
 
+from highway.bridge.bridge import Bridge
 from highway.errors import StorageError
 from highway.server.reloader import Reloader
 from highway.tasks import Regular
 
 from .findings import Health
+from .gateway_reports import GatewayReports
 from .pending import PendingProblems
 from .problems import AlertListener, HealthProblems
 from .receipts import Receipts
@@ -18,7 +20,7 @@ LOOK_S = 5.0  # interval between health checks, each of which scans all logs
 
 
 class HealthWatch:
-    """Checks the broker's health periodically, if there is a sink to notify."""
+    """Checks the broker's health periodically, if there is a sink to notify, or a bridge that forwards problems."""
 
     def __init__(self, reloader: Reloader, health: Health, problems: HealthProblems) -> None:
         self._health = health
@@ -30,6 +32,7 @@ class HealthWatch:
         self._pending = PendingProblems(self._core, LOOK_S) if self._core.storage.cluster is None else None
         self._is_in_charge: bool | None = None  # whether this node reported site-wide problems at the last check
         self._looks: Regular | None = None
+        self._reports: GatewayReports | None = None  # None unless this node runs a bridge that forwards the problems
         # Alerts name their sender, because several brokers may notify the same person.
         host, node = socket.gethostname(), self._core.storage.node
         self._sender = f"{host}, node {node}" if node else host
@@ -63,7 +66,10 @@ class HealthWatch:
         listeners: dict[Hashable, AlertListener] = {
             (name, repr(urls.section)): urls for name, urls in reloader.bridges.urls.items() if urls.notifies_of_alarms
         }
-        if not listeners:
+        bridges = [one for one in reloader.bridges.by_name.values() if isinstance(one, Bridge) and one.sends_health]
+        if not bridges:
+            self._reports = None
+        if not bridges and not listeners:
             return
         self._follow_leader()
         found = self._health.to_notify()
@@ -73,6 +79,9 @@ class HealthWatch:
         else:
             self._problems.update(found, listeners, now, self._sender, self._pending.take_earlier_s)
             self._pending.store(self._problems.pending_s(now))
+        if bridges:
+            self._reports = self._reports or GatewayReports(now)
+            self._reports.update(self._problems.open, bridges, now)
 
     def _follow_leader(self) -> None:
         cluster = self._core.storage.cluster

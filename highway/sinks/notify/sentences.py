@@ -34,6 +34,8 @@ def line_of(topic_name: bytes, payload: bytes) -> str:
 
 def _all_clear(alarm: Alarm) -> str:
     """Return the sentence template for a cleared alarm. It omits the alarm's kind, which an all-clear doesn't carry."""
+    if alarm.is_of_health:
+        return '{sensor}: the problem "{field}" is over ({time}).'
     if alarm.field and alarm.value is None:
         return "{sensor}: {field} had an alarm, and is no longer watched ({time})."
     if alarm.field:

@@ -118,4 +118,6 @@ def test_the_comments_of_the_shipped_gateway_work_when_switched_on(tmp_path):
     (tmp_path / "c.yaml").write_text(re.sub(r"# (- \{|send_interval:|keepalive:)", r"\1", shipped))
     settings = Source(tmp_path / "c.yaml", environ={}).load()
     assert settings.warnings == ()
-    assert [rule.send for rule in settings.file.bridges["central"].rules()] == ["immediately", "latest", "all", "all"]
+    health, *others = settings.file.bridges["central"].rules()
+    assert health.sends_health
+    assert [rule.send for rule in others] == ["immediately", "latest", "all", "all"]
