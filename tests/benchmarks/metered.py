@@ -2,6 +2,7 @@
 
 Each bridge has TLS and an emulated link of its own, on which all IP packets of both directions are counted. All bridges
 run at once and in real time: five minutes to settle, and then ten that count. A run fails if too few messages arrive.
+The gateway has the topic entries of docs/metered-links.md, and the bridge with both loads is the guide's own.
 `--scale` shortens all times, and so changes how TCP fills its packets. It needs Linux, /dev/net/tun, `unshare` and `ip`.
 """
 
@@ -25,12 +26,14 @@ import trustme
 import yaml
 
 from highway.cli.steps.load_generator import LoadError
+from highway.config.files.units import parse_duration
 from tests.benchmarks import peers
 from tests.benchmarks.emulated_links import Link, Network, in_private_network
 from tests.benchmarks.running import Running
 from tests.harness import packets
 from tests.harness.broker_process import ROOT, BrokerProcess, free_port
 from tests.harness.certificates import Certificate
+from tests.harness.guides import blocks
 from tests.harness.raw_client import RawClient
 
 MONTH_S = 30 * 86_400
@@ -39,7 +42,18 @@ COUNTED_S = 600  # a multiple of each interval
 STEP_S = {"sensors": 3, "solar": 0.2}  # the time between two devices that publish
 UNREAD_STEPS = 20  # acknowledgements are read this much later, so that a delayed one doesn't slow the load
 TOPICS = {"sensors": 20, "solar": 50}
-MESSAGES_PER_S = {"sensors": 20 / 60, "solar": 50}
+MESSAGES_PER_S = {"sensors": 20 / 60, "solar": 50, "one sensor": 1 / 60, "idle": 0}
+FILTERS = {
+    "sensors": "plant/hall/#",
+    "solar": "plant/solar/#",
+    "one sensor": "plant/hall/climate-00",
+    "idle": "plant/door/#",
+}
+BOTH = "sensors and solar, as in the guide"
+
+_, _BRIDGES, _ENTRIES = map(yaml.safe_load, blocks((ROOT / "docs" / "metered-links.md").read_text("utf-8"), "yaml"))
+GUIDE_BRIDGE = _BRIDGES["bridges"]["central"]
+GUIDE_ENTRIES = _ENTRIES["topics"]
 
 
 class Setup(NamedTuple):
@@ -52,7 +66,7 @@ class Setup(NamedTuple):
     @property
     def name(self):
         words = [self.load]
-        if self.interval_s:
+        if self.interval_s and self.load != BOTH:
             words.append(f"send_interval: {self.interval_s // 60}m, send: {self.send}")
         if self.centre != self.gateway:
             words.append(f"to {self.centre}")
@@ -60,9 +74,17 @@ class Setup(NamedTuple):
 
     @property
     def expected_messages(self):
+        if self.load == BOTH:
+            return Setup("sensors").expected_messages + Setup("solar", self.interval_s, "latest").expected_messages
         if self.send == "latest":
             return TOPICS[self.load] * COUNTED_S / self.interval_s
         return MESSAGES_PER_S[self.load] * COUNTED_S
+
+    def items(self, site):
+        """Return the `topics` of the bridge."""
+        if self.load == BOTH:
+            return json.loads(json.dumps(GUIDE_BRIDGE["topics"]).replace("site7", site))
+        return [{"from": FILTERS[self.load], "to": f"{site}/%t", "send": self.send}, f'commands/# in 1 "" {site}/']
 
 
 SETUPS = [
@@ -78,6 +100,7 @@ SETUPS = [
         Setup(load, 300, "latest", centre="mosquitto"),
     )
 ]
+SETUPS += [Setup(BOTH, parse_duration(GUIDE_BRIDGE["send_interval"]) // 1000), Setup("one sensor"), Setup("idle")]
 
 
 def sensor_messages(step):
@@ -92,7 +115,7 @@ def sensor_messages(step):
         "battery": 99 - number,
         "rssi": round(noise(-60 - number, 2)),
     }
-    return {f"sensors/hall/climate-{number:02}": reading}
+    return {f"plant/hall/climate-{number:02}": reading}
 
 
 def solar_messages(step):
@@ -102,7 +125,7 @@ def solar_messages(step):
     means = {"dc/voltage": 13.2, "dc/current": 26.4, "dc/power": 348, "pv/voltage": 52.8, "pv/power": 366}
     values = {name: round(noise(mean + device, mean / 250), 2) for name, mean in means.items()}
     values |= {"charge": 87.5, "state": 3, "error": 0, "yield/total": 1204.3 + device, "relay/state": 0}
-    return {f"solar/c0619ab12345/charger/{device}/{name}": {"value": value} for name, value in values.items()}
+    return {f"plant/solar/c0619ab12345/charger/{device}/{name}": {"value": value} for name, value in values.items()}
 
 
 def publish(load, ports, scale):
@@ -175,18 +198,15 @@ class Sites:
 
     def _highway_gateway(self):
         shipped = yaml.safe_load((ROOT / "config" / "gateway.yaml").read_text("utf-8"))
-        entries = [shipped["topics"][0] | {"topic": f"{load}/#", "log": load} for load in STEP_S]
+        entries = GUIDE_ENTRIES + shipped["topics"]
         bridges = {
             site: {
                 "addresses": [self._address(site)],
                 "tls": {"cafile": str(self._cafile)},
                 "client_id": site,
                 "send_interval": f"{round(setup.interval_s * self._scale * 1000)}ms",
-                "keepalive": "10m" if setup.interval_s else "1m",
-                "topics": [
-                    {"from": f"{setup.load}/#", "to": f"{site}/%t", "send": setup.send},
-                    f'commands/# in 1 "" {site}/',
-                ],
+                "keepalive": GUIDE_BRIDGE["keepalive"] if setup.interval_s else "1m",
+                "topics": setup.items(site),
             }
             for site, setup in self.setups.items()
             if setup.gateway == "Highway"
@@ -197,7 +217,7 @@ class Sites:
     def _mosquitto_gateway(self):
         bridges = [
             f"connection {site}\naddress {self._address(site)}\nbridge_cafile {self._cafile}\n"
-            f'topic {setup.load}/# out 1 "" {site}/\ntopic commands/# in 1 "" {site}/\n'
+            f'topic {FILTERS[setup.load]} out 1 "" {site}/\ntopic commands/# in 1 "" {site}/\n'
             for site, setup in self.setups.items()
             if setup.gateway == "mosquitto"
         ]
@@ -239,8 +259,9 @@ async def measure(scale):
         await asyncio.sleep(COUNTED_S * scale)
         figures = {}
         for site, setup in sites.setups.items():
-            share = sites.arrived[site] / setup.expected_messages
-            assert share > 0.95 * min(scale, 1), f"{setup.gateway}, {setup.name}: only {share:.0%} have arrived"
+            arrived = sites.arrived[site]
+            needed = 0.95 * min(scale, 1) * setup.expected_messages
+            assert arrived >= needed, f"{setup.gateway}, {setup.name}: only {arrived:,} messages have arrived"
             month_bytes = sites.network.carried_bytes[site] * MONTH_S / COUNTED_S
             figures.setdefault(setup.gateway, {})[setup.name] = round(month_bytes / 1e6, 1)
         await loads

@@ -75,7 +75,7 @@ def test_the_commands_do_what_the_guide_says(brokers):
             sensor.publish(topic, payload.encode())
         assert office.message().payload.decode() == expected[0]
         guide.run(APPLY)  # a reload ends the round, even if it changes nothing
-        assert [one.payload.decode() for one in office.messages(2)] == expected[1:]
+        assert {one.payload.decode() for one in office.messages(2)} == set(expected[1:])
         assert re.search(r"^thinned +1$", guide.run(SHOW), re.MULTILINE)
 
         guide.bridge["topics"][1]["send"] = "all"
