@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Container
+from dataclasses import replace
 from typing import NamedTuple
 
 from highway.broker.access.authentication import Authenticator, Identity
@@ -29,7 +30,7 @@ from highway.broker.access.permission_comparison import has_all_permissions
 from highway.broker.access.rates import ClientRates, rate_key
 from highway.broker.access.token_bucket import TokenBuckets
 from highway.broker.core import Core, serve
-from highway.broker.delivery.paused_subscriptions import change_permissions
+from highway.broker.delivery.paused_subscriptions import change_permissions, pause_revoked
 from highway.broker.logs.router import Router
 from highway.broker.publishing.wills import Wills
 from highway.broker.sessions.session import Session
@@ -38,6 +39,7 @@ from highway.foundations.log_lines import about
 from highway.mqtt import ReasonCode
 
 from .all_sessions import Sessions
+from .claim_changes import ClaimChanges
 from .client import Client
 from .connected_clients import ConnectedClients
 
@@ -81,6 +83,7 @@ class Admission:
         self._wills = wills
         self.authenticator = authenticator
         self.bans = Bans(core.storage)
+        self.claim_changes = ClaimChanges(core, sessions, self._apply_claims)
         self.rates = ClientRates(core)
         self._reconnects = TokenBuckets()  # by `rate_key`
 
@@ -108,10 +111,18 @@ class Admission:
 
     def permissions_for(self, client: Client) -> Permissions | None:
         """Return the permissions of a client, or None if it may do everything."""
-        permissions = self._core.settings.rights_for(client.identity, client.client_id)
+        if self._core.settings.stored_claims:
+            permissions = self._core.settings.rights_for(self._with_stored_claims(client.identity), client.client_id)
+        else:
+            permissions = self._core.settings.rights_for(client.identity, client.client_id)
         if permissions is not None:
             permissions.use_caches(self._core.caches)
         return permissions
+
+    def _with_stored_claims(self, identity: Identity) -> Identity:
+        if not (identity.is_stored or identity.by_certificate):
+            return identity  # a password file, a plugin or a token may give the same name to someone else
+        return replace(identity, claims=self._core.stored_users.claims_of(identity.owner))
 
     def check_order(self, client_id: str, opened_at: float) -> None:
         """Raise ProtocolError if the connection that has a client id was opened after `opened_at`."""
@@ -188,7 +199,9 @@ class Admission:
         if settings.acl is None:
             return True
         if session.owner is not None:
-            earlier = settings.possible_rights(session.owner, session.user, session.client_id, session.claims)
+            earlier = settings.possible_rights(
+                session.owner, session.user, session.client_id, session.expected_claims()
+            )
         elif session.listener:
             earlier = [settings.rights_for(Identity(session.user, listener=session.listener), session.client_id)]
         else:
@@ -216,6 +229,19 @@ class Admission:
         client.recipient.session.logged_in(client.identity)
         self._wills.note_identity(client.client_id, client.identity)
         client.publisher.forget_topics()
+
+    def _apply_claims(self, session: Session) -> None:
+        """Update what was computed from the stored claims of a session's user."""
+        if self._sessions.get(session.client_id) is not session:
+            return  # the session has ended, or moved to another node
+        client = self._clients.get(session.client_id)
+        if client is None:
+            for member in session.subscriptions.groups.values():
+                member.changed()
+            return
+        serve(client, self._refresh_permissions_of, client)
+        if session.connection is not None:
+            pause_revoked(session.connection)
 
     def disconnect_unknown_users(self) -> None:
         """Disconnect the clients that could not log in again in the same way; their sessions stay."""

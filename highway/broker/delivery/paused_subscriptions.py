@@ -17,6 +17,7 @@ from highway.broker.access.authorisation import Permissions
 from highway.broker.sessions import positions
 from highway.broker.sessions.online_reader import online_part
 from highway.broker.sessions.recipient import Recipient
+from highway.broker.sessions.revoked_subscriptions import revoked_subscriptions
 
 from .redelivery import resend_withheld
 
@@ -32,6 +33,17 @@ def change_permissions(recipient: Recipient, permissions: Permissions | None) ->
     if subscriptions.ordinary.paused_subscriptions:
         # Resume at once. Otherwise an overlapping subscription may get a live message, and the resumed one gets it again.
         settle_permissions(recipient)
+
+
+def pause_revoked(recipient: Recipient) -> None:
+    """Have the next delivery pause the revoked subscriptions of readers that are behind.
+
+    Without this, a subscription is paused only at its first denied message. If retention has deleted that message, it
+    would count as missed.
+    """
+    revoked = [one for online in recipient.due for one in revoked_subscriptions(online.reader)]
+    if lost := [one.name for one in revoked if not one.is_paused]:
+        recipient.recheck(lost)
 
 
 def settle_permissions(recipient: Recipient) -> None:
