@@ -19,10 +19,11 @@ from collections.abc import Awaitable, Callable, Generator, Hashable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from types import coroutine
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 from highway.clock import Clock
 from highway.errors import StorageError
+from highway.foundations.waiting_line import WaitingLine
 from highway.storage import Log, RecordBatch
 
 T = TypeVar("T")
@@ -142,35 +143,50 @@ MAX_READS = 8
 Done: TypeAlias = "Callable[[RecordBatch | StorageError], None]"
 
 
-class _ReadRequest(NamedTuple):
+@dataclass(slots=True, eq=False)
+class _ReadRequest:
     """The arguments of one `ReadSlots.load`."""
 
     log: Log
     offset: int
     topics: frozenset[bytes]
     done: Done
+    token: object
     has_followed: bool = False  # whether the request has already waited for another read of its position
+
+    def cached_batch(self) -> RecordBatch | None:
+        return self.log.read(self.offset) if self.offset >= self.log.log_start_offset else None
 
 
 class ReadSlots:
-    """The read slots, and the requests that wait for one, in the order of their arrival."""
+    """The read slots, and the requests that wait for one."""
 
-    def __init__(self) -> None:
+    def __init__(self, now: Callable[[], float]) -> None:
         self._free = MAX_READS
         self._serving = False
-        self._waiting: deque[_ReadRequest] = deque()
+        self._waiting: WaitingLine[_ReadRequest] = WaitingLine(now)
+        # Requests whose batch another read has just cached. They go first, before further reads evict that batch.
+        self._cached: deque[_ReadRequest] = deque()
+        self._unstarted: dict[object, _ReadRequest] = {}  # by token
         # Reads in progress by (log, offset), each with the other requests for that position. Those requests wait for
         # the read, and then usually find the batch in the cache. A search of the topic index caches nothing for other
         # readers, so each request waits only once. Otherwise, a fleet at one position would read one by one.
         self._reading: dict[tuple[Log, int], list[_ReadRequest]] = {}
 
-    def load(self, log: Log, offset: int, topics: frozenset[bytes], done: Done) -> None:
+    def load(self, log: Log, offset: int, topics: frozenset[bytes], done: Done, token: object) -> None:
         """Read like `Log.load` when a slot is free.
 
-        `done` is called with the slot held. The caller must call `release` afterwards.
+        `done` is called with the slot held. The caller must call `release` afterwards. `token` is a unique object
+        that names the request for `cancel`.
         """
-        self._waiting.append(_ReadRequest(log, offset, topics, done))
+        request = self._unstarted[token] = _ReadRequest(log, offset, topics, done, token)
+        self._waiting.join(request)
         self._serve()
+
+    def cancel(self, token: object) -> None:
+        """Drop a request that has no slot yet, so that the disk doesn't work for a sensor that has gone."""
+        if request := self._unstarted.pop(token, None):
+            self._waiting.leave(request)
 
     def release(self) -> None:
         """Release a slot, and start the next waiting request."""
@@ -182,35 +198,43 @@ class ReadSlots:
             return  # a re-entrant call from a `done` callback; the running loop will use the freed slot
         self._serving = True
         try:
-            while self._free and self._waiting:
-                self._start(self._waiting.popleft())
+            while self._free and (self._cached or self._waiting):
+                self._start(self._cached.popleft() if self._cached else self._waiting.pop())
         finally:
             self._serving = False
 
     def _start(self, request: _ReadRequest) -> None:
-        log, offset, topics, done, has_followed = request
-        following = self._reading.get((log, offset))
-        if following is not None and not has_followed:
-            following.append(request._replace(has_followed=True))
+        if request.token not in self._unstarted:
+            return  # it was cancelled while it followed another read
+        following = self._reading.get((request.log, request.offset))
+        if following is not None and not request.has_followed:
+            request.has_followed = True
+            following.append(request)
             return
+        del self._unstarted[request.token]
         self._free -= 1
-        batch = log.read(offset) if offset >= log.log_start_offset else None
+        batch = request.cached_batch()
         if batch is not None:
-            done(batch)
-        elif has_followed:
-            log.load(offset, done, topics)
+            request.done(batch)
+        elif request.has_followed:
+            request.log.load(request.offset, request.done, request.topics)
         else:
             self._read_for_all(request)
 
     def _read_for_all(self, request: _ReadRequest) -> None:
-        log, offset, topics, done, _ = request
+        position = request.log, request.offset
 
         def read(result: RecordBatch | StorageError) -> None:
-            self._waiting.extendleft(reversed(self._reading.pop((log, offset))))
-            done(result)
+            followers = self._reading.pop(position)
+            if followers and request.cached_batch() is not None:
+                self._cached += followers
+            else:
+                for follower in followers:
+                    self._waiting.join(follower)
+            request.done(result)
 
-        self._reading[log, offset] = []
-        log.load(offset, read, topics)
+        self._reading[position] = []
+        request.log.load(request.offset, read, request.topics)
 
 
 @coroutine

@@ -145,7 +145,7 @@ class Loader:
                 self._request = None
                 consumer.wake()
 
-        core.reads.load(self.feed.log, offset, topic_filters, partial(serve, consumer, loaded))
+        core.reads.load(self.feed.log, offset, topic_filters, partial(serve, consumer, loaded), request)
 
     def release(self) -> None:
         """Drop the loaded batch, and release its read slot for other readers."""
@@ -155,5 +155,8 @@ class Loader:
 
     def cancel(self) -> None:
         """Ignore the result of a read that is in progress or not used yet."""
-        self._request, self.has_failed = None, False
+        if self._request is not None:
+            self._consumer.core.reads.cancel(self._request)
+            self._request = None
+        self.has_failed = False
         self.release()
