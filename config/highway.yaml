@@ -72,7 +72,7 @@ auth:
   #   audience: highway
   # plugins: # of amqtt, for users that are not in the password file; {file: ...} reads a secret from a file
   #   amqtt.contrib.jwt.UserAuthJwtPlugin: {secret_key: {file: jwt.key}, user_claim: sub}
-  plugin_timeout: 5s # if a plugin takes longer, the client is refused
+  plugin_timeout: 5s # for one decision, without the wait behind others
   plugin_cache: 1m # how long decisions of plugins are remembered
   # Access rules (ACL). The first match decides; without a match, access is denied. The permissions:
   #   publish    messages, and the will of a connection
@@ -113,7 +113,8 @@ limits:
   # Maximum connections from one IP address. Don't lower this limit if clients share an address through Docker's
   # proxy, NAT or a load balancer.
   max_connections_per_address: 10000
-  # Timeout for receiving a complete CONNECT packet, including the TLS and WebSocket handshakes.
+  # Timeout for receiving a complete CONNECT packet, including the TLS and WebSocket handshakes. Waiting for the
+  # broker to start a handshake or to check a login doesn't count.
   connect_timeout: 10s
   # Maximum size of a CONNECT packet, including the password (or JWT) and the Last Will (LWT).
   max_connect_packet: 64KiB

@@ -67,6 +67,8 @@ class Counters:
     limited: Counter[str] = field(default_factory=Counter)  # how often each limit was reached, by configuration key
     live_switches: int = 0  # changes of subscriptions from CATCHUP to LIVE
     loads: _Loads = field(default_factory=_Loads)
+    logins_abandoned: int = 0  # connections that their clients closed while they waited for the broker
+    logins_waiting: int = 0  # current number of connections that wait for the broker before their login
     malformed_packets: int = 0  # connections closed because of a protocol error
     messages_received: int = 0  # control packets of every type
     offset_not_found: int = 0  # fetches of an offset that does not exist, by MQTT or HTTP

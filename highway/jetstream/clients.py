@@ -147,7 +147,9 @@ class Clients:
 
         async def request(seconds: float) -> None:
             # Skip finished and abandoned logins, whose requests could close a newer connection of the same client.
-            if asked := [search for search in searches if self._is_open(search) and search.is_wanted()]:
+            # Ask even if none is left, so that impatient clients don't restart the wait for a dead node.
+            asked = [search for search in searches if self._is_open(search) and search.is_wanted()]
+            if any(map(self._is_open, searches)):
                 answers.update(zip(asked, await self._request(node, asked, seconds), strict=False))
 
         try:
@@ -196,7 +198,7 @@ class Clients:
 
         Before returning, read the streams as far as that node has read them. If reading fails, the result is empty.
         """
-        view = min(search.view for search in searches)
+        view = min((search.view for search in searches), default=0)
         can_take = self._can_store and self._nodes.refusal is None and not self.is_leaving
         request = [self._node.node, view, can_take, [search.wish for search in searches]]
         answers, number, sequences, mark = await self._calls.call(node, "clients", request, seconds)

@@ -32,6 +32,11 @@ connections: gauge, connections
     Open MQTT connections (connected clients), including connections that have not sent CONNECT yet.
 connects_total{result}: counter, packets
     CONNECT packets that the broker answered. `result` is `accepted` or the reason code of the refusal.
+logins_waiting: gauge, connections
+    Connections that wait for the broker before their login: for a TLS handshake, a connect rate, a password check, a
+    plugin or another node.
+logins_abandoned_total: counter, connections
+    Connections that their clients closed while they waited. Devices that vanish without closing are not counted.
 publish_received_total{qos, log}: counter, messages
     Incoming messages accepted into a log. Use `rate()` for the message rate. Rejected messages and duplicates are not
     counted.

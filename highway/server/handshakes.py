@@ -16,11 +16,14 @@ from collections.abc import Callable
 from functools import partial
 from queue import SimpleQueue
 
+from highway.foundations.waiting_line import WaitingLine
+
+from .limits import ConnectionSlot, ConnectionSlots
+
 # More threads would complete handshakes faster than the event loop can serve the new clients.
 MAX_THREADS = 4
-# While more handshake steps than this are queued, listeners with TLS leave new connections in the kernel, where their
-# `connect_timeout` hasn't begun. Otherwise the handshakes of a large fleet would all start, and time out together.
-MAX_WAITING_STEPS = 64
+# At most so many first steps are queued for each thread, because the later steps of other handshakes wait behind them.
+FIRST_STEPS_PER_THREAD = 8
 
 
 class Handshake:
@@ -53,15 +56,29 @@ class Handshake:
 class HandshakeThreads:
     """A thread pool that runs queued TLS handshake steps. The threads start when the first step is queued."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, slots: ConnectionSlots) -> None:
         self._loop = loop
+        self._slots = slots
         self._threads: list[threading.Thread] = []
         self._jobs: SimpleQueue[Callable[[], object] | None] = SimpleQueue()  # None ends a thread
+        self._first_steps = 0  # queued or running
+        self.waiting: WaitingLine[ConnectionSlot] = WaitingLine(loop.time)  # connections whose handshake hasn't started
 
     @property
     def is_behind(self) -> bool:
         """Whether so many steps wait that no further handshakes should begin."""
-        return self._jobs.qsize() > MAX_WAITING_STEPS
+        return self._first_steps >= FIRST_STEPS_PER_THREAD * max(1, len(self._threads))
+
+    def first_step(self, handshake: Handshake, done: Callable[[], None]) -> None:
+        """Like `step`, for a new handshake. While `is_behind`, join `waiting` instead."""
+        self.step(handshake, partial(self._after_first_step, done))
+        self._first_steps += 1
+
+    def _after_first_step(self, done: Callable[[], None]) -> None:
+        self._first_steps -= 1
+        while self.waiting and not self.is_behind:
+            self._slots.end_wait(self.waiting.pop())
+        done()
 
     def step(self, handshake: Handshake, done: Callable[[], None]) -> None:
         """Advance a handshake in a thread, then call `done` in the event loop."""

@@ -3,23 +3,25 @@
 Each connection takes a slot when it is accepted, before its TLS handshake. It is half-open until its client has logged
 in. When all slots are taken, or all slots of one IP address, the oldest half-open connection is closed to free one. So
 an attacker who opens connections and sends nothing can't lock clients out: the attacker's idle connections are closed
-before the newer connection of a client that sends its CONNECT at once.
+before the newer connection of a client that sends its CONNECT at once. Connections in a `WaitingLine` are closed
+first, because no work has been done for them yet.
 
 Owner: the event loop.
 """
 
 import ipaddress
 import logging
-from collections.abc import Callable
+from collections import OrderedDict
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
-from highway.broker.access.token_bucket import TokenBuckets
 from highway.broker.core import Core
 from highway.broker.memory_budget import LIMIT
 from highway.config.files.units import format_address
 from highway.foundations.log_lines import about
 from highway.foundations.process import open_file_limit
+from highway.foundations.waiting_line import WaitingLine
 
 logger = logging.getLogger("highway.server")
 
@@ -56,8 +58,16 @@ class ConnectionSlot:
     peer: str  # address and port, for logs
     is_proxy: bool = False  # a proxy's address is exempt from the per-address limits
     opened_at: float = 0.0  # from `Clock.monotonic`, because the event loop's time doesn't advance within a turn
+    queued_s: float = 0.0  # how long the broker has kept the connection waiting before it read any MQTT
     evict: Callable[[], object] = _do_nothing  # closes the connection when its slot is needed for another one
     frame_bytes: int = 0  # size of the incomplete WebSocket frame, after the login
+
+
+class _Place(NamedTuple):
+    """A connection's place in a line."""
+
+    line: WaitingLine[ConnectionSlot]
+    go_on: Callable[[], None]
 
 
 @dataclass(slots=True)
@@ -76,14 +86,16 @@ class ConnectionSlots:
         self._now = core.clock.monotonic
         self._max_open = max_mqtt_connections()
         self._open: set[ConnectionSlot] = set()
-        self._half_open: dict[ConnectionSlot, None] = {}  # oldest first
+        self.half_open: OrderedDict[ConnectionSlot, None] = OrderedDict()  # oldest first
+        self._waiting: set[ConnectionSlot] = set()  # those that wait for the broker, in a line or elsewhere
+        self._in_lines: OrderedDict[ConnectionSlot, _Place] = OrderedDict()  # oldest first
         self._hosts: dict[str, _Host] = {}
         self._buffered: dict[ConnectionSlot, int] = {}  # bytes of incomplete packets, of half-open connections
         # Bytes of incomplete packets of logged-in connections, least recently active connection first.
         self.unfinished: dict[ConnectionSlot, int] = {}
         self._unfinished_bytes = 0
-        self._connect_rates = TokenBuckets()  # by host
         self.buffered_bytes = 0  # sum of `_buffered`
+        self.has_evicted_early = False  # the newest connection has replaced one with over half of its timeout left
 
     def acquire(self, address: tuple[Any, ...], *, is_proxy: bool = False) -> ConnectionSlot | None:
         """Return a slot for a new connection from `address` (of the socket module), or None to refuse it.
@@ -92,23 +104,24 @@ class ConnectionSlots:
         `evict` of the slot at once.
         """
         settings = self._core.settings
+        self.has_evicted_early = False
         slot = ConnectionSlot(host_of(address), format_address(address[0], address[1]), is_proxy, self._now())
         if not is_proxy and not self._has_capacity_at_host(slot):
             return None
         taken = len(self._open)
         is_full = taken >= settings.max_connections or taken >= self._max_open
-        if is_full and not self._free_slot("max_connections", slot, self._half_open):
+        if is_full and not self._free_slot("max_connections", slot, self._in_lines or self.half_open):
             return None
         if not is_proxy:
             self._join_host(slot)
         self._open.add(slot)
-        self._half_open[slot] = None
+        self.half_open[slot] = None
         return slot
 
     def move(self, slot: ConnectionSlot, address: tuple[str, int]) -> bool:
         """Reassign a half-open connection from its proxy's address to its client's. Return False to refuse it."""
         moved = ConnectionSlot(host_of(address), format_address(*address))
-        if slot not in self._half_open or not self._has_capacity_at_host(moved):
+        if slot not in self.half_open or not self._has_capacity_at_host(moved):
             return False
         slot.host, slot.peer, slot.is_proxy = moved.host, moved.peer, False
         self._join_host(slot)
@@ -118,7 +131,8 @@ class ConnectionSlots:
         host = self._hosts.get(slot.host)
         if host is None or host.count < self._core.settings.max_connections_per_address:
             return True
-        return self._free_slot("max_connections_per_address", slot, host.half_open)
+        in_line = next((other for other in host.half_open if other in self._in_lines), None) if self._in_lines else None
+        return self._free_slot("max_connections_per_address", slot, host.half_open if in_line is None else [in_line])
 
     def _join_host(self, slot: ConnectionSlot) -> None:
         host = self._hosts.get(slot.host)
@@ -128,7 +142,7 @@ class ConnectionSlots:
             host.count += 1
             host.half_open[slot] = None
 
-    def _free_slot(self, limit: str, new: ConnectionSlot, candidates: dict[ConnectionSlot, None]) -> bool:
+    def _free_slot(self, limit: str, new: ConnectionSlot, candidates: Collection[ConnectionSlot]) -> bool:
         self._core.counters.limited[limit] += 1
         if not candidates:
             if len(self._open) >= self._max_open:
@@ -138,7 +152,9 @@ class ConnectionSlots:
             logger.warning("refused: %s", why, extra=about(peer=new.peer))
             self._core.note_refusal("", new.peer, f"connection refused: {why}")
             return False
-        self._evict(next(iter(candidates)), f"limits.{limit} is reached")
+        oldest = next(iter(candidates))
+        self.has_evicted_early = self._now() - oldest.opened_at < self.login_timeout_s / 2
+        self._evict(oldest, f"limits.{limit} is reached")
         return True
 
     def _evict(self, slot: ConnectionSlot, why: str) -> None:
@@ -147,16 +163,34 @@ class ConnectionSlots:
         self.release(slot)
         evict()
 
-    def connect_delay_s(self, slot: ConnectionSlot, now: float) -> float:
-        """Return how long to delay a new connection whose address exceeds `connect_rate_per_address`."""
-        settings = self._core.settings
-        if slot.is_proxy or settings.connect_rate_per_address is None:
-            return 0.0
-        delay_s = self._connect_rates.take(slot.host, settings.connect_rate_per_address, 1, now, self.login_timeout_s)
-        if delay_s:
-            self._core.counters.limited["connect_rate_per_address"] += 1
-            logger.info("connection delayed: limits.connect_rate_per_address is reached", extra=about(peer=slot.peer))
-        return delay_s
+    def note_waiting(self, slot: ConnectionSlot) -> None:
+        """Count a half-open connection as waiting for the broker."""
+        if slot in self.half_open:
+            self._waiting.add(slot)
+            self._core.counters.logins_waiting = len(self._waiting)
+
+    def wait_in(self, line: WaitingLine[ConnectionSlot], slot: ConnectionSlot, go_on: Callable[[], None]) -> None:
+        """Put a half-open connection into a line, until its slot is released or `end_wait` calls `go_on`."""
+        if slot in self.half_open:
+            line.join(slot)
+            self._in_lines[slot] = _Place(line, go_on)
+            self.note_waiting(slot)
+
+    def end_wait(self, slot: ConnectionSlot) -> None:
+        """Continue a connection whose turn in its line has come."""
+        place = self._in_lines[slot]
+        self._stop_waiting(slot)
+        try:
+            place.go_on()
+        except Exception:  # a bug must not stop the rest of the line
+            logger.exception("internal error: closing %s", slot.peer)
+            slot.evict()
+
+    def _stop_waiting(self, slot: ConnectionSlot) -> None:
+        self._waiting.remove(slot)
+        self._core.counters.logins_waiting = len(self._waiting)
+        if place := self._in_lines.pop(slot, None):
+            place.line.leave(slot)
 
     @property
     def login_timeout_s(self) -> float:
@@ -201,8 +235,10 @@ class ConnectionSlots:
 
     def logged_in(self, slot: ConnectionSlot) -> None:
         """Mark a connection as no longer half-open, so that it isn't evicted to free a slot for a new one."""
-        if slot in self._half_open:
-            del self._half_open[slot]
+        if slot in self.half_open:
+            del self.half_open[slot]
+            if slot in self._waiting:
+                self._stop_waiting(slot)
             if not slot.is_proxy:
                 del self._hosts[slot.host].half_open[slot]
             if slot in self._buffered:

@@ -170,14 +170,21 @@ class OpenListener:
         self._poller.watch(listening.fileno(), READABLE, partial(self._ready, listening))
 
     def _ready(self, listening: socket.socket, _events: int) -> None:
-        if self.tls is not None and self.handshakes.is_behind:
+        if self.tls is not None and self._is_crowded():
             self._poller.forget(listening.fileno())
             self.handshakes.after_waiting_steps(partial(self._accept_again, listening))
         else:
             self._accept(listening)
 
+    def _is_crowded(self) -> bool:
+        """Return whether new TLS connections should stay in the kernel, because they would only evict each other.
+
+        Old connections are worth evicting: devices that have vanished would otherwise keep all slots.
+        """
+        return self._slots.has_evicted_early and self.handshakes.is_behind
+
     def _accept_again(self, listening: socket.socket) -> None:
-        """Resume accepting. One batch is accepted even if handshakes are backed up, so new clients can't starve."""
+        """Resume accepting. One client is accepted even if handshakes are backed up, so new clients can't starve."""
         if listening.fileno() >= 0:
             self._watch(listening)
             self._accept(listening)
@@ -196,6 +203,8 @@ class OpenListener:
                     self._loop.call_later(ACCEPT_RETRY_S, self._accept_again, listening)
                 return
             self._receive(fd, address if self.settings.socket is None else (UNIX_PEER, 0))
+            if self.tls is not None and self._is_crowded():
+                return
 
     def _receive(self, fd: int, address: tuple[Any, ...]) -> None:
         """Create the `AcceptedSocket` that sets up an accepted socket, or close the socket if it is refused."""
@@ -259,7 +268,7 @@ class Listeners:
         self._connections = connections
         self._report = report
         self._poller = Poller(connections.loop, connections.handle_reads, connections.max_read_delay_ms)
-        self._handshakes = HandshakeThreads(connections.loop)
+        self._handshakes = HandshakeThreads(connections.loop, connections.slots)
         self._open: dict[str, OpenListener] = {}
         self._earlier_trusts: Mapping[str, Trust] = {}  # each listener's `Trust` before the last reload
 

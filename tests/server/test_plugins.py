@@ -23,6 +23,7 @@ from highway.config.access import AuthSettings, PluginSettings
 from highway.metrics import Histogram
 from highway.mqtt import ReasonCode
 from highway.server.access.authenticator import load_authenticator
+from highway.server.access.plugin_questions import Outcome
 from highway.server.access.plugins import PluginHost
 from highway.tasks import Tasks
 from tests.harness import packets, packets5
@@ -96,8 +97,8 @@ def test_a_failing_plugin_denies_the_login_and_affects_no_other_client(tmp_path:
             end = time.monotonic() + 2.5
             while time.monotonic() < end:
                 assert broker.timed(lambda: good.publish("t", b"x", qos=1)) < 0.5
-            for client in bad:
-                assert client.expect(CONNACK) == b"\0\x04"
+            for client, answer in zip(bad, (4, 4, 4, 3, 3), strict=True):
+                assert client.expect(CONNACK) == bytes((0, answer))
                 client.close()
         wait_until(lambda: code(broker.port, "after", username="u", password=b"sesame") == 0, what="a login")
         broker.wait_for_line("plugins refused: no answer to authenticate within 1 s")
@@ -178,9 +179,10 @@ def test_a_failing_topic_plugin_denies_only_the_client_it_was_asked_about(tmp_pa
             bad.send(packets.publish("u/hangs/a", b"x", qos=1, packet_id=1))
             while time.monotonic() < begin + TIMEOUT_S / 2:
                 assert broker.timed(lambda: good.publish("v/a", b"x", qos=1)) < 0.5
-            assert bad.expect(0x40) == b"\0\x01"  # acknowledged and dropped, as 3.1.1 has no other way
+            wait_until(lambda: lines(tmp_path / "record_file").count("bad publish u/hangs/a") == 2)
             assert time.monotonic() - begin >= TIMEOUT_S
-            bad.publish("u/raises", b"x", qos=1)
+        with broker.client("bad", username="u") as bad:
+            bad.publish("u/raises", b"x", qos=1)  # acknowledged and dropped, as 3.1.1 has no other way
             assert bad.subscribe(("u/raises", 1), ("u/fine", 1)) == [0x80, 1]
         with broker.client("watch", username="u") as watch:
             assert watch.subscribe(("$replay/earliest/u/#", 1)) == [1]
@@ -278,7 +280,7 @@ def test_failing_events_are_logged_and_refuse_no_login(
     async def logged(text: str, count: int) -> None:
         await asyncio.to_thread(wait_until, lambda: caplog.text.count(text) == count, what=text)
 
-    async def log_in() -> bool | None:
+    async def log_in() -> Outcome:
         loop = asyncio.get_running_loop()
         host = PluginHost(settings, loop, Tasks(SystemClock()), Histogram())
         await asyncio.to_thread(host.start)
@@ -292,11 +294,11 @@ def test_failing_events_are_logged_and_refuse_no_login(
                 for _ in range(3):
                     client.connected()
                 await logged("no answer to on_broker_client_connected", 3)
-            return await asyncio.wait_for(host.check_login(client, login), PATIENCE_S)
+            return await asyncio.wait_for(host.check_login(client), PATIENCE_S)
         finally:
             await asyncio.to_thread(host.close)
 
-    assert asyncio.run(log_in()) is True
+    assert asyncio.run(log_in()) is Outcome.YES
 
 
 @pytest.mark.parametrize(

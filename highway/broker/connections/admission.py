@@ -12,8 +12,8 @@ If a client id already has a session, the outcome depends on who owns that sessi
 A replaced session ends before the client gets a new one. Every other client is refused, even though the refusal reveals
 that the id is in use.
 
-A connection never takes a client id from a connection that was opened later, because the device has probably abandoned
-the earlier connection and reconnected.
+A connection never logs in after a connection with its client id that was opened later, because the device has probably
+abandoned the earlier connection and reconnected.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ from .all_sessions import Sessions
 from .claim_changes import ClaimChanges
 from .client import Client
 from .connected_clients import ConnectedClients
+from .login_order import LoginOrder
 
 logger = logging.getLogger("highway.broker")
 
@@ -85,6 +86,7 @@ class Admission:
         self.bans = Bans(core.storage)
         self.claim_changes = ClaimChanges(core, sessions, self._apply_claims)
         self.rates = ClientRates(core)
+        self.order = LoginOrder()
         self._reconnects = TokenBuckets()  # by `rate_key`
 
     # Checks for connecting clients, in the order in which `connect.py` calls them.
@@ -101,13 +103,23 @@ class Admission:
         """
         if not client_id:
             return 0.0
-        core, settings = self._core, self._core.settings
+        core = self._core
         key = rate_key(client_id, identity)
-        longest_s = settings.connect_timeout_ms / 1000
-        wait_s = self._reconnects.take(key, settings.reconnect_rate, 1, core.clock.monotonic(), longest_s)
-        if wait_s:
-            core.counters.limited["reconnect_rate"] += 1
-        return wait_s
+        return self._reconnects.try_take(key, core.settings.reconnect_rate, core.clock.monotonic())
+
+    async def wait_to_reconnect(self, key: str, wait_s: float) -> None:
+        """Wait for the result of `reconnect_delay_s`, and only then charge the client's `rate_key`.
+
+        If abandoned attempts were charged, an impatient device would stay in debt for ever.
+        """
+        core = self._core
+        core.counters.limited["reconnect_rate"] += 1
+        await core.sleep(wait_s)
+        longest_s = core.settings.connect_timeout_ms / 1000
+        if behind_others_s := self._reconnects.take(
+            key, core.settings.reconnect_rate, 1, core.clock.monotonic(), longest_s
+        ):
+            await core.sleep(behind_others_s)
 
     def permissions_for(self, client: Client) -> Permissions | None:
         """Return the permissions of a client, or None if it may do everything."""
@@ -125,9 +137,10 @@ class Admission:
         return replace(identity, claims=self._core.stored_users.claims_of(identity.owner))
 
     def check_order(self, client_id: str, opened_at: float) -> None:
-        """Raise ProtocolError if the connection that has a client id was opened after `opened_at`."""
+        """Raise ProtocolError if a connection that was opened after `opened_at` has logged in with this client id."""
         connected = self._clients.get(client_id)
-        if connected is not None and connected.link.opened_at > opened_at:
+        newest = self.order.opened_at.get(client_id, opened_at) if connected is None else connected.link.opened_at
+        if newest > opened_at:
             raise refusal(_OVERTAKEN)
 
     def check_claim(self, claim: Claim) -> str:

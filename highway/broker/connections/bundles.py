@@ -1,7 +1,6 @@
 """Store and acknowledge a bundle: one PUBLISH in which a bridge has packed many messages (`extensions/bundle.py`)."""
 
 import logging
-from collections.abc import Callable
 
 from highway.broker.access.authorisation import Undecided
 from highway.broker.access.rates import ClientRates
@@ -43,10 +42,10 @@ class IncomingBundle:
         self._rates = rates
         self._next_index = 0
         self._refused: dict[int, int] = {}  # the reason code of each refused message, by sequence number
+        self._timed_out: set[bytes] = set()  # the topics about which plugins have given no answer
 
     async def take(self) -> None:
         """Store the messages, in parts if one turn or the rate limits don't allow all, and acknowledge the bundle."""
-        go_on_after: Callable[[Callable[[], None]], object]
         while self._client.publisher is self._publisher:
             await self._publisher.wait_for_storage()
             await self._client.inbox.wait_for_rates(is_message=True)
@@ -55,10 +54,12 @@ class IncomingBundle:
             try:
                 if not self._take_part():
                     return
-                go_on_after = self._core.scheduler.call_soon
             except Undecided as undecided:
-                go_on_after = undecided.ask
-            await wait_for(go_on_after)
+                decide = undecided.decide  # awaited below, because the traceback holds the decoded bundle
+            else:
+                await wait_for(self._core.scheduler.call_soon)
+                continue
+            self._timed_out.update(question.topic for question in await decide())
 
     def _take_part(self) -> bool:
         """Add the next messages to the batch; return whether another part follows. Raises Undecided.
@@ -72,7 +73,9 @@ class IncomingBundle:
             if not requests.producer:
                 raise ProtocolError("a bundle needs a producer", ReasonCode.PAYLOAD_FORMAT_INVALID)
             part = self._next_part(whole)
-            stored, _, refused = self._dispatcher.publish_bundle(part, self._recipient, requests, publisher.route)
+            stored, _, refused = self._dispatcher.publish_bundle(
+                part, self._recipient, requests, publisher.route, self._timed_out
+            )
         except ProtocolError as error:
             self._refuse(error)
             return False

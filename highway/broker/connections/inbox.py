@@ -37,10 +37,11 @@ class Inbox:
         "_go_on",
         "_handle",
         "_ignores_rates",
-        "_is_lost",
         "_rates",
+        "_read_ahead_bytes",
         "_waits_for_rate",
         "has_more",
+        "is_lost",
         "is_open",
         "is_waiting",
         "protocol",
@@ -64,7 +65,8 @@ class Inbox:
         self._go_on: Callable[[object], None] | None = None  # resumes the suspended coroutine
         self._waits_for_rate = False  # the suspended coroutine is in `wait_for_rates`
         self._ignores_rates = False  # True while `hurry` runs
-        self._is_lost = False  # see `end_after_wait`
+        self.is_lost = False  # see `end_after_wait`
+        self._read_ahead_bytes: int | None = None  # see `read_ahead`
 
     def take_plain(self, data: bytes) -> int:
         """Handle a lone PUBACK, or the plain messages at the start of `data`; return the position after them.
@@ -92,7 +94,7 @@ class Inbox:
             return
         self.protocol.receive_data(data)
         if self.is_waiting:
-            client.link.pause_reading()  # further data stays in the network
+            self._limit_reading(client)
         else:
             self._handle_received(client)
 
@@ -148,8 +150,24 @@ class Inbox:
             return
         self._go_on = partial(self.run, task)
         self.is_waiting = True
-        client.link.pause_reading()
+        if self._read_ahead_bytes is None:
+            client.link.pause_reading()
         ask(partial(serve, client, self._resume, self._go_on))
+
+    def read_ahead(self, max_bytes: int) -> None:
+        """Keep reading while the current packet waits, until more than `max_bytes` have followed it.
+
+        Only reading shows that the client has closed its connection.
+        """
+        self._read_ahead_bytes = max_bytes
+        if self._client is not None:
+            self._limit_reading(self._client)
+
+    def _limit_reading(self, client: Client) -> None:
+        if self._read_ahead_bytes is None or self.protocol.undecoded_bytes > self._read_ahead_bytes:
+            client.link.pause_reading()  # further data stays in the network
+        else:
+            client.link.resume_reading()
 
     def _resume(self, go_on: Callable[[object], None], answer: object = None) -> None:
         """Continue the coroutine that waits, and then handle the packets that arrived in the meantime."""
@@ -159,9 +177,10 @@ class Inbox:
         self._stop_waiting()
         go_on(answer)
         if not self.is_waiting and client.recipient is not None:
+            self._read_ahead_bytes = None
             client.link.resume_reading()
             client.link.go_on()
-        if self._is_lost and not self.has_more:  # otherwise the link reports the loss again, after the last packet
+        if self.is_lost and not self.has_more:  # otherwise the link reports the loss again, after the last packet
             client.connection_lost()
 
     def _stop_waiting(self) -> None:
@@ -170,7 +189,7 @@ class Inbox:
 
     def end_after_wait(self) -> None:
         """Note that the connection was lost during a wait. The client ends once its received packets are handled."""
-        self._is_lost = True
+        self.is_lost = True
 
     def close(self) -> None:
         """Drop all unhandled packets, and the coroutine that waits, because the client has ended."""

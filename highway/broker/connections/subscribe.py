@@ -38,6 +38,7 @@ MAX_QUESTIONS = 1000
 # most this number. Beyond that, looking for a change costs as much as subscribing again.
 MAX_CHECKS = 100
 _NO_RETAINED_AGAIN = (1, 2)  # the Retain Handling values that send no retained messages for an existing subscription
+_NO_QUESTIONS: frozenset[Question] = frozenset()
 
 
 class SubscribeHandler:
@@ -61,15 +62,17 @@ class SubscribeHandler:
     async def _subscribe(self, client: Client, recipient: Recipient, packet: SubscribePacket) -> None:
         """Start handling a SUBSCRIBE. The client's next packets wait for this coroutine, but not for the SUBACK."""
         core = self._core
+        timed_out = _NO_QUESTIONS
         while (permissions := recipient.permissions) is not None and permissions.has_authoriser:
             questions = _open_questions(recipient.session, packet, permissions, core.clock.now_ms())
+            questions = [question for question in questions if question not in timed_out]
             if not questions:
                 break
             if len(questions) > MAX_QUESTIONS:
                 why = f"a SUBSCRIBE has {len(questions)} filters for plugins to decide, the limit is {MAX_QUESTIONS}"
                 client.end_because(why, ReasonCode.QUOTA_EXCEEDED)
                 return
-            await wait_for(partial(permissions.ask, questions))
+            timed_out |= await permissions.decide(questions)
 
         if self._changes_nothing(client, recipient, packet):
             # Wait for the storage anyway, because an earlier SUBSCRIBE for these filters may not be stored yet.
@@ -82,7 +85,9 @@ class SubscribeHandler:
         if recipient.bridge >= BridgeKind.BOOKMARKING:
             accepts_anonymous = self._admission.authenticator.accepts_anonymous
             resumption = Resumption(recipient, packet, accepts_anonymous=accepts_anonymous)
-        operation = SubscribeOperation(client, recipient, packet, core, self._router, self._sessions, resumption)
+        operation = SubscribeOperation(
+            client, recipient, packet, core, self._router, self._sessions, resumption, timed_out
+        )
         for feed in self._unknown_logs(recipient.session, packet):
             if not feed.is_known:
                 await wait_for(feed.when_known)

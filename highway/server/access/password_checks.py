@@ -12,6 +12,8 @@ an attacker's address overtakes the names that the attacker has tried.
 After a successful login, a fast digest of the password is cached, and that user needs no further slow hashes. Fast
 hashes, such as those of generated secrets, are checked without a thread.
 
+The password of a device that has given up is still hashed, once no login waits. Its next attempt then finds the cache.
+
 Owner: the event loop; results arrive there.
 """
 
@@ -31,6 +33,8 @@ from highway.config.auth.passwords import Passwords, is_fast, verify_password
 from highway.foundations.process import lower_thread_priority
 
 MAX_THREADS = 4
+# A longer password isn't kept after its client has gone, because no connection limit would bound its memory.
+_MAX_KEPT_PASSWORD_BYTES = 256
 
 
 class _Check(NamedTuple):
@@ -112,6 +116,9 @@ class PasswordChecker:
         # saves 40 ms of hashing per device when a fleet reconnects after a network outage.
         self._key = os.urandom(32)
         self._correct: dict[tuple[str, str], bytes] = {}
+        # Each known user's last unchecked password, by (user, stored hash). Idle threads check these.
+        self._unchecked: dict[tuple[str, str | None], Login] = {}
+        self._of_user: dict[str, dict[_Check, None]] = {}  # the unanswered checks, oldest first
 
     def continue_from(self, earlier: "PasswordChecker") -> None:
         """Inherit the cache of correct passwords from the checker that a reload replaces.
@@ -145,17 +152,27 @@ class PasswordChecker:
         For an unknown user, a decoy hash is checked, so that the timing doesn't reveal which users exist.
         """
         check = _Check(login, user, self._stored(user, login.listener), self._loop.create_future())
+        if check.stored is not None and len(login.password or b"") <= _MAX_KEPT_PASSWORD_BYTES:
+            self._unchecked[user, check.stored] = Login("", user, login.password, listener=login.listener)
         self._waiting.setdefault(login.peer.rpartition(":")[0], _Queue()).add(check)
+        self._of_user.setdefault(user, {})[check] = None
+        check.is_correct.add_done_callback(lambda _: self._forget(check))
         self._start_checks()
         return check.is_correct
 
+    def _forget(self, check: _Check) -> None:
+        del self._of_user[check.user][check]
+        if not self._of_user[check.user]:
+            del self._of_user[check.user]
+
     def _start_checks(self) -> None:
         """Give a check to every idle thread."""
-        while self._idle and self._waiting:
+        while self._idle and (self._waiting or self._unchecked):
             check = self._next()
-            if check.login.is_abandoned or check.is_correct.cancelled():
+            if check.login.is_abandoned or check.is_correct.done():
                 check.is_correct.cancel()
                 continue
+            self._unchecked.pop((check.user, check.stored), None)
             correct = False if self.is_closed else self.is_correct(check.login, check.user)
             if correct is not None:  # another login may have cached this user's password while the check was queued
                 check.is_correct.set_result(correct)
@@ -164,6 +181,9 @@ class PasswordChecker:
                 self._pool.submit(self._hash, check, check.login.password or b"")
 
     def _next(self) -> _Check:
+        if not self._waiting:
+            (user, stored), login = self._unchecked.popitem()
+            return _Check(login, user, stored, self._loop.create_future())
         address, queue = self._waiting.popitem(last=False)
         check = queue.take()
         if queue:
@@ -173,7 +193,7 @@ class PasswordChecker:
     def _hash(self, check: _Check, password: bytes) -> None:
         file = self._of_listeners.get(check.login.listener, self._passwords)
         against = check.stored or ("" if file is None else self._decoys[file.path])
-        correct = not check.login.is_abandoned and bool(against) and verify_password(against, password)
+        correct = bool(against) and verify_password(against, password)
         with contextlib.suppress(RuntimeError):  # the event loop may already be closed
             self._loop.call_soon_threadsafe(self._hashed, check, password, correct and check.stored is not None)
 
@@ -181,6 +201,10 @@ class PasswordChecker:
         self._idle += 1
         if correct and check.stored is not None:
             self._correct[check.user, check.stored] = self._digest(check.user, password)
+            # Later logins now skip the queue, so answer the user's waiting logins first, in their order.
+            for other in self._of_user.get(check.user, ()):
+                if not other.is_correct.done() and self.is_correct(other.login, other.user):
+                    other.is_correct.set_result(True)
         self._start_checks()
         if not check.is_correct.done():
             check.is_correct.set_result(correct)

@@ -2,8 +2,10 @@
 
 `auth: plugins:` lists each plugin's class and its amqtt options. The answers are combined as in amqtt: a login needs at
 least one `True` and no `False` from the authentication plugins, and a topic needs `True` from every topic plugin. A
-login is refused if a plugin raises an exception or times out. The timeout runs on the broker's event loop, so it works
-even if a plugin blocks the plugin thread. The broker caches answers for the `plugin_cache` duration.
+plugin that raises an exception denies. `plugin_questions.py` orders the questions, and decides when they time out.
+
+Decisions are cached for `plugin_cache`: accepted logins here, and topics by each connection. A slow answer may find its
+device gone, so it is also kept here for the device's next attempt.
 
 Plugins get events for start and shutdown of the broker, and for clients that connect, disconnect, subscribe and
 unsubscribe. There are no events for packets and messages, because each would cost more than the broker's own work on a
@@ -19,9 +21,10 @@ import hashlib
 import logging
 import os
 import threading
+import time
 import warnings
-from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections import Counter, OrderedDict
+from collections.abc import Awaitable, Callable, Hashable, Mapping
 from dataclasses import is_dataclass
 from enum import Enum
 from functools import partial
@@ -39,11 +42,13 @@ from amqtt.utils import import_string
 from dacite import Config as Conversion, WrongTypeError, from_dict
 
 from highway.broker.access.authentication import Login
-from highway.broker.access.authorisation import Permission, Question, TopicAuthoriser
+from highway.broker.access.authorisation import Decision, NoAnswer, Permission, Question, TopicAuthoriser
 from highway.config.access import AuthSettings, PluginSettings, reveal_options
 from highway.errors import HighwayError
+from highway.foundations.waiting_line import SHORT_WAIT_S
 from highway.metrics import Histogram
 from highway.server.access.plugin_libraries import import_advice
+from highway.server.access.plugin_questions import Asker, Outcome, PluginQuestion, PluginQuestions
 from highway.tasks import Tasks
 
 
@@ -109,9 +114,9 @@ def _cause(error: BaseException, plugin: str = "") -> str:
 logger = logging.getLogger("highway.plugins")
 
 _SUPPORTED_EVENTS = {event for event in BrokerEvents if "message" not in event}
-# The size limit for the cache of accepted logins. Each takes about 100 bytes.
-MAX_LOGINS = 10_000
-# After this many consecutive timeouts of one plugin method, only one call in `ASK_EVERY` is still passed to the
+# The size limit for the kept answers about logins, and again for those about topics. Each takes about 250 bytes.
+MAX_KEPT = 10_000
+# After this many consecutive timeouts of one event's handlers, only one call in `ASK_EVERY` is still passed to the
 # plugins. Every call occupies memory until the plugin thread handles it, and that thread may be blocked.
 MAX_UNANSWERED = 1_000
 ASK_EVERY = 100
@@ -125,29 +130,71 @@ _ACTIONS: dict[Permission, tuple[tuple[Action, ...], tuple[Action, ...]]] = {
     Permission.REPLAY: ((Action.RECEIVE,), (Action.SUBSCRIBE,)),
     Permission.FETCH: ((Action.SUBSCRIBE, Action.RECEIVE), (Action.SUBSCRIBE, Action.RECEIVE)),
 }
+_DECISIONS: dict[Outcome, Decision] = {
+    Outcome.YES: True,
+    Outcome.NO: False,
+    Outcome.FAILED: None,
+    Outcome.TIMED_OUT: NoAnswer.TIMED_OUT,
+}
+_LOGIN = "authenticate"
+_TOPIC = "topic_filtering"
+
+
+class _KeptAnswers:
+    """Recent outcomes, by `PluginQuestion.key`."""
+
+    def __init__(self, lifetime_s: float) -> None:
+        self._lifetime_s = lifetime_s
+        self._kept: OrderedDict[Hashable, tuple[Outcome, float]] = OrderedDict()  # with their expiry, oldest first
+
+    def keep(self, key: Hashable, outcome: Outcome) -> None:
+        self.forget(key)
+        self._kept[key] = outcome, time.monotonic() + self._lifetime_s
+        if len(self._kept) > MAX_KEPT:
+            self._kept.popitem(last=False)
+
+    def get(self, key: Hashable) -> Outcome | None:
+        outcome, expires_at = self._kept.get(key, (None, 0.0))
+        return outcome if expires_at > time.monotonic() else None
+
+    def forget(self, key: Hashable) -> None:
+        self._kept.pop(key, None)
+
+    def clear(self) -> None:
+        self._kept.clear()
 
 
 class PluginClient:
     """Represents one client to the plugins, as an amqtt session. Implements `ClientObserver` and `TopicAuthoriser`."""
 
-    __slots__ = ("_host", "session")
+    __slots__ = ("_has_left", "_host", "_login", "credentials", "session")
 
     def __init__(self, host: PluginHost, login: Login, user: str | None) -> None:
         self._host = host
+        self._login = login
+        self._has_left = False
         self.session = _session_of(login, user)
+        tls = self.session.ssl_object
+        certificate = None if tls is None else tls.getpeercert(binary_form=True)
+        self.credentials = login.client_id, login.username, user, login.password, certificate
+
+    def is_present(self) -> bool:
+        """Return whether the client can still use an answer."""
+        return not (self._has_left or self._login.is_abandoned)
 
     @property
     def authoriser(self) -> TopicAuthoriser | None:
         """The object that authorises this client's topics: `self` if there are topic plugins, otherwise None."""
         return self if self._host.topic_plugins else None
 
-    def decide(self, question: Question, done: Callable[[bool | None], None]) -> None:
+    def decide(self, question: Question, done: Callable[[Decision], None]) -> None:
         self._host.decide(self, question, done)
 
     def connected(self) -> None:
         self._notify(BrokerEvents.CLIENT_CONNECTED, client_session=self.session)
 
     def disconnected(self) -> None:
+        self._has_left = True
         self._notify(BrokerEvents.CLIENT_DISCONNECTED, client_session=self.session)
 
     def subscribed(self, topic_filter: bytes, qos: int) -> None:
@@ -199,9 +246,12 @@ class PluginHost:
         self._auth_plugins: list[BaseAuthPlugin] = []
         self.topic_plugins: list[BaseTopicPlugin] = []
         self._handlers: dict[BrokerEvents, list[Callable[..., Awaitable[None]]]] = {}
-        # Plugin method name -> number of consecutive calls without an answer.
+        # Name of an event's handlers -> number of consecutive calls without an answer.
         self._unanswered: Counter[str] = Counter()
-        self._logins: dict[bytes, float] = {}
+        timeout_s = settings.plugin_timeout_ms / 1000
+        self._questions = PluginQuestions(loop, self._plugin_loop, time.monotonic, timeout_s)
+        self._logins = _KeptAnswers(settings.plugin_cache_ms / 1000)
+        self._topics = _KeptAnswers(settings.plugin_cache_ms / 1000)
         self._key = os.urandom(32)
 
     @property
@@ -269,6 +319,7 @@ class PluginHost:
         daemon.
         """
         self.is_closed = True
+        self._questions.close()
         if not self._thread.is_alive():
             return
         ended = asyncio.run_coroutine_threadsafe(self._end(), self._plugin_loop)
@@ -297,109 +348,124 @@ class PluginHost:
         """Return the plugins' view of a client; `user` is None if it isn't authenticated."""
         return PluginClient(self, login, user)
 
-    async def check_login(self, client: PluginClient, login: Login) -> bool | None:
-        """Return whether the plugins accept a login, or None if all of them abstain. Accepted logins are cached."""
-        digest = self._digest(login)
-        if self._logins.get(digest, 0.0) > self._loop.time():
-            return True
-        verdict = await self._ask("authenticate", lambda: self._authenticate(client.session), without_answer=False)
-        if verdict:
-            if len(self._logins) >= MAX_LOGINS:
-                self._logins.clear()
-            self._logins[digest] = self._loop.time() + self._settings.plugin_cache_ms / 1000
-        return verdict
+    async def check_login(self, client: PluginClient) -> Outcome:
+        """Return the plugins' answer to a login."""
+        key = self._key_of(client)
+        if kept := self._logins.get(key):
+            if kept is not Outcome.YES:
+                self._logins.forget(key)  # the device now has its answer, and the operator may add the user next
+            return kept
+        answers: asyncio.Queue[Outcome] = asyncio.Queue()
+        self._ask(client, key, _LOGIN, partial(self._authenticate, client.session), answers.put_nowait)
+        return await answers.get()
 
-    def forget_logins(self) -> None:
-        """Forget the accepted logins, so that the plugins are asked again."""
-        self._logins.clear()
-
-    def _digest(self, login: Login) -> bytes:
-        certificate = None if login.ssl_object is None else login.ssl_object.getpeercert(binary_form=True)
-        text = repr((login.client_id, login.username, login.password, certificate))
-        return hashlib.blake2b(text.encode(), key=self._key, digest_size=32).digest()
-
-    async def _authenticate(self, session: Session) -> bool | None:
-        """Return whether the plugins accept a login; None if none of them decides. Runs in the plugin thread.
+    async def _authenticate(self, session: Session) -> Outcome:
+        """Return whether the plugins accept a login. Runs in the plugin thread.
 
         After a refusal, no other plugin is asked.
         """
-        verdict = None
+        outcome = Outcome.ABSTAINED
         for plugin in self._auth_plugins:
-            found = await plugin.authenticate(session=session)
-            if found is not None:
-                verdict = bool(found)
-            if verdict is False:
-                break
-        return verdict
+            verdict = await plugin.authenticate(session=session)
+            if verdict:
+                outcome = Outcome.YES
+            elif verdict is not None:
+                return Outcome.NO
+        return outcome
 
     # Topics.
 
-    def decide(self, client: PluginClient, question: Question, done: Callable[[bool | None], None]) -> None:
-        """Ask the topic plugins whether a client may use a topic.
-
-        `done` gets the verdict, or None if a plugin fails.
-        """
+    def decide(self, client: PluginClient, question: Question, done: Callable[[Decision], None]) -> None:
+        """Ask the topic plugins whether a client may use a topic. See `TopicAuthoriser.decide`."""
+        session = client.session
+        key = self._key_of(client, session.remote_address, question)
+        if kept := self._topics.get(key):
+            self._loop.call_soon(done, _DECISIONS[kept])
+            return
         actions = _ACTIONS[question.permission][question.selects]
-        topic = question.topic.decode()
+        call = partial(self._filter, session, question.topic.decode(), actions)
+        self._ask(client, key, _TOPIC, call, lambda outcome: done(_DECISIONS[outcome]))
 
-        async def ask() -> None:
-            done(await self._ask("topic_filtering", lambda: self._filter(client.session, topic, actions)))
-
-        self._start(ask())
-
-    async def _filter(self, session: Session, topic: str, actions: tuple[Action, ...]) -> bool:
+    async def _filter(self, session: Session, topic: str, actions: tuple[Action, ...]) -> Outcome:
         """Return whether all topic plugins allow all actions. Runs in the plugin thread."""
         for action in actions:
             for plugin in self.topic_plugins:
                 if not await plugin.topic_filtering(session=session, topic=topic, action=action):
-                    return False
-        return True
+                    return Outcome.NO
+        return Outcome.YES
+
+    # Answers for a device's next attempt.
+
+    def _key_of(self, client: PluginClient, *details: object) -> bytes:
+        """Return a digest that is equal for the same question in all connections of a device."""
+        text = repr((client.credentials, details))
+        return hashlib.blake2b(text.encode(), key=self._key, digest_size=32).digest()
+
+    def _note_outcome(self, question: PluginQuestion, outcome: Outcome) -> None:
+        waited_s = time.monotonic() - question.asked_at
+        self._seconds.observe(waited_s)
+        if outcome in (Outcome.FAILED, Outcome.TIMED_OUT):
+            return
+        is_slow = waited_s > SHORT_WAIT_S
+        if question.method == _TOPIC:
+            if is_slow:
+                self._topics.keep(question.key, outcome)
+        elif outcome is Outcome.YES or not question.is_wanted:
+            self._logins.keep(question.key, outcome)
+
+    def forget_topics(self) -> None:
+        """Forget the kept answers about topics. Call this whenever the connections forget theirs."""
+        self._topics.clear()
+
+    def forget_answers(self) -> None:
+        """Forget all answers, including those that are still to come, so that the plugins are asked again."""
+        self._key = os.urandom(32)
 
     # Calls to plugins.
 
-    def _start(self, question: Coroutine[Any, Any, Any]) -> None:
-        """Run a call to the plugins as a background task on the broker's event loop."""
-        self._tasks.start("question to plugins", question)
+    def _ask(
+        self,
+        client: PluginClient,
+        key: bytes,
+        method: str,
+        call: Callable[[], Awaitable[Outcome]],
+        done: Callable[[Outcome], None],
+    ) -> None:
+        question = PluginQuestion(key, method, partial(self._call_plugin, method, call), self._note_outcome)
+        # The tasks of earlier events start in the next turn, and the question must not overtake them.
+        self._loop.call_soon(self._questions.ask, question, Asker(done, client.is_present))
 
-    async def _ask(
-        self, what: str, make: Callable[[], Awaitable[bool | None]], *, without_answer: bool | None = None
-    ) -> bool | None:
-        """Run the coroutine `make()` in the plugin thread, and return its result.
-
-        Returns `without_answer` after an exception or a time-out.
-        """
-        begun = self._loop.time()
-        timeout_s = self._settings.plugin_timeout_ms / 1000
-        verdict = without_answer
-        if self._unanswered[what] > MAX_UNANSWERED:
-            self._unanswered[what] += 1
-        if self._stopping or (self._unanswered[what] > MAX_UNANSWERED and self._unanswered[what] % ASK_EVERY):
-            return verdict
-        call = self._call_plugin(what, make, verdict=without_answer)
-        try:
-            async with asyncio.timeout(timeout_s):
-                verdict = await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call, self._plugin_loop))
-            self._unanswered[what] = 0
-        except TimeoutError:
-            self._unanswered[what] += 1
-            logger.warning("plugins refused: no answer to %s within %g s", what, timeout_s)
-        if not what.startswith("on_"):  # the latency metric covers only decisions, not event handlers (`on_...`)
-            self._seconds.observe(self._loop.time() - begun)
-        return verdict
-
-    async def _call_plugin(self, what: str, call: Callable[[], Awaitable[Any]], *, verdict: bool | None = None) -> Any:
-        """Return the result of `call`, or `verdict` after an exception. Runs in the plugin thread."""
+    async def _call_plugin(self, what: str, call: Callable[[], Awaitable[Any]]) -> Any:
+        """Return the result of `call`, or `Outcome.FAILED` after an exception. Runs in the plugin thread."""
         try:
             return await call()
         except asyncio.CancelledError:
-            return verdict  # there was no answer in time, or the plugins are closed
+            return Outcome.FAILED  # there was no answer in time, or the plugins are closed
         except BaseException as error:
             # Warn with only the exception's type, because its message may contain a password or a token.
             logger.warning("plugins refused: %s failed with %s", what, type(error).__name__)
             logger.debug("traceback of the plugin", exc_info=error)
-            return verdict
+            return Outcome.FAILED
+        finally:
+            self._questions.note_activity()
 
     def notify(self, event: BrokerEvents, **fields: Any) -> None:
         """Send an event to the plugins, without waiting for them."""
         for handler in self._handlers.get(event, ()):
-            self._start(self._ask(f"on_{event}", partial(handler, **fields)))
+            self._tasks.start("question to plugins", self._send_event(f"on_{event}", partial(handler, **fields)))
+
+    async def _send_event(self, what: str, handle: Callable[[], Awaitable[None]]) -> None:
+        """Run an event's handler in the plugin thread. Unlike questions, events keep their order."""
+        if self._unanswered[what] > MAX_UNANSWERED:
+            self._unanswered[what] += 1
+        if self._stopping or (self._unanswered[what] > MAX_UNANSWERED and self._unanswered[what] % ASK_EVERY):
+            return
+        timeout_s = self._settings.plugin_timeout_ms / 1000
+        call = self._call_plugin(what, handle)
+        try:
+            async with asyncio.timeout(timeout_s):
+                await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call, self._plugin_loop))
+            self._unanswered[what] = 0
+        except TimeoutError:
+            self._unanswered[what] += 1
+            logger.warning("plugins refused: no answer to %s within %g s", what, timeout_s)

@@ -101,6 +101,8 @@ def _clients(broker: Broker) -> dict[str, Any]:
     return {
         "connections": counters.connections_open,
         "connects_total": dict(counters.connects),
+        "logins_waiting": counters.logins_waiting,
+        "logins_abandoned_total": counters.logins_abandoned,
         "limited_total": {
             limit: counters.limited[limit] for limit in LimitsSection.model_fields if limit not in _UNCOUNTED
         },
