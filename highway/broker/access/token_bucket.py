@@ -82,13 +82,10 @@ class TokenBuckets:
         self._known[name] = left, now
         return -left * seconds / burst if left < 0 else 0.0
 
-    def try_take(self, name: str, rate: Rate | None, now: float) -> float:
-        """Take 1 from the bucket of a name, and return 0. If less is left, take nothing, and return the wait in seconds."""
-        wait_s = self.take(name, rate, 1, now)
-        if wait_s:
-            left, _ = self._known[name]
-            self._known[name] = left + 1, now
-        return wait_s
+    def give_back(self, name: str, amount: float) -> None:
+        """Undo the `take` that has just returned a wait, so that the client can be charged at its turn instead."""
+        left, at = self._known[name]
+        self._known[name] = left + amount, at
 
     def left(self, name: str, rate: Rate | None, now: float) -> float:
         """Return the amount left in a name's bucket; negative if it is in debt, infinite without a rate."""

@@ -105,7 +105,10 @@ class Admission:
             return 0.0
         core = self._core
         key = rate_key(client_id, identity)
-        return self._reconnects.try_take(key, core.settings.reconnect_rate, core.clock.monotonic())
+        wait_s = self._reconnects.take(key, core.settings.reconnect_rate, 1, core.clock.monotonic())
+        if wait_s:
+            self._reconnects.give_back(key, 1)
+        return wait_s
 
     async def wait_to_reconnect(self, key: str, wait_s: float) -> None:
         """Wait for the result of `reconnect_delay_s`, and only then charge the client's `rate_key`.
