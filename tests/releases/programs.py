@@ -15,14 +15,20 @@ LAST_RELEASE_COMMIT = COMMITS[LAST_RELEASE]
 
 def program_of(commit, folder):
     """Unpack a release into `folder`, and return its command for `BrokerProcess.program`."""
+    return [*python_of(commit, folder), "-m", "highway"]
+
+
+def python_of(commit, folder, *more_paths):
+    """Unpack a release into `folder`, and return the command of a Python that imports it."""
     archive, source = folder / f"{commit}.zip", folder / commit
     try:
         subprocess.run(["git", "archive", "-o", archive, commit, "highway"], cwd=ROOT, check=True, capture_output=True)
     except (FileNotFoundError, subprocess.CalledProcessError):
         pytest.skip(f"git is not installed, or the commit {commit} is missing from this clone")
     shutil.unpack_archive(archive, source)
+    paths = ":".join(map(str, [source, *more_paths]))
     # -P keeps the working directory out of the path.
-    return ["env", f"PYTHONPATH={source}", "PYTHONDONTWRITEBYTECODE=", sys.executable, "-P", "-m", "highway"]
+    return ["env", f"PYTHONPATH={paths}", "PYTHONDONTWRITEBYTECODE=", sys.executable, "-P"]
 
 
 def release_of(broker):

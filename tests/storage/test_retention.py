@@ -29,7 +29,9 @@ DAY_S = 24 * HOUR_S
 def facts(*times):
     """The facts of segments with 100 B whose newest records have these times, 0 if there is none."""
     indexes = [SimpleNamespace(records=10, last_ms=time_ms) for time_ms in times]
-    segments = [SimpleNamespace(base_offset=10 * n, length=100, index=index) for n, index in enumerate(indexes)]
+    segments = [
+        SimpleNamespace(tidy=False, base_offset=10 * n, length=100, index=index) for n, index in enumerate(indexes)
+    ]
     return facts_of(segments, max(times, default=0))
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from highway.storage import LogSettings
 from tests.storage.harness import SMALL
+from tests.storage.limited_log import leave_free
 from tests.storage.small_logs import SAFE, opened, reap
 
 KIB = 1024
@@ -63,3 +64,45 @@ def test_a_compacted_log_keeps_a_quiet_topic_while_outdated_values_of_another_ex
     harness.append("a", b"only value", topic=b"quiet")
     store(harness, 1200)
     assert 0 in harness.contents("a")
+
+
+def with_spared_segment():
+    harness = opened(replace(UNLIMITED, flush_bytes=64 * KIB), settings=ROOMY)
+    store(harness, 80)
+    harness.close()
+    harness.open([LIMITED])
+    assert store(harness, 1600) == 1680
+    return harness
+
+
+def test_a_raised_limit_still_spares_the_segment():
+    harness = with_spared_segment()
+    harness.storage.change_logs([replace(LIMITED, retention_bytes=1024 * KIB)])
+    assert store(harness, 80) == 1760
+
+
+def test_a_slightly_lower_limit_announces_all_that_it_deletes_from_a_spared_segment():
+    harness = with_spared_segment()
+    lowered = replace(LIMITED, retention_bytes=511 * KIB)
+    previews = []
+    harness.storage.plan_retention([lowered], previews.append, only_new=True)
+    harness.settle()
+    harness.storage.change_logs([lowered])
+    assert 400 <= store(harness, 0) <= 511
+    deletion = previews[0]["a"]
+    assert (deletion.from_offset, deletion.to_offset) == (0, harness.log("a").log_start_offset)
+
+
+def test_compaction_that_found_no_space_waits_for_more(caplog):
+    harness = opened(replace(UNLIMITED, cleanup="compact", segment_bytes=256 * KIB), settings=ROOMY)
+    for number in range(4):
+        harness.store("a", bytes(100 * KIB), topic=b"%d" % (number % 3))
+        harness.checkpoint()
+    leave_free(harness.filesystem, 100 * KIB)
+    harness.advance(300, step=5)
+    leave_free(harness.filesystem, 120 * KIB)
+    harness.advance(300, step=5)
+    assert caplog.text.count("maintenance of a log failed") == 1
+    leave_free(harness.filesystem, 250 * KIB)
+    harness.advance(300, step=5)
+    assert list(harness.contents("a")) == [1, 2, 3]

@@ -9,13 +9,13 @@ from highway.config.files.units import UNLIMITED, format_duration, format_size
 from highway.config.files.yaml_loader import Document
 from highway.config.problems import KeyPath
 from highway.config.schema import LONGEST_HISTORY_MS, LogKeys, TopicSection
+from highway.storage.log.segment_sizes import STEPS_IN_LIMIT
 from highway.storage.settings import DAY_MS, KIB, MIB, LogSettings
 
 DEFAULT_HISTORY_BYTES = 10 * 1024 * MIB
 FRAME_BYTES = 16 * KIB  # kept small, because a chart must read a whole frame to get the one block that it needs
 _SEGMENT_AGE_MS = 30 * DAY_MS  # segments are long, because reading a year of daily segments takes four times as long
 _SEGMENT_BYTES = 64 * MIB
-_SEGMENTS_IN_LIMIT = 8  # segments are at most 1/8 of `history_bytes`, so that retention deletes little at a time
 
 
 class HistoryLimits(NamedTuple):
@@ -33,7 +33,7 @@ class HistoryLimits(NamedTuple):
         """Return the settings of a history log with these limits."""
         segment_bytes = _SEGMENT_BYTES
         if self.size_bytes is not None:
-            segment_bytes = min(segment_bytes, self.size_bytes // _SEGMENTS_IN_LIMIT)
+            segment_bytes = min(segment_bytes, self.size_bytes // STEPS_IN_LIMIT)
         return replace(log, retention_ms=self.age_ms, retention_bytes=self.size_bytes, segment_bytes=segment_bytes)
 
     def at_least(self, other: "HistoryLimits") -> "HistoryLimits":

@@ -77,7 +77,8 @@ class Drainer:
     def _start_drain(self) -> bool:
         if self._writer.busy or not self._committer.can_write:
             return False
-        batches = self._tail.drainable(self._committer.synced, self._log.high_watermark, self._writer.job_bytes)
+        write_bytes = self._writer.sizes.write_bytes
+        batches = self._tail.drainable(self._committer.synced, self._log.high_watermark, write_bytes)
         if not batches:
             return False
         self._log.renew_base_time()
@@ -148,13 +149,6 @@ class Drainer:
         for frame in outcome.frames:
             if frame.end_offset > self._log.log_start_offset:
                 self._core.cache.add(self._log.log_id, frame)
-        if self._writer.must_roll_now:
-            self.roll(partial(self._drain_further, count, size), at_once=True)
-        else:
-            self._drain_further(count, size)
-
-    def _drain_further(self, count: int, size: int) -> None:
-        """Continue after `count` batches with `size` bytes have left the tail."""
         if self._flush is not None:
             self._continue_flush()
         elif self._tail.bytes >= self._writer.settings.flush_bytes:
@@ -173,6 +167,7 @@ class Drainer:
         elif segments:
             segments[-1].settled_at = self._committer.checkpoints + SETTLING_CHECKPOINTS
         segments.append(segment)
+        self._writer.note_roll()
 
     def roll(self, done: Callable[[], None], *, at_once: bool = False) -> None:
         """Create a new active segment if the active one has records, then call `done`.
@@ -180,9 +175,7 @@ class Drainer:
         Nothing is rolled while the writer is busy or has failed. Without `at_once`, nothing is rolled either if the log
         has a tail, because the next write rolls the segment when that is due.
         """
-        segments = self._writer.segments
-        has_records = segments and segments[-1].next_offset > segments[-1].base_offset
-        if self._writer.busy or self._faults.writing or not has_records or (self._tail.batches and not at_once):
+        if not self._can_roll() or (self._tail.batches and not at_once):
             done()
             return
 
@@ -192,14 +185,19 @@ class Drainer:
                 self.segment_failed(outcome)
             else:
                 self._take_active(outcome)
-            self._continue_flush()
+            self._continue_flush(failed=isinstance(outcome, Exception))
             done()
 
         self._writer.busy = True
-        base_offset = max(self._tail.segment_end, segments[-1].next_offset)
+        base_offset = max(self._tail.segment_end, self._writer.segments[-1].next_offset)
         work = partial(self._writer.roll, base_offset, self._core.time.now_ms())
         # Sealing truncates any bytes left by a crash. That rewrites the last block, so protect the block first.
         run(self._protect_last_block(), lambda _: self._core.pool.submit(work, rolled))
+
+    def _can_roll(self) -> bool:
+        segments = self._writer.segments
+        has_records = bool(segments) and segments[-1].next_offset > segments[-1].base_offset
+        return has_records and not self._writer.busy and self._faults.writing is None
 
     @property
     def unsynced(self) -> bool:
@@ -212,7 +210,8 @@ class Drainer:
     def flush(self, done: Callable[[], None], *, everything: bool) -> None:
         """Prepare the active segment for a sync; with `everything`, write the visible part of the tail to it first.
 
-        `done` is called at the end, even after a disk error. From then on, no frame is written until `synced`.
+        A segment above its step is sealed (`segment_sizes`). `done` is called at the end, even after a disk error. From
+        then on, no frame is written until `synced`.
         """
         self._flush = self._log.high_watermark if everything else self._tail.segment_end, done
         self._continue_flush()
@@ -223,6 +222,9 @@ class Drainer:
         target, done = self._flush
         if self._tail.segment_end < target and not failed and self.drain():
             return
+        if self._writer.exceeds_step and self._committer.can_write and self._can_roll() and not failed:
+            self.roll(lambda: None, at_once=True)
+            return  # the flush continues after the roll
         self._flush = None
         self._writer.busy = True
         done()

@@ -34,7 +34,8 @@ from .cuts import Cut, space_for_copies
 from .deletions import AGE, ORDER, SIZE
 from .log import Log
 from .plans import Plan, Round, plan, plan_round
-from .segment_facts import SegmentFacts, facts_of, is_oversized, joined_parts, parts_of
+from .segment_facts import SegmentFacts, facts_of, joined_parts, parts_of
+from .segment_sizes import SegmentSizes
 from .writer import SETTLING_CHECKPOINTS
 
 # The preview of a new retention also includes the messages that will expire within this time, because an operator who
@@ -89,16 +90,26 @@ def _deletion(log: Log, facts: Sequence[SegmentFacts], first: int, until: int) -
     )
 
 
-def _units(log: Log, segments: Sequence[Segment], settings: LogSettings, max_bytes: int | None) -> list[SegmentFacts]:
+def _units(log: Log, segments: Sequence[Segment], sizes: SegmentSizes) -> list[SegmentFacts]:
     """Return the facts of a log's segments, with the oversized ones in parts. Call it in the pool."""
     units: list[SegmentFacts] = []
     for segment, whole in zip(segments, facts_of(segments, log.last_ms), strict=True):
-        roll_bytes = log.writer.roll_bytes(segment, settings, max_bytes)
-        if whole.records and is_oversized(segment, settings, max_bytes, roll_bytes):
-            units += parts_of(segment, whole, log.log_start_offset, roll_bytes)
+        if whole.records and sizes.is_oversized(segment):
+            units += parts_of(segment, whole, log.log_start_offset, sizes.part_bytes(segment))
         else:
             units.append(whole)
     return units
+
+
+def _count_unspared(log: Log, facts: Sequence[SegmentFacts], reasons: Sequence[str]) -> int:
+    """Return how many of these deletions the log's present settings make.
+
+    The preview of a lower limit has a spared segment in parts, of which the present limit deletes none.
+    """
+    spared = log.writer.sizes.spared
+    if spared is None:
+        return len(reasons)
+    return sum(reason != SIZE or fact.part_of is not spared for fact, reason in zip(facts, reasons, strict=False))
 
 
 class Reaper:
@@ -188,9 +199,9 @@ class Reaper:
             expired_ms = self._expired_ms(retention_ms, soon_ms if is_shorter else 0)
             # `plan` spares the last segment, but retention seals an expired active segment and then deletes it. The
             # empty item stands for the segment that would follow.
-            return plan([*facts, SegmentFacts(0, 0, 0, 0)], expired_ms, settings.retention_bytes)
+            return plan([*facts, SegmentFacts(0, 0, 0, 0)], expired_ms, self._allowed_bytes(log, facts, settings))
 
-        stored = await self._facts(changes, max_bytes or self._core.settings.max_bytes)
+        stored = await self._facts(changes, max_bytes)
         plans = []
         for (log, settings), facts in zip(changes, stored, strict=True):
             if log.tail.bytes:  # the tail counts as one more segment, without a length
@@ -200,7 +211,7 @@ class Reaper:
         planned = plan_round(plans, limits, max_bytes, await self._free_bytes(plans))
         found = {}
         for log, facts, reasons in planned.plans:
-            first = len(reasons_for(log, facts, log.settings)) if only_new else 0
+            first = _count_unspared(log, facts, reasons_for(log, facts, log.settings)) if only_new else 0
             deletion = _deletion(log, facts, first, len(reasons))
             if deletion is not None:
                 found[log.name] = deletion
@@ -212,7 +223,7 @@ class Reaper:
 
     async def trim(self, log: Log, offset: int, *, dry_run: bool) -> Deletion | None:
         """Delete the sealed segments that lie completely below `offset`, for an operator; see `Engine.trim`."""
-        (units,) = await self._facts([(log, log.settings)], self._core.settings.max_bytes)
+        (units,) = await self._facts([(log, log.settings)])
         facts = joined_parts(units)
         count = sum(fact.base_offset <= offset for fact in facts[1:])
         deletion = _deletion(log, facts, 0, count)
@@ -223,10 +234,14 @@ class Reaper:
             "the next round of retention deletes them",
         )
 
-    async def _facts(self, logs: Sequence[tuple[Log, LogSettings]], max_bytes: int | None) -> list[list[SegmentFacts]]:
-        current = [(log, list(log.writer.segments), settings) for log, settings in logs]
+    async def _facts(
+        self, logs: Sequence[tuple[Log, LogSettings]], max_bytes: int | None = None
+    ) -> list[list[SegmentFacts]]:
+        current = [
+            (log, list(log.writer.segments), log.writer.sizes.changed_to(settings, max_bytes)) for log, settings in logs
+        ]
         try:
-            return await self._core.pool.call(lambda: [_units(*item, max_bytes) for item in current])
+            return await self._core.pool.call(lambda: [_units(*item) for item in current])
         except Exception as error:
             raise StorageError(f"can't read the segments now: {error}", "try again later") from error
 
@@ -237,17 +252,21 @@ class Reaper:
             are_old = await pool.call(_read_each(logs, lambda log, segments: log.writer.is_old(segments[-1], now_ms)))
             await wait_for_all([log.roll for log, is_old in are_old if is_old])
         plans = []
-        max_bytes = self._core.settings.max_bytes
-        read_units = _read_each(logs, lambda log, segments: _units(log, segments, log.settings, max_bytes))
+        read_units = _read_each(logs, lambda log, segments: _units(log, segments, log.writer.sizes))
         for log, facts in await pool.call(read_units):
             expired_ms = self._deletable_ms(log.settings.retention_ms)
-            reasons = plan(facts, expired_ms, log.settings.retention_bytes, log.expirable_end)
+            reasons = plan(facts, expired_ms, self._allowed_bytes(log, facts, log.settings), log.expirable_end)
             # Also delete segments that are already below the log start: `Expiry` has moved the start, or the checkpoint
             # of an operator's trim has failed.
             below = sum(fact.base_offset <= log.log_start_offset for fact in facts[1:])
             reasons += [AGE if log.start_ms else ORDER] * (below - len(reasons))
             plans.append((log, facts, reasons))
         return plans
+
+    def _allowed_bytes(self, log: Log, facts: Sequence[SegmentFacts], settings: LogSettings) -> int | None:
+        is_disk_full = isinstance(self._core.committer.fault, DiskFullError)
+        can_compact = not is_disk_full and log.writer.insufficient_free_bytes is None
+        return log.writer.sizes.allowed_bytes(facts, settings, can_compact=can_compact)
 
     def _deletable_ms(self, retention_ms: int | None) -> int:
         """Return the commit time before which a round deletes records. A full disk can't wait for the age to settle."""

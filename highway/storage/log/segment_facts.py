@@ -1,6 +1,6 @@
 """The units in which retention deletes: whole segments, and the parts of oversized ones.
 
-A segment is oversized if it is much larger than the current settings allow, as happens when a size limit is lowered.
+A segment is oversized if it is much larger than its limits allow, after a burst or a lowered limit (`segment_sizes`).
 Deleting it whole could empty a log that is only slightly above the limit. Retention therefore treats it as several
 parts, and moves the log start into it. Maintenance then rewrites the file without the deleted records (`cuts`).
 
@@ -14,7 +14,6 @@ from typing import NamedTuple
 from highway.clock import END_OF_TIME_MS
 from highway.errors import CorruptionError
 from highway.storage.segment.segment import Segment
-from highway.storage.settings import LogSettings
 
 
 class SegmentFacts(NamedTuple):
@@ -27,6 +26,7 @@ class SegmentFacts(NamedTuple):
     continues: bool = False  # True for each part of an oversized segment except the first
     part_of: Segment | None = None  # the oversized segment, if this is a part
     unfreed_bytes: int = 0  # for a first part, the size of the deleted frames that still precede it in the file
+    is_tidy: bool = False  # whether `length` is that of a compacted segment; see `Segment.tidy`
 
 
 def facts_of(segments: Sequence[Segment], last_ms: int) -> list[SegmentFacts]:
@@ -45,18 +45,11 @@ def facts_of(segments: Sequence[Segment], last_ms: int) -> list[SegmentFacts]:
                 length = segment.file_size()
         else:
             records, length, last_ms = index.records, segment.length, min(last_ms, index.last_ms or last_ms)
-        facts.append(SegmentFacts(segment.base_offset, length, records, last_ms))
+        # Compaction may have replaced the segment since the caller listed it. The length is then that of the old file.
+        is_tidy = segment.tidy and not segment.stale
+        facts.append(SegmentFacts(segment.base_offset, length, records, last_ms, is_tidy=is_tidy))
     facts.reverse()
     return facts
-
-
-def is_oversized(segment: Segment, settings: LogSettings, max_bytes: int | None, roll_bytes: int) -> bool:
-    """Return whether a size limit deletes a segment in parts. Its index must have been loaded."""
-    has_limit = settings.retention_bytes is not None or max_bytes is not None
-    if not has_limit or settings.cleanup == "compact" or segment.damaged:
-        return False
-    # Allow a margin, because the last write can take an ordinary segment beyond `roll_bytes`.
-    return segment.length > 2 * roll_bytes + settings.flush_bytes
 
 
 def parts_of(segment: Segment, whole: SegmentFacts, log_start: int, part_bytes: int) -> Iterator[SegmentFacts]:

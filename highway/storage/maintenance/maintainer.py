@@ -5,7 +5,8 @@ Only the loop thread uses this module.
 
 import logging
 from collections.abc import Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
+from dataclasses import replace
 from functools import partial
 
 from highway.errors import CorruptionError
@@ -25,6 +26,7 @@ from .segment_rewriter import Rewriting, Rewritten, rewrite
 
 RATE = 16 * MIB  # maximum read rate, in bytes per second
 _REST = 3  # pause for three times each step's duration, so that maintenance uses at most a quarter of a CPU
+_MORE_SPACE = 1.25  # a rewrite that found no space is tried again once the free space has grown by this factor
 # An active segment below this size gets its topic postings rebuilt only when a reader needs them.
 _LONG_BYTES = 256 * KIB
 
@@ -136,21 +138,25 @@ class Maintainer(Background):
                 _logger.warning("deleted part of a segment not freed: path=%s error=%s", cut.segment.path, error)
                 # The copy didn't fit as planned, perhaps because of a disk quota or a changed `compression`.
                 if is_full(error):
-                    cut.segment.min_copy_bytes = self._core.filesystem.free_bytes(self._core.layout.logs)
+                    cut.segment.min_copy_bytes = self._free_bytes()
 
     def _drop_deleted(self, cut: Cut) -> Rewriting:
         filesystem = self._core.filesystem
-        yield from rewrite(cut.segment, filesystem, cut.log.settings, lambda record: record[OFFSET] >= cut.offset)
+        settings = _settings_for_copy(cut.log, cut.segment)
+        yield from rewrite(cut.segment, filesystem, settings, lambda record: record[OFFSET] >= cut.offset)
         cut.segment.copied_from = cut.offset
 
     def _merge_frames(self, log: Log, segments: Sequence[Segment]) -> Rewriting:
         # Newest first: earlier runs have already tried the older segments, and this run may be short.
         for segment in reversed(segments):
-            yield from rewrite(segment, self._core.filesystem, log.settings)
+            yield from rewrite(segment, self._core.filesystem, _settings_for_copy(log, segment))
 
     def _maintain(self, work: Sequence[tuple[Log, LogSettings, Rewriting]]) -> Task:
         for log, settings, rewriting in work:
             try:
+                if self._still_lacks_space(log):
+                    continue
+                log.writer.insufficient_free_bytes = None
                 with closing(rewriting):
                     for step in rewriting:
                         yield partial(self._use, log, step) if isinstance(step, Rewritten) else step
@@ -162,4 +168,32 @@ class Maintainer(Background):
                 _logger.warning(
                     "maintenance of a log failed; its segments are unchanged: log=%s error=%r", log.name, error
                 )
+                if isinstance(error, OSError) and is_full(error):
+                    self._note_lack_of_space(log)
                 yield RATE  # reporting one second's worth of bytes pauses the task for a second
+
+    def _still_lacks_space(self, log: Log) -> bool:
+        """Return whether another rewrite would fill the disk in vain, which also wears out a memory card."""
+        insufficient_bytes = log.writer.insufficient_free_bytes
+        return insufficient_bytes is not None and self._free_bytes() <= _MORE_SPACE * insufficient_bytes
+
+    def _note_lack_of_space(self, log: Log) -> None:
+        """Pause the rewrites of a log, unless the disk was full only for a moment."""
+        free_bytes = self._free_bytes()
+        if any(segment.length > free_bytes for segment in list(log.writer.segments)):
+            log.writer.insufficient_free_bytes = free_bytes
+
+    def _free_bytes(self) -> int:
+        return self._core.filesystem.free_bytes(self._core.layout.logs)
+
+
+def _settings_for_copy(log: Log, segment: Segment) -> LogSettings:
+    """Return the settings with which to rewrite a segment. Call it in the pool.
+
+    An oversized segment keeps its frames. Retention deletes whole frames, and a merged one could be most of the log.
+    """
+    with suppress(CorruptionError, FileNotFoundError):  # `rewrite` reports these
+        # Loading the index also sets the length of a segment from an earlier run.
+        if segment.index.records and log.writer.sizes.is_oversized(segment):
+            return replace(log.settings, merges_frames=False)
+    return log.settings

@@ -72,6 +72,10 @@ def _is_split_by_crashes(segment: Segment) -> bool:
     return index.frames < 2 * epochs
 
 
+def _is_worth_merging(segment: Segment, settings: LogSettings) -> bool:
+    return settings.merges_frames and has_small_frames(segment.index) and not _is_split_by_crashes(segment)
+
+
 def rewrite(
     segment: Segment, filesystem: FileSystem, settings: LogSettings, keep: Callable[[Record], bool] | None = None
 ) -> Generator[int | Rewritten, None, bool]:
@@ -82,7 +86,7 @@ def rewrite(
     """
     is_readable = True
     try:
-        if keep is not None or (has_small_frames(segment.index) and not _is_split_by_crashes(segment)):
+        if keep is not None or _is_worth_merging(segment, settings):
             yield from _replace(segment, filesystem, settings, keep)
     except (CorruptionError, FileNotFoundError) as error:
         _logger.info("segment not rewritten: path=%s error=%s", segment.path, error)
