@@ -38,6 +38,8 @@ class FullStore(NamedTuple):
 def note_full(core: Core, limit: StoreLimit) -> None:
     """Count and record a refusal."""
     core.counters.limited[limit.value] += 1
+    if _is_turned_off(core, limit):
+        return
     last = _last_refusal(core, limit)
     is_recorded = last is not None and core.time.age_ms(last.refused_ms) < _PRECISION_MS
     if not is_recorded and core.storage.fault is None:
@@ -53,10 +55,15 @@ def full_stores(core: Core) -> Iterator[FullStore]:
             yield last
 
 
+def _is_turned_off(core: Core, limit: StoreLimit) -> bool:
+    """Return whether a limit is 0. The operator then wants the refusals, and has nothing to delete."""
+    return not getattr(core.settings, limit)
+
+
 def _last_refusal(core: Core, limit: StoreLimit) -> FullStore | None:
-    """Return the record of a limit, unless the limit has been raised since."""
+    """Return the record of a limit, unless the limit has been raised or set to 0 since."""
     row = core.storage.meta.get(_PREFIX + limit.encode())
-    if row is None:
+    if row is None or _is_turned_off(core, limit):
         return None
     last = FullStore(limit, *json.loads(row))
     return last if getattr(core.settings, limit) <= last.value else None

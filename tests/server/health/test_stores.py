@@ -9,6 +9,7 @@ from highway.server.health.kinds import ProblemKind
 from highway.server.health.problems import HealthProblem
 from highway.server.health.receipts import Receipts
 from tests.broker.harness import BrokerHarness
+from tests.broker.workers import configure
 from tests.harness import packets
 
 HOUR_S = 3600
@@ -64,3 +65,14 @@ def test_receipts_of_newer_kinds_are_stored_where_the_last_release_does_not_look
     assert {problem.finding.kind for problem in Receipts(core).load()} == kinds
     known = b"FORWARDER_LOSS ALARM_CHECK_LOSS HISTORY_LOSS HISTORY_CUT SILENT_SERVER LOST_NODE"
     assert {key.split(b"\0")[1] for key, _ in core.storage.meta.items(b"O/\0")} == set(known.split())
+
+
+@pytest.mark.parametrize("limit", ["max_retained", "max_retained_bytes"])
+def test_a_limit_of_zero_is_no_problem_and_ends_an_earlier_one(tmp_path, limit):
+    harness = BrokerHarness(tmp_path, **{limit: 1})
+    store(harness, "a", "b")
+    assert named(harness) == [limit]
+    configure(harness, **{limit: 0})
+    assert named(harness) == []
+    store(harness, "c")
+    assert named(harness) == []
