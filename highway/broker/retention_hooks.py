@@ -14,6 +14,7 @@ class RetentionStep(Enum):
     COUNT_UNFORWARDED = auto()
     COPY_AWAITED = auto()  # after the slow steps, during which sessions may fall behind
     COUNT_LOST_JOBS = auto()  # after the copying, because a job with a copy isn't lost
+    NOTE_LOST_VALUES = auto()
 
 
 class RetentionHooks:
