@@ -94,3 +94,27 @@ def test_a_client_that_repeats_its_invented_topics_displaces_no_new_sensor(broke
 def test_stored_sensors_are_merged_into_a_list_that_request_ids_have_filled(broker, tmp_path):
     sensors = KEPT["dead sensors"]
     assert names(sensors) <= listed_after_start(broker, tmp_path, topics("rpc", 2 * LIMIT) + sensors)
+
+
+FEW_TIMES = (20_000, 90_000)
+
+
+@pytest.mark.parametrize(
+    "kept",
+    [
+        topics("farm", 60, clients=60, intervals_ms=PERIODIC[:3]),
+        topics("door", 60, intervals_ms=(10_000, 70_000, 900_000, 30_000, 200_000)),
+        topics("meter", 60, intervals_ms=FEW_TIMES),
+        topics("new", 30, clients=30),
+    ],
+    ids=["periodic", "five samples", "described", "a few new sensors"],
+)
+def test_job_topics_leave_before_older_sensors(broker, tmp_path, kept, caplog):
+    jobs = topics("job", LIMIT - len(kept), clients=4, intervals_ms=FEW_TIMES)
+    assert listed_after_start(broker, tmp_path, kept + jobs) == names(kept + jobs[len(jobs) // 2 :])
+    assert "topics that were used a few times" in caplog.text
+
+
+def test_request_ids_leave_before_doors_that_have_opened_and_closed(broker, tmp_path):
+    doors = topics("door", 300, intervals_ms=(20_000,))
+    assert names(doors) <= listed_after_start(broker, tmp_path, doors + topics("rpc", 100, clients=100))

@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
+from enum import IntEnum, auto
 from statistics import median_low
 from typing import NamedTuple
 
@@ -24,14 +25,31 @@ logger = logging.getLogger("highway.server")
 
 _FEW_TOPICS = 16  # a client with more topics is a gateway, or invents names
 _LEAST_SHARE = 0.005  # evicting from a smaller rank would leave the list full again at once
+# Topics with a job's id are used a few times. If they have filled the list, a much smaller rank of new sensors stays.
+_LEAST_SHARE_OF_JOBS = 0.1
 _MEDIAN_SAMPLES = 1000  # sorting all times would stall the event loop
 _STEP_TOPICS = 500  # topics handled per turn of the event loop
 
 
-class _Rank(NamedTuple):
-    """The reasons to keep a topic, the strongest first. The middle three only distinguish topics that were used once."""
+class _Use(IntEnum):
+    """How much a topic was used. A door that has opened and closed resembles a job, so neither counts as ONCE."""
 
-    is_repeated: bool = False
+    ONCE = auto()
+    FEW_TIMES = auto()
+    ESTABLISHED = auto()
+
+
+_USE_IN_WORDS = {
+    _Use.ONCE: "were used once",
+    _Use.FEW_TIMES: "were used a few times",
+    _Use.ESTABLISHED: "were used least recently",
+}
+
+
+class _Rank(NamedTuple):
+    """The reasons to keep a topic, the strongest first. The middle three don't distinguish established topics."""
+
+    use: _Use
     is_described: bool = False  # its entry has `fields` or `history`
     is_one_of_few: bool = False  # of its client's topics
     is_retained: bool = False
@@ -56,7 +74,9 @@ class Eviction:
         ranked = await self._ranked()
         if not ranked:
             return False
-        large = [rank for rank, devices in ranked.items() if len(devices) >= _LEAST_SHARE * len(self._listed)]
+        jobs = max((len(devices) for rank, devices in ranked.items() if rank.use is _Use.FEW_TIMES), default=0)
+        least_topics = max(_LEAST_SHARE * len(self._listed), _LEAST_SHARE_OF_JOBS * jobs)
+        large = [rank for rank, devices in ranked.items() if len(devices) >= least_topics]
         rank = min(large or ranked)
         evicted = await self._evict_older_half(ranked[rank])
         if evicted:
@@ -65,7 +85,7 @@ class Eviction:
             logger.warning(
                 "the device list is full, so it forgets %d topics that %s, such as this one",
                 len(evicted),
-                "were used least recently" if rank.is_repeated else "were used once",
+                _USE_IN_WORDS[rank.use],
                 extra=about(topic=example.topic_name, client=example.client_id),
             )
         return bool(large)
@@ -83,10 +103,11 @@ class Eviction:
     def _rank_of(self, device: Device) -> _Rank:
         client_topics = self._by_client[device.client_id]
         is_of_minority = not device.client_id or 2 * client_topics < len(self._listed)
-        if not device.was_used_once:
-            return _Rank(is_repeated=True, is_of_minority=is_of_minority)
+        if device.is_established:
+            return _Rank(_Use.ESTABLISHED, is_of_minority=is_of_minority)
         _, is_described = min(self._entries.match(device.topic_name), default=(0, False))
         return _Rank(
+            _Use.ONCE if device.was_used_once else _Use.FEW_TIMES,
             is_described=is_described,
             is_one_of_few=is_of_minority and client_topics <= _FEW_TOPICS,
             is_retained=self._core.retained.get(device.topic_name) is not None,
