@@ -8,6 +8,7 @@ from typing import Any
 
 from highway.config.forwarders.postgresql_url import NO_CHANNEL_BINDING, failover_dsns, translate_url
 from highway.config.forwarders.sink_urls import MaskedUrl
+from highway.foundations.socket_errors import cause_of
 
 from .sink import TargetError
 from .timeouts import Patience
@@ -46,7 +47,8 @@ def _explained(url: MaskedUrl) -> Iterator[None]:
         text = url.hide_in(str(error.args[0]))
         raise TargetError(f"PostgreSQL: {text}", NO_CHANNEL_BINDING if "channel_binding" in text else "") from error
     except (asyncpg.InterfaceError, asyncpg.InternalClientError, OSError) as error:
-        raise TargetError(f"PostgreSQL: {url.hide_in(str(error)) or 'no answer'}") from error
+        text = cause_of(error) if isinstance(error, OSError) else str(error)
+        raise TargetError(f"PostgreSQL: {url.hide_in(text) or 'no answer'}") from error
     except (ValueError, IndexError, OverflowError) as error:
         # asyncpg's URL parser raises these errors, whose text may quote a password.
         raise TargetError("a host or port in `url` is invalid", "write postgresql://USER@HOST:PORT/DATABASE") from error

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from highway.config.forwarders.sink_urls import MaskedUrl
 from highway.config.forwarders.sinks import PostedSection, SinkSection
+from highway.foundations.socket_errors import cause_of
 from highway.foundations.tls import explain
 
 from .rows import Row
@@ -119,6 +120,8 @@ def _describe(error: Exception) -> str:
     is_connecting = isinstance(error, aiohttp.ClientConnectorError)
     if is_connecting and isinstance(cause := error.__cause__, ssl.SSLError | ConnectionResetError):
         return f"TLS failed: {explain(cause, '`cafile`')}"
+    if isinstance(error, aiohttp.ClientConnectorError):
+        return cause_of(error.os_error)
     if isinstance(error, aiohttp.InvalidURL):
         return "the host or port in `url` is invalid"
     if isinstance(error, aiohttp.ClientResponseError | aiohttp.ClientPayloadError):
