@@ -91,10 +91,13 @@ def failure_of(error: Any) -> SendFailure:
 
 
 def _reason_of(error: Any) -> str:
+    column = _COLUMN.search(error.context or "")
+    return reason_without_value(error.sqlstate or "", str(error.args[0]), column[1] if column else None)
+
+
+def reason_without_value(sqlstate: str, text: str, column: str | None) -> str:
     """Return the server's message. A quoted value is replaced by its column, because the broker logs no payloads."""
-    text, sqlstate = str(error.args[0]), error.sqlstate or ""
     if not sqlstate.startswith(_DATA_EXCEPTION) or sqlstate == _SEQUENCE_EXHAUSTED:
         return text
     text = _QUOTED_VALUE.sub("", text).strip(": ")
-    column = _COLUMN.search(error.context or "")
-    return f"{text} (column {column[1]})" if column else text
+    return f"{text} (column {column})" if column else text

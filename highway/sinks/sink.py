@@ -1,7 +1,7 @@
 """What all sinks have in common. Owner: the event loop."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from highway.broker import Broker
@@ -29,16 +29,24 @@ class RefusedError(HighwayError):
     """The database rejected some rows, so the batch was written only in part or not at all.
 
     `unfit` lists the permanently rejected rows, if the database's response identifies them. The sink then writes the
-    other rows again, unless the target says with `has_written_rest` that it has stored them.
+    other rows again, unless the target says with `has_written_rest` that it has stored them. `reasons` has a text for
+    each `Row.place`, if the database has rejected the messages one by one.
     """
 
     def __init__(
-        self, detail: str, failure: SendFailure, unfit: Sequence[Row] = (), *, has_written_rest: bool = False
+        self,
+        detail: str,
+        failure: SendFailure,
+        unfit: Sequence[Row] = (),
+        *,
+        has_written_rest: bool = False,
+        reasons: Mapping[tuple[str, int], str] | None = None,
     ) -> None:
         super().__init__(detail)
         self.failure = failure
         self.unfit = unfit
         self.has_written_rest = has_written_rest
+        self.reasons = reasons or {}
 
 
 class Rejections(NamedTuple):

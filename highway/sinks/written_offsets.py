@@ -52,6 +52,7 @@ class WriteProgress:
         self._repeated: set[tuple[str, int]] = set()  # (log, offset) of rejected messages that are being retried
         self._dead_letters: set[tuple[str, int]] = set()  # (log, offset) of dead letters that are being read again
         self._refusals: dict[Key, PositionChange] = {}  # rejection marks to write with the next transaction
+        self._refusals_ahead: dict[tuple[str, int], Key] = {}  # marks that wait for the position, by (log, offset)
 
     async def is_restored(self) -> bool:
         """Return whether the database lacks the last write that the broker remembers."""
@@ -150,6 +151,15 @@ class WriteProgress:
         if (row.log, row.record[OFFSET]) not in self._repeated:
             self._refusals[self._key_of(row.log, row.record[OFFSET], row.commit_ms)] = PositionChange(None, _REFUSED)
 
+    def refuse_when_passed(self, row: Row) -> None:
+        """Queue a rejection mark for the transaction that moves the position past the row's message.
+
+        Use this if earlier messages have yet to be written. After a crash, a message above the position is written
+        without a look at its mark, which would then make the sink write it once more after the next crash.
+        """
+        if self._has_marks and row.place not in self._repeated:
+            self._refusals_ahead[row.place] = self._key_of(*row.place, row.commit_ms)
+
     def note_dead_letters(self, rows: Iterable[Row]) -> None:
         """Note that these rows are dead letters, so that writing them also marks each one as written.
 
@@ -184,6 +194,8 @@ class WriteProgress:
 
     async def _commit(self, rows: Sequence[Row], positions: dict[Key, int]) -> None:
         changes = {key: PositionChange(self._positions.get(key, 0), offset) for key, offset in positions.items()}
+        passed = self._refusals_below(positions)
+        changes |= dict.fromkeys(passed.values(), PositionChange(None, _REFUSED))
         late = []
         for row in rows if self._repeated or self._dead_letters else ():
             place = row.log, row.record[OFFSET]
@@ -198,6 +210,8 @@ class WriteProgress:
         elif rows or changes or self._refusals:
             await self._target.write(rows, ChainMap(changes, receipts, self._refusals))
         self._refusals = {}
+        for place in passed:
+            del self._refusals_ahead[place]
         self._remember(positions)
         if receipts and self._has_marks:
             count = receipts[self._current, _RECEIPT].after
@@ -205,6 +219,13 @@ class WriteProgress:
             self._memory.receipt = self._current, count
             for log, offset in late:
                 self._tracks[log].refusals.late.add(offset, "")
+
+    def _refusals_below(self, positions: Mapping[Key, int]) -> dict[tuple[str, int], Key]:
+        """Return the marks of `refuse_when_passed` that these new positions pass."""
+        ends: dict[str, int] = {}
+        for (_, log), offset in positions.items():
+            ends[log] = max(offset, ends.get(log, 0))
+        return {(log, offset): key for (log, offset), key in self._refusals_ahead.items() if offset < ends.get(log, 0)}
 
     async def _marks(self, sinks: Collection[str], logs: Collection[str]) -> dict[Key, int]:
         return await self._target.marks(sinks, logs) if isinstance(self._target, MarkedTarget) else {}

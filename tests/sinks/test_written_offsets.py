@@ -14,7 +14,7 @@ from highway.sinks.sink import TargetError
 from highway.sinks.target import MarkedTarget
 from highway.sinks.timeouts import MAX_FACTOR, Patience
 from tests.bridge.in_process import delete_everything, publish, remove_topic_logs, settled
-from tests.broker.harness import BrokerHarness
+from tests.sinks.restarting import Restarting
 
 
 class Table(MarkedTarget):
@@ -43,15 +43,6 @@ class Table(MarkedTarget):
         assert all(before in (None, self.stored.get(key, 0)) for key, (before, _) in changes.items())
         self.payloads += [row.record[5] for row in rows]
         self.stored |= {key: after for key, (_, after) in changes.items()}
-
-
-class Restarting(BrokerHarness):
-    """Each start begins a generation."""
-
-    def start(self):
-        super().start()
-        self.advance(1)
-        self.broker.core.generations.begin(self.broker.logs.removed.last_ms)
 
 
 @pytest.fixture
