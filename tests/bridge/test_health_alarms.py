@@ -13,7 +13,9 @@ import pytest
 import yaml
 
 from highway import Broker
+from highway.errors import StorageError
 from highway.server.health.kinds import ProblemKind
+from highway.storage.journal.journal import Journal
 from tests.harness import packets
 from tests.harness.broker_process import SMALL_FILES, wait_until
 from tests.harness.commands import highway
@@ -125,6 +127,30 @@ def test_the_centre_of_the_guide_notifies_of_a_full_disk_and_of_its_repair(small
         for mail, shown in zip(sites.mails(2), blocks(GUIDE, "text")[0].splitlines(), strict=True):
             assert re.fullmatch(pattern_of(shown), mail)
     assert re.findall(r"\n(\w+) +site7/\$SYS/health +read-only +- ", alarms_at(centre)) == ["ended"]
+
+
+def test_a_gateway_reports_a_failed_disk_before_it_stops(sites, monkeypatch):
+    def write(journal, *arguments):
+        if has_failed and journal not in healthy:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        if is_alone:
+            healthy.add(journal)
+        return real_write(journal, *arguments)
+
+    real_write = Journal._write
+    healthy, is_alone, has_failed = set(), True, False
+    monkeypatch.setattr(Journal, "_write", write)
+    centre = sites.centre()
+    wait_until(lambda: healthy)
+    is_alone = False
+    bridge = {"addresses": [f"127.0.0.1:{centre.port}"], "topics": [HEALTH]}
+    with suppress(StorageError), sites.start("gateway", bridges={"up": bridge}) as gateway:
+        sites.cause_a_problem()
+        sites.mails(1)
+        with RawClient.connected(gateway.port, "sensor") as sensor:
+            has_failed = True
+            sensor.send(packets.publish("plant/a", b"1"))
+            wait_until(lambda: "The broker has to stop" in str(sites.mails(2)))
 
 
 def test_a_problem_and_its_all_clear_cross_three_tiers_without_waiting_for_an_interval(sites):
