@@ -65,6 +65,11 @@ class Evaluations:
                     answers = await self._cluster.ask_each(_QUESTION, topics)
         return {topic.encode(): _from_lists(*found) for answer in answers for topic, found in answer.items()}
 
+    def thresholds_of(self, topic_name: bytes) -> dict[str, list[float]]:
+        """Return the numbers in a topic's alarm rules, by field."""
+        entry = self._places.entry_of(topic_name)
+        return {} if entry is None else {name: rule.thresholds for name, rule in entry.rules.items()}
+
     def all_clear(self, device: Device, field: str, after_ms: int) -> Alarm | None:
         """Return an `ok` message if a field has no rule, or its value is normal and arrived after `after_ms`."""
         alarm = Alarm(ALARMS + device.topic_name, field, OK, device.last_ms, device.last_ms)

@@ -1,6 +1,7 @@
 """`highway alarms`: list open and past alarms, and acknowledge or mute them."""
 
 import json
+import math
 import time
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from highway.cli.console.exits import CommandError, Exit
 from highway.cli.console.nouns import Noun
 from highway.cli.console.output import Row, json_option, print_object, print_objects, span, wants_json
 from highway.cli.console.positions import TIME
+from highway.cli.console.rounding import rounded
 from highway.cli.console.terminal import say
 from highway.cli.console.unknown_topics import remark_if_unknown
 from highway.cli.installation.config_search import broker_options
@@ -67,6 +69,7 @@ def list_(
     """List the open alarms, and then the past ones, the newest first.
 
     VALUE is the value that fired the alarm. CURRENT is the latest value, or `bad` if that value is invalid.
+    Both are rounded as on the dashboard; --json has every digit.
     """
     if only_open and (start or until):
         raise click.UsageError("--from and --until select past alarms, which --open leaves out")
@@ -107,32 +110,36 @@ def _row(alarm: Row) -> dict[str, str]:
     until_ms = time.time() * 1000 if is_open else alarm["until_ms"]
     by_person = f" by {alarm['acknowledged_by']}" if "acknowledged_by" in alarm else ""
     is_of_health = alarm.get("condition") == HEALTH.condition
+    thresholds = [alarm["limit"]] if isinstance(alarm["limit"], int | float) else []
     notes = {
         "urgent": alarm["urgent"],
         f"acknowledged{by_person}": alarm["acknowledged_ms"] is not None,
         f"muted until {_time(alarm['muted_until_ms'] or 0)}": alarm["muted_until_ms"] is not None,
-        _value(alarm["value"]): is_of_health,  # a whole sentence would widen the VALUE column of all rows
+        _value(alarm, thresholds): is_of_health,  # a whole sentence would widen the VALUE column of all rows
     }
     return {
         "STATE": "open" if is_open else "ended",
         "TOPIC": alarm["topic"],
         "ALARM": describe_alarm(alarm),
-        "VALUE": "-" if is_of_health else _value(alarm["value"]),
-        "CURRENT": _current(alarm.get("current")),
+        "VALUE": "-" if is_of_health else _value(alarm, thresholds),
+        "CURRENT": _current(alarm.get("current"), thresholds),
         "SINCE": _time(alarm["since_ms"]),
         "FOR": span(max(0, until_ms - alarm["since_ms"]) / 1000),
         "NOTES": ", ".join(note for note, applies in notes.items() if applies),
     }
 
 
-def _value(value: object) -> str:
+def _value(reading: Row, thresholds: list[float]) -> str:
+    value = reading["value"]
+    if isinstance(value, float) and math.isfinite(value):
+        value = rounded(value, reading["unit"], thresholds)
     return "-" if value is None else json.dumps(value, ensure_ascii=False).removesuffix(".0")
 
 
-def _current(last: Row | None) -> str:
+def _current(last: Row | None, thresholds: list[float]) -> str:
     if last is None:
         return "-"
-    return _value(last["value"]) if last["quality"] == "good" else "bad"
+    return _value(last, [*thresholds, *last.get("thresholds", ())]) if last["quality"] == "good" else "bad"
 
 
 def _time(time_ms: int) -> str:

@@ -47,19 +47,41 @@ export function reading(value) {
   return value.toLocaleString("en-US", magnitude >= 1e5 ? { maximumFractionDigits: 3 } : { maximumSignificantDigits: 8 });
 }
 
-// Rounds for display to six significant digits, the precision of a 32-bit float. From 10,000 on, it keeps up to two
-// decimals.
-export function rounded(value) {
+export const isTemperature = (unit) => unit === "°C" || unit === "°F";
+
+const MAX_EXTRA_DIGITS = 15;
+
+// Rounds to six significant digits, the precision of a 32-bit float. A temperature, and a value from 10,000 on, gets up
+// to two decimals instead. `extra` adds digits.
+function withDigits(value, unit, extra) {
   const magnitude = Math.abs(value);
-  if (magnitude >= 1e15 || (magnitude && magnitude < 1e-6)) return value.toExponential(5).replace(/\.?0*e/, "e");
-  return (value + 0).toLocaleString("en-US", magnitude >= 1e4 ? { maximumFractionDigits: 2 } : { maximumSignificantDigits: 6 });
+  const isTiny = magnitude > 0 && magnitude < 1e-6 && !isTemperature(unit);
+  if (magnitude >= 1e15 || isTiny) return value.toExponential(5 + extra).replace(/\.?0*e/, "e");
+  const digits = magnitude >= 1e4 || isTemperature(unit) ? { maximumFractionDigits: 2 + extra } : { maximumSignificantDigits: 6 + extra };
+  return value.toLocaleString("en-US", digits).replace(/^-0$/, "0");
+}
+
+// Rounds for display, but never onto or across an alarm threshold. `cli/console/rounding.py` has the same rule.
+export function rounded(value, { unit = null, thresholds = [] } = {}) {
+  const numbers = thresholds.filter(Number.isFinite);
+  for (let extra = 0; extra <= MAX_EXTRA_DIGITS; extra += 1) {
+    const text = withDigits(value, unit, extra);
+    const shown = +text.replaceAll(",", "");
+    if (numbers.every((threshold) => Math.sign(shown - threshold) === Math.sign(value - threshold))) return text;
+  }
+  return String(value);
 }
 
 // The text of a number, rounded. An integer stays as it is, because it may be an id with more digits than a float has.
-export const roundedText = (text) => (/[.e]/i.test(text) && Number.isFinite(+text) ? rounded(+text) : text);
+export const roundedText = (text, field) => (/[.e]/i.test(text) && Number.isFinite(+text) ? rounded(+text, field) : text);
 
 // Formats a last value from the API. Only numbers are rounded, so a text such as the version "1.10" is unchanged.
-export const valueText = ({ value, text }) => (typeof value === "number" ? roundedText(text) : text);
+// `alarms` are the sensor's open ones, which have the thresholds of a gateway's rules.
+export function valueText({ field, value, text, unit, thresholds = [] }, alarms) {
+  if (typeof value !== "number") return text;
+  const limits = alarms.filter((alarm) => alarm.field === field).map(({ limit }) => limit);
+  return roundedText(text, { unit, thresholds: [...thresholds, ...limits] });
+}
 
 // Formats axis labels at full precision, because rounding could give neighbouring ticks the same label.
 export function tickLabels(ticks) {

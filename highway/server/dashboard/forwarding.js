@@ -24,6 +24,9 @@ const PILLS = { connected: "good", connecting: "warn", waiting: "warn", paused: 
 
 const needs = () => needsNotes("Pause, Resume and Retry need", "Retry needs");
 const ageOf = ({ lag_records: backlog, lag_seconds: seconds }) => (backlog ? span(seconds) : muted("–"));
+// A metered bridge normally has a backlog, which must not look like a fault.
+const intervalOf = ({ interval_seconds: seconds }) => (seconds ? `every ${span(seconds)}` : null);
+const backlogOf = (one) => [number(one.lag_records), intervalOf(one) && h("small", { class: "muted" }, `sent ${intervalOf(one)}`)];
 const deadLettersOf = ({ set_aside: count }) => h("span", { class: count > 0 && "warned" }, number(count));
 
 // Sinks have no byte counters, and neither has a bridge on a system that can't count.
@@ -54,7 +57,7 @@ export class ForwardingPage {
       keyOf: ({ bridge }) => bridge,
       createRow: plainRow((one) => [
         [h("a", { href: forwarderAddress(one.bridge) }, one.bridge), h("small", { class: "muted" }, [one.kind, one.address].filter(Boolean).join(" to "))],
-        stateOf(one), number(one.lag_records), ageOf(one), deadLettersOf(one), trafficOf(one), one.error ?? muted("–"), buttonsOf(one, outcome),
+        stateOf(one), backlogOf(one), ageOf(one), deadLettersOf(one), trafficOf(one), one.error ?? muted("–"), buttonsOf(one, outcome),
       ]),
       whyEmpty: ({ search }) => (search ? "No bridge or sink matches the search." : "The configuration has no bridges and no sinks. A gateway that sends to this broker is under Clients."),
     });
@@ -99,6 +102,7 @@ export class ForwarderPage extends DetailPage {
         [one.kind === "sink" ? "Sink to" : "Bridge to"]: one.address || "–",
         Backlog: `${number(one.lag_records)}${one.lag_records ? `, ${sizeText(one.lag_bytes)}` : ""}`,
         Oldest: ageOf(one),
+        Sends: intervalOf(one),
         Rate: `${rate(one.rate)} /s`,
         "Caught up in": one.catch_up_seconds === null ? null : span(one.catch_up_seconds),
         Delivered: number(one.acknowledged),

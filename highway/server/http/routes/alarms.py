@@ -25,7 +25,7 @@ from highway.server.http.lists.row_alarms import with_person
 from highway.server.http.openapi import COUNT, FLAG, json_of, list_of, operation, query
 from highway.server.http.problems import Problem
 
-from .last_values import current_fields, describe_values, is_gone, limited, shortened
+from .last_values import current_fields, describe_values, is_gone, limited, shortened, with_thresholds
 from .records import parse_flag
 
 logger = logging.getLogger("highway.server")
@@ -191,7 +191,7 @@ async def _add_current_values(api: Api, request: web.Request, rows: list[models.
     current: dict[tuple[str, str | None], models.LastValue] = {}
     async for topic in in_turns(topics):
         values = describe_values(current_fields(last_values.get(topic), evaluations.get(topic)))
-        current |= {(topic.decode(), value["field"]): value for value in values}
+        current |= {(topic.decode(), value["field"]): value for value in with_thresholds(api, topic, values)}
     for row in rows:
         value = current.get((row["topic"], row["field"]))
         row["current"] = None if value is None else shortened(value)

@@ -74,6 +74,12 @@ def describe_values(fields: dict[str, FieldState]) -> list[models.LastValue]:
     ]
 
 
+def with_thresholds(api: Api, topic: bytes, values: list[models.LastValue]) -> list[models.LastValue]:
+    """Return the values with the thresholds of their alarm rules, which a display needs for rounding."""
+    by_field = api.monitor.values.evaluations.thresholds_of(topic)
+    return [value | {"thresholds": found} if (found := by_field.get(value["field"])) else value for value in values]
+
+
 def shortened(value: models.LastValue) -> models.LastValue:
     """Return the value with long text truncated, for display in a list."""
     if len(value["text"]) <= _MAX_LISTED_CHARS:
@@ -154,7 +160,7 @@ async def values(api: Api, request: web.Request) -> web.Response:
         "topic": topic.decode(),
         "field": None if recent is None else recent.default_field.name,
         "future": 0 if recent is None else recent.last.future,
-        "values": describe_values(fields),
+        "values": with_thresholds(api, topic, describe_values(fields)),
         "bad": bad_fields(fields, last),
         "pending": describe_pending(evaluation),
         "complete": is_complete,
