@@ -55,12 +55,14 @@ class Template:
 
 
 def _level(name: str, value: object) -> bytes:
-    if type(value) is int:  # not a boolean
+    if isinstance(value, bool):
+        return b"true" if value else b"false"
+    if isinstance(value, int):
         if abs(value) >= _TOO_MANY_DIGITS:
             raise MisfitError(_TOO_LONG)
         return b"%d" % value
     if not isinstance(value, str) or not value:
-        raise MisfitError(f"{{{name}}} is missing, or is neither a text nor an integer")
+        raise MisfitError(f"{{{name}}} is missing, or is not a text, an integer or a boolean")
     if len(value) > MAX_TOPIC_BYTES:
         raise MisfitError(_TOO_LONG)
     return _percent_encoded(value)

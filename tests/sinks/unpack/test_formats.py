@@ -20,10 +20,15 @@ def test_random_payloads_keep_their_values_and_damaged_ones_do_no_harm(check):
 
 
 def test_items_without_a_valid_topic_are_counted_and_the_others_go_on():
-    ids = [None, "", True, 1.5, ["a"], "x" * 253, "%" * 90, 10**300, "a/b+#%\0é", -7]
+    ids = [None, "", {}, 1.5, ["a"], "x" * 253, "%" * 90, 10**300, "a/b+#%\0é", -7]
     unpacked = unpack_json(json.dumps({"vals": [{"id": one} for one in ids]}).encode())
     assert [topic for topic, _ in readings_of(unpacked)] == ["out/a%2Fb%2B%23%25%00é", "out/-7"]
     assert unpacked.misfits == 8
+
+
+def test_a_boolean_fills_a_placeholder():
+    unpacked = unpack_json(b'{"vals": [{"id": true}, {"id": false}, {"id": 1}]}')
+    assert [topic for topic, _ in readings_of(unpacked)] == ["out/true", "out/false", "out/1"]
 
 
 def test_the_items_of_an_object_have_their_keys_and_the_fields_beside_it():
