@@ -167,13 +167,14 @@ class Steps(NamedTuple):
     length_ms: int | None
     zone: tzinfo = UTC
     calendar_unit: str | None = None  # a key of CALENDAR_STEPS_MS; the steps then follow the calendar instead
+    day_start_ms: int = 0  # the local time of day from which the steps are counted
 
     def start_of(self, time_ms: int) -> int:
         """Return the start of the step that contains `time_ms`. `length_ms` must not be None."""
         assert self.length_ms is not None
         if self.calendar_unit is not None:
-            return calendar_start_ms(time_ms, self.calendar_unit, self.zone)
-        return step_start_ms(time_ms, self.length_ms, self.zone)
+            return calendar_start_ms(time_ms, self.calendar_unit, self.zone, self.day_start_ms)
+        return step_start_ms(time_ms, self.length_ms, self.zone, self.day_start_ms)
 
     def cut(self, times: Sequence[int]) -> Iterator[tuple[int, slice]]:
         """Yield (step start in ms, slice of `times`) for each step that contains any of the sorted `times`."""
@@ -202,11 +203,21 @@ class Steps(NamedTuple):
             end_ms = next_ms = start_ms + self.length_ms
             if end_ms <= from_ms or self.start_of(end_ms) != end_ms or self._is_outside(start_ms, end_ms - 1):
                 # The step isn't `length_ms` long (a short month, or daylight saving time), so search for its end.
-                times = range(from_ms, min(until_ms, from_ms + self.length_ms + _CLOCK_CHANGE_MS))
-                end_ms = from_ms + bisect_left(times, True, key=partial(self._is_outside, start_ms))
+                latest_ms = min(until_ms, from_ms + self.length_ms + _CLOCK_CHANGE_MS)
+                end_ms = self._find_end(start_ms, from_ms, latest_ms)
                 next_ms = self.start_of(end_ms)
             yield start_ms, min(end_ms, until_ms)
             start_ms, from_ms = next_ms, end_ms
+
+    def _find_end(self, start_ms: int, earliest_ms: int, latest_ms: int) -> int:
+        """Return a step's end by binary search. On 32-bit machines, `bisect` can't index the ms of a month."""
+        while earliest_ms < latest_ms:
+            middle_ms = (earliest_ms + latest_ms) // 2
+            if self._is_outside(start_ms, middle_ms):
+                latest_ms = middle_ms
+            else:
+                earliest_ms = middle_ms + 1
+        return earliest_ms
 
     def _is_outside(self, start_ms: int, time_ms: int) -> bool:
         return self.start_of(time_ms) != start_ms

@@ -50,7 +50,7 @@ from highway.server.http.problems import Problem
 
 from .last_values import is_gone, limited
 from .records import parse_flag, parse_number
-from .steps import STEP_FORMS, TIME_ZONE, steps_in
+from .steps import DAY_START, STEP_FORMS, TIME_ZONE, steps_in
 
 MAX_POINTS = 10_000  # per series, in a query without a step
 MAX_SERIES = 10_000
@@ -86,6 +86,7 @@ _PARAMETERS = (
     ),
     query("step", f"One point for each step: {STEP_FORMS}"),
     TIME_ZONE,
+    DAY_START,
     query(
         "aggregate",
         "Value of a step, or of the whole range; default `mean`. The growth of a counter between two readings goes to "

@@ -1,6 +1,6 @@
 """The steps of a time series: their parameters, and the route that lists them for the rows of a table."""
 
-from itertools import chain
+import re
 
 from aiohttp import web
 
@@ -15,19 +15,30 @@ from highway.server.http.problems import Problem
 
 MAX_STEPS = 110_000  # a year in steps of five minutes
 STEP_FORMS = "a duration such as `15m`, or `week` or `month` for calendar weeks (from Monday) and months"
-TIME_ZONE = query("time_zone", "Zone in which steps begin at midnight, such as `Europe/Berlin`; default UTC")
+TIME_ZONE = query("time_zone", "Zone whose local time the steps follow, such as `Europe/Berlin`; default UTC")
+DAY_START = query("day_start", "Local time at which a day and its first step begin, such as `06:00`; default midnight")
 
 
 def steps_in(request: web.Request) -> Steps:
-    """Return the steps that `step` and `time_zone` ask for. Raises Problem."""
+    """Return the steps that `step`, `time_zone` and `day_start` ask for. Raises Problem."""
     try:
         zone = zone_named(request.query.get("time_zone") or None)
     except ValueError as error:
         raise Problem(400, "no time zone", f"time_zone: {error}") from None
+    day_start_ms = _parse_day_start(request.query.get("day_start") or "00:00")
     step = request.query.get("step", "")
     if step in CALENDAR_STEPS_MS:
-        return Steps(CALENDAR_STEPS_MS[step], zone, calendar_unit=step)
-    return Steps(_parse_length(step) if step else None, zone)
+        return Steps(CALENDAR_STEPS_MS[step], zone, step, day_start_ms)
+    return Steps(_parse_length(step) if step else None, zone, day_start_ms=day_start_ms)
+
+
+def _parse_day_start(text: str) -> int:
+    """Return a time of day in ms after midnight."""
+    found = re.fullmatch(r"([01]?[0-9]|2[0-3]):([0-5][0-9])", text)
+    if found is None:
+        raise Problem(400, "no time", f"day_start={text!r} is not a time of day from 00:00 to 23:59, such as 06:00")
+    hours, minutes = map(int, found.groups())
+    return (hours * 60 + minutes) * 60_000
 
 
 def _parse_length(text: str) -> int:
@@ -58,6 +69,7 @@ def _time_in(request: web.Request, name: str, now_ms: int) -> int:
     query("until", "End, exclusive, in the same form", required=True),
     query("step", f"Length of a step: {STEP_FORMS}", required=True),
     TIME_ZONE,
+    DAY_START,
 )
 async def step_starts(api: Api, request: web.Request) -> web.Response:
     """List the start of every step of a range. A series omits the steps that have no readings."""
@@ -68,7 +80,5 @@ async def step_starts(api: Api, request: web.Request) -> web.Response:
         raise Problem(400, "no step", f"step is missing: write {STEP_FORMS}")
     if span.stop - span.start > MAX_STEPS * steps.length_ms:
         raise Problem(422, "too much", f"there are more than {MAX_STEPS:,} steps; use a longer step or a shorter range")
-    # Sample twice per step, so that short steps aren't missed: February, and the day on which summer time begins.
-    samples = chain(span[:: max(1, steps.length_ms // 2)], span[-1:])
-    starts = dict.fromkeys([steps.start_of(time_ms) async for time_ms in in_turns(samples)])
+    starts = {start_ms async for start_ms, _ in in_turns(steps.between(span.start, span.stop))}
     return web.json_response({"starts": sorted(starts)})
