@@ -16,6 +16,14 @@ def as_paths(written: str | list[str]) -> Paths:
     return written[0] if len(written) == 1 else tuple(written)
 
 
+class Bits(NamedTuple):
+    """The part of an integer, such as a register or a status word, that is a field's value. Bit 0 is the lowest."""
+
+    lowest: int
+    highest: int  # inclusive
+    is_signed: bool
+
+
 class DescribedField(NamedTuple):
     """One item of a topic entry's `fields`: a named value to extract from each payload."""
 
@@ -26,12 +34,15 @@ class DescribedField(NamedTuple):
     scale: int | float | None = None
     valid: tuple[float, float] | None = None  # the (minimum, maximum) of valid values, after `scale` and `add`
     add: int | float | None = None
+    bits: Bits | None = None
 
     @classmethod
     def from_json(cls, members: list[Any]) -> "DescribedField":
         """Rebuild a field from the output of `as_json`."""
         name, path, *others = members
         field = cls(name, as_paths(path), *others)
+        if field.bits is not None:
+            field = field._replace(bits=Bits(*field.bits))
         return field if field.valid is None else field._replace(valid=(field.valid[0], field.valid[1]))
 
     def as_json(self) -> tuple[Any, ...]:
@@ -40,7 +51,9 @@ class DescribedField(NamedTuple):
 
     @property
     def adjustments(self) -> tuple[Any, ...]:
-        """`scale`, `valid` and `add`, without the unset keys that a release before their introduction didn't store."""
+        """`scale`, `valid`, `add` and `bits`, without the unset keys that earlier releases didn't store."""
+        if self.bits is not None:
+            return self.scale, self.valid, self.add, self.bits
         if self.add is not None:
             return self.scale, self.valid, self.add
         return (self.scale, self.valid) if self.is_adjusted else ()
@@ -51,14 +64,19 @@ class DescribedField(NamedTuple):
         return (self.path,) if isinstance(self.path, str) else self.path
 
     @property
+    def aliases(self) -> tuple[str, ...]:
+        """The paths that stand for this field as its name does. With `bits`, a path stands for the whole word."""
+        return self.paths if self.bits is None else ()
+
+    @property
     def is_corrected(self) -> bool:
         """Whether `scale` or `add` changes the value that the sensor sent."""
         return self.scale is not None or self.add is not None
 
     @property
     def is_adjusted(self) -> bool:
-        """Whether `scale`, `add` or `valid` may change or discard the value that the sensor sent."""
-        return self.is_corrected or self.valid is not None
+        """Whether `bits`, `scale`, `add` or `valid` may change or discard the value that the sensor sent."""
+        return self.is_corrected or self.valid is not None or self.bits is not None
 
 
 class TimeKeys(NamedTuple):
@@ -122,18 +140,22 @@ class Description(NamedTuple):
         """Rebuild a description from an object that has the members of `as_stored`."""
         plain = cls.from_json(members["description"])
         added = members.get("add", {})
-        return plain._replace(fields=tuple(field._replace(add=added.get(field.name)) for field in plain.fields))
+        bits = {name: Bits(*stored) for name, stored in members.get("bits", {}).items()}
+        fields = (field._replace(add=added.get(field.name), bits=bits.get(field.name)) for field in plain.fields)
+        return plain._replace(fields=tuple(fields))
 
     def as_stored(self) -> dict[str, Any]:
-        """Return the members `description` and, if a field has that key, `add`, for an object in the stored state.
+        """Return the members of a stored object: `description`, and `add` and `bits` if a field has those keys.
 
-        Release 0.11.0 ignores new members beside `description`, but refuses them within it. That matters even after the
+        Earlier releases ignore new members beside `description`, but refuse them within it. That matters even after the
         key is removed, because the description of a removed entry stays stored.
         """
-        plain = self._replace(fields=tuple(field._replace(add=None) for field in self.fields))
+        plain = self._replace(fields=tuple(field._replace(add=None, bits=None) for field in self.fields))
         members = {"description": plain.as_json()}
         if added := {field.name: field.add for field in self.fields if field.add is not None}:
             members["add"] = added
+        if bits := {field.name: list(field.bits) for field in self.fields if field.bits is not None}:
+            members["bits"] = bits
         return members
 
     @property
@@ -174,7 +196,7 @@ class Description(NamedTuple):
     def field(self, name: str) -> DescribedField | None:
         """Return the field with this name, or else with this path."""
         named = [field for field in self.fields if field.name == name]
-        return next(iter(named or (field for field in self.fields if name in field.paths)), None)
+        return next(iter(named or (field for field in self.fields if name in field.aliases)), None)
 
 
 UNDESCRIBED = Description()

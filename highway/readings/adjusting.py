@@ -1,4 +1,4 @@
-"""Apply a field's `scale`, `add` and `valid` to its raw values, before the values are converted to their type."""
+"""Apply a field's `bits`, `scale`, `add` and `valid` to its raw values, before they are converted to their type."""
 
 import math
 import sys
@@ -6,15 +6,16 @@ from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any
 
-from highway.descriptions import DescribedField
+from highway.descriptions import Bits, DescribedField
 
 from .values import to_number
 
 
 def adjusted(field: DescribedField | None, sent: Sequence[Any]) -> Sequence[Any]:
-    """Return a field's raw values after `scale` and `add`, with None for each number that is then outside `valid`.
+    """Return a field's raw values after `bits`, `scale` and `add`, with None for each result outside `valid`.
 
     A number in quotes counts as a number. Other values are unchanged, so that a reader can count failed conversions.
+    With `bits`, they become None instead, because the word `true` would otherwise set every boolean field.
     """
     if field is None or not field.is_adjusted:
         return sent
@@ -45,6 +46,8 @@ def without_add(field: DescribedField, value: float) -> float:
 
 
 def _adjust(field: DescribedField, sent: Any) -> Any:
+    if field.bits is not None:
+        sent = _extract(field.bits, sent)
     number = to_number(sent)
     if number is None:
         return sent
@@ -53,6 +56,18 @@ def _adjust(field: DescribedField, sent: Any) -> Any:
     if field.valid is not None and not field.valid[0] <= number <= field.valid[1]:
         return None
     return sent
+
+
+def _extract(bits: Bits, sent: Any) -> int | None:
+    """Return the number in some bits of a word, or None if the word isn't a whole number."""
+    word = to_number(sent)
+    if word is None or word % 1:
+        return None
+    width = bits.highest - bits.lowest + 1
+    mask = (1 << width) - 1
+    unsigned = (int(word) >> bits.lowest) & mask  # Python treats a negative word as two's complement
+    is_negative = bits.is_signed and unsigned >> (width - 1)
+    return unsigned - (1 << width) if is_negative else unsigned
 
 
 def _corrected(number: float, scale: float | None, add: float | None) -> int | float:

@@ -143,6 +143,7 @@ _DEFAULTS = {
     "listeners.auth.jwt": "`true`",
     "topics.time_format": "detected",
     "topics.log": "from `topic`",
+    "topics.fields.signed": "`false`",
     "topics.fields.scale": "`1`",
     "topics.fields.add": "`0`",
     "topics.fields.circular": "`false`",

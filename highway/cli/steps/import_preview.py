@@ -166,7 +166,8 @@ def _notes_on_fields(layout: RowLayout) -> Iterator[str]:
     if layout.fields.left_out:
         yield f"columns that are left out unless --field names them: {listed(layout.fields.left_out)}"
     description = layout.target.description
-    lacking = {field.name for field in description.fields} - names - {description.time_field}
+    keys = {field.key for field in fields}  # one key can fill several fields, such as the bits of a word
+    lacking = {field.name for field in description.fields if keys.isdisjoint(field.paths)} - {description.time_field}
     if lacking and any(field.described is None for field in fields):
         yield f"the entry's fields {listed(list(map(str, lacking)))} get no values; map columns with --field NAME=COLUMN"
     for field in fields:

@@ -20,7 +20,7 @@ from highway.config.files.yaml_loader import Document
 from highway.config.problems import KeyPath
 from highway.config.sections import Section, matching
 from highway.config.topics.alarms import AlarmSection, Number
-from highway.descriptions import SENML, SENML_TIME, DescribedField, Description, as_paths
+from highway.descriptions import SENML, SENML_TIME, Bits, DescribedField, Description, as_paths
 from highway.exporting.rows import RESERVED_NAMES
 from highway.readings.decoding import COMMIT_TIME, FIELD_PATTERN
 from highway.readings.fixed_zones import tzdata_name
@@ -32,7 +32,7 @@ NAME = "[A-Za-z_][A-Za-z0-9_]{0,62}"  # a valid column name; PostgreSQL truncate
 LOG_COLUMNS = ("log", "log_offset")
 _TAKEN_NAMES = {*RESERVED_NAMES, *LOG_COLUMNS, "commit_time"}
 _EXAMPLE_TIME = datetime(2031, 11, 23, 17, tzinfo=UTC)
-_JSON_PATH = re.compile(r"^\$\.|\[\d+\]")
+_JSON_PATH = re.compile(r"^\$\.|\[\d+\](?!/)")  # IO-Link masters have keys such as `port[2]/pdin`
 
 PayloadField = Annotated[
     str,
@@ -43,6 +43,9 @@ ValueType: TypeAlias = Literal["float", "integer", "boolean", "text"]
 # None is never written out, so a release without the key can read a stored entry that had 0 or `false`.
 _DEFAULT_AS_NONE = AfterValidator(lambda value: value or None)
 _MAX_PATHS = 16
+_HIGHEST_BIT = 63
+_Bit = Annotated[int, Field(ge=0, le=_HIGHEST_BIT)]
+_BitRange = Annotated[list[_Bit], Field(min_length=2, max_length=2)]
 _ONE_PATH: TypeAdapter[str] = TypeAdapter(PayloadField)
 _PATH_LIST = TypeAdapter(list[PayloadField])
 
@@ -91,6 +94,24 @@ def _check_pair(written: object) -> object:
     return written
 
 
+def _check_bits(written: object, _union: object) -> int | list[int]:
+    """Validate one bit or a range. pydantic's union validator would report an error for both forms."""
+    ends = written if isinstance(written, list | tuple) else [written, written]
+    if len(ends) != 2:
+        raise ValueError("write one bit, such as 3, or the lowest and the highest bit, such as [0, 15]")
+    lowest, highest = map(_check_bit, ends)
+    if lowest > highest:
+        raise ValueError(f"write the lowest bit first: [{highest}, {lowest}]")
+    return lowest if lowest == highest else [lowest, highest]
+
+
+def _check_bit(written: object) -> int:
+    bit = to_number(written)
+    if not isinstance(bit, int) or not 0 <= bit <= _HIGHEST_BIT:
+        raise ValueError(f"write a bit's number from 0 to {_HIGHEST_BIT}, such as 3, or a range such as [0, 15]")
+    return bit
+
+
 def _check_zone(written: object) -> str:
     if not isinstance(written, str):  # a number could be hours or minutes: some YAML writers turn +10:00 into 600
         advice = 'write an offset with its minutes and in quotes, such as "+01:00", or the name of a zone'
@@ -109,6 +130,11 @@ class FieldSection(Section):
     """Data type. If conversion fails, the field is empty."""
     unit: str | None = Field(None, min_length=1, max_length=32)
     """Unit to display, such as km/h. Values are not converted."""
+    bits: Annotated[_Bit | _BitRange, WrapValidator(_check_bits)] | None = None
+    """The bit of an integer to use, such as `3`, or a range of bits, such as `[0, 15]`. Bit 0 is the lowest, and 63 the
+    highest. Applies before `scale`, `add` and `valid`."""
+    signed: Annotated[bool, _DEFAULT_AS_NONE] | None = None
+    """With `true`, the highest bit of the range `bits` is the sign (two's complement): 65516 in 16 bits is -20."""
     scale: Number = None
     """Factor applied to each value. For example, 0.1 converts 215 to 21.5. `valid` and `alarm` apply to the scaled
     value."""
@@ -130,6 +156,21 @@ class FieldSection(Section):
         kind = info.data.get("type")
         if value is not None and kind in ("boolean", "text"):
             raise ValueError(f"`{info.field_name}` needs a number, but the type is {kind}: remove one of the two keys")
+        return value
+
+    @field_validator("bits")
+    @classmethod
+    def _check_boolean_bit(cls, value: object, info: ValidationInfo) -> object:
+        if isinstance(value, list) and info.data.get("type") == "boolean":
+            raise ValueError("a range of `bits` is a number: use a field for each bit, or remove `type: boolean`")
+        return value
+
+    @field_validator("signed")
+    @classmethod
+    def _check_sign(cls, value: object, info: ValidationInfo) -> object:
+        has_error_in_bits = "bits" not in info.data
+        if value and not has_error_in_bits and not isinstance(info.data["bits"], list):
+            raise ValueError("`signed` needs a range of `bits`: for a 16-bit register, write `bits: [0, 15]`")
         return value
 
     @field_validator("circular")
@@ -162,7 +203,10 @@ class FieldSection(Section):
     def described(self, name: str) -> DescribedField:
         """Return this field's settings in the form that payload decoders use."""
         valid = None if self.valid is None else (self.valid[0], self.valid[1])
-        return DescribedField(name, as_paths(self.path or name), self.kind, self.unit, self.scale, valid, self.add)
+        ends = [self.bits] if isinstance(self.bits, int) else self.bits
+        bits = None if ends is None else Bits(ends[0], ends[-1], bool(self.signed))
+        paths = as_paths(self.path or name)
+        return DescribedField(name, paths, self.kind, self.unit, self.scale, valid, self.add, bits)
 
 
 def _allow_names_alone(schema: dict[str, Any]) -> None:

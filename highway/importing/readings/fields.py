@@ -4,6 +4,7 @@ Imported readings then need no special handling: `path`, `scale`, `add` and `val
 payload key may contain dots, so the column `gps.lat` needs no nested object.
 """
 
+import shlex
 from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -60,8 +61,8 @@ def _names_of(keys: tuple[str, ...], description: Description) -> frozenset[str]
 
 
 def described_name(key: str, description: Description) -> str | None:
-    """Return the name of the first field in `description` whose paths include the payload key `key`, or None."""
-    return next((field.name for field in description.fields if key in field.paths), None)
+    """Return the name of the first field in `description` that has the whole value of the payload key `key`, or None."""
+    return next((field.name for field in description.fields if key in field.aliases), None)
 
 
 @dataclass
@@ -168,6 +169,7 @@ class Fields:
         if described is None:
             field = Field(name, column, None, name, is_text=False)
         else:
+            self._check_whole_word(column, name, described)
             key = name if name in described.paths else described.paths[0]
             field = Field(described.name, column, described, key, is_text=described.kind == "text")
         self._check_distinct(field)
@@ -177,6 +179,17 @@ class Fields:
         description = self._description
         alike = column_named(name, (field.name for field in description.fields))
         return description.field(name) or description.field(alike or name)
+
+    def _check_whole_word(self, column: str, name: str, described: DescribedField) -> None:
+        """Refuse the charted values of a field with `bits`, because they don't tell the other bits of the word."""
+        if described.bits is None or (self._is_raw and column_named(name, described.paths)):
+            return
+        path = described.paths[0]
+        flags = f"--field {shlex.quote(path)}=COLUMN"
+        if self._described(path) is not None:
+            flags += " --raw"
+        what = f"the column {quoted(column)} is the field {described.name}, which has only some `bits` of a word"
+        raise UnusableFileError(what, f"import the whole word as the device sends it, with {flags}")
 
     def _check_distinct(self, field: Field) -> None:
         for other in filter(None, self.by_column.values()):
