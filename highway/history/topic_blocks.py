@@ -6,7 +6,8 @@ from typing import Any
 from highway.descriptions import Description
 from highway.readings.block_encoding import block_in_steps
 from highway.readings.blocks import MAX_READINGS
-from highway.readings.decoding import Decoder, parse_payloads
+from highway.readings.decoding import Decoder
+from highway.readings.quality import contents_of
 from highway.readings.selection import Selection
 from highway.storage import Columns
 
@@ -70,7 +71,7 @@ class _Readings:
         return len(self._times) + count <= MAX_READINGS and self._bytes + parsed_bytes <= MAX_PARSED_BYTES
 
     def add(self, readings: Columns, parsed_bytes: int) -> None:
-        contents = parse_payloads(readings.payloads)
+        contents = contents_of(readings)
         times, undated = self._decoder.dates(readings, contents)
         self._undated += [len(self._times) + index for index in undated]
         self._times += times

@@ -11,13 +11,12 @@ from collections.abc import Iterable, Iterator, MutableSequence, Sequence
 from itertools import accumulate, compress
 from operator import add, gt
 
-from .reducers import Point, Steps, finite
+from .reducers import PACKED_PER_INTERVAL, Point, Steps, finite
 from .selection import NO_END, Period
 
 # A drop below this fraction of the previous value counts as a counter reset to 0. A smaller drop counts as a correction
 # by the meter.
 _RESET_SHARE = 0.9
-_PACKED_PER_INTERVAL = 12  # this many readings in arrays use about 200 bytes, the unit of `Reducer.__len__`
 _WEEKS = Steps(7 * 86_400_000)
 
 
@@ -37,7 +36,12 @@ class _CounterReadings:
         self.resets = 0  # the number of resets that the points assume; complete once `points` is exhausted
 
     def __len__(self) -> int:
-        return 2 * len(self._found) + self._readings // _PACKED_PER_INTERVAL
+        return 2 * len(self._found) + self._readings // PACKED_PER_INTERVAL
+
+    @property
+    def nearest_times(self) -> tuple[int | None, int | None]:
+        """The times of `before` and `after`."""
+        return None if self.before is None else self.before[1], None if self.after is None else self.after[1]
 
     def begin_at(self, value: float, time_ms: int) -> None:
         """Note a reading before the range. Only the newest one is kept."""

@@ -21,7 +21,9 @@ Point: TypeAlias = tuple[float, int]  # value, Unix time in ms
 
 INCREASE = "increase"
 CONSUMPTION = "consumption"
-AGGREGATES = ("mean", "min", "max", "last", "count", "sum", INCREASE, CONSUMPTION)
+HOURS = "hours"
+AGGREGATES = ("mean", "min", "max", "last", "count", "sum", INCREASE, CONSUMPTION, HOURS)
+PACKED_PER_INTERVAL = 12  # this many readings in arrays use about 200 bytes, the unit of `Reducer.__len__`
 _TIME_BITS = 64
 _CANCELLED_LENGTH = 1e-6  # a shorter sum of unit vectors is a rounding error, and has no direction
 _DEGREE_DECIMALS = 9  # hides the rounding errors of the trigonometry, which would put north at 359.99999999999994
@@ -282,16 +284,27 @@ class MeanDirection:
         return len(self._found)
 
     def add(self, times: Sequence[int], values: Sequence[float]) -> None:
-        vectors = [cmath.rect(1, math.radians(degrees)) for degrees in values]
+        vectors = list(map(unit_vector, values))
         for start_ms, rows in self._steps.cut(times):
             total, newest_ms = self._found.get(start_ms, (0j, 0))
             self._found[start_ms] = sum(vectors[rows], total), max(newest_ms, times[rows.stop - 1])
 
     def points(self) -> Iterator[Point]:
         for start_ms, (total, newest_ms) in sorted(self._found.items()):
-            if abs(total) > _CANCELLED_LENGTH:
-                degrees = round(math.degrees(cmath.phase(total)) % 360, _DEGREE_DECIMALS)
-                yield self._steps.point(degrees % 360, start_ms, newest_ms)
+            if (degrees := direction_of(total)) is not None:
+                yield self._steps.point(degrees, start_ms, newest_ms)
+
+
+def unit_vector(degrees: float) -> complex:
+    """Return a direction in a form that can be summed."""
+    return cmath.rect(1, math.radians(degrees))
+
+
+def direction_of(vector: complex) -> float | None:
+    """Return the direction of a sum or mean of unit vectors, from 0 to below 360 degrees; None if they cancel out."""
+    if abs(vector) <= _CANCELLED_LENGTH:
+        return None
+    return round(math.degrees(cmath.phase(vector)) % 360, _DEGREE_DECIMALS) % 360
 
 
 def _mean(values: Sequence[float]) -> float:

@@ -2,7 +2,7 @@
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -10,7 +10,8 @@ from highway.descriptions import Description
 from highway.storage import Columns
 
 from .blocks import MAX_READINGS, Block, head_of
-from .decoding import Decoder, Location, parse_payloads, values_at
+from .decoding import Decoder, FieldPath, Location, values_at
+from .quality import contents_of
 from .selection import Period
 
 # `RunMaker` gathers readings from several batches, up to these limits. With many topics, a single batch would give each
@@ -35,7 +36,7 @@ class Parsed:
     def values(self, path: Location) -> Sequence[Any]:
         return values_at(self._contents, path)
 
-    def contents(self, most: int | None = None) -> list[Any]:
+    def contents(self, _paths: Collection[FieldPath] | None = None, most: int | None = None) -> list[Any]:
         return self._contents[:most]
 
 
@@ -45,6 +46,7 @@ class Run(NamedTuple):
     times: Sequence[int]  # Unix times in ms, ascending
     source: Block | Parsed
     first_row: int = 0  # the index of the run's first reading in `source`
+    place: tuple[int, ...] = ()  # if a search goes backwards, runs that were stored earlier have a lower place
 
     @classmethod
     def in_block(cls, payload: bytes, period: Period) -> "Run | None":
@@ -73,7 +75,7 @@ class Run(NamedTuple):
         start, end = bisect_left(self.times, from_ms), bisect_left(self.times, until_ms)
         if end - start == len(self.times):
             return self
-        return Run(self.times[start:end], self.source, self.first_row + start)
+        return Run(self.times[start:end], self.source, self.first_row + start, self.place)
 
     def select(self, rows: Sequence[int]) -> "Run":
         """Return the readings at some ascending indexes."""
@@ -87,9 +89,9 @@ class Run(NamedTuple):
         """Return the value of a field in each reading, as it was sent."""
         return self.source.values(path)[self.rows]
 
-    def contents(self) -> list[Any]:
-        """Return the parsed payloads."""
-        return self.source.contents(most=self.rows.stop)[self.first_row :]
+    def contents(self, paths: Collection[FieldPath] | None = None) -> list[Any]:
+        """Return the parsed payloads. Fields outside `paths` may be missing."""
+        return self.source.contents(paths, most=self.rows.stop)[self.first_row :]
 
 
 class BlockPart(NamedTuple):
@@ -119,12 +121,12 @@ class RunMaker:
     def add(self, readings: Columns) -> None:
         """Add a part that `split` has yielded, keeping only the readings within the period."""
         decoder = Decoder(description=self._description)
-        contents = parse_payloads(readings.payloads) if decoder.has_time_in_payload else []
+        contents = contents_of(readings) if decoder.has_time_in_payload else []
         times, undated = decoder.dates(readings, contents)
         rows = self._period.rows_of(times)
         if not rows:
             return
-        contents = contents or parse_payloads(readings.payloads)
+        contents = contents or contents_of(readings)
         is_undated = set(undated).__contains__
         for row in rows:
             self._by_topic[readings.topics[row]].append((times[row], contents[row], is_undated(row)))

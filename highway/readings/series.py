@@ -27,7 +27,10 @@ from .decoding import (
     units_of,
     value_at,
 )
-from .reducers import Point, Reducer
+from .held_events import compare, find_bad_rows
+from .holding import HeldValues
+from .quality import QualityReader
+from .reducers import HOURS, Point, Reducer
 from .runs import Run
 from .state_timeline import StateTimeline, is_state
 from .times import to_time_ms
@@ -41,7 +44,7 @@ class _Field:
     """Reads the numbers of one field in runs, as `FieldReader` does in single payloads."""
 
     def __init__(self, name: str, description: Description) -> None:
-        self.reader = FieldReader(name, description)
+        self.reader = QualityReader(name, description)
         self._path = described_path(Column(name, path_of(name)), description)
         self._described = description.field(name)
         self.kind = "json" if self._described is None else self._described.kind
@@ -75,7 +78,7 @@ class _Field:
 class Series:
     """The values of one field of one topic. Without `field`, the first reading with a number determines the field."""
 
-    reduced: Reducer
+    reduced: Reducer | HeldValues
     field: str | None
     counts_messages: bool = False  # if True, each non-empty reading has the value 1, and `field` is ignored
     horizon_ms: int = END_OF_TIME_MS  # readings dated after this time never become `last`
@@ -96,14 +99,31 @@ class Series:
 
     @property
     def has_numbers(self) -> bool:
-        """Whether the queried range has any numeric value, from a reading or from interpolation."""
+        """Whether the queried range has any numeric value, from a reading, from interpolation or from holding."""
+        if isinstance(self.reduced, HeldValues):
+            return self.reduced.has_values
         is_interpolated = isinstance(self.reduced, Consumption) and bool(self.reduced.covered)
         return is_interpolated or self.messages > self.missing + self.unconverted
 
     @property
     def size(self) -> int:
         """The estimated memory use, in the units of `Reducer.__len__`."""
+        if isinstance(self.reduced, HeldValues):
+            return self.reduced.size
         return len(self.reduced) + (0 if self.timeline is None else len(self.timeline))
+
+    @property
+    def unit(self) -> str | None:
+        """The unit of the points."""
+        return "h" if self._is_hours else self.units.get(self.field or "")
+
+    @property
+    def _is_hours(self) -> bool:
+        return isinstance(self.reduced, HeldValues) and self.reduced.rules.aggregate == HOURS
+
+    @property
+    def _offers_texts(self) -> bool:
+        return self.timeline is not None or self._is_hours
 
     @property
     def default_state(self) -> str | None:
@@ -112,7 +132,7 @@ class Series:
         A configured text field is chosen only if all configured fields are text. Any other field is chosen only if
         `field` is None, which means that no number was found.
         """
-        if self.timeline is None or charted_fields(self._description):
+        if not self._offers_texts or charted_fields(self._description):
             return None
         described = [field.name for field in self._description.fields if field.name in self.fields]
         others = self.fields if self.field is None else ()
@@ -136,12 +156,14 @@ class Series:
         self.messages += len(run.times)
         self.unconverted += unconverted
         self.missing += len(run.times) - len(numbers) - unconverted
-        if not numbers:
+        # The numbers of `hours` may be results of comparisons, which are no `last` value.
+        if not numbers or self._is_hours:
             return
         if self.reducer_for is not None and self.field is not None:
             self.reduced = self.reducer_for(self.field)
             self.reducer_for = None
-        self.reduced.add(times, self._to_reduce(numbers))
+        if not isinstance(self.reduced, HeldValues):  # `_numbers_in` has added held values
+            self.reduced.add(times, self._to_reduce(numbers))
         newest = bisect_right(times, self.horizon_ms) - 1
         if newest >= 0 and (self.last is None or times[newest] >= self.last[1]):
             self.last = numbers[newest], times[newest]
@@ -161,13 +183,37 @@ class Series:
         if isinstance(self.reduced, Consumption) and not self.fields:
             self._offer_fields(run.within(times[0], times[0] + 1).contents()[0])
 
+    def add_held_earlier(self, run: Run, description: Description) -> None:
+        """Add readings from before the range, whose value may still hold within it."""
+        self._numbers_in(run, description)
+        # Take the fields and units from these readings too, because the range itself may have none.
+        for content in self._sample(run):
+            self._offer_fields(content)
+
+    def _hold(self, run: Run, numbers: Sequence[Any], values: Sequence[Any]) -> Sequence[Any]:
+        """Add a run to the held values, if the series has any. Return `numbers`, or their comparison with `equals`."""
+        held = self.reduced
+        if not isinstance(held, HeldValues):
+            return numbers
+        bad_rows = []
+        if self._field is not None:
+            if held.rules.equals is not None:
+                numbers = compare(held.rules.equals, self._field.kind, numbers, values)
+            if not held.rules.ignores_bad:
+                bad_rows = find_bad_rows(run, numbers, self._field.reader)
+        held.add(run, numbers, bad_rows)
+        return numbers
+
     def _to_reduce(self, numbers: Sequence[float]) -> Sequence[float]:
         if self._field is not None and isinstance(self.reduced, Increase | Consumption):
             return self._field.as_counted(numbers)
         return numbers
 
     def _numbers_in(self, run: Run, description: Description) -> tuple[Sequence[int], Sequence[float], int]:
-        """Return the times and values of the numeric readings, and the count of values that failed to convert."""
+        """Return the times and values of the numeric readings, and the count of values that failed to convert.
+
+        Also add the run to the timeline and the held values, which need the readings without a number too.
+        """
         if description is not self._description:
             self._description, self._field, self._sampled, self._shapes = description, None, 0, frozenset()
         if self.counts_messages:
@@ -179,6 +225,7 @@ class Series:
         if self._field is None:
             self.field = self.field or self._first_field_in(run)
             if self.field is None:
+                self._hold(run, [None] * len(run.times), ())
                 return (), (), 0
             self._field = _Field(self.field, description)
         numbers, found = self._field.read(run)
@@ -186,6 +233,7 @@ class Series:
             self.timeline.add(run.times, numbers if found is None else found, self._field.kind)
         if description.readings == SENML:
             found, numbers = found or numbers, self._with_first_unit(numbers, run, self._field.reader)
+        numbers = self._hold(run, numbers, numbers if found is None else found)
         if found is None:
             return run.times, numbers, 0
         has_number = [number is not None for number in numbers]
@@ -231,7 +279,7 @@ class Series:
     def _offer_fields(self, content: Any) -> None:
         listed = list(listed_fields(content, self._description))
         others = [name for name, value in listed if to_level(value) is not None]
-        if self.timeline is not None:
+        if self._offers_texts:
             texts = (field for field in self._description.fields if field.kind == "text")
             others += [field.name for field in texts if value_at(content, location_of(field.path)) is not None]
             others += [name for name, value in listed if is_state(value) and to_time_ms(value) is None]

@@ -16,8 +16,8 @@ from highway.descriptions import Description
 from highway.storage import Columns, Record
 
 from .batched_readings import EmptyList, split
-from .decoding import Decoder, arrival_times, as_columns, parse_payloads
-from .quality import BAD_PROPERTY, HISTORICAL_PROPERTY, is_historical, with_nulls, without_historical
+from .decoding import Decoder, arrival_times, as_columns
+from .quality import HISTORICAL_PROPERTY, contents_of, is_historical, without_historical
 from .state import DATED, EMPTY, FOLLOWED, FORWARDED, TIME, UNPACKED, WILL, Stamp
 from .times import CLOCK_TOLERANCE_MS
 
@@ -66,10 +66,8 @@ def _at_arrival(readings: Stamped) -> Stamped:
 
 
 def _stamp(readings: Columns, description: Description) -> Stamped:
-    contents = parse_payloads(readings.payloads)
+    contents = contents_of(readings)
     all_properties = b"".join(readings.properties)
-    if BAD_PROPERTY in all_properties:
-        contents = list(map(with_nulls, contents, readings.flags, readings.properties))
     if description.by_arrival and HISTORICAL_PROPERTY in all_properties:
         contents = list(map(without_historical, contents, readings.flags, readings.properties))
     decoder = Decoder(description=description)

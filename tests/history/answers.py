@@ -14,7 +14,6 @@ from highway.server.http.routes import history
 from tests.harness.commands import highway
 from tests.history.simulated_site import LOG
 
-_RELOADER = SimpleNamespace(settings=SimpleNamespace(file=SimpleNamespace(topics=[])))
 _REQUEST = make_mocked_request("GET", "/")
 
 
@@ -22,7 +21,8 @@ def asking(site, **query):
     """Return the coroutine that answers `/api/v1/series`."""
     site.scheduler.call_soon = asyncio.get_running_loop().call_soon  # for the search of offsets
     request = _REQUEST.clone(rel_url=f"/api/v1/series?{urlencode(query)}")
-    return history.series(Api(site.broker, _RELOADER, None, None), request)
+    reloader = SimpleNamespace(settings=SimpleNamespace(file=SimpleNamespace(topics=site.entries)))
+    return history.series(Api(site.broker, reloader, None, None), request)
 
 
 async def chart(site, **query):

@@ -47,6 +47,7 @@ class Site(StorageHarness):
     def __init__(self, *, history="3650d", history_bytes="1GiB", **options):
         super().__init__(**options)
         self.description = TIMED
+        self.entries = []  # the topic entries that the HTTP API sees
         self.log_keys = {"retention_ms": 4 * DAY_S * 1000, "segment_bytes": 4096, "flush_bytes": 1024}
         self.history_keys = {"history": history, "history_bytes": history_bytes}
         self.broker = self.histories = None

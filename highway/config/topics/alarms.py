@@ -12,6 +12,14 @@ MAX_TEXT_CHARS = 200  # maximum length of a text value in an alarm or alarm rule
 NEVER_MS = 1 << 53  # the value that represents `missing_after: never`
 
 
+def ignores_bad_values(missing_after_ms: int | None, *, only_changes: bool) -> bool:
+    """Return whether a field keeps its last good value when a bad one arrives.
+
+    With `missing` disabled, a bad value would silently stop a held value's timer, so bad values are ignored.
+    """
+    return only_changes and missing_after_ms == NEVER_MS
+
+
 def _to_limit(written: object) -> int | float:
     """Convert a configured value to a number. The YAML loader returns decimals such as 0.5 as text."""
     number = to_number(written)

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator
 from contextlib import aclosing, contextmanager
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from aiohttp import web
@@ -19,16 +19,18 @@ from highway.broker.logs.feed import Feed
 from highway.config.schema import TopicSection
 from highway.descriptions import Description, entry_of
 from highway.foundations.durations import parse_duration
-from highway.foundations.turns import Turns, in_turns
+from highway.foundations.turns import STEP_ITEMS, Turns, in_turns
 from highway.history.margins import Margins
 from highway.history.recent import ALL_OFFSETS, RecentSearch
 from highway.history.search import Requester, RunSearch
-from highway.mqtt.topics import has_wildcard
+from highway.mqtt.topics import has_wildcard, intersection
 from highway.readings.counters import Consumption, Increase
 from highway.readings.decoding import COMMIT_TIME, FIELD_PATTERN, charted_fields
+from highway.readings.holding import HeldValues
 from highway.readings.reducers import (
     AGGREGATES,
     CONSUMPTION,
+    HOURS,
     INCREASE,
     MeanDirection,
     Reducer,
@@ -48,6 +50,7 @@ from highway.server.http.lists.name_order import in_order
 from highway.server.http.openapi import COUNT, FLAG, FROM, json_of, list_of, operation, query
 from highway.server.http.problems import Problem
 
+from .hold_options import EQUALS, HOLD, HOLD_LOOK_BACK, hold_options_in
 from .last_values import is_gone, limited
 from .records import parse_flag, parse_number
 from .steps import DAY_START, STEP_FORMS, TIME_ZONE, steps_in
@@ -90,14 +93,18 @@ _PARAMETERS = (
     query(
         "aggregate",
         "Value of a step, or of the whole range; default `mean`. The growth of a counter between two readings goes to "
-        "the later reading's step with `increase`, and is shared in proportion to time with `consumption`",
+        "the later reading's step with `increase`, and is shared in proportion to time with `consumption`. "
+        "`hours` is the time for which the value was true or not 0",
         {"enum": list(AGGREGATES)},
     ),
     query(
         "look_back",
         "For `increase`: how far before `from` to search for a reading; at least a day and a step. "
-        f"For `consumption`: how far on each side of the range; default `{_CONSUMPTION_LOOK_BACK}`",
+        f"For `consumption`: how far on each side of the range; default `{_CONSUMPTION_LOOK_BACK}`. "
+        f"For held values: how far before `from`; default `{HOLD_LOOK_BACK}`",
     ),
+    HOLD,
+    EQUALS,
     query("time_field", "Field with the time of a reading, or `$commit_ms`; default: that of the topic entry"),
 )
 _STATES = query(
@@ -126,12 +133,22 @@ class _Query:
         self._aggregate = options.get("aggregate") or ("mean" if self.step_ms else None)
         if self._aggregate not in (None, *AGGREGATES):
             raise Problem(400, "no aggregate", f"aggregate={self._aggregate!r} is none of {', '.join(AGGREGATES)}")
-        self._longest_look_back_ms = _look_back_in(request, self._aggregate)
+        self._hold = hold_options_in(request, self._aggregate, self._start, self._end)
+        self._longest_look_back_ms = self._look_back_ms()
+        self._now_ms = now_ms
         self._with_states = with_states and self._aggregate in (None, "last")
         self._counts_messages = self._aggregate == "count" and self._field is None
         self._horizon_ms = now_ms + CLOCK_TOLERANCE_MS
         self._default_fields: dict[bytes, str | None] = {}
         self._start_over()
+
+    def _look_back_ms(self) -> int:
+        """Return `look_back`. For held values, shorten it to what the matching topic entries need."""
+        if self._hold is None:
+            return _look_back_in(self._request, _CONSUMPTION_LOOK_BACK if self._aggregate == CONSUMPTION else "0s")
+        entries = self._api.reloader.settings.file.topics
+        matching = (entry for entry in entries if intersection(entry.topic.encode(), self.topic_filter) is not None)
+        return min(_look_back_in(self._request, HOLD_LOOK_BACK), self._hold.reach_ms(matching))
 
     def _start_over(self) -> None:
         self.series: dict[bytes, Series] = {}
@@ -152,6 +169,10 @@ class _Query:
             may_look_further = self._start.kind is FromKind.TIME and self._longest_look_back_ms > look_back_ms
             if may_look_further and any(found.lacks_earlier_reading for found in self.series.values()):
                 await self._read(self._longest_look_back_ms)
+            self._drop_empty_series()
+
+    def _drop_empty_series(self) -> None:
+        self.series = {topic: found for topic, found in self.series.items() if found.messages or found.has_numbers}
 
     def _timeout_advice(self) -> str:
         """Return how to read less. A shorter range hardly helps if most of the searched time lies after the range."""
@@ -163,28 +184,40 @@ class _Query:
         """Rebuild all series from the logs, and return the search that found their readings."""
         start, end = self._searched(look_back_ms)
         requester = Requester(partial(is_gone, self._request), partial(self._api.starts, self._request))
+        add_outside = self._add_outside if self._hold is None else self._add_held_earlier
         while True:
             self._start_over()
-            margins = Margins(self.period, Period.between(start, end)) if self._aggregate == CONSUMPTION else None
+            margins = None
+            if self._hold is not None or self._aggregate == CONSUMPTION:
+                margins = Margins(self.period, Period.between(start, end), is_gradual=self._hold is not None)
             search = RunSearch(
                 self._api.broker, requester, self.topic_filter, start, end, self._time_field, margins=margins
             )
             async with aclosing(search.runs()) as runs:
                 async for topic, run, description in runs:
-                    self._add_outside(topic, run, description, margins)
+                    add_outside(topic, run, description, margins)
                     self._add(topic, run.within(*self.period), description)
             if not search.is_outdated:
                 self.damaged = search.damaged
-                self.series = {
-                    topic: found for topic, found in self.series.items() if found.messages or found.has_numbers
-                }
+                if self._hold is None:
+                    self._drop_empty_series()
+                else:  # an empty series stays for now, because its default field may turn out to hold a value
+                    await self._compute_held_values()
                 return search
 
+    async def _compute_held_values(self) -> None:
+        reducers = (found.reduced for found in self.series.values())
+        work = chain.from_iterable(one.compute() for one in reducers if isinstance(one, HeldValues))
+        async for _ in in_turns(islice(work, None, None, STEP_ITEMS)):
+            if is_gone(self._request):
+                raise ConnectionError
+
     def _searched(self, increase_look_back_ms: int) -> tuple[From, From]:
-        """Return the range to read, widened to include a counter's adjacent readings. Only time bounds are widened."""
+        """Return the range to read, with the adjacent readings that an aggregate needs. Only times are widened."""
         start, end = self._start, self._end
-        margin_ms = self._longest_look_back_ms if self._aggregate == CONSUMPTION else increase_look_back_ms
-        if self._aggregate in (INCREASE, CONSUMPTION) and start.kind is FromKind.TIME:
+        margin_ms = increase_look_back_ms if self._aggregate == INCREASE else self._longest_look_back_ms
+        looks_back = self._hold is not None or self._aggregate in (INCREASE, CONSUMPTION)
+        if looks_back and start.kind is FromKind.TIME:
             start = From(FromKind.TIME, max(0, start.value - margin_ms))
         if self._aggregate == CONSUMPTION and end.kind is FromKind.TIME:
             # Don't let the margin extend into the future. Future-dated readings count only if `until` includes them.
@@ -231,7 +264,31 @@ class _Query:
         self._check_limits(topic, found, found.size - size)
         if margins is not None:
             assert isinstance(found.reduced, Consumption)
-            margins.narrow(topic, found.reduced.before, found.reduced.after)
+            margins.narrow(topic, *found.reduced.nearest_times)
+
+    def _add_held_earlier(self, topic: bytes, run: Run, description: Description, margins: Margins | None) -> None:
+        """Add those readings of a run that lie before the range, if the topic's values hold."""
+        assert margins is not None
+        earlier = run.within(margins.wanted(topic).from_ms, self.period.from_ms)
+        if not earlier.times:
+            return
+        found = self.series.get(topic)
+        if found is None and self._holding_entry(topic) is not None:
+            found = self._begin_series(topic, description)
+        if found is None or not isinstance(found.reduced, HeldValues):
+            margins.narrow(topic, self.period.from_ms, None)
+            return
+        size = found.size
+        found.add_held_earlier(earlier, description)
+        self._check_limits(topic, found, found.size - size)
+        margins.narrow(topic, found.reduced.needed_from_ms, None)
+
+    def _holding_entry(self, topic: bytes) -> TopicSection | None:
+        """Return a topic's current entry if its values hold in this query."""
+        if self._hold is None:
+            return None
+        entry = _current_entry(self._api, topic)
+        return entry if self._hold.applies_to(entry) else None
 
     def _add(self, topic: bytes, run: Run, description: Description) -> None:
         self.undated += run.undated
@@ -252,9 +309,10 @@ class _Query:
         self._intervals += added
         if self._aggregate == INCREASE and self._intervals > MAX_INTERVALS:
             raise Problem(422, "too much", f"there are too many readings for `increase`; {_ASK_FOR_FEWER_READINGS}")
-        if self._aggregate == CONSUMPTION and self._intervals > MAX_INTERVALS:
+        if (self._hold is not None or self._aggregate == CONSUMPTION) and self._intervals > MAX_INTERVALS:
             advice = "use a shorter range, a narrower filter or a longer step"
-            raise Problem(422, "too much", f"there are too many readings or steps for `consumption`; {advice}")
+            what = "`consumption`" if self._hold is None else "held values"
+            raise Problem(422, "too much", f"there are too many readings or steps for {what}; {advice}")
         self._topic_bytes += added * (len(topic) + len(found.field or ""))
         if self._intervals > MAX_INTERVALS or self._topic_bytes > MAX_TOPIC_BYTES:
             raise Problem(422, "too much", f"the answer would have too many points; {_ASK_FOR_LESS}")
@@ -262,13 +320,22 @@ class _Query:
     def _begin_series(self, topic: bytes, description: Description) -> Series:
         if len(self.series) >= MAX_SERIES:
             raise Problem(422, "too much", f"more than {MAX_SERIES:,} topics match; use a narrower filter")
+        self.series[topic] = self._new_series(topic, description)
+        self._topic_bytes += len(topic)
+        return self.series[topic]
+
+    def _new_series(self, topic: bytes, description: Description) -> Series:
         field = self._field or self._default_fields.get(topic)
+        if self._hold is not None and (entry := self._holding_entry(topic)) is not None:
+            rules = self._hold.rules_for(entry, self._api.broker.core.description_of(entry.log), field)
+            return Series(HeldValues(self._steps, self.period, self._now_ms, rules), field, horizon_ms=self._horizon_ms)
+        if self._aggregate == HOURS:
+            advice = "give its topic entry `silent_after`, or `only_changes: true` if it reports by exception"
+            raise Problem(422, "no hours", f"it is unknown how long a value of {topic.decode()} holds; {advice}")
         points = self._new_points(holds=description.only_changes)
         timeline = StateTimeline(self._new_points(holds=True)) if self._with_states else None
         mean_for = partial(_new_mean, self._api, self._steps, topic) if self._aggregate == "mean" else None
-        self.series[topic] = Series(points, field, self._counts_messages, self._horizon_ms, timeline, mean_for)
-        self._topic_bytes += len(topic)
-        return self.series[topic]
+        return Series(points, field, self._counts_messages, self._horizon_ms, timeline, mean_for)
 
     def _new_points(self, *, holds: bool) -> Reducer:
         """Create the reducer for one series. With `holds`, each value applies until the next value."""
@@ -300,8 +367,7 @@ def _field_in(request: web.Request, name: str) -> str | None:
     return field or None
 
 
-def _look_back_in(request: web.Request, aggregate: str | None) -> int:
-    default = _CONSUMPTION_LOOK_BACK if aggregate == CONSUMPTION else "0s"
+def _look_back_in(request: web.Request, default: str) -> int:
     try:
         return parse_duration(request.query.get("look_back") or default)
     except ValueError as error:
@@ -336,14 +402,16 @@ def _new_mean(api: Api, steps: Steps, topic: bytes, field: str) -> Reducer:
 
 
 def _how_to_draw(api: Api, topic: bytes, field: str | None) -> dict[str, Any]:
-    """Return a field's chart settings from the current topic entry: `only_changes`, and the alarm thresholds."""
+    """Return a field's chart settings from the current topic entry: `only_changes`, thresholds and `circular`."""
     entry = _current_entry(api, topic)
     if entry is None:
         return {"only_changes": False, "limits": {}}
     described = api.broker.core.description_of(entry.log).field(field or "")
     alarm = None if described is None else entry.alarms().get(described.name)
     limits = {} if alarm is None else {"above": alarm.above, "below": alarm.below}
-    return {"only_changes": entry.only_changes, "limits": {key: one for key, one in limits.items() if one is not None}}
+    limits = {key: one for key, one in limits.items() if one is not None}
+    circular = {"circular": True} if entry.is_circular(field or "") else {}
+    return {"only_changes": entry.only_changes, "limits": limits, **circular}
 
 
 def _with_lists(members: dict[str, Any], lists: dict[str, list[str]]) -> str:
@@ -362,8 +430,8 @@ async def history(api: Api, request: web.Request) -> web.Response:
         found = asked.series[topic]
         names: dict[str, str | None] = {"topic": topic.decode()} if has_wildcard(asked.topic_filter) else {}
         names["field"] = found.field
-        if found.field in found.units:
-            names["unit"] = found.units[found.field]
+        if found.unit is not None:
+            names["unit"] = found.unit
         parts += await _encoded_points(topic, found, names, turns)
     unconverted = asked.undated + sum(found.unconverted for found in asked.series.values())
     headers = {"Highway-Unconverted": str(unconverted), "Highway-Damaged": str(asked.damaged)}
@@ -383,7 +451,7 @@ async def series(api: Api, request: web.Request) -> web.Response:
         members = {
             "topic": topic.decode(),
             "field": found.field,
-            "unit": found.units.get(found.field or ""),
+            "unit": found.unit,
             "fields": found.fields,
             "units": found.units,
             "messages": found.messages,
@@ -395,6 +463,8 @@ async def series(api: Api, request: web.Request) -> web.Response:
         lists = {"points": await _encoded_points(topic, found, {}, turns)}
         if found.resets is not None:
             members["resets"] = found.resets
+        if isinstance(found.reduced, HeldValues):
+            members["hold"] = True
         if found.timeline is not None and found.timeline.readings:
             members["messages_with_state"] = found.timeline.readings
             states = ({"time": time_ms, "text": text} for text, time_ms in found.timeline.states())

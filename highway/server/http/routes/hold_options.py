@@ -1,0 +1,77 @@
+"""The parameters `hold` and `equals` of a time series, and what they mean for each topic entry."""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from aiohttp import web
+
+from highway.broker.extensions.replay_requests import From, FromKind
+from highway.config.schema import TopicSection
+from highway.config.topics.alarms import ignores_bad_values
+from highway.descriptions import Description
+from highway.readings.decoding import charted_fields
+from highway.readings.holding import HoldRules
+from highway.readings.reducers import HOURS
+from highway.readings.selection import NO_END
+from highway.readings.times import CLOCK_TOLERANCE_MS
+from highway.server.http.openapi import FLAG, query
+from highway.server.http.problems import Problem
+
+from .records import parse_flag
+
+HOLD_LOOK_BACK = "400d"  # long enough to reach a switch that changes once a year
+HOLD = query("hold", "For `mean`, `min` and `max`: a value of an `only_changes` entry counts while it holds", FLAG)
+EQUALS = query("equals", "For `hours`: the text, number or boolean whose time is counted; default: true, or not 0")
+
+
+class HoldOptions(NamedTuple):
+    """A request for an aggregate of held values."""
+
+    aggregate: str
+    equals: str | None
+
+    def reach_ms(self, entries: Iterable[TopicSection]) -> int:
+        """Return how long before the range a reading of these entries can matter."""
+        return max(map(self._reach_ms, entries), default=0)
+
+    def _reach_ms(self, entry: TopicSection) -> int:
+        if entry.only_changes:
+            return NO_END
+        if self.aggregate == HOURS and entry.silent_after:
+            return entry.silent_after + CLOCK_TOLERANCE_MS
+        return 0
+
+    def applies_to(self, entry: TopicSection | None) -> bool:
+        """Return whether the values of a topic entry hold."""
+        return entry is not None and self._reach_ms(entry) > 0
+
+    def rules_for(self, entry: TopicSection, description: Description, field: str | None) -> HoldRules:
+        """Return the rules for a field of an entry whose values hold. Without `field`, assume the entry's default."""
+        field = field or next(iter(charted_fields(description)), "")
+        described = description.field(field)
+        alarm = None if described is None else entry.alarms().get(described.name)
+        missing_after_ms = None if alarm is None else alarm.missing_after
+        return HoldRules(
+            aggregate=self.aggregate,
+            equals=self.equals,
+            only_changes=entry.only_changes,
+            silent_after_ms=entry.silent_after or NO_END,
+            ignores_bad=ignores_bad_values(missing_after_ms, only_changes=entry.only_changes),
+            is_circular=entry.is_circular(field),
+        )
+
+
+def hold_options_in(request: web.Request, aggregate: str | None, start: From, end: From) -> HoldOptions | None:
+    """Return what `hold`, `equals` and `aggregate=hours` ask for, or None if no value is to hold. Raises Problem."""
+    equals = request.query.get("equals") or None
+    if equals is not None and aggregate != HOURS:
+        raise Problem(400, "no aggregate", "equals needs aggregate=hours")
+    if not parse_flag(request, "hold") and aggregate != HOURS:
+        return None
+    if aggregate is None or aggregate not in ("mean", "min", "max", HOURS):
+        raise Problem(400, "no aggregate", "hold needs aggregate=mean, min or max")
+    for name, position in ("from", start), ("until", end):
+        if position.kind in (FromKind.OFFSET, FromKind.LAST):
+            advice = "write a time, such as 7d or @2026-10-01T00:00:00Z"
+            raise Problem(400, "no time", f"with hold or hours, {name} can't be an offset or a count: {advice}")
+    return HoldOptions(aggregate, equals)
