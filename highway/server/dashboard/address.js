@@ -1,8 +1,8 @@
 // The addresses of the pages, and the view of a chart that they keep:
-// #/log/LOG/TOPIC?period=&from=&until=&step=&aggregate=&time_zone=&topic=&field=&topic=&field=
+// #/log/LOG/TOPIC?period=&from=&until=&step=&aggregate=&equals=&time_zone=&day_start=&topic=&field=&topic=&field=
 
 // These URL parameters match those of the history API. `period`, such as last-month, replaces `from` and `until`.
-const SETTINGS = ["period", "from", "until", "step", "aggregate", "time_zone"];
+const SETTINGS = ["period", "from", "until", "step", "aggregate", "equals", "time_zone", "day_start"];
 
 function decoded(part) {
   try {

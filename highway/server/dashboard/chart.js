@@ -3,7 +3,7 @@
 
 import { color, h, show } from "./dom.js";
 import { day, rate, tickLabels, time } from "./format.js";
-import { drawBands, drawLimits } from "./marks.js";
+import { drawBands, drawBarValues, drawLimits } from "./marks.js";
 import { bars, lanes } from "./shapes.js";
 
 const FONT = "12px system-ui, sans-serif";
@@ -14,6 +14,7 @@ const NULL_EXPAND = 2; // a uPlot.join mode: a gap in one line also covers the o
 const LIMIT_PADDING = 0.15; // padding for threshold labels at each end of the axis, as a share of its range
 const MIN_DRAG_PX = 8; // a shorter drag counts as a click
 const MAX_STATE_CHARS = 14; // axis labels are cut to this length; the tooltip has the whole text
+const SHIFT_SECONDS = [8 * 3600, 12 * 3600];
 const LANE_LABEL_PX = 14; // if lanes are narrower than this, only some get a label
 
 // For uPlot: [seconds between two labels, label, what to add in a new year, month, day, hour, minute, second, mode].
@@ -83,8 +84,9 @@ function valueRange(min, max, limits) {
   return values.length ? uPlot.rangeNum(Math.min(...values), Math.max(...values), limits.length ? LIMIT_PADDING : 0.1, true) : [null, null];
 }
 
-// What depends on the kind of a chart: the `range` and the `axis` of its values, the `timeText` of its tooltip, and uPlot's `series`.
-function lineLook({ seconds, holds, limits }) {
+// What depends on the kind of a chart: the `range` and the `axis` of its values, its `timeAxis`, the `timeText` of its tooltip, and
+// uPlot's `series`.
+function lineLook({ seconds, holds, directions, limits }) {
   return {
     range: (_, min, max) => (seconds ? [0, max * 1.12 || 1] : valueRange(min, max, limits)),
     timeText: seconds ? (ms) => time(ms).slice(0, 8) : day,
@@ -94,12 +96,25 @@ function lineLook({ seconds, holds, limits }) {
       width: 1.75,
       fill: seconds ? `${stroke}22` : undefined,
       points: { show: false, filter: seconds || holds[line] ? undefined : dots, size: 4, fill: stroke },
+      // A line from 359° to 1° would cross the whole chart.
+      ...(directions[line] ? { paths: () => null, points: { show: true, size: 4, fill: stroke } } : {}),
     }),
   };
 }
 
+// Returns the starts of the bars, about `spacing` seconds apart. Labels at round hours would suggest other shifts.
+function shiftTicks({ data: [times] }, _axis, _first, _last, spacing) {
+  const leastGap = spacing - 3600; // a clock change shortens a shift
+  const ticks = [];
+  for (const start of times) {
+    if (!ticks.length || start - ticks.at(-1) >= leastGap) ticks.push(start);
+  }
+  return ticks;
+}
+
 function barLook({ colors, barSeconds }) {
   return {
+    timeAxis: SHIFT_SECONDS.includes(barSeconds) ? { splits: shiftTicks, space: 72 } : {},
     range: (_, min, max) => (min || max ? [Math.min(0, min) * 1.1, Math.max(0, max) * 1.1] : [0, 1]),
     timeText: (ms) => day(ms).replace(/( 00:00)?:00\.000$/, ""),
     series: (fill, line) => ({ fill, width: 0, paths: bars(barSeconds, line, colors.length), points: { show: false } }),
@@ -125,10 +140,10 @@ export class Chart {
   // A line for each of `colors`. With `seconds` it shows a rate over at most that time, otherwise readings with their dates.
   // `onZoom` gets the first and the last second that the pointer was dragged over. `holds` tells for each line whether
   // it is drawn as steps. `limits` are those of `drawLimits`. With `barSeconds`, each point is the bar of a step of that length.
-  // With `states`, each value is the index of one of these texts.
-  constructor(box, { colors, seconds = 0, format = rate, onZoom = null, holds = [], limits = [], barSeconds = 0, states = null }) {
+  // With `states`, each value is the index of one of these texts. `directions` tells for each line whether only its points are drawn.
+  constructor(box, { colors, seconds = 0, format = rate, onZoom = null, holds = [], directions = [], limits = [], barSeconds = 0, states = null }) {
     this.box = box;
-    this.settings = { colors, seconds, format, onZoom, holds, limits, barSeconds, states };
+    this.settings = { colors, seconds, format, onZoom, holds, directions, limits, barSeconds, states };
     this.bands = [];
     this.data = [[], ...colors.map(() => [])];
     this.build = this.build.bind(this);
@@ -166,11 +181,11 @@ export class Chart {
       legend: { show: false },
       scales: { x, y: { range: look.range } },
       axes: [
-        { ...axis, grid: { show: false }, size: seconds ? 26 : 42, space: seconds ? 70 : 84, values: timeLabels(!seconds) },
+        { ...axis, grid: { show: false }, size: seconds ? 26 : 42, space: seconds ? 70 : 84, values: timeLabels(!seconds), ...look.timeAxis },
         { ...axis, grid, size: labelWidth, values: (_, splits) => tickLabels(splits), ...look.axis },
       ],
       series: [{}, ...colors.map(color).map(look.series)],
-      hooks: { drawClear: [(plot) => drawBands(plot, this.bands)], draw: [(plot) => drawLimits(plot, limits)] },
+      hooks: { drawClear: [(plot) => drawBands(plot, this.bands)], draw: [(plot) => (barSeconds ? drawBarValues(plot, barSeconds) : drawLimits(plot, limits))] },
       plugins: [tip(colors, (at, value) => `${look.timeText(Math.round(at * 1000))}   ${format(value)}`), ...(onZoom ? [zoom(onZoom)] : [])],
     };
     this.plot = new uPlot(options, this.data, this.box);

@@ -32,7 +32,7 @@ export function toCsv(series, column, timeZone) {
     const names = `${cell(topic)},${cell(field ?? "")}`;
     return points.map((point) => `${new Date(point.time).toISOString()},${local.format(point.time)},${names},${valueCell(point)},${cell(unit ?? "")}\n`);
   });
-  return `time,local_time,topic,field,${column},unit\n${rows.join("")}`;
+  return `time,local_time,topic,field,${cell(column)},unit\n${rows.join("")}`;
 }
 
 // A row for each of `times`, and a column for each series. Where the comma is the decimal mark, spreadsheets split at semicolons.

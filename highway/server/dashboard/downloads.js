@@ -1,12 +1,13 @@
 // The downloads of a chart: a list of its readings, and a table with a row for each step and a column for each series.
 // Both include all series and points, even those that the chart omits.
 
-import { get } from "./api.js";
+import { get, withQuery } from "./api.js";
 import { download, toCsv, toTable } from "./csv.js";
 import { h, put } from "./dom.js";
 import { hasWildcard } from "./filters.js";
 import { number } from "./format.js";
 import { adviceForText } from "./held.js";
+import { aggregateName } from "./steps.js";
 
 const DAY_MS = 86_400_000;
 const MAX_NAMED = 10; // series that the note about resets lists
@@ -28,8 +29,8 @@ function columnsOf({ view, series }) {
 
 // The start of each step up to now, with or without readings, and of later steps that have readings.
 async function rowsOf({ view, series, zone, fromMs, untilMs }) {
-  const query = { from: `@${Math.max(0, fromMs)}`, until: `@${Math.min(untilMs, Date.now())}`, step: view.step, time_zone: zone };
-  const { starts } = await get(`steps?${new URLSearchParams(query)}`);
+  const query = { from: `@${Math.max(0, fromMs)}`, until: `@${Math.min(untilMs, Date.now())}`, step: view.step, time_zone: zone, day_start: view.day_start };
+  const { starts } = await get(withQuery("steps", query));
   const withReadings = series.flatMap(({ points }) => points.map(({ time }) => time));
   return [...new Set([...starts, ...withReadings])].sort((one, other) => one - other);
 }
@@ -44,7 +45,7 @@ function resetsNote(series) {
 }
 
 export class Downloads {
-  // `loadAll` returns {view, series, zone, stepMs, fromMs, untilMs}. `fail` gets an error.
+  // `loadAll` returns {view, series, zone, stepMs, fromMs, untilMs, warning}. `fail` gets an error.
   constructor(loadAll, fail) {
     this.loadAll = loadAll;
     this.fail = fail;
@@ -78,14 +79,14 @@ export class Downloads {
   async load(label) {
     const found = await this.loadAll();
     const series = found.series.map(withTexts);
-    put(this.note, resetsNote(series));
+    put(this.note, found.warning || resetsNote(series));
     if (series.some(({ points }) => points.length)) return { ...found, series };
     throw new Error(adviceForText(series, found.view) || `${label} needs readings. Choose a range that has some.`);
   }
 
   async saveList() {
     const { view, series, zone } = await this.load("Download CSV");
-    download(view.series[0].topic, toCsv(series, view.step ? view.aggregate || "mean" : "value", zone));
+    download(view.series[0].topic, toCsv(series, view.step ? aggregateName(view) : "value", zone));
   }
 
   async saveTable() {
@@ -93,7 +94,8 @@ export class Downloads {
     const found = await this.load("Download table");
     const { view, zone, stepMs } = found;
     const rows = await rowsOf(found);
-    const form = { aggregate: view.aggregate || "mean", timeZone: zone, hasWholeDays: stepMs % DAY_MS === 0, decimalMark: this.mark.value };
+    const hasWholeDays = stepMs % DAY_MS === 0 && !view.day_start;
+    const form = { aggregate: aggregateName(view), timeZone: zone, hasWholeDays, decimalMark: this.mark.value };
     const firstDay = new Date(rows[0]).toLocaleDateString("sv-SE", { timeZone: zone });
     download(`${firstDay} ${view.series[0].topic} ${form.aggregate}`, toTable(columnsOf(found), rows, form));
   }

@@ -8,7 +8,9 @@ export const showsReadings = ({ step, aggregate }) => !step || aggregate === "la
 // Returns advice if the view applies a numeric aggregate to a text field; otherwise "".
 export function adviceForText(series, view) {
   const hidesText = !showsReadings(view) && series.some(({ unconverted }) => unconverted);
-  return hidesText ? 'For the values of a text field, set "Of each step" to last, or Step to none.' : "";
+  if (!hidesText) return "";
+  if (view.aggregate === "hours") return 'For the hours of a text field, enter a state under "While value equals", such as RUN.';
+  return 'For the values of a text field, set "Of each step" to last, or Step to none.';
 }
 
 // Returns the series of a response, adding `held`: the earlier value that is still valid at the start of the range.

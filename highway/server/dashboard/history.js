@@ -3,7 +3,7 @@
 import { currentView, keepView } from "./address.js";
 import { limiter, request } from "./api.js";
 import { parseExactly } from "./csv.js";
-import { choose, h, put, show } from "./dom.js";
+import { h, put, show } from "./dom.js";
 import { Downloads } from "./downloads.js";
 import { number } from "./format.js";
 import { adviceForText, showsReadings, withHeldValues } from "./held.js";
@@ -12,33 +12,31 @@ import { AlarmList, alarmsDuring } from "./past.js";
 import { DEFAULT_FROM, PeriodControls, between, withTimes, withoutTimes } from "./period.js";
 import { CHART, Refresher } from "./refresher.js";
 import { MAX_SERIES, SeriesControls } from "./series.js";
+import { OWN_ZONE, StepControls, describeSteps } from "./steps.js";
+import { askWeighted, unweightedNote } from "./weighting.js";
 
-const STEPS = [["", "none"], ["1m", "1 minute"], ["15m", "15 minutes"], ["1h", "1 hour"], ["1d", "1 day"], ["week", "calendar week"], ["month", "calendar month"]];
-const AGGREGATES = ["", "mean", "min", "max", "sum", "count", "last", "consumption", "increase"];
-const DEFAULT_STEP = "1d"; // used if the user picks an aggregate before a step
 // Totals aren't readings, so they get bars and no thresholds.
-const TOTALS = ["sum", "count", "consumption", "increase"];
+const TOTALS = ["sum", "count", "consumption", "increase", "hours"];
 // For these steps, `increase` looks back before the range, so that an outage across its start loses no consumption.
-const REPORT_STEPS = ["1d", "week", "month"];
+const REPORT_STEPS = ["8h", "12h", "1d", "week", "month"];
 const REPORT_LOOK_BACK = "62d";
 const GATEWAY_TIMEOUT = 504; // a proxy timed out, so the broker's own advice never arrives
 const READ_LESS = "The query took too long for a proxy. Give the topic entry `history`, or choose a shorter range that is recent.";
 const IDLE_MS = 30_000; // refresh interval while no message arrives on the page's topic
-const OWN_ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
 
 // False for offsets and message counts.
 const isTime = (position) => Boolean(position) && !/^(earliest|latest|-?\d+)$/.test(position);
 const counted = (count, what) => `${number(count)} ${what}${count === 1 ? "" : "s"}`;
-const stepName = (step) => new Map(STEPS).get(step)?.replace(/^1 /, "") ?? step;
 const complaint = ({ status, message }) => (status === GATEWAY_TIMEOUT ? READ_LESS : message);
 const told = (faults) => faults.filter(([count]) => count).map(([count, what]) => `${number(count)} ${what}`);
 
 // What an answer has and what it leaves out, a sentence for each series.
 function describe({ undated, future, series }, asked, isNamed, hasEnd) {
   const ofAll = told([[undated, "without a valid time"], [future, `dated in the future${hasEnd ? "" : " and left out"}`]]);
-  const sentences = (series.length ? series : [{ ...asked, messages: 0 }]).slice(0, MAX_SERIES).map(({ topic, field, unit, messages, missing, unconverted, resets, isState }) => {
+  const sentences = (series.length ? series : [{ ...asked, messages: 0 }]).slice(0, MAX_SERIES).map(({ topic, field, unit, messages, missing, unconverted, resets, isState, hold, only_changes: onlyChanges }) => {
     const lacking = isState ? "without a valid value" : `without ${field ? "this field" : "a number"}`;
-    const faults = told([[missing, lacking], [unconverted, unit ? `in which it is no number in ${unit}` : "in which it is no number"]]);
+    const mayBeOmitted = hold && onlyChanges; // an unchanged value counts all the same
+    const faults = told([[mayBeOmitted ? 0 : missing, lacking], [unconverted, unit ? `in which it is no number in ${unit}` : "in which it is no number"]]);
     if (resets) faults.push(`${counted(resets, "counter reset")} assumed`);
     const name = isNamed ? `${[topic, field].filter(Boolean).join(" \u00b7 ")}: ` : "";
     return name + [counted(messages, "message"), ...faults].join(", ");
@@ -64,6 +62,7 @@ function whyEmpty(series, view) {
   const advice = adviceForText(series, view);
   if (advice) return `No numbers in this range. ${advice}`;
   if (view.aggregate === "consumption") return "No part of this range lies between two readings. Choose a longer one, or another field.";
+  if (view.step && view.aggregate === "hours") return 'No value is known in this range. Choose another range or field. A text field needs a state under "While value equals".';
   const hasText = series.some(({ unconverted }) => unconverted);
   return `No numbers in this range${hasText ? ", and no states that a chart can show. Choose another range" : ". Choose a longer one"}, or another field.`;
 }
@@ -125,9 +124,7 @@ export class HistoryCard {
       this.problem.scrollIntoView({ block: "center" }); // the buttons are below the chart
     });
     this.loading = h("div", { class: "loading", id: "loading", role: "status" });
-    this.step = h("select", { id: "step", onchange: () => this.changeSteps(this.step.value) }, STEPS.map(([value, label]) => h("option", { value }, label)));
-    const changeAggregate = () => this.changeSteps(this.aggregate.value && (this.step.value || DEFAULT_STEP));
-    this.aggregate = h("select", { id: "aggregate", onchange: changeAggregate }, AGGREGATES.map((value) => h("option", { value }, value || "every reading")));
+    this.steps = new StepControls((settings) => this.changeSteps(settings), (dayStart) => this.period.changeDayStart(dayStart));
     this.problem = h("p", { class: "problem", id: "plot-problem", role: "alert" });
     this.note = h("div", { class: "note", id: "plot-note" });
     this.title = h("h2", { id: "plot-title" });
@@ -135,9 +132,7 @@ export class HistoryCard {
       this.title, this.period.element, this.problem, this.loading, this.panels.element, this.note, this.alarms.element,
       h("div", { class: "below" },
         h("div", {}, h("h2", {}, "Series"), this.series.element),
-        h("div", {},
-          h("div", { class: "controls" }, h("label", {}, "Step", this.step), h("label", {}, "Of each step", this.aggregate)),
-          this.downloads.element)));
+        h("div", {}, this.steps.element, this.downloads.element)));
     this.followAddress();
   }
 
@@ -154,17 +149,21 @@ export class HistoryCard {
     this.followAddress();
   }
 
-  // Switches to all sensors. "Last 100" becomes the time now shown, because the last 100 messages may all be from one
-  // sensor.
-  widen(series) {
+  // Returns the settings that replace "last 100" with the time now shown; none for any other range.
+  shownTime() {
     const { shown } = this.period;
-    const isCounted = shown && (this.view.from || DEFAULT_FROM) === DEFAULT_FROM;
-    this.change(isCounted ? { series, from: between(...shown).from } : { series });
+    const isDefault = shown && (this.view.from || DEFAULT_FROM) === DEFAULT_FROM;
+    return isDefault ? { from: between(...shown).from } : {};
   }
 
-  // The zone goes into the address, so that the same link has the same days everywhere.
-  changeSteps(step) {
-    this.change({ step, aggregate: step && (this.aggregate.value || "mean"), time_zone: step && (this.view.time_zone || OWN_ZONE) });
+  // Switches to all sensors. That needs a time, because the last 100 messages may all be from one sensor.
+  widen(series) {
+    this.change({ series, ...this.shownTime() });
+  }
+
+  // The broker counts hours only between times.
+  changeSteps(settings) {
+    this.change(settings.aggregate === "hours" ? { ...settings, ...this.shownTime() } : settings);
   }
 
   // Adds a field of the page's topic, or removes it unless it is the only series.
@@ -181,8 +180,7 @@ export class HistoryCard {
     this.period.setView(view);
     this.series.setView(view);
     this.downloads.setView(view);
-    choose(this.step, view.step);
-    choose(this.aggregate, view.step ? view.aggregate || "mean" : "");
+    this.steps.setView(view);
     this.element.hidden = !view.series[0].topic;
     put(this.problem, "");
     this.setBusy(true);
@@ -215,8 +213,9 @@ export class HistoryCard {
   }
 
   queryFor(points) {
-    const { from, until, step, aggregate, time_zone: zone } = this.view;
-    const steps = step ? { step, aggregate, time_zone: zone || OWN_ZONE } : { points };
+    const { from, until, step, aggregate, time_zone: zone, day_start: dayStart } = this.view;
+    const equals = aggregate === "hours" ? this.view.equals : "";
+    const steps = step ? { step, aggregate, equals, time_zone: zone || OWN_ZONE, day_start: dayStart } : { points };
     const lookBack = aggregate === "increase" && REPORT_STEPS.includes(step) ? REPORT_LOOK_BACK : "";
     return { from: from || DEFAULT_FROM, until, look_back: lookBack, ...steps };
   }
@@ -249,7 +248,7 @@ export class HistoryCard {
       const found = JSON.parse(await this.ask(asked, query, signal));
       return { ...found, series: found.series.map(withStates) };
     };
-    const answer = await ask(this.queryFor(POINTS));
+    const answer = await askWeighted(this.queryFor(POINTS), ask);
     if (!showsReadings(this.view)) return answer;
     // If the search before the range takes too long, the line begins with the first change within it.
     return { ...answer, series: await withHeldValues(answer, ask).catch(() => answer.series) };
@@ -295,10 +294,11 @@ export class HistoryCard {
     if (found.length > MAX_SERIES) notes.push(`These are ${MAX_SERIES} of ${number(found.length)} series. The downloads have all.`);
     if (view.step && range) {
       const isCut = good[0].from_ms === null ? view.from !== "earliest" : range[0] < good[0].from_ms;
-      notes.push(`The ${view.aggregate || "mean"} of each ${stepName(view.step)}, from midnight in ${view.time_zone || OWN_ZONE}.${isCut ? " The first step has only the part within the range." : ""}`);
-      if (view.aggregate === "consumption") notes.push("Values between readings are interpolated.");
+      notes.push(...describeSteps(view, found, isCut));
     }
-    show(this.note, notes.map((text) => h("div", {}, text)));
+    const warning = unweightedNote(view, good);
+    show(this.note, notes.map((text) => h("div", {}, text)), warning && h("div", { class: "warned" }, warning));
+    this.steps.offerStates(found);
     return range;
   }
 
@@ -306,12 +306,13 @@ export class HistoryCard {
   async loadAll() {
     const { view } = this;
     put(this.problem, "");
-    const texts = await Promise.all(view.series.map((one) => this.ask(one, this.queryFor("all"), this.closing.signal)));
+    const loadOne = (one) => askWeighted(this.queryFor("all"), (query) => this.ask(one, query, this.closing.signal));
+    const texts = await Promise.all(view.series.map(loadOne));
     const answers = texts.map(parseExactly);
     put(this.problem, damageIn(answers).join(" "));
     const series = seriesOf(answers, view);
     const [fromMs, untilMs] = rangeOf(answers, series.map(withStates), view) ?? [];
-    return { view, series, zone: view.time_zone || OWN_ZONE, stepMs: answers[0].step_ms, fromMs, untilMs };
+    return { view, series, zone: view.time_zone || OWN_ZONE, stepMs: answers[0].step_ms, fromMs, untilMs, warning: unweightedNote(view, answers) };
   }
 
   close() {

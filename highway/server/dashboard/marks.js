@@ -1,11 +1,13 @@
-// What a chart draws beside its lines: the limits of alarms, and a band for the time of each alarm.
+// What a chart draws beside its lines: the limits of alarms, a band for the time of each alarm, and the values of bars.
 
 import { color } from "./dom.js";
+import { barEdges } from "./shapes.js";
 
 const FONT_PX = 12;
 const DASH_PX = 6;
 const LEAST_BAND_PX = 2; // a short alarm stays visible in the chart of a year
 const BAND_OPACITY = 0.14;
+const BAR_VALUE = new Intl.NumberFormat("en-US", { maximumFractionDigits: 2, maximumSignificantDigits: 2, roundingPriority: "morePrecision" });
 
 // Calls `paint` with the canvas clipped to the plot area, and with the pixel ratio for high-DPI screens.
 function within(plot, paint) {
@@ -48,5 +50,28 @@ export function drawLimits(plot, limits) {
       const distance = (FONT_PX / 2 + 2) * ratio;
       canvas.fillText(label, left + DASH_PX * ratio, side === "above" ? y - distance : y + distance);
     }
+  });
+}
+
+// Writes each bar's value above it, if all of them fit. A phone has no pointer for the tooltip.
+export function drawBarValues(plot, stepSeconds) {
+  const [times, ...lines] = plot.data;
+  within(plot, (canvas, { top }, ratio) => {
+    canvas.fillStyle = color("text");
+    canvas.font = `${FONT_PX * ratio}px system-ui, sans-serif`;
+    canvas.textAlign = "center";
+    canvas.textBaseline = "bottom";
+    const labels = [];
+    for (const [place, values] of lines.entries()) {
+      for (const [at, value] of values.entries()) {
+        if (typeof value !== "number") continue;
+        const [left, right] = barEdges(times[at], stepSeconds, place, lines.length).map((second) => plot.valToPos(second, "x", true));
+        const text = BAR_VALUE.format(value);
+        if (canvas.measureText(text).width > right - left) return;
+        const barTop = plot.valToPos(Math.max(0, value), "y", true);
+        labels.push([text, (left + right) / 2, Math.max(barTop - ratio, top + FONT_PX * ratio)]);
+      }
+    }
+    for (const label of labels) canvas.fillText(...label);
   });
 }

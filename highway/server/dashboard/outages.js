@@ -22,9 +22,9 @@ export function outages(times, leastMs = 0) {
   return [false, ...pauses.map(isOutage)];
 }
 
-// Like `outages`, for aggregated steps. If steps average two or more readings, every empty step is an outage.
-export function outagesOfSteps(times, stepMs, readings) {
-  if (readings < 2 * times.length) return outages(times, MAX_STEPS * stepMs);
+// Like `outages`, for aggregated steps. If a working sensor fills every step, each empty step is an outage.
+export function outagesOfSteps(times, stepMs, fillsEveryStep) {
+  if (!fillsEveryStep) return outages(times, MAX_STEPS * stepMs);
   return times.map((time, at) => at > 0 && time - times[at - 1] > MAX_STEPS * stepMs);
 }
 

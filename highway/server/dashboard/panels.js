@@ -12,12 +12,13 @@ const FEW_STATES = 5; // up to this many states fit into a low panel
 const NUDGE_S = 1e-6; // separates equal timestamps, because uPlot keeps one value for each time
 
 // [seconds, values], with a null in each outage.
-function lineOf({ points, messages, missing, unconverted, isState }, stepMs) {
+function lineOf({ points, messages, missing, unconverted, isState, hold }, stepMs) {
   const times = points.map(({ time }) => time);
   const readings = messages - missing - unconverted;
   const isThinned = points.length < readings;
   const mostPoints = isState ? (2 * POINTS) / 3 : POINTS; // for states, a third of the points are the last of their intervals
-  const breaks = stepMs ? outagesOfSteps(times, stepMs, readings) : outages(times, isThinned ? thinningMs(times, mostPoints) : 0);
+  const fillsEveryStep = hold || readings >= 2 * points.length;
+  const breaks = stepMs ? outagesOfSteps(times, stepMs, fillsEveryStep) : outages(times, isThinned ? thinningMs(times, mostPoints) : 0);
   const seconds = [];
   const values = [];
   points.forEach(({ time, value }, at) => {
@@ -124,7 +125,7 @@ export class Panels {
 
   // Makes new charts only if the series have changed, so that a refresh doesn't interrupt the pointer.
   arrange(groups, stepMs) {
-    const layout = JSON.stringify(groups.map((group) => group.map((one) => [one.color, one.label, one.only_changes, one.limits, one.isTotal && stepMs, statesOf(one)])));
+    const layout = JSON.stringify(groups.map((group) => group.map((one) => [one.color, one.label, one.only_changes, one.circular, one.limits, one.isTotal && stepMs, statesOf(one)])));
     if (layout === this.layout) return;
     this.close();
     this.layout = layout;
@@ -140,7 +141,8 @@ export class Panels {
       this.element.append(legend, box);
       const onZoom = (first, last) => this.onZoom(first * 1000, last * 1000);
       const [colors, holds] = [group.map(({ color }) => color), group.map((one) => one.only_changes)];
-      return { legend, chart: new Chart(box, { colors, holds, limits, barSeconds, states, format: states ? (lane) => states[lane] : reading, onZoom }) };
+      const directions = group.map(({ circular }) => circular);
+      return { legend, chart: new Chart(box, { colors, holds, directions, limits, barSeconds, states, format: states ? (lane) => states[lane] : reading, onZoom }) };
     });
   }
 

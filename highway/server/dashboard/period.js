@@ -1,6 +1,6 @@
 // The controls for the time that a chart shows: a range up to now, a calendar period, or a start and an end, and zoom.
 
-import { periodOf, unitOf } from "./calendar.js";
+import { atDayStart, periodOf, unitOf } from "./calendar.js";
 import { choose, h } from "./dom.js";
 import { day } from "./format.js";
 
@@ -14,16 +14,19 @@ const LAST_MS = Date.UTC(2200, 0, 1); // no reading is dated later
 
 const position = (ms) => `@${new Date(Math.min(LAST_MS, Math.max(0, Math.round(ms)))).toISOString().replace(".000", "")}`;
 
+// Whether a view starts or ends at an offset or a number of messages, such as "last 100".
+export const isCounted = ({ from, until }) => [from || DEFAULT_FROM, until].some((end) => /^-?\d+$/.test(end));
+
 // The `from` and `until` of a view.
 export function between(fromMs, untilMs) {
   return { period: "", from: position(fromMs), until: position(Math.max(untilMs, fromMs + MIN_SPAN_MS)) };
 }
 
 // [first, end] ms of the period that a view names, or null.
-function namedPeriod({ period }) {
+function namedPeriod({ period, day_start: dayStart }) {
   if (!PERIODS.has(period)) return null;
   const [unit, shift] = PERIODS.get(period);
-  return periodOf(unit, Date.now(), shift);
+  return periodOf(unit, Date.now(), dayStart, shift);
 }
 
 // A view with the `from` and `until` of its period, if it names one. A period that isn't over has no end.
@@ -39,8 +42,8 @@ export function withTimes(view) {
 export const withoutTimes = (view) => (view.period ? { ...view, from: "", until: "", time_zone: "" } : view);
 
 // Returns the previous or next calendar period, or `period` itself if the next one is in the future.
-function neighbourOf(period, unit, shift) {
-  const neighbour = periodOf(unit, period[0], shift);
+function neighbourOf(period, unit, dayStart, shift) {
+  const neighbour = periodOf(unit, period[0], dayStart, shift);
   return shift > 0 && neighbour[0] > Date.now() ? period : neighbour;
 }
 
@@ -77,10 +80,19 @@ export class PeriodControls {
     this.change(PERIODS.has(value) ? { period: value } : { period: "", from: value, until: "" });
   }
 
-  setView({ period, from, until }) {
+  // A range that is one calendar period moves with the start of the day, even if the arrows have led to it.
+  changeDayStart(dayStart) {
+    const isUnnamedPeriod = !this.named && this.shown && unitOf(this.shown, this.dayStart);
+    if (isUnnamedPeriod) this.shown = atDayStart(this.shown, dayStart);
+    this.change({ day_start: dayStart, ...(isUnnamedPeriod && between(...this.shown)) }, true);
+  }
+
+  setView(view) {
+    const { period, from, until } = view;
     const isListed = !until && RANGES.some(([value]) => value === (from || DEFAULT_FROM));
     choose(this.range, period || (isListed ? from || DEFAULT_FROM : CUSTOM));
-    this.named = namedPeriod({ period });
+    this.named = namedPeriod(view);
+    this.dayStart = view.day_start;
     this.isOpen = !until;
   }
 
@@ -113,8 +125,8 @@ export class PeriodControls {
       return;
     }
     const period = this.named ?? this.shown;
-    const unit = startShare === endShare && unitOf(period);
-    this.shown = unit ? neighbourOf(period, unit, Math.sign(startShare)) : moved(this.shown, startShare, endShare);
+    const unit = startShare === endShare && unitOf(period, this.dayStart);
+    this.shown = unit ? neighbourOf(period, unit, this.dayStart, Math.sign(startShare)) : moved(this.shown, startShare, endShare);
     this.change(between(...this.shown));
   }
 }

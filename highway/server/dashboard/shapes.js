@@ -25,13 +25,17 @@ function rectangles(leastWidthPx, cornersOf) {
   };
 }
 
-// A bar in each step. The bars of `count` series stand side by side, and `place` counts from 0.
-export function bars(stepSeconds, place, count) {
+// Returns the [left, right] seconds of a step's bar. The bars of `count` series stand side by side, and `place` counts from 0.
+export function barEdges(start, stepSeconds, place, count) {
   const width = (stepSeconds * (BARS_END - BARS_START)) / count;
-  return rectangles(1, (times, values, at) => {
-    const left = times[at] + stepSeconds * BARS_START + place * width;
-    return [left, left + width, Math.min(0, values[at]), Math.max(0, values[at])];
-  });
+  const left = start + stepSeconds * BARS_START + place * width;
+  return [left, left + width];
+}
+
+// A bar in each step.
+export function bars(stepSeconds, place, count) {
+  return rectangles(1, (times, values, at) => (
+    [...barEdges(times[at], stepSeconds, place, count), Math.min(0, values[at]), Math.max(0, values[at])]));
 }
 
 // A lane for each state, which is filled from a point to the next one, unless an outage follows.

@@ -20,9 +20,17 @@ FIRST = datetime(2025, 9, 20, 0, 30, tzinfo=BERLIN)
 HOURS = [int(FIRST.timestamp()) + 3600 * hour for hour in range(24 * 44)]
 TODAY = datetime(2025, 11, 2, 12, tzinfo=BERLIN)  # a Sunday; summer time ended a week ago
 OUTAGE = "2025-10-10"
+PRESS_FIELDS = {"oil": {"unit": "°C"}, "running": {"type": "boolean"}, "state": {"type": "text"}}
+PRESS = {
+    "2025-10-20 00:00+01:00": {"oil": 80, "running": True, "state": "RUN"},
+    "2025-11-01 12:30+01:00": {"running": False, "state": "JAM"},
+    "2025-11-01 18:00+01:00": {"oil": 40, "running": True, "state": "RUN"},
+}
 TOPICS = [
     {"topic": "meter/+", "log": "meters", "time_field": "ts", "fields": {"energy": {"unit": "kWh"}}},
     {"topic": "gas/+", "log": "gas", "history": "100y", "fields": ["m3"]},
+    {"topic": "press/+", "log": "presses", "time_field": "ts", "only_changes": True, "fields": PRESS_FIELDS},
+    {"topic": "vane", "log": "vane", "time_field": "ts", "fields": {"wind": {"circular": True}, "winch": {}}},
     {"topic": "#", "log": "other", "time_field": "ts"},
 ]
 FORMULA = '=1;"2"'
@@ -34,6 +42,14 @@ BARS = """plot => {
   const row = [...Array(width).keys()].map(x => data[4 * x] < 100 && data[4 * x + 2] > 200 ? "x" : " ");
   return row.join("").match(/xxx+/g)?.length;
 }"""
+# The number of pixels in the colour of the first series, in the plot's middle tenth and in all of it.
+PAINTED = """plot => [0.1, 1].map(share => {
+  const over = plot.querySelector(".u-over");
+  const height = share * over.clientHeight;
+  const area = [over.offsetLeft, over.offsetTop + (over.clientHeight - height) / 2, over.clientWidth, height];
+  const {data} = plot.querySelector("canvas").getContext("2d").getImageData(...area);
+  return data.filter((blue, at) => at % 4 === 2 && blue > 200 && data[at - 2] < 100).length;
+})"""
 
 
 def local_day(seconds, zone=BERLIN):
@@ -47,6 +63,8 @@ def broker(tmp_path_factory, http_port):
         "meter/gateway": [{"ts": HOURS[500], "rssi": -70}],
         "meter/a": [{"ts": ts, "energy": 0.5 * count} for count, ts in sent],
         "meter/b": [{"ts": ts, "energy": 2 * count} for count, ts in sent],
+        "press/a": [{"ts": ts, **values} for ts, values in PRESS.items()],
+        "vane": [{"ts": ts, "wind": angle, "winch": angle} for ts, angle in zip(HOURS, [5, 355] * 150, strict=False)],
         FORMULA: [{"ts": ts, "temp": -1.5, "note": "=1.5"} for ts in HOURS],
     }
     with BrokerProcess(tmp_path_factory.mktemp("reports"), topics=TOPICS, http={"port": http_port}) as process:
@@ -74,9 +92,9 @@ def table_of(page, separator):
     return list(csv.reader(download.value.path().read_text("utf-8-sig").splitlines(), delimiter=separator))
 
 
-def expect_days(page, start, end):
-    expect(page.locator("#start")).to_have_value(f"{start}T00:00")
-    expect(page.locator("#end")).to_have_value(f"{end}T00:00")
+def expect_days(page, start, end, at="00:00"):
+    expect(page.locator("#start")).to_have_value(f"{start}T{at}")
+    expect(page.locator("#end")).to_have_value(f"{end}T{at}")
 
 
 @pytest.mark.parametrize("zone_name", ["UTC", "Europe/Berlin", "America/New_York", "Australia/Lord_Howe"])
@@ -248,3 +266,65 @@ def test_the_chart_and_the_download_say_how_many_resets_they_assume(broker, page
     expect(page.locator("#download-note")).to_contain_text("counter resets: 1 in solar/glitch \u00b7 kwh. ")
     page.locator("#aggregate").select_option("max")
     expect(page.locator(".history")).not_to_contain_text("counter reset")
+
+
+@pytest.mark.parametrize("width", [1366, 390])
+def test_a_machines_page_leads_to_yesterdays_run_time_per_shift(page, width):
+    page.set_viewport_size({"width": width, "height": 800})
+    page.goto("/#/log/presses/press%2Fa")
+    page.select_option("#field", "running")
+    page.select_option("#aggregate", label="hours (run time)")
+    expect(page.locator("#plot-note")).to_contain_text("true, or not 0")  # although the range was "last 100"
+    page.select_option("#range", label="yesterday")
+    page.select_option("#step", label="8 hours")
+    page.get_by_label("Day starts at").fill("06:00")
+    expect_days(page, "2025-11-01", "2025-11-02", "06:00")
+    assert page.locator(".plot").evaluate(BARS) == 3
+    assert table_of(page, ";") == [
+        ["time (Europe/Berlin)", "press/a running hours (h)"],
+        ["2025-11-01 06:00:00", "6,5"],
+        ["2025-11-01 14:00:00", "4,0"],
+        ["2025-11-01 22:00:00", "8,0"],
+    ]
+    page.select_option("#field", "state")
+    expect(page.locator("#plot")).to_contain_text("While value equals")
+    page.get_by_label("While value equals").fill("JAM")
+    page.keyboard.press("Enter")
+    page.reload()
+    assert [row[1] for row in table_of(page, ";")] == ["press/a state hours at JAM (h)", "1,5", "4,0", "0,0"]
+    assert page.evaluate("document.documentElement.scrollWidth") <= width
+
+
+def test_the_day_start_moves_calendar_periods_and_their_arrows(page):
+    page.goto("/#/log/presses/press%2Fa?period=yesterday&day_start=22:00")
+    expect_days(page, "2025-10-31", "2025-11-01", "22:00")  # at noon, the day that began last night isn't over
+    page.select_option("#range", label="last month")
+    expect_days(page, "2025-10-01", "2025-11-01", "22:00")
+    page.get_by_role("button", name="Earlier").click()
+    expect_days(page, "2025-09-01", "2025-10-01", "22:00")
+    page.get_by_label("Day starts at").fill("00:00")
+    expect_days(page, "2025-09-01", "2025-10-01")
+    assert "day_start" not in page.url
+
+
+def test_a_mean_of_changes_is_weighted_by_time_or_says_why_not(page):
+    note = page.locator("#plot-note")
+    page.goto("/#/log/presses/press%2Fa?step=1d")
+    expect(note).to_contain_text("Not weighted by time")
+    page.select_option("#range", label="yesterday")
+    expect(note).to_contain_text("are weighted by time")
+    assert table_of(page, ";")[1:] == [["2025-11-01", "70,0"]]
+    page.select_option("#range", label="all")
+    page.select_option("#step", label="1 minute")
+    expect(note).to_contain_text("too much to weight")
+    with page.expect_download():
+        page.get_by_role("button", name="Download CSV").click()
+    expect(page.locator("#download-note")).to_contain_text("Not weighted by time")
+
+
+@pytest.mark.parametrize(("field", "crosses_south"), [("wind", False), ("winch", True)])
+def test_a_north_wind_is_drawn_as_points(page, field, crosses_south):
+    page.goto(f"/#/log/vane/vane?from=earliest&field={field}")
+    in_the_middle, in_all = page.locator(".plot").evaluate(PAINTED)
+    assert in_all
+    assert bool(in_the_middle) == crosses_south
