@@ -47,6 +47,10 @@ def tag(number, value, quality=3):
     return {TAGS_TOPIC: {"seq": 1, "vals": [{"id": str(number), "val": value, "qc": quality, "ts": "NOW"}]}}
 
 
+def kepware_tag(name, value, *, is_good=True):
+    return {"iotgateway": {"values": [{"id": f"Line.Press.{name}", "v": value, "q": is_good, "t": "NOW"}]}}
+
+
 DEVICES = [
     Device(
         8,
@@ -187,5 +191,21 @@ DEVICES = [
         {"station/hill": {"data": [{"at": "NOW", "temp": 17.9, "wind": 3.2, "direction": 350, "rain": 2}]}},
         shown={"station/hill": {"temp": 17.5, "wind": 3.2, "direction": 350, "rain": 0.4}},
         alarms=["station/hill"],
+    ),
+    Device(
+        4,
+        {"presses/one": {"parts": -32000}},
+        shown={"presses/one": {"parts": 33536, "emergency_stop": False, "guard_open": False}},
+        alarms=["presses/one"],
+        boot={"presses/one": {"online": True, "faults": 2}},
+        will=("presses/one", b'{"online": false}'),
+    ),
+    Device(
+        4,
+        kepware_tag("Parts", 7),
+        shown={"plc/true/Line.Press.Running": {"v": True}},
+        alarms=["iotgateway", "quality/Line.Press.Parts"],
+        boot=kepware_tag("Running", True),
+        last_words=kepware_tag("Parts", 0, is_good=False),
     ),
 ]

@@ -56,6 +56,7 @@ def play_a_day(site):
     for minute in range(0, 24 * 60 + 1, STEP_MINUTES):
         site.pass_time(STEP_MINUTES * 60)
         site.call(site.core.devices.note_all_again)  # its timer doesn't follow the test's clock
+        site.call(site.reloader.histories.wake)  # nor does theirs
         assert not ask(site, "devices?state=silent,alarm")["devices"]
         for device in DEVICES:
             if minute == 0:
@@ -164,3 +165,14 @@ def test_the_bridge_to_the_things_stack_reports_no_loss_when_it_reconnects(new_b
         with peers.running("amqtt", tmp_path, port), RawClient.connected(port, "server") as server:
             wait_until(partial(arrives, server, temp), every=0.2)
     assert ask(broker, "bridges/ttn")["sessions_lost"] == 0
+
+
+def test_chirpstack_sensors_can_be_named_after_their_devices(new_broker):
+    text = section(GUIDE, "ChirpStack")
+    sink = yaml.safe_load("\n".join(re.findall(r"`(\w+: [^`]+)`", text)))
+    (entry,) = yaml.safe_load(*blocks(text, "yaml"))["topics"]
+    entry["topic"] = sink.pop("topic")
+    broker = new_broker(topics=[entry], sinks={"lora": sink})
+    uplink = {"deviceInfo": {"deviceName": "Barn"}, "object": {"temperature": 7.5}}
+    publish(broker, "application/1f/device/0a/event/up", json.dumps(uplink).encode())
+    wait_until(lambda: shown(broker, "value").get("lora/Barn") == {"temp": 7.5})
