@@ -14,7 +14,11 @@ from tests.releases.stored import storage_of
 
 JOBS = {"topic": "jobs/#", "log": "jobs"}
 WORKERS = {"topic": ["jobs/#"], "max_deliveries": 5}
-STATION = {"time_field": "at", "time_zone": "+01:00", "fields": {"wind": {"add": 0, "circular": False}}}
+STATION = {
+    "time_field": "at",
+    "time_zone": "+01:00",
+    "fields": {"wind": {"add": 0, "circular": False, "signed": False}},
+}
 # The defaults are written out here. test_stored.py and test_rolling_upgrade.py omit the keys.
 SETTINGS = {
     "defaults": {"durability": "SAFE", "min_qos": 0},
