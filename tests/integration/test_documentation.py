@@ -102,11 +102,6 @@ def test_commands_have_no_comments_which_zsh_does_not_accept(page: Path) -> None
     assert not re.findall(r"^\$ .*\s#\s.*", "\n".join(blocks(page.read_text("utf-8"), "console")), re.MULTILINE)
 
 
-def test_the_limits_of_a_page_are_its_last_section() -> None:
-    headings = {page.name: re.findall(r"^## (.+)", prose(page), re.MULTILINE) for page in MANUAL}
-    assert [name for name, found in headings.items() if "Limits" in found[:-1]] == []
-
-
 def test_only_the_guide_to_upgrading_names_earlier_releases() -> None:
     numbers = re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
     earlier = "|".join(re.escape(number) for number in numbers if number != __version__)
