@@ -31,6 +31,29 @@ def test_each_command_is_listed_with_all_its_flags():
         assert flags <= set(re.findall(r"-[\w-]+", first_cells)), path
 
 
+def unknown_commands(text):
+    """Return the commands that a text names in code or at a prompt, but that don't exist."""
+    unknown = []
+    for named in re.findall(r"(?:`|\$ |\| |sudo |^)highway((?: [a-z][a-z-]*)+)", text, re.MULTILINE):
+        command = highway
+        for word in named.split():
+            if isinstance(command, click.Group):  # the words after a command are its arguments
+                command = command.get_command(click.Context(command), word)
+        if command is None:
+            unknown.append(named.strip())
+    return unknown
+
+
+def test_the_manual_names_only_commands_that_exist():
+    pages = ROOT / "README.md", *ROOT.glob("docs/*.md"), ROOT / "systemd/README.md", *ROOT.glob("examples/*/README.md")
+    assert [(page, name) for page in pages for name in unknown_commands(page.read_text("utf-8"))] == []
+
+
+def test_unknown_commands_are_found():
+    text = "`highway erase`, `highway log erase`\n$ sudo highway log wipe\n$ highway sink test mail"
+    assert unknown_commands(text) == ["erase", "log wipe"]
+
+
 def test_the_required_keys_are_marked():
     required = {key for part in json_schema()["$defs"].values() for key in part.get("required", ())}
     assert set(re.findall(r"`(\w+)` \| \*\*required\*\* \|", KEYS)) == required
