@@ -14,13 +14,22 @@ The alternative is that all nodes serve, and wait for earlier offsets in each ot
 hundreds of busy topics, and doubles the CPU time of a backlog.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Set as AbstractSet
+from typing import TYPE_CHECKING
 
 from highway.broker.core import Core
 from highway.broker.logs.feed import NO_LIMIT
+from highway.foundations.record_fields import OFFSET
+from highway.storage import Record
 
 from .claims import Claims, node_of
+from .fair_service import MAX_CLAIMED
+
+if TYPE_CHECKING:
+    from .group_cursor import SharedCursor
 
 # Messages are sent for this long after the start of a successful update of the claims. No node is fenced sooner after it
 # has last reached the NATS servers: see `ABSENT_S` in `jetstream.clients`.
@@ -62,14 +71,43 @@ class SoleService:
         """
         self._first_unclaimed = NO_LIMIT if self.is_elsewhere(claims) else first_unclaimed
 
-    def may_send(self, offset: int) -> bool:
-        """Return whether a claimed message may be sent now. If this sets `unconfirmed_since`, update the claims."""
+    def can_serve(self, cursor: SharedCursor) -> bool:
+        """Return whether the log can move at this node. If not, the node must leave it to the others."""
+        return cursor.reader.has_workers and cursor.can_decline
+
+    def share(self, cursor: SharedCursor, claims: Claims, free: list[int]) -> int:
+        """Return the size of the next claim. It exceeds the members' windows, because most may be parked."""
+        if cursor.is_writer or self.is_elsewhere(claims) or not self.can_serve(cursor):
+            return 0
+        if not cursor.claimed and not cursor.reader.capacity():
+            return 0  # another node may have an idle member
+        queue = cursor.owed.queue
+        is_overtaken = free and queue and free[0] < queue[-1]
+        return MAX_CLAIMED if is_overtaken or not queue else 0
+
+    def may_send(self, cursor: SharedCursor, record: Record) -> bool:
+        """Return whether a claimed message may be sent now. If the claims are too old, request an update."""
         now = self._core.clock.monotonic()
-        if now < self._confirmed_until:
-            return offset <= self._first_unclaimed
-        if self.unconfirmed_since is None:
+        is_confirmed = now < self._confirmed_until
+        if not is_confirmed and self.unconfirmed_since is None:
             self.unconfirmed_since = now
-        return False
+        if self.needs_update(cursor):
+            cursor.store_soon()
+        return is_confirmed and record[OFFSET] <= self._first_unclaimed
+
+    def needs_update(self, cursor: SharedCursor) -> bool:
+        """Return whether a message waits for an update of the claims, even if they are unchanged."""
+        return self.unconfirmed_since is not None and bool(cursor.owed)
+
+    def still_s(self, cursor: SharedCursor) -> float:
+        """Return for how long this node has finished no message, although some wait here."""
+        return self._core.clock.monotonic() - self.moved_at if cursor.owed else 0.0
+
+    def unconfirmed_s(self, cursor: SharedCursor) -> float:
+        """Return for how long nothing was sent here, because the updates of the claims take too long."""
+        if self.unconfirmed_since is None or cursor.service is not self or not cursor.owed:
+            return 0.0
+        return self._core.clock.monotonic() - self.unconfirmed_since
 
     def note_update(self, begun_at: float, held_before: AbstractSet[int], held: AbstractSet[int]) -> None:
         """Note a successful update of the claims, and the offsets that this node held before and after it."""

@@ -32,7 +32,9 @@ def report_of(broker: Broker) -> Report:
         if isinstance(group, SharedGroup) and group.turns is not None:
             report[group.name] = {
                 "members_online": group.online_members,
-                "still_logs": [feed.log.name for feed, cursor in group.cursors.items() if cursor.still_s >= STILL_S],
+                "still_logs": [
+                    feed.log.name for feed, cursor in group.cursors.items() if cursor.sole.still_s(cursor) >= STILL_S
+                ],
                 "holder": next((turn.session.client_id for turn in group.turns if turn.session is not None), None),
             }
     return report
