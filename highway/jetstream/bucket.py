@@ -58,7 +58,7 @@ class Bucket:
         return await self._link.store(self._prefix + key, value, after_on_subject=revision, ttl_s=ttl_s)
 
     async def delete(self, key: str) -> None:
-        await self._link.request(f"STREAM.PURGE.{self._stream}", {"filter": self._prefix + key})
+        await self._link.purge(self._stream, subject=self._prefix + key)
 
     async def keys(self) -> set[str]:
         state = (await self._link.describe(self._stream, subjects_filter=">"))["state"]

@@ -62,7 +62,7 @@ class Checkpoints:
         self._copied.append((time.monotonic(), sequence))
         if self._copied[0][0] < time.monotonic() - _FOLLOWED_S:
             needed = await self.clients.first_needed()
-            await self._node.link.request(f"STREAM.PURGE.HW_{STATE}", {"seq": min(self._copied[0][1] + 1, needed)})
+            await self._node.link.purge(f"HW_{STATE}", below=min(self._copied[0][1] + 1, needed))
             self._copied.popleft()
 
     async def _forget_deleted(self) -> None:

@@ -104,7 +104,7 @@ class ClientCopy:
         if is_whole:
             self._added, self._whole = 0, len(puts)
             if before is not None:
-                await node.link.request(f"STREAM.PURGE.{_STREAM}", {"filter": self._subject, "seq": first})
+                await node.link.purge(_STREAM, below=first, subject=self._subject)
 
     async def _append(self, data: bytes) -> None:
         """Store one message of a checkpoint. This fails if another node has taken over this node's clients."""
@@ -144,7 +144,7 @@ async def nodes_with_copy(link: Link) -> set[str]:
 
 async def delete_copy(link: Link, node: str) -> None:
     """Delete the checkpoint of a node's clients, after that node has left the cluster."""
-    await link.request(f"STREAM.PURGE.{_STREAM}", {"filter": _SUBJECT + node})
+    await link.purge(_STREAM, subject=_SUBJECT + node)
 
 
 # Reading.

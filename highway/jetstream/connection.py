@@ -14,7 +14,7 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from nats.aio.client import Client
@@ -30,6 +30,7 @@ from .access import Access, takes_anyone
 from .errors import NoResponderError, RefusedError, UnavailableError
 
 MIN_VERSION = (2, 14)
+RECOMMENDED_VERSION = (2, 14, 2)  # see `Link.purge`
 SILENT_S = 3  # switch servers if a ping or handshake gets no answer within this time
 _PING_S = 1.0
 _RETRY_S = 0.25
@@ -117,6 +118,25 @@ async def _close(client: Client) -> None:
     with _cancellable(), suppress(NatsError, OSError, RuntimeError):  # uvloop raises RuntimeError for a closed socket
         async with asyncio.timeout(_PING_S):
             await client.close()
+
+
+def _check_version(server: str, version: tuple[int, int, int]) -> None:
+    """Raise StorageError if a server is too old, and warn if it should be upgraded."""
+    if version < MIN_VERSION:
+        why = f"the NATS server {server} has version {version[0]}.{version[1]}"
+        raise StorageError(why, "Highway needs {}.{} or later".format(*MIN_VERSION))
+    if version < RECOMMENDED_VERSION:
+        _warn_of_version(version)
+
+
+@cache  # warns once, not for each server, reconnect or attempt to start
+def _warn_of_version(version: tuple[int, int, int]) -> None:
+    _logger.warning(
+        "nats-server %d.%d.%d can empty a stream when it repeats a purge of an earlier Highway release; "
+        "upgrade the NATS servers to %d.%d.%d or later",
+        *version,
+        *RECOMMENDED_VERSION,
+    )
 
 
 class Connection:
@@ -210,9 +230,7 @@ class Connection:
                 raise RefusedError(f"the login at {shown}", why, hint=hint) from error
             raise UnavailableError(f"can't connect to {shown} ({why})") from error
         version = client.connected_server_version
-        if (version.major, version.minor) < MIN_VERSION:
-            why = f"the NATS server {shown} has version {version.major}.{version.minor}"
-            raise StorageError(why, "Highway needs {}.{} or later".format(*MIN_VERSION))
+        _check_version(shown, (version.major, version.minor, version.patch))
 
     async def _keep(self) -> None:
         """Connect to another server whenever the current one closes the connection, is silent or stores nothing."""

@@ -57,8 +57,8 @@ GROUP_BYTES = 64 * 1024
 # A block has at most 255 groups, because the count is stored in one byte. A group must therefore hold up to 17 stream
 # messages: `BLOCK_MESSAGES` / 255, rounded up.
 _GROUP_MESSAGES = 17
-# A search reads at most this many of an index block's 32 parts. Beyond that, reading the log itself is just as fast.
-_MAX_READ_PARTS = 8
+# A search that needs more of an index block's 32 parts gives up if most of the log matches.
+_FEW_PARTS = 8
 _REMEMBERED_BLOCKS = 4
 MAX_FILTERS = 64
 _READ_BLOCKS = 32  # index blocks per read request
@@ -270,7 +270,7 @@ class TopicIndex:
         """Delete the index blocks that describe only deleted records."""
         with suppress(StorageError):  # retried after the log's next deletion
             first = await self._block_at(self._log.log_start_offset) * PARTS + 1
-            await self._node.link.request(f"STREAM.PURGE.{self._stream}", {"seq": first})
+            await self._node.link.purge(self._stream, below=first)
 
     async def delete(self) -> None:
         with suppress(MissingStreamError):
@@ -339,7 +339,7 @@ class TopicIndex:
         needed = [set(map(_number_of, _words_of(topic))) for topic in islice(topics, MAX_FILTERS + 1)]
         numbers: set[int] = set().union(*needed)
         parts = {number >> _PART_SHIFT for number in numbers}
-        if len(needed) > MAX_FILTERS or len(parts) > _MAX_READ_PARTS or not all(needed) or topics in self._wide:
+        if len(needed) > MAX_FILTERS or not all(needed) or topics in self._wide:
             return None
         version = _VERSION if any(map(has_wildcard, topics)) else _WITHOUT_LEVELS
         try:
@@ -364,7 +364,8 @@ class TopicIndex:
         for of_filter in needed:
             matching |= set.intersection(*(set(joined[number].groups) for number in of_filter))
         groups = sorted(group for group in matching if group.start.offset < end and group.end.offset > start)
-        if version == _VERSION and 2 * sum(group.end.offset - group.start.offset for group in groups) > end - start:
+        may_be_wide = version == _VERSION or len(parts) > _FEW_PARTS
+        if may_be_wide and 2 * sum(group.end.offset - group.start.offset for group in groups) > end - start:
             self._wide.add(topics)
             return None
         return _Found(start, end, groups)

@@ -91,6 +91,6 @@ class RetainedChanges:
 
     async def delete_to(self, last: int) -> None:
         """Delete this log's changes from `HW_retained` up to sequence number `last`, whichever node wrote them."""
-        await self._node.link.request(f"STREAM.PURGE.{_STREAM}", {"filter": self._subject, "seq": last + 1})
+        await self._node.link.purge(_STREAM, below=last + 1, subject=self._subject)
         if self.last == last:
             self.last = 0

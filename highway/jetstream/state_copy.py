@@ -144,4 +144,4 @@ class StateCopy:
             await self._append(data)
         await settle()  # pending deletions must be stored too, before the old values are purged
         await self._end(self.positions)
-        await self._link.request(f"STREAM.PURGE.{_STREAM}", {"seq": first})
+        await self._link.purge(_STREAM, below=first)

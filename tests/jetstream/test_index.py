@@ -122,6 +122,19 @@ def test_reading_one_topic_reads_few_messages_of_the_log(nodes, reads):
     assert reads(LOG) < 30, "of 200 messages"
 
 
+@pytest.mark.parametrize(
+    ("prefix", "filters", "is_indexed"),
+    [(b"set", 12, True), (b"set", 64, True), (b"set", 65, False), (b"sensor", 64, False)],
+)
+def test_a_search_uses_the_index_unless_it_has_too_many_filters_or_matches(node, reads, prefix, filters, is_indexed):
+    sent = fill(node)
+    topics = frozenset([WANTED, *(b"%s/%d" % (prefix, 4 * number) for number in range(filters - 1))])
+    node.follow()
+    reads(LOG)
+    assert {record[0]: record[5] for record in node.records("a", topics) if record[3] == WANTED} == sent
+    assert (reads(LOG) < 30) == is_indexed, "of 100 messages"
+
+
 @pytest.mark.parametrize("has_levels", [True, False])
 def test_filters_with_wildcards_use_the_blocks_that_list_levels(node, reads, monkeypatch, has_levels):
     with monkeypatch.context() as patch:
