@@ -11,6 +11,9 @@ from highway.broker.message import Message
 from highway.broker.sessions.stored_format import read_retained
 from highway.storage import FLAG_RETAIN, Durability, KeyValues, Log, SharedLog
 
+# How long `keep_backlogs` lasts. Each count of the lags renews it, and the largest fleet's count takes less than this.
+_KEPT_S = 600.0
+
 
 class SharedFeed(Feed):
     """Delivers the new messages of a log to which several nodes append.
@@ -19,7 +22,7 @@ class SharedFeed(Feed):
     appears in the log. The feed keeps this node's own batches in memory, to avoid decoding them again.
     """
 
-    __slots__ = ("_has_sleepers", "_own", "_taken")
+    __slots__ = ("_has_sleepers", "_kept_until", "_own", "_taken")
 
     log: SharedLog
 
@@ -28,6 +31,10 @@ class SharedFeed(Feed):
         self._own: dict[int, Batch] = {}  # this node's stored batches that await delivery, by first offset
         self._taken = log.high_watermark  # messages below this offset are already queued, delivered or skipped
         self._has_sleepers = False  # whether offline sessions may need messages that retention will delete
+        self._kept_until = 0.0  # monotonic time; see `keep_backlogs`
+
+    def keep_backlogs(self) -> None:
+        self._kept_until = self.core.clock.monotonic() + _KEPT_S
 
     def note_sleepers(self, *, exist: bool) -> None:
         """Record whether offline sessions may need messages that retention will delete."""
@@ -66,6 +73,8 @@ class SharedFeed(Feed):
 
         Shared subscriptions don't require decoding here, because they read their messages from the log themselves.
         """
+        if self.is_refilling or self.core.clock.monotonic() < self._kept_until:
+            return True
         has_retained = self.log.retained_end > self._taken
         has_readers = self._has_sleepers or any(not isinstance(cursor, GroupCursor) for cursor in self.cursors)
         return has_readers or bool(self.invisible) or has_retained or self.core.settings.sparkplug_certificates

@@ -255,6 +255,8 @@ class Census:
 
     def _note(self, cursor: Cursor, lag: Lag) -> None:
         self._found.largest.offer(cursor, lag.messages)
+        if cursor.feed.visible_end - cursor.next_offset >= FAR_BEHIND > lag.messages:
+            cursor.feed.keep_backlogs()  # only they show that this reader has missed little
         if self._is_far_behind(cursor, lag):
             self._found.far_behind.offer(cursor, 0 if lag.unlisted else lag.messages)
             if lag.unlisted:
