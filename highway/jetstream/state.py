@@ -46,6 +46,7 @@ class State:
         # An index of the keys that contain a NUL, by the text before the first NUL. It lets `items` find a prefix
         # without scanning all keys.
         self._keys: defaultdict[bytes, dict[bytes, None]] = defaultdict(dict)
+        self._kinds: defaultdict[bytes, dict[bytes, None]] = defaultdict(dict)  # all keys, by their first two bytes
 
     def get(self, key: bytes) -> bytes | None:
         return self.clients.value(key) if is_client_key(key) else self._values.get(key, _NO_VALUE)[1]
@@ -56,11 +57,15 @@ class State:
 
     def writers(self) -> set[str]:
         """Return the nodes that wrote the current value of at least one key."""
-        return {f"{writer:x}" for (_, writer), _ in self._values.values()}
+        return {f"{writer:x}" for writer in {rank[1] for rank, _ in self._values.values()}}
 
     def items(self, prefix: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         head, nul, _ = prefix.partition(b"\0")
-        keys: Collection[bytes] = self._keys.get(head, ()) if nul else self._values
+        keys: Collection[bytes] = self._values
+        if nul:
+            keys = self._keys.get(head, ())
+        elif len(prefix) > 1:
+            keys = self._kinds.get(prefix[:2], ())
         found = [(key, self._values[key][1]) for key in keys if key.startswith(prefix) and not is_client_key(key)]
         return iter([*((key, value) for key, value in found if value is not None), *self.clients.starting_with(prefix)])
 
@@ -85,6 +90,7 @@ class State:
     def _set(self, puts: Iterable[Put], rank: Rank) -> list[Put]:
         newest = _set(self._values, rank, puts)
         for key, _ in newest:
+            self._kinds[key[:2]][key] = None
             head, nul, _ = key.partition(b"\0")
             if nul:
                 self._keys[head][key] = None
@@ -110,7 +116,7 @@ class State:
                 continue
             del self.deleted[key]
             if self._values.get(key) == (rank, None):
-                del self._values[key]
+                del self._values[key], self._kinds[key[:2]][key]
                 head = key.partition(b"\0")[0]
                 if head in self._keys:
                     self._keys[head].pop(key, None)

@@ -10,12 +10,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from highway.broker.extensions.generations import Generations
+from highway.broker.publishing.large_tables import LargeTables
 from highway.clock import Clock
 from highway.config import Settings
 from highway.errors import StorageError
 from highway.foundations.extras import install_command
 from highway.foundations.log_lines import hide_credentials
 from highway.foundations.stored_keys import MIGRATION_MARK
+from highway.foundations.turns import in_steps
 from highway.storage import Engine, Storage
 from highway.tasks import Tasks
 
@@ -31,8 +33,25 @@ MIGRATION = MIGRATION_MARK + b"migration"
 logger = logging.getLogger("highway.server")
 
 
+class EarlyLoad:
+    """Loads a node's `LargeTables` before the node joins its cluster."""
+
+    tables: LargeTables | None = None  # stays None with the embedded engine
+
+    async def load(self, storage: Engine) -> None:
+        """Load in steps, so that the node keeps following the streams. Each attempt to start gets new tables."""
+        self.tables = LargeTables(storage)
+        async for _ in in_steps(self.tables.steps):
+            pass
+
+
 async def open_engine(
-    settings: Settings, loop: AbstractEventLoop, clock: Clock, tasks: Tasks, topics: SharedTopics | None = None
+    settings: Settings,
+    loop: AbstractEventLoop,
+    clock: Clock,
+    tasks: Tasks,
+    topics: SharedTopics | None = None,
+    early: EarlyLoad | None = None,
 ) -> tuple[Engine, str, str]:
     """Open the storage engine for a broker. Raises StorageError if that fails.
 
@@ -41,7 +60,7 @@ async def open_engine(
     """
     if settings.storage.engine == "jetstream":
         settings.data_dir.mkdir(parents=True, exist_ok=True)  # the admin socket is created there
-    storage = await open_storage(settings, loop, clock, topics, tasks)
+    storage = await open_storage(settings, loop, clock, topics, tasks, early)
     try:
         check_migration(storage)
         if topics is not None:
@@ -79,6 +98,7 @@ async def open_storage(
     clock: Clock,
     topics: SharedTopics | None = None,
     tasks: Tasks | None = None,
+    early: EarlyLoad | None = None,
 ) -> Engine:
     """Open the data directory, or connect to the NATS servers. Raises StorageError if that fails."""
     wanted = settings.storage
@@ -101,6 +121,7 @@ async def open_storage(
         monitors=wanted.monitors,
         access=engine.access_of(wanted),
         choose_logs=None if topics is None else topics.choose_logs,
+        before_join=None if early is None else early.load,
         tasks=tasks,
     )
 

@@ -15,6 +15,7 @@ from highway.broker.core import Core, Puts
 from highway.broker.logs.feed import Batch, Feed
 from highway.broker.message import Message
 from highway.broker.publishing.retained import Retained
+from highway.broker.publishing.retained_table import RetainedTable
 from highway.broker.sessions.stored_format import decode_delayed, delayed_drop, delayed_put, read_retained, retained_put
 from highway.foundations.coroutines import run, wait_for
 from highway.foundations.stored_keys import RETAINED_MESSAGE
@@ -26,7 +27,7 @@ _SETTLE_S = 1.0  # interval for storing retained messages whose delay has passed
 class SharedRetained(Retained):
     """One node's view of the retained messages. Call `follow` with each change that the engine reports."""
 
-    def __init__(self, core: Core, feeds: Mapping[str, Feed]) -> None:
+    def __init__(self, core: Core, feeds: Mapping[str, Feed], table: RetainedTable) -> None:
         assert core.storage.cluster is not None
         self._cluster = core.storage.cluster
         self._feeds = feeds
@@ -35,7 +36,7 @@ class SharedRetained(Retained):
         self._due: set[bytes] = set()  # topics with a new retained message to store, now that its delay has passed
         self._stale: set[bytes] = set()  # topics whose stored value has changed
         self._is_settling = False
-        super().__init__(core, feeds)
+        super().__init__(core, feeds, table)
 
     def _add_delayed(self, message: Message, feed: Feed | None) -> None:
         self._changes.setdefault(message.topic_name, {}).setdefault(message.log, deque()).append(message)

@@ -61,10 +61,20 @@ def load_sessions(groups: Groups) -> dict[str, Session]:
 
 
 def load_foreign_session(groups: Groups, client_id: str) -> Session | None:
-    """Return the session of a client that was connected to another node, or None if there is none."""
+    """Return the session of a client that was connected to another node, or None if there is none.
+
+    This node must own the client.
+    """
     name = client_id.encode()
     value = groups.core.storage.meta.get(SESSION + name)
-    return None if value is None else _load(groups, {client_id: value}, name + b"\0")[client_id]
+    if value is None:
+        return None
+    begun_ms = groups.core.time.now_ms()
+    session = _load(groups, {client_id: value}, name + b"\0")[client_id]
+    if session.since_ms >= begun_ms:
+        # No disconnect time was stored, because the client's node has died. Store it, or each move restarts the expiry.
+        groups.core.store([session.put()])
+    return session
 
 
 def _group(key: bytes) -> bytes:

@@ -4,24 +4,23 @@ A retained message is stored atomically with its record in the log, and replaces
 visible.
 """
 
-import heapq
 import logging
 from collections.abc import Mapping, Sequence
 
 from highway.broker.core import Core, Puts
 from highway.broker.full_stores import StoreLimit, note_full
 from highway.broker.logs.feed import Batch, Feed
-from highway.broker.message import Message, expires, expiry_interval_s, split_publisher
+from highway.broker.message import Message, split_publisher
 from highway.broker.sessions.stored_format import (
     delayed_drop,
     delayed_put,
     load_delayed,
-    load_retained,
     retained_put,
 )
-from highway.broker.topic_tables import deep_bytes
 from highway.foundations.log_lines import about
 from highway.storage import FLAG_QOS_MASK, Durability
+
+from .retained_table import RetainedTable, size_of
 
 _EXPIRED_AT_ONCE = 2000  # expired messages to delete per turn; more would block the event loop
 
@@ -35,21 +34,13 @@ class Retained:
     applies the changes in memory and enforces the limits.
     """
 
-    def __init__(self, core: Core, feeds: Mapping[str, Feed]) -> None:
-        """Load the stored retained messages."""
+    def __init__(self, core: Core, feeds: Mapping[str, Feed], table: RetainedTable) -> None:
+        """Take over the loaded `table`, and load the retained messages whose delay hasn't passed."""
         self._core = core
-        # Total size of the retained messages, except those from `set_sys`, which are exempt from the limits.
-        self._bytes = 0
+        self._table = table
         self._sys_count = 0
-        self._expiry_ms: dict[bytes, int] = {}  # when the retained message of a topic expires, if it does
-        # Heap of (expiry time, topic); may have stale items of replaced messages.
-        self._expiring: list[tuple[int, bytes]] = []
         # For each topic, the (log, offset) of its retained messages whose `delay` has not passed yet.
         self._delayed: dict[bytes, list[tuple[str, int]]] = {}
-        for message in load_retained(core.storage.meta):
-            core.retained.set(message.topic_name, message)
-            self._bytes += _size(message)
-            self._note_expiry(message)
         for log, offset, message in load_delayed(core.storage.meta):
             self._add_delayed(message._replace(log=log, offset=offset), feeds.get(log))
 
@@ -105,7 +96,7 @@ class Retained:
         method must store it as the topic's retained message.
         """
         core, retained = self._core, self._core.retained
-        while self._expiring and message.payload and self._exceeded_limit(message) and self._delete_expired():
+        while self._table.expiring and message.payload and self._exceeded_limit(message) and self._delete_expired():
             pass
         before = retained.get(message.topic_name)
         settled = self._take_delayed(message) if message.topic_name in self._delayed else []
@@ -120,14 +111,7 @@ class Retained:
                 key, value = retained_put(message)
                 is_current = is_stored and core.storage.meta.get(key) != value
                 message = message._replace(payload=b"")
-            self._bytes += _size(message) - _size(before)
-            # QoS 0 messages are retained too, and an empty payload deletes the retained message: 3.1.1 [MQTT-3.3.1-7],
-            # [MQTT-3.3.1-10], [MQTT-3.3.1-11]; 5.0 [MQTT-3.3.1-6], [MQTT-3.3.1-7].
-            if message.payload:
-                retained.set(message.topic_name, message)
-            else:
-                retained.delete(message.topic_name)
-            self._note_expiry(message)
+            self._table.set(message, before)
             if not is_current:
                 puts.append(retained_put(message))
         core.store(puts)
@@ -144,49 +128,24 @@ class Retained:
             self._delayed[message.topic_name] = newer
         return [place for place in places if place[1] <= message.offset]
 
-    def _note_expiry(self, message: Message) -> None:
-        """Remember when the new retained message of a topic expires."""
-        if not message.payload or not expires(message.properties):
-            self._expiry_ms.pop(message.topic_name, None)
-            return
-        expiry_ms = self._core.storage.time.now_ms() + self._left_ms(message)
-        self._expiry_ms[message.topic_name] = expiry_ms
-        heapq.heappush(self._expiring, (expiry_ms, message.topic_name))
-        if len(self._expiring) > 2 * len(self._expiry_ms):
-            self._expiring = sorted((when_ms, name) for name, when_ms in self._expiry_ms.items())
-
-    def _left_ms(self, message: Message) -> int:
-        return expiry_interval_s(message.properties) * 1000 - self._core.storage.time.age_ms(message.stored_ms)
-
     def _delete_expired(self) -> bool:
         """Delete the retained message that expired first; return False if none has expired."""
-        core = self._core
-        now_ms = core.storage.time.now_ms()
-        while self._expiring and self._expiring[0][0] <= now_ms:
-            expiry_ms, topic_name = heapq.heappop(self._expiring)
-            message = core.retained.get(topic_name)
-            if message is None or self._expiry_ms.get(topic_name) != expiry_ms:
-                continue
-            if self._left_ms(message) > 0:  # the clock was corrected
-                self._note_expiry(message)
-                continue
-            del self._expiry_ms[topic_name]
-            core.retained.delete(topic_name)
-            self._bytes -= _size(message)
-            key, value = retained_put(message)
-            if core.storage.meta.get(key) == value:  # otherwise a newer message is stored, which isn't visible yet
-                core.store([(key, None)], Durability.FAST)
-            return True
-        return False
+        message = self._table.pop_expired()
+        if message is None:
+            return False
+        key, value = retained_put(message)
+        if self._core.storage.meta.get(key) == value:  # otherwise a newer message is stored, which isn't visible yet
+            self._core.store([(key, None)], Durability.FAST)
+        return True
 
     def _exceeded_limit(self, message: Message) -> StoreLimit | None:
         """Return the limit that retaining this message would exceed, or None."""
         settings, retained = self._core.settings, self._core.retained
         before = retained.get(message.topic_name)
-        growth = _size(message) - _size(before)
+        growth = size_of(message) - size_of(before)
         if before is None and len(retained) - self._sys_count >= settings.max_retained:
             return StoreLimit.RETAINED
-        if growth > 0 and self._bytes + growth > settings.max_retained_bytes:
+        if growth > 0 and self._table.size_bytes + growth > settings.max_retained_bytes:
             return StoreLimit.RETAINED_BYTES
         return None
 
@@ -217,10 +176,3 @@ class Retained:
             retained.set(message.topic_name, message)
         self._sys_count = len(messages)
         return changed
-
-
-def _size(message: Message | None) -> int:
-    """Return the size that a message counts towards `max_retained_bytes`; 0 for None or an empty payload."""
-    if message is None or not message.payload:
-        return 0
-    return len(message.topic_name) + deep_bytes(message.topic_name) + len(message.payload) + len(message.properties)
