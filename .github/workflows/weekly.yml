@@ -37,6 +37,16 @@ jobs:
           python-version: "3.11"
       - run: make mutations PYTHON=python ARGS=--delivery
 
+  oldest-nats:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make oldest-nats PYTHON=python
+
   # Both ends of the version ranges in pyproject.toml.
   libraries:
     strategy:

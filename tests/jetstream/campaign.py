@@ -8,6 +8,8 @@ goes; some of them wake after each round, and must have their session and their 
 
 An ordered group has a backlog during each fault, and a node's fault hits the node that serves the group. No job may be lost,
 overtake another of its topic, or run beside it. One job in each round crashes its workers until `max_deliveries` skips it.
+
+The nodes run with shortened periods, so a round is like many hours of a cluster's life: see `short_periods.py`.
 """
 
 from __future__ import annotations
@@ -25,12 +27,12 @@ from http.client import HTTPException
 from pathlib import Path
 
 from tests.harness import packets
-from tests.harness.broker_process import BrokerProcess, wait_until
-from tests.harness.fork_server import ForkServer
+from tests.harness.broker_process import wait_until
 from tests.harness.http import ask, request
 from tests.jetstream.cluster import Cluster
 from tests.jetstream.ordered_work import OrderedWork
 from tests.jetstream.roaming import WINDOW, RoamingPublisher, RoamingSubscriber, number_in
+from tests.jetstream.short_periods import start_of_state, with_short_periods
 
 TOPICS = [
     {"topic": "safe/#", "log": "safe", "durability": "SAFE", "retention_bytes": "1MiB", "segment_bytes": "1MiB"},
@@ -284,14 +286,29 @@ def _contents(node, topics):
             return retained, records
 
 
+def run_with_short_periods(directory, seed, faults):
+    """Run a round for each fault, and check that the cluster has aged meanwhile."""
+    cluster = Cluster(directory, with_proxies=True, **SETTINGS)
+    for node in cluster.nodes:
+        with_short_periods(node)
+    starts = []
+
+    def observed_faults():
+        for fault in faults:
+            yield fault
+            starts.append(max(map(start_of_state, cluster.servers)))
+
+    Campaign(cluster, seed).run(observed_faults())
+    assert len(set(starts) - {0, 1}) >= len(starts) // 2, f"HW_state was rarely purged: {starts}"
+
+
 def main():
     rounds = int(sys.argv[1])
     seed = int(sys.argv[2]) if len(sys.argv) > 2 else random.SystemRandom().randrange(1 << 32)
     faults = itertools.cycle(sys.argv[3:]) if sys.argv[3:] else itertools.chain(FIRST_FAULTS, itertools.cycle(FAULTS))
     print(f"seed {seed}", flush=True)  # noqa: T201  what a run by hand says
-    with tempfile.TemporaryDirectory() as directory, ForkServer() as BrokerProcess.fork_server:
-        cluster = Cluster(Path(directory), with_proxies=True, **SETTINGS)
-        Campaign(cluster, seed).run(itertools.islice(faults, rounds))
+    with tempfile.TemporaryDirectory() as directory:
+        run_with_short_periods(Path(directory), seed, itertools.islice(faults, rounds))
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from pathlib import Path
 from tests.harness.broker_process import free_port
 from tests.harness.timing import PATIENCE_S
 
+PROGRAM = os.environ.get("NATS_SERVER") or Path(sys.executable).with_name("nats-server")
 SHIPPED_PINGS = "ping_interval: 2s"  # in the `cluster` block of the examples
 
 
@@ -85,7 +87,7 @@ class NatsServer:
     def start(self):
         config = self.directory / "nats.conf"
         config.write_text(self.configuration())
-        command = [Path(sys.executable).with_name("nats-server"), "-c", config, "-l", self.directory / "nats.log"]
+        command = [PROGRAM, "-c", config, "-l", self.directory / "nats.log"]
         command += ["--ports_file_dir", self.directory]
         self._process = subprocess.Popen(
             command, cwd=self.directory, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL

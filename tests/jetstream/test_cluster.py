@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from tests.jetstream.campaign import SETTINGS, Campaign
+from tests.jetstream.campaign import run_with_short_periods
 from tests.jetstream.cluster import Cluster
 from tests.jetstream.load import Load, with_long_lease
 
@@ -38,4 +38,4 @@ def test_nothing_is_lost_or_repeated_when_the_leader_is_killed_and_without_a_quo
 
 @pytest.mark.slow
 def test_no_message_is_lost_and_a_session_continues_at_the_other_node_when_any_process_is_killed(tmp_path):
-    Campaign(Cluster(tmp_path, with_proxies=True, **SETTINGS), seed=1).run(["kill-server", "kill-node"])
+    run_with_short_periods(tmp_path, seed=1, faults=["kill-server", "kill-node"])
