@@ -11,6 +11,9 @@ from collections.abc import Callable
 from tests.benchmarks.fleet import MISSED_COMMANDS, READINGS, Deliveries
 from tests.benchmarks.fleet_clients import AT_ONCE, Client, Clients
 from tests.benchmarks.peers import SERVICE
+from tests.harness import packets
+from tests.harness.raw_client import PUBACK, RawClient
+from tests.harness.web_socket import WebSocket
 
 __all__ = ["LOADS", "Load"]
 
@@ -56,6 +59,25 @@ def later_reading(clients: Clients, count: int) -> Callable[[], None]:
     publish = first_reading(clients, count)
     publish()
     return publish
+
+
+def websocket_reading(clients: Clients, count: int) -> Callable[[], None]:
+    """A client publishes readings over WebSocket, each in its own frame and read. The topic has no subscribers."""
+    page = RawClient(clients.websocket_port)
+    page.socket = WebSocket(page.socket)  # type: ignore[assignment]  # as much of a socket as is used
+    page.login("s0")
+
+    def send(messages: int) -> None:
+        for _ in range(messages):
+            page.send(packets.publish("fleet/s0/telemetry", READINGS[0], qos=1, packet_id=1))
+            page.expect(PUBACK)
+
+    def send_and_leave() -> None:
+        with page:
+            send(count)
+
+    send(20)
+    return send_and_leave
 
 
 def wake(clients: Clients, count: int) -> Callable[[], None]:
@@ -106,6 +128,7 @@ LOADS: dict[str, Load] = {
     "message": lone_message,
     "first": first_reading,
     "later": later_reading,
+    "websocket": websocket_reading,
     "wake": wake,
     "return": returning_sensor,
 }

@@ -25,6 +25,7 @@ from tests.benchmarks.curves import allow_descriptors
 from tests.benchmarks.fleet_clients import Clients
 from tests.benchmarks.peers import Peer, highway
 from tests.benchmarks.running import Running
+from tests.harness.broker_process import free_port
 
 __all__ = ["COUNTER", "HEADING", "SOCKET", "Cost", "add_report_options", "counting", "measure", "report"]
 
@@ -55,10 +56,11 @@ def measure(load: Load, count: int, python: str | None = None, settle_s: float =
 
     The pauses of `settle_s` keep the late work of the preparation out of the count, and that of the load in it.
     """
+    websocket_port = free_port()
     with (
         tempfile.TemporaryDirectory(prefix="highway-bytecodes-") as folder,
-        Running(_counted_highway(python), Path(folder)) as running,
-        Clients(running.start().port) as clients,
+        Running(_counted_highway(python, websocket_port), Path(folder)) as running,
+        Clients(running.start().port, websocket_port=websocket_port) as clients,
     ):
         work = load(clients, count)
         time.sleep(settle_s)
@@ -84,8 +86,8 @@ def counting(folder: Path) -> Iterator[Callable[[int], list[Cost]]]:
         yield costs_of_each
 
 
-def _counted_highway(python: str | None) -> Peer:
-    plain = highway("BALANCED")
+def _counted_highway(python: str | None, websocket_port: int) -> Peer:
+    plain = highway("BALANCED", websocket_port=websocket_port)
 
     def command(folder: Path, _port: int) -> list[str]:
         serve = ["serve", "-c", str(folder / "highway.yaml")]

@@ -133,8 +133,9 @@ class Client:
 class Clients:
     """The open connections to one broker. Waiting raises LoadError when the time of a phase is over."""
 
-    def __init__(self, port: int, tls: ssl.SSLContext | None = None) -> None:
+    def __init__(self, port: int, tls: ssl.SSLContext | None = None, *, websocket_port: int = 0) -> None:
         self.port = port
+        self.websocket_port = websocket_port
         self.tls = tls
         self.selector = selectors.DefaultSelector()
         self.connecting = 0  # clients that are not ready

@@ -55,12 +55,12 @@ def test_a_running_thread_is_counted_only_after_the_request(tmp_path, monkeypatc
 
 
 def test_the_loads_are_counted_in_the_files_of_the_broker():
-    def run_all(port, count):  # with one broker, because its start takes most of the time
+    def run_all(first, count):  # with one broker, because its start takes most of the time
         for load in LOADS.values():
-            with Clients(port) as clients:
+            with Clients(first.port, websocket_port=first.websocket_port) as clients:
                 load(clients, count)()
 
-    costs = bytecodes.measure(lambda clients, count: lambda: run_all(clients.port, count), 5, settle_s=0)
+    costs = bytecodes.measure(lambda clients, count: lambda: run_all(clients, count), 5, settle_s=0)
     own = [cost for cost in costs if cost.file.startswith("highway/")]
     assert sum(cost.bytecodes for cost in own) > sum(cost.calls for cost in own) > 0
 
