@@ -18,6 +18,8 @@ from highway.mqtt.reason_codes import CONNECT_RETURN_CODES, REASON_CODES, V5, V3
 from highway.mqtt.topics import validate_topic_name
 from highway.mqtt.wire import FieldReader, encode_binary, encode_string, packet_bytes
 
+# A TLS handshake starts with 16 03 01. Read as a CONNECT, these are its flags, and the first byte after its length.
+_TLS_START = (6, 1)
 _VERSIONS = {b"MQTT": (V311, V5), b"MQIsdp": (V31,)}
 _BRIDGE = 0x80  # mosquitto sets this bit in the protocol level when it connects as a bridge
 
@@ -115,6 +117,8 @@ def read_protocol_name(reader: FieldReader, flags: int) -> bytes:
     length = reader.u16()
     if length not in map(len, _VERSIONS):
         why = f"the protocol name has {length} bytes, but must be MQTT or MQIsdp"
+        if (flags, length >> 8) == _TLS_START:
+            why = "a TLS handshake on a listener without `tls`; a browser's wss:// also needs `websocket`"
         raise ProtocolError(why, rule="[MQTT-3.1.2-1]")
     if flags and length == len(b"MQTT"):  # MQTT 3.1 doesn't use these flags
         rule = "3.1.1 [MQTT-2.2.2-1], 3.1.1 [MQTT-2.2.2-2], 5.0 [MQTT-2.1.3-1]"

@@ -39,6 +39,9 @@ def first_byte_error(version: int, first: int) -> MqttError | None:
     if not version:
         if packet_type is PacketType.CONNECT:
             return None  # the valid CONNECT flags depend on the MQTT version, so `read_protocol_name` checks them
+        if first == ord("G"):  # as in GET; no valid MQTT packet starts with this byte
+            why = "an HTTP request on an MQTT port: a browser needs a listener with `websocket`"
+            return ProtocolError(why, rule="[MQTT-3.1.0-1]", position=0)
         return ProtocolError(f"{packet_type.name} before CONNECT", rule="[MQTT-3.1.0-1]", position=0)
     if packet_type in _REFUSED:
         return ProtocolError(f"{packet_type.name} after CONNECT", rule=_REFUSED[packet_type], position=0)

@@ -5,6 +5,8 @@ payload of all frames in one read goes to the `ServerConnection` as one read. Ea
 `ServerConnection` writes gets a frame of its own: some clients (Paho C, ohmqtt) read one packet from a frame and then
 wait for the next frame.
 
+Only MQTT packets have a size limit. A frame's payload is passed on as it arrives, so this layer buffers next to nothing.
+
 The sans-I/O core of the `websockets` library handles the handshake and parses the frames, in 3 microseconds per frame.
 A web framework would instead need a task for each connection and an await for each frame.
 
@@ -29,23 +31,25 @@ from websockets.server import ServerProtocol
 from websockets.typing import Subprotocol
 
 from highway.config.files.units import is_loopback
-from highway.config.schema import ANY_PATH, ListenerSection
+from highway.config.schema import ANY_PATH, ORIGIN_PATTERN, ListenerSection
 from highway.foundations.log_lines import hide_credentials
 from highway.mqtt.packet_groups import group_packets
 
 from .connection import Connections, ServerConnection
 from .proxies import ProxyHeaderError, forwarded_client
+from .request_headers import HEADER_TOO_LARGE, HandshakeFilter
 from .transport import Transport
+from .websocket_frames import MAX_FRAME_BYTES, FrameCutter
 
 logger = logging.getLogger("highway.server")
 
-_SITE = re.compile(r"null|[a-z-]{1,20}://[\w.:\[\]-]{1,260}")  # an Origin is logged only if it has this form
+# An Origin is logged only if it has this form.
+_SITE = re.compile(r"null|[a-z][a-z\d+.-]{0,40}://[\w.:\[\]-]{0,260}", re.IGNORECASE)
+_DEFAULT_PORTS = {"http": ":80", "https": ":443"}
 
 # [MQTT-6.0.0-3] A client must offer one of these. [MQTT-6.0.0-4] The broker selects `mqtt` if it is offered. Some MQTT
 # 3.1 clients offer only `mqttv3.1`.
 SUBPROTOCOLS = [Subprotocol("mqtt"), Subprotocol("mqttv3.1")]
-# A WebSocket message may exceed `max_packet` by this much, because it can contain several MQTT packets.
-EXTRA_MESSAGE_BYTES = 1024 * 1024
 # Bytes that may arrive in addition to a CONNECT of maximum size: the HTTP handshake and the frame headers.
 HANDSHAKE_BYTES = 64 * 1024
 
@@ -61,10 +65,9 @@ class WebSocketTransport:
         self._connection = connection
         self._core = shared.core
         self._listener = listener
-        # The MQTT decoder checks the packet size as well; this limit keeps `websockets` from buffering a larger
-        # message.
-        max_size = shared.core.settings.max_packet_bytes + EXTRA_MESSAGE_BYTES
-        self._websocket = ServerProtocol(subprotocols=SUBPROTOCOLS, max_size=max_size)
+        self._handshake: HandshakeFilter | None = HandshakeFilter()  # None once the handshake has succeeded
+        self._cutter = FrameCutter()
+        self._websocket = ServerProtocol(subprotocols=SUBPROTOCOLS, max_size=MAX_FRAME_BYTES)
         self._closing = False
         self._fault = ""  # what the client did wrong
         self._early_bytes = 0
@@ -83,22 +86,20 @@ class WebSocketTransport:
 
     def data_received(self, data: bytes) -> None:
         connection, websocket = self._connection, self._websocket
-        if not self._early_bytes and not b"GET ".startswith(data[:4]):
-            connection.fail("this listener expects WebSocket, but the client sent no HTTP request")
-            return
-        websocket.receive_data(data)
+        if self._handshake is None:
+            websocket.receive_data(self._cutter.cut(data))
+        elif not self._closing:
+            self._receive_request(self._handshake, data)
         payload = self._read_payload()
         if payload and not self._closing:
             connection.data_received(payload)
         if not connection.connect_received:
             self._early_bytes += len(data)
             connection.set_buffered_bytes(self._early_bytes)
-            limit = HANDSHAKE_BYTES + self._core.settings.max_connect_packet_bytes
+            limit = self._max_early_bytes
             if self._early_bytes > limit and not self._fault:
                 self._fault = f"no complete CONNECT in the first {limit} bytes (limits.max_connect_packet)"
                 websocket.fail(CloseCode.MESSAGE_TOO_BIG)
-        else:
-            connection.set_frame_bytes(len(websocket.reader.buffer))
         if not self._closing:
             if self._fault:
                 connection.fail(self._fault)
@@ -148,16 +149,12 @@ class WebSocketTransport:
     # Frames.
 
     def _read_payload(self) -> bytes:
-        """Return the MQTT bytes of the received frames. Answer the handshake, and store errors in `_fault`."""
+        """Return the MQTT bytes of the received frames. Store errors in `_fault`."""
         websocket = self._websocket
-        events = websocket.events_received()
         parts = []
-        for event in events:
-            if isinstance(event, Request):
-                self._answer_handshake(event, is_alone=len(events) == 1)
-            elif not isinstance(event, Frame):
-                continue  # a response, which only clients receive
-            elif event.opcode is Opcode.BINARY or event.opcode is Opcode.CONT:
+        for event in websocket.events_received():
+            assert isinstance(event, Frame)  # `_receive_request` has taken the request
+            if event.opcode is Opcode.BINARY or event.opcode is Opcode.CONT:
                 parts.append(event.data)  # [MQTT-6.0.0-2] a packet may span frames
             elif event.opcode is Opcode.TEXT:
                 # [MQTT-6.0.0-1] Only binary data frames are allowed.
@@ -167,24 +164,49 @@ class WebSocketTransport:
         error = websocket.parser_exc or websocket.handshake_exc
         if error is not None and not self._fault:
             self._fault = f"WebSocket: {_without_headers(error)}"
-            if isinstance(error, PayloadTooBig):
-                self._fault += f" (limits.{self._connection.size_limit_key})"
         return b"".join(parts)
+
+    # The handshake.
+
+    @property
+    def _max_early_bytes(self) -> int:
+        """How much a client may send up to the end of its CONNECT."""
+        return HANDSHAKE_BYTES + self._core.settings.max_connect_packet_bytes
+
+    def _receive_request(self, handshake: HandshakeFilter, data: bytes) -> None:
+        """Read the next bytes of the HTTP request, and answer it once it is complete. Store errors in `_fault`."""
+        if not self._early_bytes and not b"GET ".startswith(data[:4]):
+            self._fault = "this listener expects WebSocket, but the client sent no HTTP request"
+            return
+        if self._early_bytes + len(data) > self._max_early_bytes:
+            self._refuse_headers(f"the request headers have more than {self._max_early_bytes} bytes together")
+            return
+        self._websocket.receive_data(handshake.feed(data))
+        if handshake.is_too_large:
+            self._refuse_headers(HEADER_TOO_LARGE)
+        for request in self._websocket.events_received():
+            assert isinstance(request, Request)  # the filter drops what follows it
+            self._answer_handshake(request, is_alone=not handshake.has_surplus)
+        if self._websocket.state is State.OPEN:
+            self._handshake = None
+
+    def _refuse_headers(self, why: str) -> None:
+        self._fault = f"WebSocket: {why}"
+        response = self._websocket.reject(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, f"{why}\n")
+        self._websocket.send_response(response)
 
     def _answer_handshake(self, request: Request, *, is_alone: bool) -> None:
         websocket, listener = self._websocket, self._listener
-        path = request.path.partition("?")[0]
+        path = request.path  # the filter has removed the query string
         host, origin = (", ".join(request.headers.get_all(name)) or None for name in ("Host", "Origin"))
         if listener.websocket not in (path, ANY_PATH):
             self._fault = f"WebSocket: wrong path {hide_credentials(path)!r}"
             response = websocket.reject(HTTPStatus.NOT_FOUND, f"MQTT is at {listener.websocket}\n")
         elif not is_origin_allowed(listener, host or "", origin, anonymous=self._anonymous):
-            site = origin if _SITE.fullmatch(origin or "") else "(not a web site)"
-            self._fault = f"WebSocket: origin {site} is not allowed; list it in `origins:` of listener {self._connection.listener}"
+            self._fault = f"WebSocket: {_origin_refusal(origin or '', self._connection.listener)}"
             response = websocket.reject(HTTPStatus.FORBIDDEN, f"origin {origin} is not allowed\n")
         elif not is_alone:
             self._fault = "WebSocket: the client sent frames before the answer to its handshake"
-            websocket.data_to_send()  # discards pongs, which must not precede the answer
             response = websocket.reject(HTTPStatus.BAD_REQUEST, "frames must not be sent before this answer\n")
         elif fault := self._use_forwarded_address(request):
             self._fault = f"WebSocket: {fault}"
@@ -221,6 +243,8 @@ def _without_headers(error: Exception) -> str:
         return f"the header {error.name} is missing or invalid"
     if isinstance(error, NegotiationError | FrameError | PayloadTooBig | SecurityError | EOFError | UnicodeDecodeError):
         return str(error)
+    if isinstance(error.__cause__, SecurityError):
+        return f"the request headers are too large: {error.__cause__}"
     return "the client sent no valid HTTP request"
 
 
@@ -239,6 +263,22 @@ def _frames(packets: bytes) -> bytes:
     return b"".join(parts)
 
 
+def _origin_refusal(origin: str, listener: str) -> str:
+    """Return why an origin is refused, with advice that works for this origin."""
+    site = origin if _SITE.fullmatch(origin) else "(not a web site)"
+    if re.fullmatch(ORIGIN_PATTERN, origin):
+        return f"origin {site} is not allowed; list it in `origins:` of listener {listener}"
+    # Any site can make a browser send `null`, from a sandboxed frame.
+    return f"origin {site} is not allowed; if the page is a local file, serve it from a web server"
+
+
+def _normalised(origin: str) -> str:
+    """Return an origin as browsers write it: in lower case, and without the scheme's default port."""
+    origin = origin.lower()
+    scheme = origin.partition(":")[0]
+    return origin.removesuffix(_DEFAULT_PORTS.get(scheme, ""))
+
+
 def is_origin_allowed(listener: ListenerSection, host: str, origin: str | None, *, anonymous: bool) -> bool:
     """Return whether a handshake with these `Host` and `Origin` headers may connect.
 
@@ -250,9 +290,11 @@ def is_origin_allowed(listener: ListenerSection, host: str, origin: str | None, 
     does. In the last case, a listener on the loopback interface also requires `Host` to be a loopback address, because
     a site can make its own name resolve to 127.0.0.1.
     """
-    if origin is None or origin in listener.origins:
+    if origin is None or _normalised(origin) in map(_normalised, listener.origins):
         return True
     if not listener.origins and not anonymous and (listener.tls is None or listener.tls.cafile is None):
         return True
     name = host.rpartition(":")[0] if ":" in host.rpartition("]")[2] else host
-    return origin.partition("://")[2] == host and (is_loopback(name) or not is_loopback(listener.bind))
+    scheme = origin.partition(":")[0]
+    is_own_address = _normalised(origin) == _normalised(f"{scheme}://{host}")
+    return is_own_address and (is_loopback(name) or not is_loopback(listener.bind))

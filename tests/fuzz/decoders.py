@@ -8,10 +8,7 @@ It runs for a tenth of the seconds, because `make fuzz` gives it the time of the
 import json
 import math
 import random
-import secrets
 import struct
-import sys
-import time
 from types import SimpleNamespace
 from urllib.parse import unquote
 
@@ -24,6 +21,7 @@ from highway.sinks.unpack.line_protocol import InfluxFormat
 from highway.sinks.unpack.readings import MAX_READINGS, ArrivalTime, PackedMessage
 from highway.sinks.unpack.sparkplug import SparkplugFormat
 from tests.fuzz.binary_payloads import RANDOM, decoder_of, random_float32, unpack_with
+from tests.fuzz.seeds import run_seeds
 from tests.harness import sparkplug
 
 MAX_PACKET = 1 << 20
@@ -222,19 +220,5 @@ def check_protobuf(seed):
 CHECKS = (check_line_protocol, check_sparkplug, check_json, check_cbor, check_msgpack, check_protobuf)
 
 
-def main():
-    """Print the first seed, and the number of runs or the one that fails."""
-    seconds = float(sys.argv[1]) if len(sys.argv) > 1 else 300.0
-    first = seed = int(sys.argv[2]) if len(sys.argv) > 2 else secrets.randbits(32)
-    ends_at = time.monotonic() + seconds / 10
-    try:
-        while time.monotonic() < ends_at:
-            for check in CHECKS:
-                check(seed)
-            seed += 1
-    finally:
-        print(f"decoders: the seeds from {first} and below {seed} have passed", flush=True)  # noqa: T201
-
-
 if __name__ == "__main__":
-    main()
+    run_seeds("decoders", CHECKS)

@@ -14,8 +14,8 @@ CONTINUATION, TEXT, BINARY, CLOSE, PING, PONG = 0, 1, 2, 8, 9, 10
 _MAGIC = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 
 
-def frame(opcode: int, payload: bytes = b"", *, fin: bool = True, masked: bool = True) -> bytes:
-    """Encode a frame of RFC 6455."""
+def frame(opcode: int, payload: bytes = b"", *, fin: bool = True, masked: bool = True, key: bytes = b"") -> bytes:
+    """Encode a frame of RFC 6455. The masking `key` is random by default."""
     length = len(payload)
     head = bytes([fin << 7 | opcode])
     bit = masked << 7
@@ -27,7 +27,7 @@ def frame(opcode: int, payload: bytes = b"", *, fin: bool = True, masked: bool =
         head += bytes([bit | 127]) + struct.pack(">Q", length)
     if not masked:
         return head + payload
-    key = os.urandom(4)
+    key = key or os.urandom(4)
     mask = (key * (length // 4 + 1))[:length]
     return head + key + (int.from_bytes(payload) ^ int.from_bytes(mask)).to_bytes(length)
 

@@ -13,12 +13,16 @@ from aiohttp.web_request import BaseRequest
 from highway.config.files.units import format_address
 from highway.errors import HighwayError, MqttError, OffsetError, StorageError
 from highway.foundations.log_lines import about
+from highway.server.request_headers import HEADER_TOO_LARGE, MAX_LINE_BYTES
 
 Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 logger = logging.getLogger("highway.server")
 
 MAX_DETAIL_CHARS = 200  # truncates aiohttp's error message, which quotes the request
+# aiohttp limits each header and their number, which would let every connection buffer 4 MiB before it shows a token.
+# The limit leaves space for the start of a body, which can arrive before the token is checked.
+_MAX_UNTRUSTED_BYTES = 1024 * 1024
 _INVALID_REQUEST = (HttpProcessingError, web.RequestPayloadError)
 _FAULT = re.compile(r"more than \d{1,7} bytes|Invalid (method|header value|header token|HTTP header|HTTP version)")
 # Headers of all responses. They forbid inline scripts, resources from other sites and embedding in other pages, so that
@@ -87,6 +91,16 @@ class HttpProtocol(web.RequestHandler):
     """One HTTP connection. For an invalid request, it logs one line instead of aiohttp's traceback."""
 
     is_trusted = False  # whether a request had a valid token, or needed none
+    _untrusted_bytes = 0  # received since the end of the last request's headers
+
+    def data_received(self, data: bytes) -> None:
+        if not self.is_trusted:
+            self._untrusted_bytes = 0 if b"\r\n\r\n" in data else self._untrusted_bytes + len(data)
+            if self._untrusted_bytes > _MAX_UNTRUSTED_BYTES:
+                self._log_closing(f"a request has more than {_MAX_UNTRUSTED_BYTES} bytes before a valid token")
+                self.force_close()
+                return
+        super().data_received(data)
 
     def handle_error(
         self, request: BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
@@ -97,7 +111,11 @@ class HttpProtocol(web.RequestHandler):
         if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             return super().handle_error(request, status, exc, message)
         detail = " ".join((message or "").split())[:MAX_DETAIL_CHARS]
-        self._log_invalid(detail)
+        if f"more than {MAX_LINE_BYTES} bytes" in detail:
+            detail = HEADER_TOO_LARGE
+            self._log_closing(detail)
+        else:
+            self._log_invalid(detail)
         answer = Problem(status, HTTPStatus(status).phrase, detail).answer()
         answer.force_close()
         return answer
@@ -112,6 +130,9 @@ class HttpProtocol(web.RequestHandler):
     def _log_invalid(self, message: str) -> None:
         """Log only the kind of error, because aiohttp's full message quotes headers, which may contain the token."""
         kind = _FAULT.search(message)
+        self._log_closing("invalid request" if kind is None else kind[0])
+
+    def _log_closing(self, why: str) -> None:
         name = None if self.transport is None else self.transport.get_extra_info("peername")
         peer = format_address(*name[:2]) if isinstance(name, tuple) else "the socket"
-        logger.warning("HTTP: closed: %s", "invalid request" if kind is None else kind[0], extra=about(peer=peer))
+        logger.warning("HTTP: closed: %s", why, extra=about(peer=peer))

@@ -319,7 +319,7 @@ def test_a_client_may_disconnect_while_it_reads_records(broker: BrokerProcess, h
     ("said", "told"),
     [
         (b"GET /" + b"x" * 9000 + b" HTTP/1.1\r\nHost: localhost\r\n\r\n", "more than 8190 bytes"),
-        (b"GET / HTTP/1.1\r\nHost: localhost\r\nX: " + b"x" * 9000 + b"\r\n\r\n", "more than 8190 bytes"),
+        (b"GET / HTTP/1.1\r\nHost: localhost\r\nX: " + b"x" * 33_000 + b"\r\n\r\n", "more than 32768 bytes"),
         (b"\x10\x0e\0\4MQTT\4\2\0\x3c\0\2ab", "Invalid method"),
     ],
 )
