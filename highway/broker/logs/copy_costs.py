@@ -1,7 +1,9 @@
 """How many messages flood protection copies for each reader, and which copies it evicts first when it is full.
 
     evicted    copies
-    first      of long backlogs, which lose messages anyway, and mostly belong to abandoned sessions
+    first      of long backlogs, which lose messages anyway, and mostly belong to abandoned sessions. That
+               holds only while they have over an eighth of the space, because an archive that is briefly offline has a
+               long backlog too. Within that share, they rank like other backlogs
     then       of other backlogs, such as the parts of a device's update
     last       the first few of each filter. Otherwise the megabytes of dashboards that left an hour ago would displace
                the command of a sensor that sleeps for a month
@@ -24,6 +26,7 @@ MAX_WAITING = 1000
 MAX_WAITING_BYTES = 1024 * 1024
 # Added to the waiting time in a copy's cost, so that size decides between readers that were all connected recently.
 _GRACE_MS = 10 * 60 * 1000
+_LONG_SHARE = 1 / 8
 _FEW_COPIES = 32
 _FEW_BYTES = 64 * 1024
 # Added to the costs of the first two classes. Nodes exchange costs, so these values must not change.
@@ -31,6 +34,7 @@ _OF_LONG_BACKLOG = 3 << 61
 _BEYOND_FEW = 1 << 62
 
 _Key = tuple[str, int]  # the log and the offset of a copy
+_Ranked = tuple[int, _Key, int]  # the negated cost, the key and the size of a copy
 
 
 class Claim(NamedTuple):
@@ -111,21 +115,48 @@ def admitted(
 class Ranking:
     """The copies, ordered by cost for eviction. A copy that several readers wait for has its lowest cost."""
 
-    def __init__(self, made_at: float) -> None:
+    def __init__(self, made_at: float, capacity_bytes: int) -> None:
         self.made_at = made_at  # monotonic time
         self._costs: dict[_Key, int] = {}
-        self._heap: list[tuple[int, _Key]] = []  # (negated cost, key); items that differ from `_costs` are stale
+        # Two heaps, because the copies of long backlogs change their class. Items that differ from `_costs` are stale.
+        self._long: list[_Ranked] = []
+        self._others: list[_Ranked] = []
+        self._long_bytes = 0
+        self._long_share_bytes = capacity_bytes * _LONG_SHARE
 
-    def add(self, key: _Key, cost: int) -> None:
-        if cost < self._costs.get(key, math.inf):
-            self._costs[key] = cost
-            heapq.heappush(self._heap, (-cost, key))
+    def add(self, key: _Key, cost: int, size: int) -> None:
+        if cost >= self._costs.get(key, math.inf):
+            return
+        self._forget(key, size)
+        self._costs[key] = cost
+        is_long = cost >= _OF_LONG_BACKLOG
+        if is_long:
+            self._long_bytes += size
+        heapq.heappush(self._long if is_long else self._others, (-cost, key, size))
 
     def pop_above(self, cost: int) -> _Key | None:
         """Remove and return the costliest copy, if it costs more than `cost`."""
-        while self._heap and -self._heap[0][0] > cost:
-            negative, key = heapq.heappop(self._heap)
-            if self._costs.get(key) == -negative:
-                del self._costs[key]
+        while True:
+            heap = max(self._long, self._others, key=self._highest_cost)
+            if self._highest_cost(heap) <= self._present_cost(cost):
+                return None
+            negated_cost, key, size = heapq.heappop(heap)
+            if self._costs.get(key) == -negated_cost:
+                self._forget(key, size)
                 return key
-        return None
+
+    def _forget(self, key: _Key, size: int) -> None:
+        if self._costs.pop(key, 0) >= _OF_LONG_BACKLOG:
+            self._long_bytes -= size
+
+    def _highest_cost(self, heap: list[_Ranked]) -> float:
+        if not heap:
+            return -math.inf
+        negated_cost, _, _ = heap[0]
+        return self._present_cost(-negated_cost)
+
+    def _present_cost(self, cost: int) -> int:
+        """Return a cost as it counts now: within their share, long backlogs rank like the others."""
+        if cost >= _OF_LONG_BACKLOG and self._long_bytes <= self._long_share_bytes:
+            return cost - _OF_LONG_BACKLOG + _BEYOND_FEW
+        return cost
