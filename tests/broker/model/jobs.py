@@ -43,6 +43,9 @@ class Jobs:
                 exchange.is_given_up = bool(exchange.claim) and not self._counts(exchange)
         self._skipped.clear()
         self.forget_failures()
+        # A job from before the seek counts only once the group has read it again.
+        exchanges = [one for worker in self._ledger.workers() for one in worker.exchanges.values()]
+        self._uncounted |= {one.claim.message for one in exchanges if one.claim}
 
     def _counts(self, exchange):
         """Return whether an exchange has a job of the present group that wasn't skipped."""

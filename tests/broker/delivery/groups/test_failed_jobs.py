@@ -137,3 +137,12 @@ def test_a_skip_disconnects_only_a_named_group_s_worker_that_it_alone_blocks(
     assert (holder, pod.link.closed, skipped(harness)) == (("pod", is_disconnected), is_disconnected, [0])
     if is_disconnected:
         assert work(worker(harness)) == [1, 2]
+
+
+def test_a_job_that_a_seek_brings_back_is_not_skipped_for_its_earlier_delivery(harness):
+    configure(harness, named_groups={GROUP.encode(): 1})
+    failing = worker(harness, "failing", receive_maximum=1)
+    publish(harness, [0])
+    seek(harness, "earliest")
+    failing.drop()
+    assert (skipped(harness), work(worker(harness))) == ([], [0])
