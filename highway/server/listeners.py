@@ -28,6 +28,7 @@ from highway.config.tls.certificates import certificate_end
 from highway.config.tls.expiry import ExpiringFile, files_of_listener
 from highway.errors import HighwayError
 from highway.foundations.log_lines import about
+from highway.foundations.socket_errors import cause_of
 from highway.mqtt import ReasonCode
 from highway.mqtt.topics import matches
 
@@ -138,7 +139,7 @@ class OpenListener:
             if settings.socket is None or error.errno == errno.EADDRINUSE:
                 raise listen_error(where, error) from error
             hint = "choose a free name in a folder that the broker may write to"
-            raise HighwayError(f"can't listen on {where}: {_reason(error)}", hint) from error
+            raise HighwayError(f"can't listen on {where}: {cause_of(error)}", hint) from error
 
     async def _open_tcp(self) -> None:
         for opened in await listen_on(self.settings.bind, self.settings.port, BACKLOG):
@@ -198,7 +199,7 @@ class OpenListener:
                 return
             except OSError as error:
                 if listening.fileno() >= 0:  # otherwise the listener was closed during this batch
-                    logger.error("listener %s can't accept connections: %s", self.name, _reason(error))
+                    logger.error("listener %s can't accept connections: %s", self.name, cause_of(error))
                     self._poller.forget(listening.fileno())
                     self._loop.call_later(ACCEPT_RETRY_S, self._accept_again, listening)
                 return
@@ -376,7 +377,7 @@ class Listeners:
 def listen_error(where: str, error: OSError, *, if_in_use: str = "is another broker running there?") -> HighwayError:
     """Return the error to raise when an address can't be used; `if_in_use` is the hint when another process uses it."""
     hint = if_in_use if error.errno == errno.EADDRINUSE else _HINTS.get(error.errno or 0, "")
-    return HighwayError(f"can't listen on {where}: {_reason(error)}", hint)
+    return HighwayError(f"can't listen on {where}: {cause_of(error)}", hint)
 
 
 _HINTS = {
@@ -385,9 +386,3 @@ _HINTS = {
     errno.EAFNOSUPPORT: "this machine has no IPv6",
     socket.EAI_NONAME: "no such host name",
 }
-
-
-def _reason(error: OSError) -> str:
-    if error.errno and error.errno > 0:  # the error numbers of `getaddrinfo` are negative
-        return os.strerror(error.errno)
-    return error.strerror or str(error)
