@@ -60,7 +60,6 @@ class ConnectionSlot:
     opened_at: float = 0.0  # from `Clock.monotonic`, because the event loop's time doesn't advance within a turn
     queued_s: float = 0.0  # how long the broker has kept the connection waiting before it read any MQTT
     evict: Callable[[], object] = _do_nothing  # closes the connection when its slot is needed for another one
-    frame_bytes: int = 0  # size of the incomplete WebSocket frame, after the login
 
 
 class _Place(NamedTuple):
@@ -218,7 +217,6 @@ class ConnectionSlots:
         active of the connections with a large incomplete packet.
         """
         self._unfinished_bytes -= self.unfinished.pop(slot, 0)
-        size += slot.frame_bytes
         if size <= USUAL_UNFINISHED_BYTES or slot not in self._open:
             return
         self.unfinished[slot] = size
