@@ -67,6 +67,7 @@ auth:
   # Users and hashes, in mosquitto's format; `highway users` changes it. Mode 0600, or for the service 0640 with its group.
   # A reload disconnects the clients of users that are no longer in it. Clients whose password has changed stay connected.
   # password_file: passwd
+  # stored_claims: [devices] # what the API may give to stored users; a rule's topic uses it as %{stored.devices}
   # jwt: # clients may send an OpenID Connect provider's token as their password; this needs `acl`
   #   issuer: https://login.example/realms/app # as in the tokens; the broker fetches the provider's keys from there
   #   audience: highway

@@ -13,7 +13,8 @@ from typing import Any
 from highway.broker.access.authorisation import USERNAME, AclRule, Permission, User, UserPrefix, parse_user_pattern
 from highway.broker.access.claims import as_text
 from highway.config.advice.rule_warnings import rule_warnings
-from highway.config.advice.token_rules import token_rule_warning
+from highway.config.advice.token_rules import stored_rule_warning, token_rule_warning, uses_stored_claims
+from highway.config.auth.claim_rules import check_claim_rules
 from highway.config.auth.passwords import PasswordFileError, Passwords, load_passwords
 from highway.config.auth.tokens import TokenSettings, read_token_settings
 from highway.config.files.secret_files import Secret, SecretError, find_secret_file, read_secret
@@ -91,6 +92,12 @@ class AuthSettings:
         files = {f"listeners.{name}.auth.password_file": file for name, file in self.listener_passwords.items()}
         return files if self.passwords is None else {"auth.password_file": self.passwords, **files}
 
+    @property
+    def listeners_with_other_file(self) -> set[str]:
+        """The listeners whose password file differs from the main one. Stored users can't log in on these listeners."""
+        main, own = self.passwords, self.listener_passwords
+        return {name for name, file in own.items() if main is None or file.path.absolute() != main.path.absolute()}
+
     def has_in_files(self, user: str) -> bool:
         """Return whether `user` is in any password file."""
         return any(user in file.hashes for file in self.password_files.values())
@@ -155,10 +162,7 @@ def read_access(document: Document, section: AuthSection) -> AuthSettings:
     given = document.tree.get("auth")
     given = given if isinstance(given, dict) else {}
     has_acl = section.acl is not None
-    for number, rule in enumerate(section.acl or ()):
-        if rule.claims and section.jwt is None:
-            key = (*_AUTH, "acl", number, "claims")
-            document.add(key, "needs `auth.jwt`, because only tokens have claims", document.key_mark_of(key))
+    check_claim_rules(document, section)
     return AuthSettings(
         anonymous=section.anonymous,
         passwords=_read_passwords(document, _AUTH),
@@ -276,7 +280,7 @@ def acl_rules(document: Document, section: AuthSection) -> tuple[AclRule, ...] |
             rule.listener,
             rule.anonymous,
             claims=tuple((name, as_text(value)) for name, value in (rule.claims or {}).items()),
-            fills_claims=section.jwt is not None,
+            fills_claims=section.has_claims,
         )
         for number, rule in enumerate(section.acl)
         for user in _users_of(rule)
@@ -308,7 +312,7 @@ def warn_of_weak_rules(
     ]  # maps an index in `rules` to the rule's index in the file
     warned = set()
     found = rule_warnings(rules, file.listeners, stores_connections=stores_connections)
-    for index, warning in (*found, *_token_rule_warnings(rules, auth, file.listeners)):
+    for index, warning in (*found, *_claim_rule_warnings(rules, auth, file)):
         number, user = numbers[index], rules[index].user
         name = f"{user.start}*" if isinstance(user, UserPrefix) else user
         subject = f"user {name!r}: " if isinstance(written[number].user, list) else ""
@@ -331,13 +335,15 @@ def warn_of_weak_rules(
             document.warn((*key, number), "never matches: no listener accepts anonymous clients")
 
 
-def _token_rule_warnings(
-    rules: tuple[AclRule, ...], auth: AuthSettings, listeners: Collection[str]
-) -> Iterator[tuple[int, str]]:
+def _claim_rule_warnings(rules: tuple[AclRule, ...], auth: AuthSettings, file: ConfigFile) -> Iterator[tuple[int, str]]:
     """Yield (index of a rule, warning)."""
-    if auth.tokens is None:
+    if not file.auth.has_claims:
         return
-    accepting = [name for name in listeners if auth.accepts_tokens_at(name)]
+    accepting = [name for name in file.listeners if auth.accepts_tokens_at(name)]
     for index, rule in enumerate(rules):
-        if warning := token_rule_warning(rule, auth.tokens.prefix, accepting):
+        if auth.tokens is None or (file.auth.stored_claims and uses_stored_claims(rule)):
+            warning = stored_rule_warning(rule)
+        else:
+            warning = token_rule_warning(rule, auth.tokens.prefix, accepting)
+        if warning:
             yield index, warning

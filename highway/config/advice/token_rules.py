@@ -1,20 +1,16 @@
-"""Finds access rules that are probably mistaken at a broker with `auth.jwt`."""
+"""Finds access rules that are probably mistaken at a broker with `auth.jwt` or `auth.stored_claims`."""
 
 from collections.abc import Collection
 
 from highway.broker.access.authorisation import CLIENT_ID, USERNAME, AclRule, UserPrefix
-from highway.broker.access.claims import PLACEHOLDER, names_in
+from highway.broker.access.claims import PLACEHOLDER, is_fit, names_in
+from highway.broker.access.stored_claims import PREFIX
 
 
 def token_rule_warning(rule: AclRule, prefix: str, listeners: Collection[str]) -> str:
     """Return a warning about a rule, or "". `listeners` accept tokens, whose user names begin with `prefix`."""
-    if mistake := _malformed_placeholder(rule.topic_filter):
+    if mistake := _syntax_mistake(rule):
         return mistake
-    if any(isinstance(name, str) and "%{" in name for name in (rule.user, rule.client)):
-        return "a claim is replaced only in `topic`, so `user` or `client` matches only this very text"
-    for name, value in rule.claims:
-        if value == "*":
-            return f"'*' is not a pattern, and matches only a claim `{name}` with this very value"
     # In a deny rule, a placeholder also applies to clients without the claim.
     needs_token = bool(rule.claims or (rule.allow and rule.claim_names))
     if obstacle := _why_not_for_tokens(rule, prefix, listeners):
@@ -25,6 +21,39 @@ def token_rule_warning(rule: AclRule, prefix: str, listeners: Collection[str]) -
             "applies to every account at the provider of `auth.jwt`; restrict it with `user`, `claims` or a "
             f'placeholder, or write `user: ["{prefix}*"]` if it is meant for all of them'
         )
+    return ""
+
+
+def uses_stored_claims(rule: AclRule) -> bool:
+    """Return whether a rule names a claim as `stored.NAME`."""
+    return any(name.startswith(PREFIX) for name in rule.claim_names)
+
+
+def stored_rule_warning(rule: AclRule) -> str:
+    """Return a warning about a rule whose claims, if it has any, can't come from a token; or ""."""
+    if mistake := _syntax_mistake(rule):
+        return mistake
+    if rule.claim_names and not uses_stored_claims(rule):
+        name = rule.claim_names[0]
+        return (
+            f"nobody has the claim `{name}` without `auth.jwt`; allow rules name a stored user's claim `{PREFIX}NAME`"
+        )
+    if rule.claim_names and rule.anonymous:
+        return "never matches: anonymous clients have no stored claims; remove `anonymous: true`"
+    for name, value in rule.claims:
+        if not is_fit(value):
+            return f"never matches: a value of `{name}` is an integer, or a text without / + # % or a leading $"
+    return ""
+
+
+def _syntax_mistake(rule: AclRule) -> str:
+    if mistake := _malformed_placeholder(rule.topic_filter):
+        return mistake
+    if any(isinstance(name, str) and "%{" in name for name in (rule.user, rule.client)):
+        return "a claim is replaced only in `topic`, so `user` or `client` matches only this very text"
+    for name, value in rule.claims:
+        if value == "*":
+            return f"'*' is not a pattern, and matches only a claim `{name}` with this very value"
     return ""
 
 
