@@ -14,7 +14,9 @@ import pytest
 from tests.crash.crash_broker import CrashBroker
 from tests.crash.loop_disk import LoopDisk
 from tests.harness import packets
+from tests.harness.access import ask_users
 from tests.harness.broker_process import wait_until
+from tests.harness.customers import OWN_DEVICES, auth_in, claims_of, create
 from tests.harness.log_reader import read_log
 from tests.harness.raw_client import PUBACK, RawClient, close_all
 from tests.sinks.conftest import secret_file
@@ -176,3 +178,18 @@ def test_retention_runs_at_once_when_the_disk_is_full(tmp_path: Path, disk: Loop
         wait_until(filler.publish, what="space freed by retention")
         for _ in range(20):
             assert filler.publish()
+
+
+def test_a_full_disk_refuses_a_change_of_claims_but_not_the_removal_of_the_user(broker: CrashBroker) -> None:
+    auth = auth_in(broker.directory, anonymous=True, acl=[OWN_DEVICES, {"allow": "publish", "topic": "safe/#"}])
+    broker.write_config({"topics": ENTRIES, "auth": auth})
+    anna = broker.start().client("anna", **create(broker, anna="p1")["anna"])
+    fill([Filler(broker, "safe/1")])
+    for dry_run in "true", "false":
+        answer = ask_users(broker, "POST users/claims", [{"name": "anna", "claims": {}}], dry_run=dry_run)
+        assert answer.status == 503
+        assert answer.json()["detail"].startswith("nothing was changed: ")
+        assert "space" in answer.json()["detail"]
+    assert claims_of(broker, "anna") == {"devices": ["p1"]}
+    ask_users(broker, "DELETE users", name="anna")
+    anna.expect_closed()

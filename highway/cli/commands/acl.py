@@ -17,8 +17,14 @@ from highway.cli.console.nouns import Noun
 from highway.cli.console.output import json_option, print_object
 from highway.cli.console.terminal import print_data, say
 from highway.cli.console.usage_errors import wrong_arguments
-from highway.cli.installation.config_search import config_option, find_configuration
+from highway.cli.installation.config_search import (
+    choose_data_directory,
+    config_option,
+    data_dir_option,
+    find_configuration,
+)
 from highway.cli.steps.acl_claims import claim_notes, describe, parse_claims, read_token_file
+from highway.cli.steps.acl_stored_claims import are_stored_claims, fetch_stored_claims, parse_stored_claims
 from highway.config import Settings
 from highway.config.auth.mosquitto_acl import MOSQUITTO_OPTIONS, convert_acl
 from highway.config.files.text_files import read_text
@@ -74,11 +80,12 @@ def _complete_action(_context: click.Context, _: click.Parameter, begun: str) ->
 @click.argument("action", type=click.Choice(ACTIONS))
 @click.argument("topic")
 @config_option()
+@data_dir_option
 @click.option("-i", "--id", "client_id", help="Client id, for rules with `client` or %c.  [default: none]")
 @click.option("--listener", help="Name of the client's listener, for rules with `listener`.")
 @click.option("--token", help="Token of `auth.jwt` to verify. It gives the user and the claims.")
 @click.option("--token-file", type=click.Path(path_type=Path), help="Read the token from a file, or from stdin with -.")
-@click.option("--claims", metavar="JSON", help="Claims to test in place of a token. They aren't verified.")
+@click.option("--claims", metavar="JSON", help="Claims to test in place of a token, or of USER's stored claims.")
 @json_option
 def test(
     *,
@@ -86,6 +93,7 @@ def test(
     action: str,
     topic: str,
     config_file: Path | None,
+    data_dir: Path | None,
     client_id: str | None,
     listener: str | None,
     token: str | None,
@@ -96,8 +104,8 @@ def test(
 
     USER "" stands for a client without a user name. With a token or claims, USER can be left out. If TOPIC contains + or
     #, a single rule must allow all matching topics. A subscription such as '$replay/2h/plant/#' is tested for the
-    permission that it needs. Plugins, bans and stored users are not consulted. Exit code 6 when access is denied, or
-    the token is refused.
+    permission that it needs. With `auth.stored_claims`, the running broker is asked for USER's claims. Plugins and bans
+    are not consulted. Exit code 6 when access is denied, or the token is refused.
     """
     given = sum(one is not None for one in (token, token_file, claims))
     if given > 1:
@@ -107,17 +115,26 @@ def test(
     permission, subject = _needed_permission(action, topic)
     source = find_configuration(config_file)
     settings = source.load()
-    if given and settings.auth.tokens is None:
-        raise click.UsageError(f"{source} has no `auth.jwt`, so the broker accepts no tokens")
-    client = _Client("".join(users), client_id or "", _listener_of(settings, listener, has_token=bool(given)))
+    user = "".join(users)
+    has_token = bool(given) and (claims is None or not are_stored_claims(settings, user, claims))
+    if has_token and settings.auth.tokens is None:
+        remedy = "; to test stored claims, give USER" if claims and settings.broker.stored_claims else ""
+        raise click.UsageError(f"{source} has no `auth.jwt`, so the broker accepts no tokens{remedy}")
+    client = _Client(user, client_id or "", _listener_of(settings, listener, has_token=has_token))
     if token_file is not None:
         token = read_token_file(token_file)
 
     login: list[str] = []
     try:
-        if given:
+        if has_token:
             client, explanation = _log_in(settings, client, token, claims)
             login = [explanation]
+        elif claims is not None:
+            client = client._replace(claims=parse_stored_claims(settings, claims))
+        elif user and settings.broker.stored_claims:
+            directory = choose_data_directory(config_file, data_dir)
+            stored, login = fetch_stored_claims(settings, directory, user, client.listener)
+            client = client._replace(claims=stored)
         verdict = _decide(settings, client, permission, subject)
     except ProtocolError as refusal:
         verdict = _Verdict(allowed=False, why=f"the login is refused: {refusal.detail}")
@@ -173,7 +190,8 @@ def _log_in(settings: Settings, client: _Client, token: str | None, claims: str 
         say(f"warning: {trial.warning}", err=True)
     if trial.identity is None:
         raise ProtocolError(trial.explanation, ReasonCode.BAD_USER_NAME_OR_PASSWORD)
-    return client._replace(user=trial.identity.user or "", claims=trial.identity.claims), trial.explanation
+    used = settings.broker.rules.used_claims(trial.identity.claims)  # without any that imitate stored claims
+    return client._replace(user=trial.identity.user or "", claims=used), trial.explanation
 
 
 def _decide(settings: Settings, client: _Client, permission: Permission, topic: bytes) -> _Verdict:

@@ -51,7 +51,8 @@ from highway.storage.checking.verification import directory_bytes
 
 _path = click.Path(path_type=Path)
 _USERS_NOTE = (
-    "note: stored users, their secrets and removals go back to the time of the backup, and so do bans. "
+    "note: stored users, their secrets and removals go back to the time of the backup, and so do claims and bans. "
+    "Import current claims together with the secrets. "
     'For the devices that were added, rotated or removed since, see "After a restore" in docs/access.md.'
 )
 _SINKS_NOTE = (

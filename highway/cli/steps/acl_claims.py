@@ -11,6 +11,7 @@ import click
 
 from highway.broker.access.authorisation import AclRule, sensor_of
 from highway.broker.access.claims import MAX_FILTERS, Selected, filters_for, names_in, select
+from highway.broker.access.stored_claims import PREFIX, StoredClaims
 from highway.config.advice.rule_warnings import widest_filter
 from highway.config.files.text_files import decode_text, why_unreadable
 from highway.mqtt.topics import matches
@@ -57,6 +58,8 @@ def claim_notes(
 
     `applies` returns whether a rule without claims is for the tested client and action.
     """
+    if isinstance(claims, StoredClaims):
+        claims = {PREFIX + claim: values for claim, values in claims.as_lists().items()}
     topics = [topic, sensor] if (sensor := sensor_of(topic)) else [topic]
     for rule in rules:
         is_deciding = deciding is not None and (rule.where, rule.user) == (deciding.where, deciding.user)

@@ -53,6 +53,7 @@ class KeptSecret(NamedTuple):
     place: str
     name: str
     secret: str
+    claims: object = None  # as given in JSON; None leaves the user's claims unchanged
 
 
 def read_names(text: str, source: str) -> NameList:
@@ -98,7 +99,7 @@ def _secrets_in_json(text: str, source: str) -> Iterator[KeptSecret]:
         place = f"{source}, entry {number}"
         match entry:
             case {"name": str(name), "secret": str(secret)}:
-                yield KeptSecret(place, name, secret)
+                yield KeptSecret(place, name, secret, entry.get("claims"))
             case _:
                 raise _error(place, "this must be an object with the texts `name` and `secret`")
 

@@ -1,21 +1,24 @@
 """`highway users --stored`: manage the users that a running broker stores, through its admin socket."""
 
 import csv
+import json
 import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
+from highway.broker.access.claims import Selected
 from highway.cli.clients.admin_socket import ask, listed
 from highway.cli.console.exits import CommandError, Exit
-from highway.cli.console.output import Row, print_objects
+from highway.cli.console.output import Row, print_object, print_objects, remark
 from highway.cli.console.terminal import say
 from highway.config.auth.passwords import MAX_STORED_NAMES
 from highway.errors import HighwayError
 from highway.foundations.log_lines import counted, rfc3339
 
-# Users per request. Half the API's maximum keeps the body within its size limit even with long names.
+# The users and bytes of one request. Both are well below the API's limits, so that a slow machine answers in time.
 _AT_ONCE = MAX_STORED_NAMES // 2
+_REQUEST_BYTES = 1024 * 1024
 
 
 def stored_users(data_dir: Path) -> dict[str, Row]:
@@ -38,16 +41,52 @@ def give_secrets(data_dir: Path, new: Sequence[str], existing: Sequence[str], un
     _report(len(new), f"{counted(len(existing), 'secret')} rotated" if existing else "", answers, until)
 
 
-def set_secrets(data_dir: Path, secrets: Mapping[str, str], until: str | None) -> list[str]:
-    """Set each named user's secret. Create the users that don't exist, and return their names."""
+def set_secrets(
+    data_dir: Path, secrets: Mapping[str, str], claims: Mapping[str, Selected], until: str | None, *, backlog: bool
+) -> list[str]:
+    """Set each named user's secret, and any claims. Create the users that don't exist, and return their names."""
     known = stored_users(data_dir)
-    new = [{"name": name, "secret": secret} for name, secret in secrets.items() if name not in known]
+    new: list[Row] = [
+        {"name": name, "secret": secret, **({"claims": claims[name]} if name in claims else {})}
+        for name, secret in secrets.items()
+        if name not in known
+    ]
+    changes = [{"name": name, "claims": values} for name, values in claims.items() if name in known]
     existing = [{"name": name, "secret": secret} for name, secret in secrets.items() if name in known]
     # The change takes several requests. Try them all as a dry run first, so that a refusal leaves nothing half done.
     list(_change(data_dir, new, existing, until, dry_run="true"))
+    _change_claims(data_dir, changes, backlog=backlog, dry_run="true")
+    # Claims come first, because a device that logs in without its claims would have its readings dropped.
+    _change_claims(data_dir, changes, backlog=backlog)
     answers = [user for users in _change(data_dir, new, existing, until) for user in users]
     _report(len(new), f"{counted(len(existing), 'secret')} set" if existing else "", answers, until)
+    if claims:
+        say(f"claims set for {counted(len(claims), 'user')}", err=True)
     return [user["name"] for user in new]
+
+
+def edit_claims(data_dir: Path, name: str, added: Selected, removed: Selected, *, backlog: bool) -> None:
+    """Add and remove values of a user's claims, if any are given, and print the resulting claims."""
+    user = ask(data_dir, "GET", "users/claims", name=name)
+    if added or removed:
+        absent = [pair for pair in _pairs(removed) if pair not in _pairs(user["claims"])]
+        (user,) = _change_claims(data_dir, [{"name": name, "add": added, "remove": removed}], backlog=backlog)
+        if absent:  # a typing mistake would leave the device with its former owner
+            say(f"warning: {name!r} didn't have {listed(absent)}", err=True)
+    print_object(user, _pairs(user["claims"]))
+    if not user["claims"]:
+        remark(f"{name!r} has no claims")
+
+
+def _pairs(claims: Selected) -> list[str]:
+    return [f"{claim}={value}" for claim, values in claims.items() for value in values]
+
+
+def _change_claims(
+    data_dir: Path, changes: Sequence[object], *, backlog: bool, dry_run: str | None = None
+) -> list[Row]:
+    query = {"backlog": "true" if backlog else None, "dry_run": dry_run}
+    return [user for part in _parts(changes) for user in ask(data_dir, "POST", "users/claims", body=part, **query)]
 
 
 def _change(
@@ -97,7 +136,18 @@ def remove_stored(data_dir: Path, names: Sequence[str]) -> None:
 
 
 def _parts(users: Sequence[object]) -> Iterator[Sequence[object]]:
-    return (users[start : start + _AT_ONCE] for start in range(0, len(users), _AT_ONCE))
+    """Divide a list of entries among requests."""
+    part: list[object] = []
+    part_bytes = 0
+    for user in users:
+        part.append(user)
+        part_bytes += len(json.dumps(user))
+        if len(part) == _AT_ONCE or part_bytes >= _REQUEST_BYTES:
+            yield part
+            part = []
+            part_bytes = 0
+    if part:
+        yield part
 
 
 def list_stored(data_dir: Path) -> None:

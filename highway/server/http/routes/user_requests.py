@@ -1,9 +1,11 @@
-"""Parse a request that changes stored users: the user names, any secrets, and the query parameters.
+"""Parse a request that changes stored users: the user names, any secrets and claims, and the query parameters.
 
 The error for an invalid secret quotes neither the secret nor its user name, because the two may have been swapped.
 """
 
 import json
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from aiohttp import web
 
@@ -19,39 +21,57 @@ from .records import parse_flag
 
 _MAX_BODY_BYTES = 4 * 1024 * 1024
 _MAX_TIME_MS = 2**48
+_LIST_OF_NAMES = 'a JSON list of names, such as ["probe-7", "probe-8"]'
+_LIST_OF_CHANGES = 'a JSON list of changes, such as [{"name": "anna", "add": {"devices": "p1"}}]'
 
 
-async def users_in(request: web.Request, *parameters: str) -> dict[str, str | None]:
-    """Return the user names of a request, each mapped to its given secret or None. Raises Problem.
+class Entry(NamedTuple):
+    """What a request says about one user."""
 
-    `parameters` are the query parameters that are allowed besides `name`.
-    """
+    secret: str | None
+    edit: dict[str, object]  # the members that concern claims; `claim_edits` checks them
+
+
+def check_parameters(request: web.Request, *allowed: str) -> None:
+    """Raise Problem for a query parameter that isn't allowed, or is repeated."""
     for key in request.query:
-        if key not in ("name", *parameters) or len(request.query.getall(key)) > 1:
+        if key not in allowed or len(request.query.getall(key)) > 1:
             raise Problem(400, "bad parameter", f"the parameter {key[:80]!r} is unknown here, or is given twice")
+
+
+async def users_in(request: web.Request, *parameters: str, members: Sequence[str] = ("secret",)) -> dict[str, Entry]:
+    """Return the entries of a request by user name. Raises Problem.
+
+    `parameters` are the query parameters that are allowed. An object in the list needs `name`, and at least
+    one of `members`.
+    """
+    check_parameters(request, *parameters)
     try:
         body = await request.clone(client_max_size=_MAX_BODY_BYTES).read()
     except web.HTTPRequestEntityTooLarge:
         raise Problem(413, "too many names", "the body has more than 4 MiB; send several requests") from None
-    if bool(body) == ("name" in request.query):
+    takes_names = "name" in parameters
+    if takes_names and bool(body) == ("name" in request.query):
         raise Problem(400, "bad names", "give either the parameter `name`, or a JSON list of names as the body")
-    users: dict[str, str | None] = {}
-    async for entry in in_turns(_list_in(body) if body else [request.query["name"]]):
+    expected = _LIST_OF_NAMES if takes_names else _LIST_OF_CHANGES
+    items: list[object] = [request.query["name"]] if "name" in request.query else _list_in(body, expected)
+    users: dict[str, Entry] = {}
+    async for item in in_turns(items):
         number = len(users) + 1
-        name, secret = (entry, None) if isinstance(entry, str) else _name_and_secret(entry, number)
+        name, entry = (item, Entry(None, {})) if isinstance(item, str) else _parse_object(item, number, members)
         if fault := "this name is given twice" if name in users else stored_name_fault(name):
             raise Problem(400, "bad names", f"name {number}, {name[:80]!r}: {fault}")
-        users[name] = secret
+        users[name] = entry
     return users
 
 
-def _list_in(body: bytes) -> list[object]:
+def _list_in(body: bytes, expected: str) -> list[object]:
     try:
         entries = json.loads(body)
     except (ValueError, RecursionError):
         entries = None
     if not isinstance(entries, list):
-        raise Problem(400, "bad names", 'the body must be a JSON list of names, such as ["probe-7", "probe-8"]')
+        raise Problem(400, "bad names", f"the body must be {expected}")
     if len(entries) > MAX_STORED_NAMES:
         raise Problem(
             413, "too many names", f"the list has more than {MAX_STORED_NAMES:,} names; send several requests"
@@ -59,16 +79,22 @@ def _list_in(body: bytes) -> list[object]:
     return entries
 
 
-def _name_and_secret(entry: object, number: int) -> tuple[str, str]:
-    members = entry if isinstance(entry, dict) else {}
-    name, secret = members.get("name"), members.get("secret")
-    # Accept all members of `UserSecret`, so that a program can send back an earlier response unchanged.
-    has_unknown_member = not members.keys() <= UserSecret.__annotations__.keys()
-    if not isinstance(name, str) or not isinstance(secret, str) or has_unknown_member:
-        raise Problem(400, "bad names", f"entry {number} must be a name, or an object with only `name` and `secret`")
-    if fault := secret_fault(secret):
+def _parse_object(item: object, number: int, members: Sequence[str]) -> tuple[str, Entry]:
+    given = item if isinstance(item, dict) else {}
+    allowed = {"name", *members}
+    if "secret" in members:
+        # Accept all members of `UserSecret`, so that a program can send back an earlier response unchanged.
+        allowed.update(UserSecret.__annotations__)
+    has_texts = isinstance(given.get("name"), str) and isinstance(given.get("secret", ""), str)
+    if not has_texts or not given.keys() <= allowed or given.keys().isdisjoint(members):
+        form = "a name, or an object" if "secret" in members else "an object"
+        others = " or ".join(f"`{member}`" for member in members)
+        raise Problem(400, "bad names", f"entry {number} must be {form} with only `name` and {others}")
+    secret = given.get("secret")
+    if secret is not None and (fault := secret_fault(secret)):
         raise Problem(400, "bad secret", f"entry {number}: {fault}")
-    return name, secret
+    edit = {member: given[member] for member in members if member in given and member != "secret"}
+    return given["name"], Entry(secret, edit)
 
 
 def is_dry_run(request: web.Request) -> bool:

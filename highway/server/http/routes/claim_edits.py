@@ -1,0 +1,79 @@
+"""What one entry of a request does to the claims of a stored user."""
+
+from collections.abc import Collection, Mapping
+
+from pydantic_core import to_json
+
+from highway.broker.access.stored_claims import StoredClaims
+from highway.config.auth.claim_values import check_listed, parse_values
+from highway.server.http.problems import Problem
+
+# Limits for each user. 50 users are stored in one change, which must fit into a NATS message of 1 MiB.
+MAX_VALUES = 500
+MAX_BYTES = 8 * 1024
+
+
+def edited(
+    name: str, before: StoredClaims, edit: Mapping[str, object], listed: Collection[str], start_ms: int
+) -> StoredClaims:
+    """Return a user's claims after an entry's `claims`, or its `add` and `remove`. Raises Problem.
+
+    `listed` are the names of `auth.stored_claims`. New values start at `start_ms`.
+    """
+    try:
+        return _edited(before, edit, listed, start_ms)
+    except OverflowError:
+        why = f"a user has at most {MAX_VALUES} values and 8 KiB of claims; put the customer into the topics instead"
+        raise _refusal(413, "too many claims", name, why) from None
+    except ValueError as error:
+        raise _refusal(400, "bad claims", name, str(error)) from None
+
+
+def _edited(before: StoredClaims, edit: Mapping[str, object], listed: Collection[str], start_ms: int) -> StoredClaims:
+    """Raises ValueError for an invalid edit, and OverflowError if it exceeds a limit."""
+    if not edit or ("claims" in edit and len(edit) > 1):
+        raise ValueError("give an object with `name`, and either `claims`, which replaces all, or `add` and `remove`")
+    if any(map(_has_too_many_values, edit.values())):
+        raise OverflowError
+    if "claims" in edit:
+        added = parse_values(edit["claims"])
+        removed = before.without(added).as_lists()
+    else:
+        added = parse_values(edit.get("add", {}))
+        removed = parse_values(edit.get("remove", {}))
+    for claim, values in added.items():
+        if both := set(values).intersection(removed.get(claim, ())):
+            raise ValueError(f"{min(both)[:80]!r} is in both `add` and `remove`")
+    after = before.without(removed).adding(added, start_ms)
+
+    # A claim that the configuration no longer lists can be repeated or removed, but gains no value.
+    unknown = [claim for claim in (*added, *removed) if claim not in before]
+    gaining = after.without(before.as_lists())
+    check_listed([*unknown, *gaining], listed)
+    lists = after.as_lists()
+    if _has_too_many_values(lists) or len(to_json(lists)) > MAX_BYTES:
+        raise OverflowError
+    return after
+
+
+def _has_too_many_values(claims: object) -> bool:
+    """Count the values of claims that may be unchecked, because checking a million would block the broker."""
+    if not isinstance(claims, dict):
+        return False
+    return sum(len(values) if isinstance(values, list) else 1 for values in claims.values()) > MAX_VALUES
+
+
+def _refusal(status: int, title: str, name: str, why: str) -> Problem:
+    return Problem(status, title, f"nothing was changed: user {name!r}: {why}", users=[name])
+
+
+def describe_change(name: str, before: StoredClaims, after: StoredClaims) -> str:
+    """Return a change for the log, such as `'ben' +devices='p2' -devices='p1'`. A value with a new start counts as added."""
+    added = [
+        f"+{claim}={value!r}"
+        for claim, starts in after.items()
+        for value, start_ms in starts.items()
+        if before.get(claim, {}).get(value) != start_ms
+    ]
+    removed = [f"-{claim}={value!r}" for claim, values in before.without(after.as_lists()).items() for value in values]
+    return " ".join([repr(name), *added, *removed])
