@@ -35,6 +35,7 @@ def state_at(ms):
         b"o/away\0\0\1": struct.pack(">BQ", 1, 7),
         b"o/away\0\0\2": struct.pack(">BQ", 0x81, ms),
         b"l/workers": {"begun_ms": ms, "skipped": [Skipped("a", 7, ms, 7)]},
+        b"Y/anna": {"since_ms": 7, "claims": {"devices": {"p.1": 0, "p.2": ms}}, "reduced_ms": ms},
         b"e/delays": [{"a": 7}, {"a": [Span(7, 7, ms)]}],
         b"N/": ms.to_bytes(8),
         b"N/" + (10).to_bytes(8): Removed("a/b", 7, 7, ms, ms),

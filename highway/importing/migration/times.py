@@ -113,6 +113,7 @@ COMMIT_TIMES: Mapping[bytes, Mapping[bytes, Converter]] = {
     keys.SUBSCRIPTION: {_ALL: _json_at("begun_ms", "history_ms")},  # the end of a replay is a Unix time
     keys.IN_FLIGHT: {_ALL: _in_flight},
     keys.NAMED_GROUP: {_ALL: _json_at("begun_ms", "skipped.*.2")},
+    keys.STORED_USER: {_ALL: _json_at("claims.*.*", "reduced_ms")},  # the times of its secrets are Unix times
     keys.RETAINED_MESSAGE: {_ALL: _u64_at(_RETAINED_TIME)},
     keys.DELAYED_RETAINED: {_ALL: _delayed_retained},
     keys.ENTRIES: {b"layouts": _json_at("*.0"), b"delays": _json_at("1.*.*.2")},
@@ -134,7 +135,6 @@ COMMIT_TIMES: Mapping[bytes, Mapping[bytes, Converter]] = {
     keys.TIME_KEYS: _NONE,  # not copied
     # These have only Unix times.
     keys.BAN: _NONE,
-    keys.STORED_USER: _NONE,
     keys.SILENCE_ALARM: _NONE,
     keys.DEVICE_LIST: _NONE,
     keys.VALUE_ALARMS: _NONE,
