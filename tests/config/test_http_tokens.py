@@ -33,7 +33,7 @@ def load(tmp_path):
         ({"eva": {"file": "read_token", "role": "admin"}}, "same secret as `read_token`"),
         ({name: {"file": "nina", "role": "read"} for name in ("a", "b")}, "same secret as `tokens.a`"),
         ({"eva": token_of("eva")}, "put the token itself into that file"),
-        ({"eva": {"token": token_of("eva"), "role": "read"}}, "eva.token"),
+        ({"eva": {"token": token_of("eva"), "role": "read"}}, "eva.token: unknown key; put the token into a file"),
         ([token_of("eva")], "NAME: {file"),
         (token_of("eva"), "NAME: {file"),
     ],

@@ -78,6 +78,8 @@ def explain_unknown_key(document: Document, path: KeyPath) -> str:
         return MISSING_TOPIC
     if _NEGATION.match(key) and "equals" in known:
         return "unknown key; a rule can't be negated: name the value that raises the alarm, with `equals`"
+    if path[:2] == ("http", "tokens") and key == "token":
+        return "unknown key; put the token into a file of its own, and write `file: PATH`"
     if (path[0], key) in _FALSE_FRIENDS:
         return f"unknown key; {_choices(known)}"
     meant = nearest(key, known, likeness=ONE_LETTER_OFF)
