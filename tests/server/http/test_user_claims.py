@@ -32,7 +32,7 @@ def test_a_change_is_answered_listed_and_logged_and_can_be_repeated(site):
     answer = {"name": "carl", "claims": {"devices": ["7", "a"], "role": ["support"]}}
     assert change(site, entry) == change(site, entry) == change(site, answer) == [answer]
     assert {user["name"]: user["claims"] for user in ask_users(site, "GET users").json()}["carl"] == answer["claims"]
-    site.wait_for_line(r"claims changed: 'carl' \+devices='a' \+role='support' -devices='b'$")
+    site.wait_for_line(r"change by \(socket\): claims changed: 'carl' \+devices='a' \+role='support' -devices='b'$")
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ def test_a_user_logs_in_only_with_its_secret_and_only_where_the_main_file_applie
     made = login(ask_users(site, "POST users", name="probe"))
     assert codes(site, made, made | {"password": b"sesame"}, {"username": "probe"}) == [0, 4, 4]
     assert codes(site, made, listener="own") == [4]
-    site.wait_for_line("users made: 'probe'")
+    site.wait_for_line(r"change by \(\w+\): users made: 'probe'")
     assert not site.lines(made["password"].decode())
     assert not any(made["password"] in path.read_bytes() for path in site.data.rglob("*") if path.is_file())
 
