@@ -106,6 +106,7 @@ KEPT = (
     keys.SPARKPLUG_BIRTHS,
     # Facts about the broker itself.
     keys.GENERATIONS,
+    keys.INHERITED,
     keys.BOOKMARK_SECRET,
     keys.UPTIME,
     keys.RECENT_LOSS,

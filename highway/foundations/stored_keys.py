@@ -77,6 +77,7 @@ HARMLESS_GAP = _add(b"K/", "note of harmless deletions in log {}")  # see `broke
 
 # Keys of Highway's MQTT extensions; see `generations` and `bookmarks` in `broker.extensions`.
 GENERATIONS = _add(b"G/", "generation of the logs", Trait.OF_NEW_BROKER)
+INHERITED = _add(b"2/", "name and generations of migrated data")
 BOOKMARK_SECRET = _add(b"T/", "secret of bookmarks")
 
 # Keys of access control; see `bans` and `stored_users` in `broker.access`.

@@ -9,7 +9,7 @@ from asyncio import AbstractEventLoop
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from highway.broker.extensions.generations import Generations
+from highway.broker.extensions.generations import Generations, read_inherited
 from highway.broker.publishing.large_tables import LargeTables
 from highway.clock import Clock
 from highway.config import Settings
@@ -72,11 +72,11 @@ async def open_engine(
         # Remove the migration marker, because the data will now diverge from the migration's source.
         storage.put([(MIGRATION, None)])
     logger.info("data in %s", location_of(settings))
-    name = name_of(settings, storage)
+    name = data_name(settings, storage)
     if storage.cluster is None:
         return storage, name, _first_generation(storage, settings.data_dir)
     _warn_of_large_packets(settings.broker.max_packet_bytes, storage.cluster.max_append_bytes)
-    return storage, name, name
+    return storage, name, Generations(storage, name_of(settings, storage)).names[0]
 
 
 def _warn_of_large_packets(packet_bytes: int, append_bytes: int) -> None:
@@ -144,6 +144,13 @@ def name_of(settings: Settings, storage: Engine) -> str:
     if settings.storage.engine == "jetstream":
         return str(storage.generation)  # type: ignore[attr-defined]
     return str(json.loads((settings.data_dir / "FORMAT").read_text())["uuid"])[:8]
+
+
+def data_name(settings: Settings, storage: Engine) -> str:
+    """Return the name in the default client ids of bridges and sinks. Unlike `name_of`, it survives a migration."""
+    own_name = name_of(settings, storage)
+    inherited = read_inherited(storage, own_name)
+    return own_name if inherited is None else inherited.name
 
 
 def check_migration(storage: Engine) -> None:

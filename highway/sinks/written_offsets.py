@@ -87,14 +87,16 @@ class WriteProgress:
         self._tracks |= {log: reader.track for log, reader in readers.items()}
         found = await self._marks(self._ranks, readers)
         self._remember(found)
-        # Migration to a cluster changes the name under which marks are stored. Missing marks then don't mean an empty
-        # database, so the broker's own positions are used.
-        is_known = self._has_marks and (bool(found) or memory.marked_as == self._first)
+        # A migration or a rollback may change the name under which marks are stored. Missing or lower marks then don't
+        # mean that the database lacks messages, so the broker's own positions are used.
+        has_same_name = memory.marked_as == self._first if memory.marked_as else bool(found)
+        is_known = self._has_marks and has_same_name
         sought = set(memory.sought_logs)
         moved = {key: readers[key[1]].position for key in found if key[1] in sought}
         for log, reader in readers.items():
             if log in sought or not is_known:
-                moved[self._sink_at(last_ms[log]), log] = reader.position
+                key = self._sink_at(last_ms[log]), log
+                moved[key] = reader.position if log in sought else max(reader.position, found.get(key, 0))
             elif log not in self._newest:
                 moved[self._current, log] = min(reader.start, reader.position)
         await self._commit([], moved)

@@ -84,6 +84,11 @@ def file_as_state(data_dir: Path, storage: Engine, name: str) -> dict[bytes, byt
     return _parts_of(read_devices(data_dir / DEVICES), name) if _has_own_list(data_dir, storage) else {}
 
 
+def has_parts(state: KeyValues) -> bool:
+    """Return whether the state has a device list. In a directory, that shows that no broker has run on the copy yet."""
+    return any(state.items(_PARTS))
+
+
 def filtered_parts(state: KeyValues, kept_of: Callable[[list[Device]], list[Device]]) -> Iterator[tuple[bytes, bytes]]:
     """Yield puts that reduce the stored device lists to what `kept_of` returns. No broker may be running."""
     for key, value in state.items(_PARTS):

@@ -9,17 +9,20 @@ Commit times never decrease, so the commit time of a message tells its generatio
 
     [[0, "5f0c3a9e"], [1790000000000, "c1d27be04a66"]]      the first commit time and the name of each generation
 
-The first generation's name also identifies the broker in its CONNACK to a bridge. A cluster has only one generation,
-whose name comes from the storage engine.
+The first generation's name also identifies the broker in its CONNACK to a bridge.
+
+A cluster has one generation of its own, whose name comes from the storage engine. It follows those that a migration has
+brought along, in the key `2/` (JSON: `Inherited`). A cluster ignores `G/`, which an earlier release may have copied.
 """
 
 import json
 import secrets
 from bisect import bisect_right
 from contextlib import suppress
+from typing import NamedTuple
 
 from highway.errors import StorageError
-from highway.foundations.stored_keys import GENERATIONS
+from highway.foundations.stored_keys import GENERATIONS, INHERITED
 from highway.storage import Engine
 
 # Beyond this number, the oldest generations are merged into the first. Their messages then change identity, so a
@@ -28,21 +31,46 @@ MAX_GENERATIONS = 1000
 _NEVER_MS = 1 << 63
 
 
+class Inherited(NamedTuple):
+    """The identity that a migration has passed from its source to its target."""
+
+    target: str  # the target's own name
+    name: str  # the name of the data, which is part of the default client ids of bridges and sinks
+    generations: list[tuple[int, str]]  # only if the target is a cluster; otherwise they are in `G/`
+
+
+def read_inherited(storage: Engine, own_name: str) -> Inherited | None:
+    """Return what a migration has passed to the storage `own_name`, or None.
+
+    The key is void in a copy that an earlier release or a NATS tool has made. Such a copy has another name of its own,
+    and may have run with it already.
+    """
+    stored = storage.meta.get(INHERITED)
+    if stored is None:
+        return None
+    inherited = Inherited(*json.loads(stored))
+    return inherited if inherited.target == own_name else None
+
+
+def stored_generations(storage: Engine) -> list[tuple[int, str]]:
+    """Return the first commit time and the name of each stored generation. The list may be empty."""
+    if storage.cluster is None:
+        return [(begin_ms, name) for begin_ms, name in json.loads(storage.meta.get(GENERATIONS) or b"[]")]
+    inherited = read_inherited(storage, getattr(storage, "generation", ""))
+    return [] if inherited is None else inherited.generations
+
+
 class Generations:
     """The generations of the stored messages, the oldest first."""
 
     def __init__(self, storage: Engine, first_name: str) -> None:
         """Load the stored generations. If there are none, all messages belong to the generation `first_name`."""
         self._storage = storage
-        stored = self._stored()
-        rows = [(0, first_name)] if stored is None else json.loads(stored)
+        rows = stored_generations(storage) or [(0, first_name)]
         self.names: list[str] = [name for _, name in rows]
         self._begins_ms: list[int] = [begin_ms for begin_ms, _ in rows]
         # The encoded list of generations, until `store` writes it before the first append.
         self._unstored: bytes | None = None
-
-    def _stored(self) -> bytes | None:
-        return self._storage.meta.get(GENERATIONS)
 
     def name_at(self, commit_ms: int) -> str:
         """Return the name of the generation that contains a commit time."""

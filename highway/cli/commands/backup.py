@@ -19,7 +19,13 @@ from highway.cli.console.exits import CommandError, Exit
 from highway.cli.console.nouns import Noun
 from highway.cli.console.output import json_option, print_object, progress, remark
 from highway.cli.console.terminal import say
-from highway.cli.installation.cluster_copy import cluster_of, move_to_cluster, readable_directory, scratch_directory
+from highway.cli.installation.cluster_copy import (
+    SAME_IDENTITY,
+    cluster_of,
+    move_to_cluster,
+    readable_directory,
+    scratch_directory,
+)
 from highway.cli.installation.config_search import (
     DATA_DIR,
     DEFAULT_DATA_DIR,
@@ -297,7 +303,7 @@ def restore(
         "findings": [finding_fields(finding) for finding in restored.findings],
     }
     manifest = restored.manifest
-    notes = [_USERS_NOTE, _SINKS_NOTE]
+    notes = [_USERS_NOTE, _SINKS_NOTE, SAME_IDENTITY]
     lines = [*_log_lines(manifest), *finding_lines(restored.findings), *notes, f"{data_dir}: {_size(manifest)}"]
     print_object(fields | {"notes": notes}, lines)
     return Exit.DAMAGED if restored.findings else Exit.SUCCESS

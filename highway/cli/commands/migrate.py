@@ -8,8 +8,9 @@ from pathlib import Path
 import click
 
 from highway.cli.console.exits import Exit
-from highway.cli.console.output import json_option, print_object, progress
+from highway.cli.console.output import json_option, print_object, progress, remark
 from highway.cli.console.terminal import say
+from highway.cli.installation.cluster_copy import SAME_IDENTITY
 from highway.cli.installation.config_search import config_option, find_configuration, find_installed
 from highway.cli.installation.ownership import keeping_owner
 from highway.config import Settings, Source
@@ -57,5 +58,7 @@ def migrate(source: Path | None, target: Path, config_file: Path | None) -> int:
         if find_installed(target)
         else f"start the new broker with: highway serve -c {target}",
     ]
+    if new.file.bridges or new.file.sinks:
+        remark(SAME_IDENTITY)
     print_object(fields, lines)
     return Exit.DAMAGED if moved.damaged else Exit.SUCCESS

@@ -22,6 +22,11 @@ from highway.errors import ConfigError
 if TYPE_CHECKING:
     from highway.importing.migration import Show
 
+SAME_IDENTITY = (
+    "note: the copy's bridges and sinks have the client ids of the original, and can take its commands. "
+    "If the original stays in use, start the copy only with --isolated."
+)
+
 
 def cluster_of(data_dir: Path) -> Settings | None:
     """Return the settings of the node that -c or --data-dir names; None if it is a single broker."""

@@ -20,11 +20,16 @@ from highway.storage import Engine
 
 from .checks import check_settings, check_target, check_topic_logs
 from .engines import in_directory, open_cluster, open_to_read, open_to_write, put
+from .identity import was_clock_set
 from .logs import Show, copy_logs, has_holes
 from .state import copy_state, site_state
 from .verification import Moved, compare
 
 FORMAT_9 = "format 9, which Highway 0.12.0 can't open; docs/upgrading.md has the rollback, through a directory"
+_CLOCK_WAS_SET = (
+    "warning: the old broker's clock was set, so its generations stay behind: bridges and sinks may repeat their latest "
+    "messages, and gateways lose their bookmarks; see docs/cluster.md#move-an-existing-broker"
+)
 
 
 async def migrate(
@@ -51,11 +56,11 @@ async def migrate(
         async with open_to_write(target, old.logs) as new:
             await put(new, [_mark(identity, is_complete=False)])
             await copy_logs(old, new, show, {})
-            await copy_state(site_state(source, old), new)
+            await copy_state(site_state(source, old, name_of(target, new)), new)
     async with open_to_read(source, erasure=erasure) as old, open_to_read(target, erasure=erasure) as new:
         if old is None or new is None:
             raise StorageError("the source or the target was deleted during the migration")
-        moved = await compare(old, site_state(source, old), new, show)
+        moved = await compare(old, site_state(source, old, name_of(target, new)), new, show)
         names = list(new.logs)
     async with open_to_write(target, names) as new:
         await put(new, [_mark(identity, is_complete=True)])
@@ -64,6 +69,8 @@ async def migrate(
 
 async def _warn_of_changes(old: Engine, warn: Callable[[str], None]) -> None:
     """Warn of what a move to a cluster changes."""
+    if was_clock_set(old):
+        warn(_CLOCK_WAS_SET)
     for name, log in old.logs.items():
         if await has_holes(log):
             warn(f"warning: log {name} has holes from an erasure or compaction, so the cluster gets {FORMAT_9}")
@@ -76,13 +83,14 @@ async def snapshot(cluster: Settings, directory: Path, show: Show, starts: Mappi
     `starts` maps log names to start offsets. If it is given, only those parts of those logs are copied, along with the
     payload descriptions but no other state.
     """
+    target = in_directory(cluster, directory)
     async with (
         open_cluster(cluster, with_clients=starts is None) as old,
-        open_to_write(in_directory(cluster, directory), old.logs) as new,
+        open_to_write(target, old.logs) as new,
     ):
         if starts is None:
             await copy_logs(old, new, show, {})
-            await copy_state(site_state(cluster, old), new)
+            await copy_state(site_state(cluster, old, name_of(target, new)), new)
         else:
             await copy_logs(
                 old, new, show, {name: starts.get(name, log.high_watermark) for name, log in old.logs.items()}

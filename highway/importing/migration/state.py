@@ -11,6 +11,7 @@ from highway.server.history_holds import decision_put, last_decisions
 from highway.storage import Engine
 
 from .engines import put
+from .identity import with_identity
 from .times import dated_state
 
 _PUT_BYTES = 256 * 1024
@@ -23,14 +24,17 @@ def state_of(engine: Engine) -> dict[bytes, bytes]:
     return parts_for(engine).peers.export_state(state)
 
 
-def site_state(settings: Settings, engine: Engine) -> dict[bytes, bytes]:
-    """Return all state to migrate: the source's key-value state, plus state kept in separate data directory files."""
+def site_state(settings: Settings, engine: Engine, target: str) -> dict[bytes, bytes]:
+    """Return all state to migrate: the source's key-value state, plus state kept in separate data directory files.
+
+    `target` is the own name of the target.
+    """
     descriptions = description_puts(engine.meta, descriptions_of(settings.data_dir, engine.meta))
     devices = file_as_state(settings.data_dir, engine, name_of(settings, engine))
     decisions = last_decisions(engine.meta, (read_last_run(settings.data_dir) or LastRun({})).history_limits())
     limits = dict(decision_put(log, decision) for log, decision in decisions.items())
     state = state_of(engine) | dict(descriptions) | devices | limits
-    return dated_state(state, engine)
+    return with_identity(dated_state(state, engine), settings, engine, target)
 
 
 async def copy_state(state: dict[bytes, bytes], new: Engine) -> None:

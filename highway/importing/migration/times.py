@@ -129,7 +129,8 @@ COMMIT_TIMES: Mapping[bytes, Mapping[bytes, Converter]] = {
     keys.BRIDGE_FETCHED_VALUE: {_ALL: _fetched_value},
     keys.OLD_BRIDGE_QUEUE: {_ALL: _u64_at(1)},
     # These have commit times that aren't converted.
-    keys.GENERATIONS: _NONE,  # generations move only if no time changes
+    keys.GENERATIONS: _NONE,  # generations move only if no time changes; see `identity`
+    keys.INHERITED: _NONE,  # likewise
     keys.UPTIME: _NONE,  # see `_UPTIME_BY_COMMIT`
     keys.HISTORY_MARK: _NONE,  # it must equal a message in the history; the writer notices changed dates by itself
     keys.TIME_KEYS: _NONE,  # not copied
