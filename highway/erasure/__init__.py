@@ -1,1 +1,1 @@
-"""Erases whole topics from the data directory of a stopped broker. The entry points are in `directory.py`."""
+"""Erases whole topics from a stopped broker (`directory.py`) or cluster (`cluster.py`)."""

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from highway.alarms.silence.device_file import DEVICES, StoredDevices, read_devices, write_devices
+from highway.broker.access.authorisation import ALARMS
 from highway.broker.sessions.stored_format import cautious_puts
 from highway.config.forwarders.bridges import TopicRule
 from highway.storage.checking.directory_view import look_at
@@ -30,11 +31,19 @@ class Erasure(NamedTuple):
     topics: Mapping[bytes, StoredCounts]
     damaged: list[Path]  # damaged segment files, which can't be rewritten
     quarantined: list[Path]
+    absent_servers: Sequence[str] = ()  # the NATS servers that didn't respond during a cluster's erasure
+
+    def has_match(self, topic_filter: bytes) -> bool:
+        """Return whether a filter matches one of `topics`. Alarms are listed under the topic of their sensor."""
+        has = ErasedTopics(topic_filter).has
+        return any(has(name) or (counts.alarms and has(ALARMS + name)) for name, counts in self.topics.items())
 
 
-def plan(directory: Path, topic_filter: bytes, fetching: Mapping[str, Sequence[TopicRule]], show: Show) -> Erasure:
+def plan(
+    directory: Path, topic_filters: Sequence[bytes], fetching: Mapping[str, Sequence[TopicRule]], show: Show
+) -> Erasure:
     """Return what `erase` would do, without changing anything. A broker may be running."""
-    topics = ErasedTopics(topic_filter)
+    topics = ErasedTopics(*topic_filters)
     view = look_at(directory)
     damaged = count_records(view, topics, show)
     list(erasing_puts(view.recovered.meta, topics, fetching))
@@ -44,16 +53,16 @@ def plan(directory: Path, topic_filter: bytes, fetching: Mapping[str, Sequence[T
 
 def erase(
     directory: Path,
-    topic_filter: bytes,
+    topic_filters: Sequence[bytes],
     fetching: Mapping[str, Sequence[TopicRule]],
     show: Show,
     filesystem: FileSystem = DISK,
 ) -> Erasure:
-    """Erase the topics that match a filter. `fetching` has the inbound rules of each bridge.
+    """Erase the topics that match any of the filters. `fetching` has the inbound rules of each bridge.
 
     Raises DirectoryInUseError while a broker has the directory open. After a StorageError or a crash, call it again.
     """
-    topics = ErasedTopics(topic_filter)
+    topics = ErasedTopics(*topic_filters)
     layout = Layout(directory)
     with erasing(layout, filesystem) as storage:
         lost = storage.report.lost_state

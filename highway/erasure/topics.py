@@ -31,17 +31,18 @@ class StoredCounts:
     other: int = 0  # items of the stored state, and rows of the device list
 
 
-def _is_meant(topic_filter: bytes, topic_name: bytes) -> bool:
+def _is_meant(topic_filters: tuple[bytes, ...], topic_name: bytes) -> bool:
     if topic_name.startswith(_BOOKKEEPING):
         return False
-    return matches(topic_filter, topic_name) or matches(topic_filter, sensor_of(topic_name))
+    sensor = sensor_of(topic_name)
+    return any(matches(topic_filter, topic_name) or matches(topic_filter, sensor) for topic_filter in topic_filters)
 
 
 class ErasedTopics:
-    """The topics that match a filter, and their alarm topics. Implements `offline_erasure.Selection`."""
+    """The topics that match any of the filters, and their alarm topics. Implements `offline_erasure.Selection`."""
 
-    def __init__(self, topic_filter: bytes) -> None:
-        self.has = lru_cache(_CACHED_TOPICS)(partial(_is_meant, topic_filter))
+    def __init__(self, *topic_filters: bytes) -> None:
+        self.has = lru_cache(_CACHED_TOPICS)(partial(_is_meant, topic_filters))
         # An alarm counts under its sensor's topic.
         self.found: defaultdict[bytes, StoredCounts] = defaultdict(StoredCounts)
 

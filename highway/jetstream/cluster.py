@@ -27,7 +27,8 @@ from .upgrades import ReleasedSteps
 COPY_S = 3.0
 _COLLECT_S = 10.0
 _RETRY_S = 0.2
-_SETTINGS = "settings"
+CLUSTER_BUCKET = "HW_cluster"
+SETTINGS = "settings"
 
 
 def _key_of(task: str) -> str:
@@ -44,7 +45,7 @@ class NatsCluster(ReleasedSteps):
         self._read_streams = node.read_streams
         self._settle = settle
         self._calls = Calls(node.link, node.start)
-        self._bucket = Bucket(node.link, "HW_cluster")
+        self._bucket = Bucket(node.link, CLUSTER_BUCKET)
         self._asking = asyncio.Lock()
         self._awaiting_current: list[Callable[[], None]] = []
         self._known_settings: bytes | None = None  # the settings that this node last read or stored, and has applied
@@ -69,7 +70,7 @@ class NatsCluster(ReleasedSteps):
         await self._bucket.create(self._node.replicas)
         await self.claims.open()
         if is_new:
-            await self._bucket.delete(_SETTINGS)
+            await self._bucket.delete(SETTINGS)
 
     async def ask_for_copy(self) -> None:
         """Ask a running node to write a checkpoint now.
@@ -235,18 +236,18 @@ class NatsCluster(ReleasedSteps):
                 raise UnavailableError("this node has not applied the new topic entries of the cluster yet")
 
     async def _stored_settings(self) -> bytes | None:
-        found = await self._bucket.get(_SETTINGS)
+        found = await self._bucket.get(SETTINGS)
         return found.data if found is not None and found.data else None  # `nats kv del` stores an empty value
 
     async def change_settings(self, before: bytes | None, after: bytes) -> bool:
-        found = await self._bucket.get(_SETTINGS)
+        found = await self._bucket.get(SETTINGS)
         if found is not None and found.data == after:
             self._known_settings = after
             return True
         if found is not None and found.data and found.data != before:
             return False
         try:
-            await self._bucket.put(_SETTINGS, after, 0 if found is None else found.sequence)
+            await self._bucket.put(SETTINGS, after, 0 if found is None else found.sequence)
         except ConflictError:
             return False
         self._known_settings = after

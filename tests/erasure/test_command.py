@@ -154,11 +154,11 @@ def test_damaged_files_are_named_and_the_advice_completes_the_erasure(broker):
     assert files_with(broker.data, SECRET) == []
 
 
-def test_a_cluster_is_refused_with_the_way_through_a_migration(tmp_path):
+def test_a_cluster_needs_a_work_directory(tmp_path):
     node = BrokerProcess(tmp_path, storage={"engine": "jetstream", "servers": [f"nats://127.0.0.1:{free_port()}"]})
-    refused = highway("log", "erase", "flat/7", "-c", node.config)
+    refused = highway("log", "erase", "flat/7", "--apply", "-c", node.config)
     assert refused.code == Exit.REFUSED
-    assert "highway migrate" in refused.err
+    assert "--work-dir" in refused.err
 
 
 @pytest.mark.parametrize(

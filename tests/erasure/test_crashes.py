@@ -60,7 +60,7 @@ def used_disk(rng, *, is_killed):
 
 
 def erase_on(disk, show=no_progress):
-    return erase(DIRECTORY, b"+/7", {}, show, disk)
+    return erase(DIRECTORY, [b"+/7"], {}, show, disk)
 
 
 def other_records(disk):

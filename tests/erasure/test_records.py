@@ -28,7 +28,7 @@ def stored(*flats):
 
 
 def erase_flat_7(harness, show=no_progress):
-    return erase(DIRECTORY, b"flat/7", {}, show, harness.filesystem)
+    return erase(DIRECTORY, [b"flat/7"], {}, show, harness.filesystem)
 
 
 def refused(name, log, kind, *offsets):

@@ -1,9 +1,10 @@
-"""`highway log erase`: remove whole topics from the disk of a stopped broker."""
+"""`highway log erase`: remove whole topics from the disk of a stopped broker or cluster."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import asdict
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,58 +14,123 @@ from highway.cli.clients.admin_socket import check_topic_filter, warn_of_filter
 from highway.cli.console.exits import CommandError, Exit
 from highway.cli.console.log_or_topic import TOPIC_ADVICE
 from highway.cli.console.output import json_option, number, print_object, progress, remark, table
+from highway.cli.console.terminal import say
 from highway.cli.console.unknown_topics import below_advice
-from highway.cli.installation.cluster_copy import cluster_of, settings_of
+from highway.cli.installation.cluster_copy import cluster_of, readable_directory, settings_of
 from highway.cli.installation.config_search import broker_options
 from highway.cli.installation.data_directory import check_directory, check_readable
 from highway.cli.installation.ownership import keeping_owner
 from highway.config import Settings
+from highway.config.forwarders.bridges import TopicRule
 from highway.foundations.log_lines import counted
+from highway.storage.checking.directory_view import is_data_directory
 
 if TYPE_CHECKING:
     from highway.erasure.directory import Erasure
 
-_IN_A_CLUSTER = (
-    "a cluster can't erase topics, because one NATS message holds many of them; stop all nodes, move the data to a "
-    "directory with `highway migrate`, erase there, delete the streams, and migrate back (see docs/erasure.md)"
+_NEEDS_WORK_DIR = (
+    "a cluster's erasure keeps the only copy of all data in a folder for a while; create a backup, and add --work-dir "
+    "with a folder on a persistent disk, not a tmpfs or an emptyDir (see docs/erasure.md)"
 )
 
 
 @click.command()
-@click.argument("topic_filter", metavar="FILTER")
+@click.argument("topic_filters", metavar="FILTER...", nargs=-1, required=True)
 @broker_options
 @click.option("--apply", "apply_it", is_flag=True, help="Erase; without this option, only print what would be done.")
+@click.option(
+    "--work-dir",
+    metavar="DIR",
+    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
+    help="For a cluster: a folder on a persistent disk, which has the only copy of all data for a while.",
+)
 @json_option
-def erase(topic_filter: str, data_dir: Path, *, apply_it: bool) -> int:
-    """Erase the topics that match FILTER from the disk. Stop the broker first. This can't be undone.
+def erase(topic_filters: tuple[str, ...], data_dir: Path, work_dir: Path | None, *, apply_it: bool) -> int:
+    """Erase the topics that match any FILTER from the disk. Stop the broker first. This can't be undone.
 
     The command erases their messages, history, imported readings, retained messages, Last Wills and alarms, and removes
     them from the device list. Other topics, offsets and sessions don't change. After an interruption, run it again.
 
-    Without --apply nothing changes, and a broker may be running. Exit code 5 means that damaged files may still have the
-    topics. Exit code 6 means that a broker has the directory open, or that the data is in a cluster.
-    """
-    from highway.erasure import directory  # noqa: PLC0415  slow to import, and only needed here
+    In a cluster, stop all nodes, but not the NATS servers. The command copies all data to --work-dir, erases there, and
+    replaces the streams.
 
-    check_topic_filter(topic_filter)
+    Without --apply nothing changes, and a broker may be running. Exit code 5 means that damaged files may still have the
+    topics. Exit code 6 means that a broker or another erasure is using the data, or that a cluster needs --work-dir.
+    """
+    for topic_filter in topic_filters:
+        check_topic_filter(topic_filter)
     check_readable(data_dir)
-    if cluster_of(data_dir) is not None:
-        raise CommandError(_IN_A_CLUSTER, Exit.REFUSED)
-    check_directory(data_dir)
     settings = settings_of(data_dir)
-    bridges = {} if settings is None else settings.file.bridges
-    fetching = {name: [rule for rule in bridge.rules() if rule.inbound] for name, bridge in bridges.items()}
-    if apply_it:
-        with keeping_owner(data_dir):
-            found = directory.erase(data_dir, topic_filter.encode(), fetching, progress)
+    out_of_reach = list(_out_of_reach(settings))
+    cluster = cluster_of(data_dir)
+    if cluster is not None:
+        found = _erase_cluster(replace(cluster, data_dir=data_dir), topic_filters, work_dir, apply_it=apply_it)
+        out_of_reach += _out_of_cluster(found, data_dir)
+    elif work_dir is not None:
+        raise click.UsageError("--work-dir is only for a cluster; remove it, or name a node's configuration with -c")
     else:
-        found = directory.plan(data_dir, topic_filter.encode(), fetching, progress)
-    _print(found, list(_out_of_reach(settings)), is_applied=apply_it)
-    if not found.topics:  # don't suggest a similar topic: it may belong to someone else, and erasure is permanent
-        warn_of_filter(topic_filter)
-        below = "" if topic_filter.endswith("#") else f"{below_advice(topic_filter)}; "
-        remark(f"highway: the filter is {topic_filter!r}; {below}{TOPIC_ADVICE}")
+        found = _erase_directory(data_dir, settings, topic_filters, apply_it=apply_it)
+    verdict = _verdict(found, is_applied=apply_it, is_cluster=cluster is not None)
+    _print(found, out_of_reach, verdict, is_applied=apply_it)
+    _explain_unmatched(topic_filters, found)
     return Exit.DAMAGED if found.damaged or found.quarantined else Exit.SUCCESS
+
+
+def _erase_directory(path: Path, settings: Settings | None, topic_filters: Sequence[str], *, apply_it: bool) -> Erasure:
+    from highway.erasure import directory  # noqa: PLC0415  slow to import
+
+    check_directory(path)
+    encoded = [topic_filter.encode() for topic_filter in topic_filters]
+    if not apply_it:
+        return directory.plan(path, encoded, _inbound_rules(settings), progress)
+    with keeping_owner(path):
+        return directory.erase(path, encoded, _inbound_rules(settings), progress)
+
+
+def _erase_cluster(
+    cluster: Settings, topic_filters: Sequence[str], work_dir: Path | None, *, apply_it: bool
+) -> Erasure:
+    from highway.importing.migration import FORMAT_9  # noqa: PLC0415  slow to import
+    from highway.server.engines import jetstream_engine  # noqa: PLC0415
+
+    jetstream_engine()  # says how to install nats-py, which the next imports need
+    from highway.erasure.cluster import ClusterErasure  # noqa: PLC0415
+    from highway.jetstream.erasure_lock import LockedError  # noqa: PLC0415
+    from highway.jetstream.errors import RunningNodeError  # noqa: PLC0415
+
+    tell = partial(say, err=True)
+    tell(f"warning: if the erasure leaves holes in a log, the cluster gets {FORMAT_9}")
+    try:
+        if not apply_it:
+            with readable_directory(cluster.data_dir, work_dir or cluster.data_dir) as copy:
+                return _erase_directory(copy, cluster, topic_filters, apply_it=False)
+        if work_dir is None:
+            raise CommandError(_NEEDS_WORK_DIR, Exit.REFUSED)
+        return ClusterErasure(cluster, topic_filters, _inbound_rules(cluster), progress, tell).run(work_dir)
+    except (LockedError, RunningNodeError) as error:
+        raise CommandError(str(error), Exit.REFUSED) from error
+
+
+def _inbound_rules(settings: Settings | None) -> dict[str, list[TopicRule]]:
+    bridges = {} if settings is None else settings.file.bridges
+    return {name: [rule for rule in bridge.rules() if rule.inbound] for name, bridge in bridges.items()}
+
+
+def _explain_unmatched(topic_filters: Sequence[str], found: Erasure) -> None:
+    """Name the filters without a match. Suggest no similar topic: it may be someone else's, and erasure is permanent."""
+    for topic_filter in topic_filters:
+        if not found.has_match(topic_filter.encode()):
+            warn_of_filter(topic_filter)
+            what = "nothing matches the filter" if found.topics else "the filter is"
+            below = "" if topic_filter.endswith("#") else f"{below_advice(topic_filter)}; "
+            remark(f"highway: {what} {topic_filter!r}; {below}{TOPIC_ADVICE}")
+
+
+def _out_of_cluster(found: Erasure, data_dir: Path) -> Iterator[str]:
+    """Yield the further places where copies may survive the erasure of a cluster."""
+    yield f"stopped NATS servers{_listed(found.absent_servers)}, until they have rejoined the others"
+    known = [str(data_dir)] if is_data_directory(data_dir) else []
+    yield f"the old data directory of a standalone broker that was migrated to this cluster{_listed(known)}"
 
 
 def _out_of_reach(settings: Settings | None) -> Iterator[str]:
@@ -82,11 +148,11 @@ def _out_of_reach(settings: Settings | None) -> Iterator[str]:
     yield f"the source messages of `unpack` sinks{_listed(sources)}, unless you erase their topics too"
 
 
-def _listed(names: list[str]) -> str:
+def _listed(names: Sequence[str]) -> str:
     return f" ({', '.join(names)})" if names else ""
 
 
-def _print(found: Erasure, out_of_reach: list[str], *, is_applied: bool) -> None:
+def _print(found: Erasure, out_of_reach: list[str], verdict: str, *, is_applied: bool) -> None:
     topics = [{"topic": name.decode(), **asdict(found.topics[name])} for name in sorted(found.topics)]
     fields = {
         "applied": is_applied,
@@ -96,7 +162,7 @@ def _print(found: Erasure, out_of_reach: list[str], *, is_applied: bool) -> None
         "quarantined": list(map(str, found.quarantined)),
     }
     lines = [*table(list(map(_row, topics))), *(f"out of reach: {place}" for place in out_of_reach)]
-    print_object(fields, [*lines, *_damage_lines(found), _verdict(found, is_applied=is_applied)])
+    print_object(fields, [*lines, *_damage_lines(found), verdict])
 
 
 def _row(topic: dict[str, Any]) -> dict[str, str]:
@@ -115,10 +181,11 @@ def _damage_lines(found: Erasure) -> Iterator[str]:
         yield f"can't erase: {path} may have the topics; the broker never reads this file, so you can delete it"
 
 
-def _verdict(found: Erasure, *, is_applied: bool) -> str:
+def _verdict(found: Erasure, *, is_applied: bool, is_cluster: bool) -> str:
     topics = counted(len(found.topics), "topic")
     if not is_applied:
         return f"nothing was changed; --apply erases {topics}" if found.topics else "no stored topic matches the filter"
     if found.damaged or found.quarantined:
         return "the erasure is incomplete, because of the files above"
-    return f"{topics} erased" if found.topics else "no stored topic matches the filter; old journal files are deleted"
+    otherwise = "the streams are unchanged" if is_cluster else "old journal files are deleted"
+    return f"{topics} erased" if found.topics else f"no stored topic matches the filter; {otherwise}"

@@ -2,6 +2,6 @@
 
 from .engines import in_directory, open_cluster
 from .logs import Show
-from .moves import migrate, snapshot
+from .moves import FORMAT_9, migrate, snapshot
 
-__all__ = ["Show", "in_directory", "migrate", "open_cluster", "snapshot"]
+__all__ = ["FORMAT_9", "Show", "in_directory", "migrate", "open_cluster", "snapshot"]
