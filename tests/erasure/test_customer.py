@@ -43,7 +43,7 @@ def test_the_steps_of_the_guide_leave_only_the_other_customers(site):
     broker.stop()
     assert files_with(broker.data, address)
     for command, _ in erase:
-        assert "1 topic erased" in terminal.run(command)
+        assert "2 topics erased" in terminal.run(command)
 
     assert [files_with(broker.data, trace) for trace in (address, b"acme", b"pump")] == [[], [], []]
     broker.start()
