@@ -41,20 +41,26 @@ def _client_context() -> ssl.SSLContext:
     return context
 
 
+def _certificate(folder: Path, rsa_bits: int) -> Path:
+    authority = Authority(folder)
+    return (authority.rsa_server(rsa_bits) if rsa_bits else authority.server()).both
+
+
 class Running:
     """A broker in its directory. `start` starts it again with the same directory and port.
 
-    With `tls`, the port speaks only TLS, and the attribute `tls` has the context for its clients.
+    With `tls`, the port speaks only TLS, and the attribute `tls` has the context for its clients. The certificate
+    has an RSA key of `rsa_bits`, or else a P-256 key.
     """
 
-    def __init__(self, peer: Peer, folder: Path, *, tls: bool = False) -> None:
+    def __init__(self, peer: Peer, folder: Path, *, tls: bool = False, rsa_bits: int = 0) -> None:
         self.peer = peer
         self.folder = folder
         self.port = free_port()
         self.process: subprocess.Popen[bytes] | None = None
         folder.mkdir(parents=True, exist_ok=True)
         self.tls = _client_context() if tls else None
-        certificate = Authority(folder / "tls").server().both if tls else None
+        certificate = _certificate(folder / "tls", rsa_bits) if tls else None
         for name, text in peer.settings(folder, self.port, certificate).items():
             (folder / name).write_text(text)
 

@@ -9,7 +9,7 @@ from typing import Any
 import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from highway.config.schema import TlsSection
 
@@ -104,9 +104,15 @@ class Authority:
 
     def device(self, uri: str) -> Certificate:
         """Create a client certificate with a URI as its subject alternative name, which trustme can't do."""
+        return self._with_key("device", ec.generate_private_key(ec.SECP256R1()), x509.UniformResourceIdentifier(uri))
+
+    def rsa_server(self, bits: int) -> Certificate:
+        """Create a certificate for localhost with an RSA key of any size, which trustme can't do."""
+        return self._with_key("server", rsa.generate_private_key(65537, bits), x509.DNSName("localhost"))
+
+    def _with_key(self, name: str, key: Any, alternative_name: x509.GeneralName) -> Certificate:
         signer = serialization.load_pem_private_key(self._ca.private_key_pem.bytes(), None)
         authority = x509.load_pem_x509_certificate(self._ca.cert_pem.bytes())
-        key = ec.generate_private_key(ec.SECP256R1())
         now = dt.datetime.now(dt.UTC)
         made = (
             x509.CertificateBuilder()
@@ -116,14 +122,15 @@ class Authority:
             .serial_number(x509.random_serial_number())
             .not_valid_before(now - dt.timedelta(days=1))
             .not_valid_after(now + dt.timedelta(days=1))
-            .add_extension(x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri)]), critical=False)
+            .add_extension(x509.SubjectAlternativeName([alternative_name]), critical=False)
             .sign(signer, hashes.SHA256())  # type: ignore[arg-type]  # an EC key, as all of this authority's
         )
-        certificate = Certificate(self.directory, "device", self.issue())
+        certificate = Certificate(self.directory, name, self.issue())
         certificate.certfile.write_bytes(made.public_bytes(serialization.Encoding.PEM))
         certificate.keyfile.write_bytes(
             key.private_bytes(
                 serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
             )
         )
+        certificate.both.write_bytes(certificate.keyfile.read_bytes() + certificate.certfile.read_bytes())
         return certificate
