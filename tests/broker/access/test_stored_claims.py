@@ -1,15 +1,18 @@
 """The claims of stored users: whom they serve, when a change applies, and which stored messages a new value covers."""
 
 from dataclasses import replace
+from itertools import product
 from unittest.mock import Mock
 
 import pytest
 
+from highway.broker.access import authorisation
 from highway.broker.access.authentication import Identity
 from highway.broker.access.authorisation import Permission, RuleIndex
 from highway.broker.access.stored_claims import StoredClaims
 from highway.broker.operations.administration import reset_session
 from highway.broker.operations.lag import MAX_EXAMINED, session_lag
+from highway.mqtt.topics import intersection
 from tests.broker.access.customer_site import OWN_DEVICES, Site, got, rule
 from tests.broker.access_rules import ALL_OF_OPS, NOT_AUTHORIZED
 from tests.broker.permissions import TopicAuthoriser
@@ -90,6 +93,15 @@ def test_a_topic_starts_when_the_first_rule_had_all_its_values(rules, topic, sta
 def test_only_the_stored_secret_and_a_certificate_give_the_claims(site, login, code):
     site.broker.admission.authenticator.authenticate = lambda _, done: done(Identity("anna", "anna", **login))
     assert site.app("anna").subscribe(("d/p1/#", 1)) == [code]
+
+
+def test_the_index_of_rules_omits_none_that_overlaps_a_filter():
+    levels = ["", "a", "ab", "+", "$a", "ä"]
+    filters = ["#", "$#", "a", *(f"{one}/{two}" for one, two in product(levels, [*levels, "#", "a/#"]))]
+    for written in filters:
+        permissions = permissions_with(None, rule(written))
+        for asked in map(str.encode, filters):
+            assert permissions.denies_all(Permission.SUBSCRIBE, asked) == (not intersection(written.encode(), asked))
 
 
 # A change applies at once.
@@ -204,6 +216,18 @@ def test_the_lag_omits_the_other_owners_readings(site, topic_filter, count):
     lend(site, *["lent"] * count)
     site.send("p1", "back")
     assert lag_of(site, "anna") == 1
+
+
+def test_the_lag_of_a_dealer_compares_each_subscription_with_few_rules(site, monkeypatch):
+    devices = [f"{number:02}" for number in range(50)]
+    site.change("ben", add=devices)
+    site.app("ben", *(f"d/{device}/#" for device in devices)).drop()
+    for device in devices:
+        site.send(device, "1")
+    site.change("ben", remove=devices[:1])
+    monkeypatch.setattr(authorisation, "intersection", counted := Mock(wraps=intersection))
+    assert lag_of(site, "ben") == 49
+    assert counted.call_count < 3 * len(devices)
 
 
 def deny_p1(site, cause):
