@@ -62,7 +62,7 @@ class Inbox:
         self.is_open = True  # False after `close`
         self.has_more = False  # packets were left when the turn ended; the server calls `receive` again later
         self.is_waiting = False  # a coroutine passed to `run` is suspended
-        self._go_on: Callable[[object], None] | None = None  # resumes the suspended coroutine
+        self._go_on: partial[None] | None = None  # resumes the suspended coroutine
         self._waits_for_rate = False  # the suspended coroutine is in `wait_for_rates`
         self._ignores_rates = False  # True while `hurry` runs
         self.is_lost = False  # see `end_after_wait`
@@ -195,8 +195,10 @@ class Inbox:
         """Drop all unhandled packets, and the coroutine that waits, because the client has ended."""
         self._client = None
         self.is_open = self.has_more = False
-        if self.is_waiting:
+        if self._go_on is not None:
+            (task,) = self._go_on.args
             self._stop_waiting()
+            task.close()  # it may be in a reference cycle with a callback that now never comes
         if self.protocol.undecoded_bytes:
             self.protocol.receive_eof()
 

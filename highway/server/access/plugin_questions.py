@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
-from highway.foundations.waiting_line import WaitingLine
+from highway.foundations.waiting_line import SHORT_WAIT_S, WaitingLine
 
 logger = logging.getLogger("highway.plugins")
 
@@ -147,10 +147,11 @@ class PluginQuestions:
     def _has_capacity(self) -> bool:
         if not self._running:
             return True
-        # A question outlives its timeout only in a queue inside the plugin, such as that of a connection pool. That
-        # queue is in order of arrival, so further questions are better off in the line.
+        # A question that outlives its timeout or its client while earlier ones get answers is in a queue inside the
+        # plugin, such as a connection pool's. That queue is in order of arrival, so further ones stay in the line.
         oldest = next(iter(self._running))
-        has_backlog = oldest.progress_at - oldest.started_at > self._timeout_s
+        behind_others_s = oldest.progress_at - oldest.started_at
+        has_backlog = behind_others_s > (self._timeout_s if oldest.is_wanted else SHORT_WAIT_S)
         return len(self._running) < MAX_RUNNING and not has_backlog
 
     async def _run(self, question: PluginQuestion) -> None:
