@@ -3,7 +3,7 @@
 
 import { Chart } from "./chart.js";
 import { h, put, show } from "./dom.js";
-import { fieldName, reading, rounded, roundedText } from "./format.js";
+import { fieldName, isTemperature, reading, rounded, roundedText } from "./format.js";
 import { outages, outagesOfSteps, thinningMs } from "./outages.js";
 import { BARS_END } from "./shapes.js";
 
@@ -77,9 +77,15 @@ function bandsOf(group, alarms) {
     { first: since / 1000, last: (until ?? Date.now()) / 1000, color: noData ? "warn" : "bad" }));
 }
 
-function legendEntry({ label, color, last, unit, isState }, isFirst) {
+// Returns the function that formats the value under the pointer.
+function tipFormat(unit, limits) {
+  const thresholds = limits.map(({ value }) => value);
+  return isTemperature(unit) ? (value) => rounded(value, { unit, thresholds }) : reading;
+}
+
+function legendEntry({ label, color, last, unit, limits, isState }, isFirst) {
   return h("span", {}, h("i", { class: `swatch ${color}` }), h("span", {}, label),
-    h("b", { id: isFirst ? "last-value" : null, title: "The last reading in this range" }, isState ? last : roundedText(last ?? "")), unit ? h("span", { class: "muted" }, unit) : null);
+    h("b", { id: isFirst ? "last-value" : null, title: "The last reading in this range" }, isState ? last : roundedText(last ?? "", { unit, thresholds: Object.values(limits) })), unit ? h("span", { class: "muted" }, unit) : null);
 }
 
 // Gives each series a colour and a label. Labels include the topic only if the chart has other topics than the page's.
@@ -142,7 +148,7 @@ export class Panels {
       const onZoom = (first, last) => this.onZoom(first * 1000, last * 1000);
       const [colors, holds] = [group.map(({ color }) => color), group.map((one) => one.only_changes)];
       const directions = group.map(({ circular }) => circular);
-      return { legend, chart: new Chart(box, { colors, holds, directions, limits, barSeconds, states, format: states ? (lane) => states[lane] : reading, onZoom }) };
+      return { legend, chart: new Chart(box, { colors, holds, directions, limits, barSeconds, states, format: states ? (lane) => states[lane] : tipFormat(group[0].unit, limits), onZoom }) };
     });
   }
 

@@ -51,6 +51,7 @@ def test_each_page_rounds_a_temperature_but_not_to_its_threshold(broker, show, t
     expect(page.locator(f"[data-topic='{topic}'] .reading b")).to_have_text(text)
     page.get_by_role("link", name=topic).click()
     expect(page.locator("button[data-field=temp] b")).to_have_text(text)
+    expect(page.locator("#last-value")).to_have_text(text)
 
 
 def test_the_dashboard_and_the_command_round_alike(broker, show):
