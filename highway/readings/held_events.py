@@ -4,7 +4,8 @@ The module `holding` has the rules that turn these events into durations.
 """
 
 from array import array
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import compress
 from typing import Any, NamedTuple, TypeAlias
 
 from .quality import QualityReader
@@ -55,8 +56,13 @@ def find_bad_rows(run: Run, numbers: Sequence[float | None], reader: QualityRead
     """Return the indexes of the readings that have no number although they send the field."""
     if None not in numbers:
         return []
-    contents = run.contents(reader.needed_paths)
-    return [row for row, number in enumerate(numbers) if number is None and reader.is_sent(contents[row])]
+    paths = reader.needed_paths
+    contents = run.contents(paths)
+    rows: Iterable[int] = range(len(contents))
+    if paths is not None:
+        # Most readings omit a field that rarely changes. From a block, those come empty, and need no closer look.
+        rows = compress(rows, contents)
+    return [row for row in rows if numbers[row] is None and reader.is_sent(contents[row])]
 
 
 def compare(equals: str, kind: str, numbers: Sequence[float | None], values: Sequence[Any]) -> list[bool | None]:

@@ -280,3 +280,17 @@ def test_a_mark_of_bad_quality_ends_a_value_in_messages_and_in_blocks(history):
             return await chart(site, topic="a", aggregate="hours")
 
     assert values_of(asyncio.run(run())["series"]) == [3]
+
+
+@pytest.mark.parametrize("history", [None, "1y"])
+def test_a_bare_value_holds_through_other_fields_and_ends_with_an_empty_payload(history):
+    async def run():
+        async with running_site(history, only_changes=True) as site:
+            for payload in b"ON", b'{"rssi": -60}', b"":
+                site.store(LOG, payload, topic=b"a")
+                site.clock.advance(3600)
+            if history:
+                await site.write_all()
+            return await chart(site, topic="a", field="value", aggregate="hours")
+
+    assert values_of(asyncio.run(run())["series"]) == [2]
