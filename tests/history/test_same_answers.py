@@ -10,6 +10,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from highway.broker.extensions.bridge_properties import Trail
+from highway.config.schema import TopicSection
 from highway.descriptions import SENML, SENML_TIME, DescribedField, Description
 from highway.readings.reducers import AGGREGATES
 from tests.harness.clock import ManualClock
@@ -150,6 +151,8 @@ class Twins:
 
     async def compare_charts(self):
         rng = self.rng
+        for site in self.both:
+            site.entries = [TopicSection(topic="#", log=LOG, only_changes=True, silent_after="2h")]
         for _ in range(4):
             steps = {"step": rng.choice(["", "1h", "1d"]), "aggregate": rng.choice(AGGREGATES), "time_zone": BERLIN.key}
             asked = rng.choice([steps, steps, {"points": rng.choice([10, 1000, "all"])}]) | self.period()
@@ -159,6 +162,8 @@ class Twins:
             }
             if asked.get("aggregate") == "count" and rng.random() < 0.5:
                 del asked["field"]
+            if asked.get("aggregate") in ("mean", "min", "max"):
+                asked["hold"] = rng.choice(["true", "false"])
             found, expected = [without_offers(await chart(site, **asked)) for site in self.both]
             assert found == rounded(expected), asked
 
