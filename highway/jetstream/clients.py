@@ -95,6 +95,7 @@ class Clients:
         self._settings_mark = settings_mark
         self._searches: dict[bytes, _Search] = {}
         self.asking: dict[str, list[_Search]] = {}  # the queued searches, by the node to ask
+        self._lone_searches: list[_Search] = []  # those that have no other node to ask
         # The clients that were connected when the servers began to refuse appends. These clients must not move to
         # another node; see `note_refusal`.
         self._bound: set[bytes] = set()
@@ -123,10 +124,26 @@ class Clients:
                 self._node.start(self._ask(node))
             self.asking[node].append(search)
         if not others:
-            self._node.start(self._conclude_alone(search))
+            self._lone_searches.append(search)
+            if len(self._lone_searches) == 1:
+                self._node.start(self._conclude_alone())
 
-    async def _conclude_alone(self, search: _Search) -> None:
-        self._conclude(search)
+    async def _conclude_alone(self) -> None:
+        """Finish the searches of the only node, once it has taken over the clients of the nodes that have left.
+
+        If each login of a fleet polled by itself, the event loop would have no time for the takeover or the lease.
+        """
+        while self._is_taking_over_alone():  # noqa: ASYNC110
+            await asyncio.sleep(_RETRY_S / 2)
+        searches = self._lone_searches
+        self._lone_searches = []
+        for search in searches:
+            self._conclude(search)
+
+    def _is_taking_over_alone(self) -> bool:
+        nodes = self._nodes
+        can_finish = nodes.has_lease and nodes.refusal is None and not self.is_leaving
+        return can_finish and not nodes.others() and not nodes.view()
 
     def _is_open(self, search: _Search) -> bool:
         return self._searches.get(search.wish.client_id.encode()) is search

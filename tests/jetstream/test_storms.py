@@ -1,9 +1,11 @@
 """Impatient devices get in after the death of their node."""
 
+from unittest.mock import Mock
+
 from highway.jetstream.errors import UnavailableError
 from tests.harness import packets
 from tests.harness.raw_client import CONNACK
-from tests.jetstream.nodes import run_until
+from tests.jetstream.nodes import run_until, take_over
 
 NAMES = [f"sensor-{number}" for number in range(10)]
 
@@ -34,3 +36,20 @@ def test_given_up_logins_do_not_restart_the_wait_for_a_dead_node(pair, monkeypat
     assert [retry.take() for retry in retries] == [[(CONNACK, b"\1\0")]] * len(NAMES)
     counters = node.broker.core.counters
     assert (counters.logins_abandoned, counters.connects["accepted"]) == (len(NAMES), len(NAMES))
+
+
+def test_logins_do_not_poll_one_by_one_while_the_last_node_takes_over(pair, monkeypatch):
+    node, dead = pair
+    dead.engine.kill()
+    take_over(node, dead)
+    clients = node.storage.cluster.clients
+    take = Mock(wraps=clients.take)
+    unfinished_view = Mock(return_value=0)
+    with monkeypatch.context() as patch:
+        patch.setattr(clients, "take", take)
+        patch.setattr(node.storage._nodes, "view", unfinished_view)
+        logins = [node.unsettled(packets.connect(name)) for name in NAMES]
+        run_until([node], lambda: unfinished_view.call_count > len(NAMES) + 5)
+    assert take.call_count == len(NAMES)
+    run_until([node], lambda: all(login.link.written for login in logins))
+    assert [login.take() for login in logins] == [[(CONNACK, b"\0\0")]] * len(NAMES)
