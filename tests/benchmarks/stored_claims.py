@@ -14,6 +14,7 @@ import psutil
 from tests.harness import packets
 from tests.harness.access import SiteBroker
 from tests.harness.customers import auth_in, change, create
+from tests.harness.http import request
 from tests.harness.raw_client import SUBACK, close_all
 
 CHANGES = 100  # the kernel counts CPU time in steps of 10 ms
@@ -27,6 +28,11 @@ def cpu_s(broker, action):
     before = sum(process.cpu_times()[:2])
     action()
     return sum(process.cpu_times()[:2]) - before
+
+
+def reload(broker, auth):
+    broker.edit(auth=auth)
+    assert request(broker.data / "admin.sock", "/api/v1/reload", method="POST", timeout=300).status == 200
 
 
 def leave_sessions(broker, logins):
@@ -76,9 +82,9 @@ def measure(broker, auth, users):
 
     rules = [{"allow": "subscribe", "user": name, "topic": f"d/{name}/#"} for name in names]
     by_rules = {"password_file": auth["password_file"], "acl": rules}
-    broker.reload(auth=by_rules)
+    reload(broker, by_rules)
     rules.append(rules[0] | {"topic": "d/more/#"})
-    reload_s = cpu_s(broker, lambda: broker.reload(auth=by_rules))
+    reload_s = cpu_s(broker, lambda: reload(broker, by_rules))
     sys.stdout.write(f"reload with {users:,} rules: {reload_s:.2f} s, or {reload_s / one_s:.0f} changes\n")
     return reload_s / one_s
 

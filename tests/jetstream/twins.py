@@ -12,9 +12,10 @@ import pyarrow.parquet
 
 from highway.clock import SystemClock
 from highway.storage import DISK, LogSettings
-from tests.harness.access import SiteBroker, add_users, ask_users, return_code
+from tests.harness.access import SiteBroker, ask_users, return_code
 from tests.harness.broker_process import free_port, wait_until
 from tests.harness.commands import highway, output_of
+from tests.harness.customers import OWN_DEVICES, auth_in, claims_of, create, sell
 from tests.harness.http import ask
 from tests.harness.log_reader import read_log
 from tests.harness.raw_client5 import RawClient5
@@ -25,6 +26,9 @@ from tests.sinks.unpack.conftest import ENTRIES, sinks, tags, unpacked, values
 from tests.storage.harness import StorageHarness
 
 HOUR_S = 3600
+ALL_FOR_ANONYMOUS = [
+    {"allow": ["publish", "subscribe", "replay", "fetch"], "anonymous": True, "topic": topic} for topic in ("#", "$#")
+]
 TOPICS = [
     *ENTRIES,
     {"topic": "cold/+", "log": "cold", "history": "10y", "fields": {"temp": {"alarm": {"above": -15}}}},
@@ -65,13 +69,12 @@ class Twin(ExitStack):
         self._port = free_port()
         fetching = {"addresses": [f"127.0.0.1:{self._port}"], "topics": ["dose/# in 1"], "client_id": "partner"}
         self.partner = self._new_broker(bridges={"site": fetching | SOON})
-        add_users(directory / "passwd")
         table = {"url": database.url, "password": {"file": str(database.password)}, "table": self.table}
         bridge = {"addresses": [f"127.0.0.1:{self.partner.port}"], "topics": ["up/# out 1", "down/# in 1"]}
         self._settings = {
             "topics": TOPICS,
             "listeners": {"local": {"port": self._port}},
-            "auth": {"anonymous": True, "password_file": str(directory / "passwd")},
+            "auth": auth_in(directory, anonymous=True, acl=[OWN_DEVICES, *ALL_FOR_ANONYMOUS]),
             "limits": {"will_grace": "100ms"},
             "groups": {"workers": {"topic": "jobs/#"}},
             "bridges": {"centre": bridge | SOON},
@@ -229,6 +232,21 @@ def users_and_bans(twin, name):
     yield [return_code(twin.node.dial(), username=one["name"], password=one["secret"].encode()) for one in users]
 
 
+def stored_claims(twin, name):
+    owner, borrower, topic = f"owner-{name}", f"borrower-{name}", f"d/{name}/flow"
+    login = create(twin.node, **{owner: name, borrower: []})[owner]
+    app = twin.client(owner, **login)
+    app.subscribe((topic, 1))
+    app.leave()
+    sell(twin.node, name, owner, borrower)
+    twin.publish(topic, b"lent")
+    sell(twin.node, name, borrower, owner)
+    twin.publish(topic, b"back")
+    yield
+    assert twin.received(twin.client(owner, **login), topic) == [(topic, b"back")]
+    yield claims_of(twin.node, owner), claims_of(twin.node, borrower)
+
+
 def alarms_and_history(twin, name):
     def alarms():
         return sorted(ask(twin.node, "alarms")["alarms"], key=lambda alarm: alarm["topic"])
@@ -326,6 +344,7 @@ FEATURES = [
     delays,
     flood_copies,
     users_and_bans,
+    stored_claims,
     alarms_and_history,
     postgresql_sink,
     parquet_sink,
