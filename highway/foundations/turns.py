@@ -3,11 +3,13 @@
     use           for                                                     it yields
     in_turns      a loop over many items; the usual choice                first, and then every millisecond
     Turns         work that spans several loops or functions              first, and then every millisecond
+    parts_of      a method of `Turns`, for items cheaper than a clock     before a part, every millisecond
     in_steps      cheap items, if a short loop must not be interrupted    after every `STEP_ITEMS` items
     GrowingTurns  work that must keep up with the publishers (alarms)     after 2 to 25 ms: later if clients are busy
     GentleTurns   work that can wait (history)                            after 0.1 to 10 ms, and pauses for clients
 
-All of them need an asyncio task. `highway.broker` runs without asyncio, and has `Core.for_each` and `let_others_run`.
+All of them need an asyncio task. `highway.broker` runs without asyncio, and has `Core.for_each`, and in lookups
+`for_each_in_lookup` and `let_others_run`.
 """
 
 import asyncio

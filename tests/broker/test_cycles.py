@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from highway.storage import Durability
-from tests.broker.awaited_messages import command, flood, sleep, start, wait, wake
+from tests.broker.flood_protection.awaited_messages import command, flood, sleep, start, wait, wake
 from tests.broker.harness import BrokerHarness
 
 

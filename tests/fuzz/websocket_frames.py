@@ -11,7 +11,7 @@ from itertools import pairwise
 from websockets.frames import Opcode
 from websockets.protocol import Protocol, Side
 
-from highway.server.websocket_frames import MAX_FRAME_BYTES, FrameCutter
+from highway.server.network.websocket_frames import MAX_FRAME_BYTES, FrameCutter
 from tests.fuzz.seeds import run_seeds
 from tests.harness.web_socket import BINARY, CLOSE, CONTINUATION, PING, PONG, TEXT, frame
 

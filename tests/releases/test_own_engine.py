@@ -7,7 +7,8 @@ import pytest
 
 from highway.broker import Broker
 from highway.storage_access.callbacks import scan
-from tests.broker import awaited_messages as awaited, harness as harnesses
+from tests.broker import harness as harnesses
+from tests.broker.flood_protection import awaited_messages as awaited
 from tests.harness import packets
 from tests.releases.recorded import released
 

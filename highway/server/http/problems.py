@@ -13,7 +13,7 @@ from aiohttp.web_request import BaseRequest
 from highway.config.files.units import format_address
 from highway.errors import HighwayError, MqttError, OffsetError, StorageError
 from highway.foundations.log_lines import about
-from highway.server.request_headers import HEADER_TOO_LARGE, MAX_LINE_BYTES
+from highway.server.network.request_headers import HEADER_TOO_LARGE, MAX_LINE_BYTES
 
 Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

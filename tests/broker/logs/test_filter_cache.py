@@ -8,7 +8,7 @@ from highway.broker.logs.topic_logs import Logs
 from highway.broker.operations.lag import session_lag
 from highway.broker.settings import TopicEntry
 from highway.storage import Durability
-from tests.broker.awaited_messages import command, sleep
+from tests.broker.flood_protection.awaited_messages import command, sleep
 from tests.broker.harness import BrokerHarness
 
 ENTRIES = [

@@ -7,8 +7,8 @@ import pytest
 from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.settings import TopicEntry
 from highway.storage import Durability
-from tests.broker.awaited_messages import command, flood, sleep, wait, wake
 from tests.broker.door_log import start
+from tests.broker.flood_protection.awaited_messages import command, flood, sleep, wait, wake
 from tests.broker.permissions import change
 from tests.harness import packets
 

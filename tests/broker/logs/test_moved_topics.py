@@ -10,7 +10,7 @@ from highway.broker.broker import EXPIRY_INTERVAL_S
 from highway.broker.delivery.groups import cursor as group_cursor
 from highway.broker.operations.lag import session_lag
 from highway.storage import Durability
-from tests.broker.awaited_messages import command, flood, wait
+from tests.broker.flood_protection.awaited_messages import command, flood, wait
 from tests.broker.harness import BrokerHarness
 from tests.broker.permissions import RIGHT, change, publish, received
 from tests.broker.steps import retain

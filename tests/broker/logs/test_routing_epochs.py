@@ -7,8 +7,8 @@ import pytest
 from highway.broker import TopicEntry
 from highway.broker.logs import routing_epochs
 from highway.storage import Durability
-from tests.broker.awaited_messages import command, flood, sleep, wait, wake
 from tests.broker.door_log import start
+from tests.broker.flood_protection.awaited_messages import command, flood, sleep, wait, wake
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 from tests.harness.line_counter import lines_run

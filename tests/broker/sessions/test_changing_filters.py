@@ -9,7 +9,7 @@ from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.operations.lag import session_lag
 from highway.broker.sessions import positions
 from highway.storage import Durability
-from tests.broker import awaited_messages as keeping
+from tests.broker.flood_protection import awaited_messages as keeping
 from tests.broker.harness import BrokerHarness
 from tests.broker.permissions import PUBLISHER, RIGHT, change, publish, received
 from tests.harness import packets, packets5

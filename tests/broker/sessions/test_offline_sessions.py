@@ -12,7 +12,7 @@ from highway.broker.sessions.stored_format import as_json, parse_row, position_k
 from highway.broker.settings import TopicEntry
 from highway.errors import DiskFullError, StorageError
 from highway.storage import Durability
-from tests.broker.awaited_messages import STOPS, command, flood, sleep, start, wait, wake
+from tests.broker.flood_protection.awaited_messages import STOPS, command, flood, sleep, start, wait, wake
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5
 

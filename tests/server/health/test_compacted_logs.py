@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from highway.server.health import compacted_logs
-from tests.broker.awaited_messages import command, start, wait
+from tests.broker.flood_protection.awaited_messages import command, start, wait
 
 HOUR_S = 3600
 

@@ -15,13 +15,13 @@ from highway.config import Source
 from highway.config.access import PluginSettings
 from highway.config.auth.passwords import change_users
 from highway.metrics import Histogram
-from highway.server import handshakes
-from highway.server.accepted_sockets import AcceptedSocket
 from highway.server.access import plugins
 from highway.server.access.authenticator import load_authenticator
-from highway.server.connection import Connections, ServerConnection
 from highway.server.http.routes import metrics
-from highway.server.listeners import Listeners
+from highway.server.network import handshakes
+from highway.server.network.accepted_sockets import AcceptedSocket
+from highway.server.network.connection import Connections, ServerConnection
+from highway.server.network.listeners import Listeners
 from highway.storage import Storage
 from highway.tasks import Tasks
 from tests.broker import bundles

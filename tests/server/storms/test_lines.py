@@ -5,7 +5,7 @@ import ssl
 import pytest
 
 from highway.broker.access.token_bucket import Rate
-from highway.server.handshakes import FIRST_STEPS_PER_THREAD
+from highway.server.network.handshakes import FIRST_STEPS_PER_THREAD
 from tests.harness.impatient_devices import DISCONNECT, Attempt
 from tests.server.storms.simulation import connect, names, reading
 from tests.server.storms.slow_plugins import Backend

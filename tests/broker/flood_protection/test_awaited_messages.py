@@ -6,13 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker import TopicEntry, awaited_messages
-from highway.broker.logs import backlog, copy_costs
+from highway.broker import TopicEntry
+from highway.broker.flood_protection import awaited_messages, copy_costs
+from highway.broker.logs import backlog
 from highway.broker.logs.message_copies import MessageCopies
 from highway.broker.operations import administration
 from highway.broker.sessions.inflight import Inflight
 from highway.storage import SIZE, Durability
-from tests.broker.awaited_messages import STOPS, command, flood, sleep, start, wait, wake
+from tests.broker.flood_protection.awaited_messages import STOPS, command, flood, sleep, start, wait, wake
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 

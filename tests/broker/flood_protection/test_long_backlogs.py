@@ -2,12 +2,12 @@
 
 import pytest
 
-from highway.broker import awaited_messages
-from highway.broker.logs import backlog, copy_costs, shared_search
+from highway.broker.flood_protection import awaited_messages, copy_costs
+from highway.broker.logs import backlog, shared_search
 from highway.broker.operations import administration
 from highway.errors import StorageError
 from highway.storage.log.search import Search
-from tests.broker.awaited_messages import STOPS, command, flood, sleep, start, wake
+from tests.broker.flood_protection.awaited_messages import STOPS, command, flood, sleep, start, wake
 from tests.harness import packets
 from tests.harness.timing import calls_of
 

@@ -10,7 +10,7 @@ from ipaddress import ip_address
 import pytest
 
 from highway.config.schema import ProxySection
-from highway.server.proxies import ProxyHeaderError, forwarded_client, parse_header
+from highway.server.network.proxies import ProxyHeaderError, forwarded_client, parse_header
 from tests.harness import packets
 from tests.harness.access import SiteBroker, return_code, serving
 from tests.harness.broker_process import free_port

@@ -8,12 +8,12 @@ import ssl
 import pytest
 
 from highway.config.tls.certificates import make_context
-from highway.server import poller
-from highway.server.deadlines import Deadlines
-from highway.server.handshakes import Handshake
-from highway.server.read_intervals import MIN_SOCKETS, WINDOW_S
-from highway.server.tls import TlsTransport
-from highway.server.transport import CLOSE_TIMEOUT_S, SocketTransport
+from highway.server.network import poller
+from highway.server.network.deadlines import Deadlines
+from highway.server.network.handshakes import Handshake
+from highway.server.network.read_intervals import MIN_SOCKETS, WINDOW_S
+from highway.server.network.tls import TlsTransport
+from highway.server.network.transport import CLOSE_TIMEOUT_S, SocketTransport
 from tests.harness.certificates import tls_section
 from tests.harness.clock import ManualClock
 from tests.server.manual_loop import Loop

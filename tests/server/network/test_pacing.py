@@ -6,9 +6,9 @@ from collections import deque
 
 import pytest
 
-from highway.server.connection import Connections, ServerConnection
-from highway.server.pacing import LinkWindow
-from highway.server.tcp_progress import TcpProgress, read_tcp_progress
+from highway.server.network.connection import Connections, ServerConnection
+from highway.server.network.pacing import LinkWindow
+from highway.server.network.tcp_progress import TcpProgress, read_tcp_progress
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 from tests.harness.broker_process import wait_until

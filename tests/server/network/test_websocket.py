@@ -13,7 +13,7 @@ import aiomqtt
 import pytest
 
 from highway.config.schema import ListenerSection
-from highway.server.websocket import is_origin_allowed
+from highway.server.network.websocket import is_origin_allowed
 from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.certificates import tls_section

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from highway.server import limits
-from highway.server.limits import ConnectionSlots, host_of
+from highway.server.network import limits
+from highway.server.network.limits import ConnectionSlots, host_of
 from tests.broker.harness import BrokerHarness
 
 

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from highway.server.bind_addresses import listen_on, required_addresses
+from highway.server.network.bind_addresses import listen_on, required_addresses
 from tests.harness.machine import needs_ipv6
 
 

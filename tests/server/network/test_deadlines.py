@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from highway.server.deadlines import TICK_S, Deadlines
+from highway.server.network.deadlines import TICK_S, Deadlines
 from tests.harness.clock import ManualClock
 from tests.server.manual_loop import Loop
 

@@ -9,7 +9,7 @@ import pytest
 
 from highway.broker.access.token_bucket import Rate
 from highway.mqtt import ReasonCode, ServerProtocol
-from highway.server.connection import MAX_QUEUED_BYTES, Connections, ServerConnection
+from highway.server.network.connection import MAX_QUEUED_BYTES, Connections, ServerConnection
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5
 from tests.server.manual_loop import Loop

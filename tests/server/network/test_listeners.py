@@ -19,9 +19,9 @@ from highway.clock import SystemClock
 from highway.config.files.units import format_address
 from highway.config.schema import ListenerSection, TlsSection
 from highway.errors import CertificateError, HighwayError
-from highway.server import connection, handshakes, poller, read_intervals, transport
-from highway.server.connection import Connections
-from highway.server.listeners import Listeners, OpenListener
+from highway.server.network import connection, handshakes, poller, read_intervals, transport
+from highway.server.network.connection import Connections
+from highway.server.network.listeners import Listeners, OpenListener
 from highway.storage import LogSettings, Storage, StorageSettings
 from tests.harness.authenticator import EveryoneAuthenticator
 from tests.harness.certificates import tls_section

@@ -20,7 +20,7 @@ MIB = 1024 * 1024
 def test_memory_stays_bounded_and_publishers_wait_while_segments_cannot_be_written(tmp_path: Path) -> None:
     switch = tmp_path / "hang"
     broker = BrokerProcess(tmp_path, memory_budget="8MiB")
-    broker.program = [sys.executable, str(Path(__file__).with_name("hanging.py"))]
+    broker.program = [sys.executable, str(Path(__file__).parents[1] / "hanging.py")]
     broker.environment = {"HANG": str(switch)}
     with broker, broker.client("publisher") as publisher, broker.client("other") as other:
         publisher.publish("t/1", b"0000")
