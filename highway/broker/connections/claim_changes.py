@@ -1,8 +1,8 @@
 """Apply changes of stored claims to the sessions of their users.
 
 One request can change 10,000 users, so the work is spread over turns of the event loop. Another node's request arrives in
-many parts, which share a pass over the sessions. That pass takes about a millisecond for 20,000 sessions, so there is no
-index by user.
+many parts, which share a pass over the sessions. An index by user would avoid that pass, but cost every login time
+and memory.
 """
 
 from collections.abc import Callable, Iterable
