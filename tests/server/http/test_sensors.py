@@ -310,7 +310,7 @@ def test_every_open_alarm_has_a_row_and_can_be_acknowledged_and_muted(tmp_path, 
         )
         expect(rows.locator("td > .pill")).to_have_text(["alarm", "alarm", "alarm", "silent", "ok"])
         expect(rows.locator(".good")).to_have_count(0)  # the only `ok` has a value that is an hour old
-        expect(page.locator(".needs")).to_contain_text(
+        expect(page.locator(".needs:visible")).to_contain_text(
             "Acknowledge, Mute, Ban, Forget and Dismiss need the token of http: token:"
         )
         expect(box.get_by_role("button", name="Acknowledge")).to_be_disabled()
