@@ -277,6 +277,18 @@ def test_a_read_while_the_file_is_replaced_is_repeated(fs):
     assert not new.stale
 
 
+def test_a_reader_of_a_replaced_segment_stops_at_the_end_of_the_shorter_file(fs, monkeypatch):
+    segment = fill(create(fs), [([b"a"] * 5, 0, 1, 0)] * 30)
+    segment.seal()
+    rewrite(segment, fs, lambda _: False)
+    reads = []
+    pread = segment.pread
+    monkeypatch.setattr(segment, "pread", lambda *where: reads.append(where) or pread(*where))
+    with pytest.raises(CorruptionError):
+        segment.read_at(segment.base_offset)
+    assert len(reads) < 10
+
+
 def test_a_segment_that_was_deleted_during_its_rewriting_stays_deleted(fs, monkeypatch):
     monkeypatch.setattr(segment_rewriter, "_STEP_FRAMES", 8)
     segment = fill(create(fs), [([b"a"] * 5, 0, 1, 0)] * 30)

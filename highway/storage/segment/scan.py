@@ -152,12 +152,14 @@ class FrameWalk:
         last = self.length - FRAME_HEADER_BYTES
         while position <= last:
             data = self.peek(position, _HUNT_BYTES)
+            if len(data) < len(FRAME_MAGIC):
+                return  # the file ends before `length`, as when a shorter copy has replaced it during this read
             at = data.find(FRAME_MAGIC)
             while at >= 0:
                 yield position + at
                 at = data.find(FRAME_MAGIC, at + 1)
             # Overlap the reads by one byte, because the two-byte magic may span two reads.
-            position += max(1, len(data) - 1)
+            position += len(data) - 1
 
 
 def _with_times(header: FrameHeader, data: bytes, path: str) -> FrameHeader:
