@@ -101,3 +101,13 @@ def test_a_reader_does_not_ask_the_servers_again_at_each_gap(new_node, monkeypat
 
     assert all(offset in batch and len(batch) <= 2 for offset, batch in zip(offsets, found, strict=True))
     assert 0 < reads.count("HW_log-a") < 10
+
+
+def test_a_read_decodes_a_bounded_number_of_records(new_node, monkeypatch):
+    monkeypatch.setattr("highway.jetstream.log.MAX_TAIL_BYTES", 0)
+    monkeypatch.setattr("highway.jetstream.log._READ_RECORDS", 25)
+    node = new_node()
+    for _ in range(9):
+        node.store("a", *[b"1"] * 10)
+    assert node.load("a", 0).count == 30
+    assert [offset for offset, *_ in node.records("a")] == list(range(90))

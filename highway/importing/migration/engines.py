@@ -18,9 +18,11 @@ from highway.storage.checking.directory_view import is_data_directory
 from highway.storage.disk.directory_lock import locked
 from highway.storage.disk.filesystem import read_only
 from highway.storage.disk.layout import Layout
+from highway.storage.settings import StorageSettings
 from highway.storage_access.callbacks import result_of
 
 _JOURNAL_BYTES = 8 << 20  # keep journal files small, because they are preallocated even for a tiny copy
+_CACHE_BYTES = 4 << 20  # each batch is read only once
 
 
 def in_directory(settings: Settings, directory: Path) -> Settings:
@@ -69,8 +71,9 @@ async def open_to_read(
     else:
         with locked(DISK, Layout(directory), clock):
             loop = asyncio.get_running_loop()
+            frugal = StorageSettings(cache_bytes=_CACHE_BYTES)
             with closing(
-                Storage.open(directory, [], scheduler=loop, clock=clock, filesystem=read_only(DISK))
+                Storage.open(directory, [], settings=frugal, scheduler=loop, clock=clock, filesystem=read_only(DISK))
             ) as storage:
                 yield storage
 
@@ -82,7 +85,9 @@ async def open_to_write(settings: Settings, names: Iterable[str]) -> AsyncIterat
     # resume at the next offset.
     durability = Durability.SAFE if settings.storage.engine == "embedded" else Durability.BALANCED
     logs = tuple(LogSettings(name, durability, retention_ms=None, flush_bytes=_frame_bytes(name)) for name in names)
-    unlimited = replace(settings, logs=logs, storage=replace(settings.storage, max_bytes=None))
+    unlimited = replace(
+        settings, logs=logs, storage=replace(settings.storage, max_bytes=None, cache_bytes=_CACHE_BYTES)
+    )
     engine = await open_storage(unlimited, asyncio.get_running_loop(), SystemClock())
     try:
         yield engine

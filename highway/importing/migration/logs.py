@@ -5,6 +5,7 @@ list of its gaps. Erasure and compaction leave holes, possibly millions, so a ba
 records. The offsets before a log's first message and after its last one always become gaps.
 """
 
+import asyncio
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
@@ -43,6 +44,7 @@ async def _read(log: Log, offset: int) -> AsyncIterator[Columns]:
         if wanted := range(bisect_left(columns.offsets, offset), bisect_left(columns.offsets, end)):
             yield columns.select(wanted)
         offset = found.end_offset
+        await asyncio.sleep(0)  # batches in memory need no wait, but the connection to NATS must be served
 
 
 async def read_dated(engine: Engine, log: Log, offset: int, last_ms: int = 0) -> AsyncIterator[Columns]:
