@@ -7,17 +7,24 @@ from contextlib import closing
 from itertools import product
 
 import pytest
+import yaml
 
 from highway.cli import main
 from highway.clock import SystemClock
+from highway.config import Source
+from highway.errors import StorageError
 from highway.history.progress import lost_between
+from highway.importing.migration.checks import check_settings
+from highway.importing.migration.verification import compare
 from highway.storage import Durability, LogSettings, Storage
 from highway.storage.checking.directory_view import look_at
 from highway.storage.checking.stored_records import iterate_records
 from highway.storage.disk.filesystem import FileSystem
+from highway.storage.segment.records import batch_of
 from tests.cli.data_directory import NoTimers, flip
+from tests.erasure.traces import no_progress
 from tests.harness import packets
-from tests.harness.broker_process import BrokerProcess
+from tests.harness.broker_process import ROOT, BrokerProcess
 from tests.harness.commands import highway
 from tests.harness.killed_command import is_killed_at
 from tests.harness.log_reader import read_log
@@ -26,6 +33,11 @@ from tests.jetstream.harness import JetStreamHarness
 from tests.jetstream.ordered_work import GROUP, OrderLedger
 from tests.jetstream.server import NatsServer
 
+EXAMPLES = [
+    path
+    for path in sorted([*ROOT.glob("config/*.yaml"), *ROOT.glob("examples/*/*.yaml")])
+    if "\ntopics:" in path.read_text()
+]
 COUNT = 6000
 LOGS = [
     LogSettings(name, Durability.SAFE, segment_bytes=10_000, flush_bytes=5000, compression="none")
@@ -240,6 +252,63 @@ def test_unsupported_migrations_are_refused_before_anything_is_copied(tmp_path, 
     assert_refused(broker(tmp_path / "unused"), cluster, 1, "has no messages and no sessions (check --from)")
     cluster.config.write_text("storage: {engine: jetstream}")
     assert migrate(old, cluster).code == 2
+
+
+def test_topic_logs_move_to_a_cluster_and_back_as_former_logs(tmp_path, server):
+    entry = {"topic": "door/+", "log": "doors"}
+    topics = ["door/no. 1*>", "door/%2F", "door/" + "ü" * 37]
+    old = broker(tmp_path / "old", topics=[entry | {"per_topic": True}])
+    cluster, back = broker(tmp_path / "new", server, topics=[entry]), broker(tmp_path / "back", topics=[entry])
+    with old:
+        for name in "new", "back":
+            with old.client(name, clean=False) as away:
+                away.subscribe(("door/#", 1))
+        for topic in topics:
+            old.client("sensor").publish(topic, b"old")
+    sent = [b"old"]
+    for source, target in (old, cluster), (cluster, back):
+        assert migrate(source, target).code == 0
+        sent.append(target.directory.name.encode())
+        with target:
+            for topic in topics:
+                target.client("sensor").publish(topic, sent[-1])
+            found = target.client(target.directory.name, clean=False).messages(len(topics) * len(sent))
+        for topic in topics:
+            assert [message.payload for message in found if message.topic == topic] == sent
+
+
+@pytest.mark.parametrize("example", EXAMPLES, ids=lambda path: str(path.relative_to(ROOT)))
+def test_the_logs_of_each_shipped_example_can_move_to_a_cluster(tmp_path, example):
+    written = yaml.safe_load(example.read_text())
+    logs = {key: written[key] for key in ("defaults", "topics") if key in written}
+    if isinstance(logs["topics"], str):
+        logs["topics"] = str(example.with_name(logs["topics"]))
+    storage = {"engine": "jetstream", "servers": ["nats://127.0.0.1:4222"], "monitors": ["http://127.0.0.1:8222"]}
+    old, new = broker(tmp_path / "old", **logs), broker(tmp_path / "new", storage=storage, **logs)
+    check_settings(Source(old.config).load(), Source(new.config).load())
+
+
+def test_the_comparison_allows_for_retention_but_for_no_other_difference(node, request, monkeypatch):
+    def compare_with(*payloads):
+        copy = JetStreamHarness()
+        request.addfinalizer(copy.end)
+        copy.open(["a"])
+        for record, payload in zip(records, payloads, strict=True):
+            copy.log("a").append_batch(batch_of(record[0], record[0] + 1, [(*record[:-1], payload)]))
+        copy.settle()
+        return node.complete(compare(node.storage, {}, copy.storage, no_progress))
+
+    with monkeypatch.context() as patch:
+        patch.setattr("highway.jetstream.log.MAX_TAIL_BYTES", 0)
+        for payload in b"0", b"1", b"2":
+            node.store("a", payload)
+        records = node.records("a")
+        node.log("a")._loaded.clear()
+    node.open_raw(lambda link: link.request("STREAM.PURGE.HW_log-a", {"keep": 2}))
+
+    assert compare_with(b"0", b"1", b"2").logs == [("a", 2, 3)]
+    with pytest.raises(StorageError, match="log a differs"):
+        compare_with(b"0", b"1", b"other")
 
 
 def test_a_command_for_data_directories_says_how_to_get_one_of_a_cluster(tmp_path, server):

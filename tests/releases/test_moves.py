@@ -1,6 +1,7 @@
 """What the last release makes of a cluster that this one has restored or erased, and the other way round."""
 
 import asyncio
+import json
 import subprocess
 
 import pytest
@@ -67,6 +68,18 @@ def test_the_last_release_refuses_an_erased_cluster_but_serves_its_directory(new
     customers.node = new_site(is_cluster=False, program=last_release)
     output_of("migrate", "--from", node.config, "--to", customers.node.config)
     customers.check_erased()
+
+
+def test_a_cluster_with_a_compacted_log_rolls_back_as_the_guide_says(new_site, last_release):
+    node = new_site(is_cluster=True)
+    settings, entry = json.loads(node.config.read_text()), {"topic": "flat/+", "log": "flats"}
+    node.write_config(settings | {"topics": [entry | {"cleanup": "compact"}]})
+    with node, node.client("meter") as meter:
+        meter.publish("flat/8", b"1")
+        node.write_config(settings | {"topics": [entry | {"retention": "unlimited", "retention_bytes": "unlimited"}]})
+        output_of("reload", "-c", node.config)
+    node.program = last_release
+    assert [record.payload for record in read_log(node.start().port, "flat/+")] == [b"1"]
 
 
 def identity_of(broker):
