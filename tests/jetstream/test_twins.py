@@ -1,4 +1,4 @@
-"""A site that is migrated or restored behaves like its twin, which only restarts. `twins.py` has the site.
+"""A site that is migrated, restored or erased behaves like its twin, which only restarts. `twins.py` has the site.
 
 After a clock step, the generations stay behind. Such a twin neither seeks in its sinks nor relies on bookmarks.
 """
@@ -14,6 +14,17 @@ from tests.harness.databases import Postgresql
 from tests.jetstream.twins import FEATURES, HOUR_S, Twin
 
 BEHIND_S = -60 * 24 * HOUR_S
+FIRST_ROUND = {
+    "sessions": [("valve/a", b"in flight"), ("valve/a", b"round0")],
+    "retained_messages": ([("setting/round0", b"on")], b"on"),
+    "groups": [("jobs/print", b"round0")],
+    "delays": ([], 0),
+    "flood_copies": [("flood/command", b"round0")],
+    "alarms_and_history": ([("cold/round0", "above")], [-20, -3]),
+    "parquet_sink": 3,
+    "unpack_sink": {"a": [1, 2]},
+    "bridges": ([b"round0"],) * 3,
+}
 
 
 @pytest.fixture(scope="module")
@@ -38,14 +49,16 @@ def live(twin, moves):
 @pytest.fixture(scope="module")
 def restarted(database, tmp_path_factory):
     with Twin(tmp_path_factory.mktemp("restarted"), database) as twin:
-        return list(live(twin, [Twin.stay] * 3))
+        rounds = list(live(twin, [Twin.stay] * 3))
+    assert {name: rounds[0][name] for name in FIRST_ROUND} == FIRST_ROUND, "twins that see nothing would agree too"
+    return rounds
 
 
 @pytest.mark.parametrize(
     "moves",
     [
         pytest.param([Twin.migrate, Twin.restore_to_cluster, Twin.migrate], id="migrated"),
-        pytest.param([Twin.restore_to_cluster, Twin.stay, Twin.restore_to_directory], id="restored"),
+        pytest.param([Twin.restore_to_cluster, Twin.erase, Twin.restore_to_directory], id="restored"),
     ],
 )
 def test_a_moved_site_behaves_as_after_a_restart(database, restarted, tmp_path_factory, moves):

@@ -154,6 +154,10 @@ class Twin(ExitStack):
         self._use_new_machine(is_cluster=is_cluster)
         self.run("backup", "restore", backup)
 
+    def erase(self):
+        erased = self.run("log", "erase", "flood/noise", "up/probe/#", "--apply", "--work-dir", self.node.directory)
+        assert b"topics erased" in erased
+
     def restore_to_cluster(self):
         self.restore(is_cluster=True)
 
