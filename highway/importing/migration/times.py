@@ -70,6 +70,10 @@ def _encode(row: object) -> bytes:
     return json.dumps(row, separators=(",", ":")).encode()
 
 
+def _json_number(value: bytes, wall_ms: WallMs) -> bytes:
+    return _encode(wall_ms(json.loads(value)))
+
+
 def _session(value: bytes, wall_ms: WallMs) -> bytes:
     # Convert the expiry by the clock at the client's departure, because the expiry may fall into a run with another.
     expiry_ms = json.loads(value)["expiry_ms"]
@@ -119,7 +123,7 @@ COMMIT_TIMES: Mapping[bytes, Mapping[bytes, Converter]] = {
     keys.ENTRIES: {b"layouts": _json_at("*.0"), b"delays": _json_at("1.*.*.2")},
     keys.REMOVED_LOG: {b"": _u64_at(0), rb".+": _json_at("3", "4")},
     keys.MESSAGE_COPY: {_ALL: _u64_at(1)},
-    keys.RECENT_LOSS: {rb"f?\0.*": _json_at("1")},
+    keys.RECENT_LOSS: {rb"f?\0.*": _json_at("1"), rb"c\0.*": _json_number},
     keys.HEALTH_RECEIPT: {rb"[^\0]*\0.*": _json_at("0", "1.*")},
     keys.HISTORY_LIMITS: {_ALL: _json_at("1.2")},
     keys.FORWARDING_POSITION: {rb"[^\0]*": _forwarder},
