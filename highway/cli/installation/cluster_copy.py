@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from highway.importing.migration import Show
 
 SAME_IDENTITY = (
-    "note: the copy's bridges and sinks have the client ids of the original, and can take its commands. "
+    "note: bridges and sinks of the copy can use the client ids of the original, and take its commands. "
     "If the original stays in use, start the copy only with --isolated."
 )
 
