@@ -12,8 +12,8 @@ If a client id already has a session, the outcome depends on who owns that sessi
 A replaced session ends before the client gets a new one. Every other client is refused, even though the refusal reveals
 that the id is in use.
 
-A connection never logs in after a connection with its client id that was opened later, because the device has probably
-abandoned the earlier connection and reconnected.
+A connection is refused if one that was opened later has logged in with its client id, because the device has probably
+abandoned the earlier connection and reconnected. `Admission.check_order` has the details.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from highway.broker.publishing.wills import Wills
 from highway.broker.sessions.session import Session
 from highway.errors import ProtocolError
 from highway.foundations.log_lines import about
+from highway.foundations.waiting_line import SHORT_WAIT_S
 from highway.mqtt import ReasonCode
 
 from .all_sessions import Sessions
@@ -139,9 +140,15 @@ class Admission:
             return identity  # a password file, a plugin or a token may give the same name to someone else
         return replace(identity, claims=self._core.stored_users.claims_of(identity.owner))
 
-    def check_order(self, client_id: str, opened_at: float) -> None:
-        """Raise ProtocolError if a connection that was opened after `opened_at` has logged in with this client id."""
+    def check_order(self, client_id: str, opened_at: float, *, has_will: bool = True) -> None:
+        """Raise ProtocolError if a connection that was opened after `opened_at` has logged in with this client id.
+
+        Scripts that share a client id overtake each other without any retry. So once the newer connection has left, a
+        quick login without a will is accepted: it takes over nothing, and can't mark a device as offline.
+        """
         connected = self._clients.get(client_id)
+        if connected is None and not has_will and self._core.clock.monotonic() - opened_at <= SHORT_WAIT_S:
+            return
         newest = self.order.opened_at.get(client_id, opened_at) if connected is None else connected.link.opened_at
         if newest > opened_at:
             raise refusal(_OVERTAKEN)

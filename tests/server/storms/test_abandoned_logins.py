@@ -139,6 +139,21 @@ def test_an_older_attempt_never_logs_in_after_a_newer_one(site, transport, endin
     assert (older.is_closed_by_broker, site.stored()) == (True, [b"sensor"])
 
 
+@pytest.mark.parametrize(
+    ("login", "delay_s", "is_accepted"),
+    [(packets.connect("script"), 0.1, True), (packets.connect("script"), 1, False), (connect("script"), 0.1, False)],
+    ids=["quick", "late", "with a will"],
+)
+def test_scripts_that_share_a_client_id_may_overtake_each_other(site, login, delay_s, is_accepted):
+    site.start()
+    older = site.dial(b"")
+    site.dial(packets.connect("script") + DISCONNECT)
+    site.run(delay_s)
+    older.send(login + reading("script") + DISCONNECT)
+    site.run(1)
+    assert (older.code == 0, site.stored()) == (is_accepted, [b"script"] * is_accepted)
+
+
 def test_the_order_of_logins_is_forgotten_once_no_older_connection_is_left(site):
     site.start()
     silent = site.dial(b"")
