@@ -47,6 +47,14 @@ def test_offsets_and_epochs_may_skip_values():
     assert (len(result.frames), frames.next_offset, frames.epoch) == (3, 65_537, 2)
 
 
+def test_a_walk_ends_quickly_if_a_shorter_copy_has_replaced_the_file():
+    reads = []
+    frames = walk(frame(0), reads=reads)
+    frames.length = 100_000
+    assert len(scan(frames).frames) == 1
+    assert len(reads) < 10
+
+
 def test_offsets_may_not_decrease():
     content = frame(0, count=3) + frame(2)
     result = scan(walk(content))
