@@ -95,7 +95,7 @@ def test_a_backlog_of_only_erased_messages_ends_without_a_file(harness: BrokerHa
     publish(harness, 1, 2)
     run(harness, section(files), written_up_to(2))
     harness.storage.close()
-    erase(harness.directory, b"plant/a", {}, no_progress)
+    erase(harness.directory, [b"plant/a"], {}, no_progress)
     harness.kill()
     run(harness, section(files), written_up_to(0))
     assert list(files.iterdir()) == []

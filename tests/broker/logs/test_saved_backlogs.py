@@ -148,7 +148,7 @@ def test_an_offline_command_deletes_the_file_and_a_copy_brings_nothing_back(harn
     seal(harness)
     path, data = stop_and_read_hint(harness)
     if command == "erase":
-        erase(harness.directory, b"dev/a", {}, lambda *_: nullcontext(lambda _: None))
+        erase(harness.directory, [b"dev/a"], {}, lambda *_: nullcontext(lambda _: None))
     else:
         compact(harness.directory, ["other"], lambda _: None)
     assert not hints(harness)

@@ -13,7 +13,8 @@ from tests.harness.broker_process import ROOT
 BLOCKS = {
     page.stem: list(map(dedent, blocks))
     for page in sorted((ROOT / "docs").glob("*.md"))
-    if (blocks := re.findall(r"(?s)```yaml\n(?!services:)(.*?)```", page.read_text("utf-8")))  # except Compose files
+    # Except the files of Compose and Kubernetes.
+    if (blocks := re.findall(r"(?s)```yaml\n(?!services:|apiVersion:)(.*?)```", page.read_text("utf-8")))
 }
 
 

@@ -28,7 +28,10 @@ topics:
 
 def test_every_key_arrives_and_is_remembered_for_commands(load, tmp_path):
     settings = load(EVERY_KEY)
-    fields = ("temp", "sensors.t", "float", "°C", 0.5, (-55, 84), -2), ("mode", "mode", "text", None, None, None, None)
+    fields = (
+        ("temp", "sensors.t", "float", "°C", 0.5, (-55, 84), -2, None),
+        ("mode", "mode", "text", None, None, None, None, None),
+    )
     time_keys = "at", "%d.%m.%Y %H:%M", "Europe/Berlin"
     assert settings.broker.description_of("air/x") == (fields, *time_keys, "samples", True, (), False)
     assert load(to_yaml(settings)).broker.descriptions == settings.broker.descriptions
