@@ -245,6 +245,7 @@ READINGS = st.builds(
     st.sampled_from([None, "a", "b"]),
     st.sampled_from(["a", "b", "c", "a/b"]),
     st.sampled_from([Permission.SUBSCRIBE, Permission.REPLAY]),
+    st.sampled_from([None, {}]),
 )
 
 
