@@ -279,6 +279,7 @@ def test_the_settings_in_the_guide_to_bridges_are_valid(tmp_path):
     settings = sorted(
         set(re.findall(r"`(\w+: [^`]+)`", BRIDGES[BRIDGES.index("## Other") : BRIDGES.index("## SD cards")]))
     )
+    settings.remove("send: latest")  # a key of an item
     settings += quoted(BRIDGES, "start: ")
     assert len(settings) > 5
     (entry,) = quoted(BRIDGES, "'#")
