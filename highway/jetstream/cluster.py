@@ -25,7 +25,7 @@ from .streams import Streams
 from .upgrades import ReleasedSteps
 
 COPY_S = 3.0
-_COLLECT_S = 10.0
+_COLLECT_S = 45.0  # with a full store, the answer to "needs" takes seconds of CPU time, and the node may be busy
 _RETRY_S = 0.2
 CLUSTER_BUCKET = "HW_cluster"
 SETTINGS = "settings"
@@ -134,13 +134,22 @@ class NatsCluster(ReleasedSteps):
 
     def collect(self, name: str, argument: object, done: Callable[[list[Any] | None], None]) -> None:
         async def ask() -> None:
-            answers, others = None, self.others()
-            with suppress(StorageError, TimeoutError):
-                async with asyncio.timeout(_COLLECT_S):
-                    answers = await self.ask_each(name, argument, _COLLECT_S)
-            done(answers if others == self.others() else None)
+            others = self.others()
+            asking = asyncio.ensure_future(self._answers_or_none(name, argument))
+            try:
+                while not asking.done() and others == self.others():  # a node that has died would never answer
+                    await asyncio.wait([asking], timeout=_RETRY_S)
+            finally:
+                asking.cancel()
+            done(asking.result() if others == self.others() else None)
 
         self._node.start(ask())
+
+    async def _answers_or_none(self, name: str, argument: object) -> list[Any] | None:
+        with suppress(StorageError, TimeoutError):
+            async with asyncio.timeout(_COLLECT_S):
+                return await self.ask_each(name, argument, _COLLECT_S)
+        return None
 
     def ask_any(self, name: str, argument: object, done: Callable[[bool], None]) -> None:
         async def ask() -> None:
