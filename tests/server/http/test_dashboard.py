@@ -217,7 +217,8 @@ def flip(path: Path) -> None:
 
 def test_attention_list_has_a_damaged_range(tmp_path: Path, show: Callable[..., Page]) -> None:
     port = free_port()
-    process = BrokerProcess(tmp_path, topics=TOPICS, http={"port": port}).start()
+    # A scrub could find the damage before the page has loaded.
+    process = BrokerProcess(tmp_path, topics=TOPICS, http={"port": port}, storage={"scrub_rate": "0B/s"}).start()
     publish_all(process.port, "plant/truck", [os.urandom(300) for _ in range(5000)])
     process.stop()
     (segment,) = (process.data / "logs").glob("plant-*/*.log")
