@@ -16,6 +16,7 @@ from tests.harness.depth import scaled
 FAST, BALANCED, SAFE = Durability
 ENTRIES = ((b"+/fast/#", "fast", FAST), (b"+/safe/#", "safe", SAFE), (b"#", "other", BALANCED))
 CLIENTS = 3
+SPLIT_TURNS = 20  # the turn after these sends the rest; Hypothesis would otherwise try thousands of empty turns
 
 # A message as (topic below the client's own, QoS, RETAIN, user property), or None for a PINGREQ.
 requests = st.lists(
@@ -86,10 +87,14 @@ def check(harness: BrokerHarness, scripts, data) -> None:
     publishers = [Publisher(harness, number, script) for number, script in enumerate(scripts)]
     left = [publisher.stream for publisher in publishers]
     received: dict[str, list[bytes]] = defaultdict(list)
-    while any(left):
+    for turn in range(SPLIT_TURNS + 1):
+        if not any(left):
+            break
         harness.broker.dispatcher.buffer.begin()
         for number, publisher in enumerate(publishers):
-            size = data.draw(st.one_of(st.integers(0, len(left[number])), st.just(len(left[number]))))
+            size = len(left[number])
+            if turn < SPLIT_TURNS:
+                size = data.draw(st.one_of(st.integers(0, size), st.just(size)))
             publisher.peer.feed(left[number][:size])
             left[number] = left[number][size:]
         harness.broker.dispatcher.buffer.end()
