@@ -1,4 +1,4 @@
-"""Print the slowest and the skipped tests of `.ci/run`, from a folder with pytest's JUnit report of each step."""
+"""Print the slowest, skipped and failed tests of `.ci/run`, from a folder with pytest's JUnit report of each step."""
 
 import re
 import sys
@@ -28,6 +28,12 @@ def summary(folder: Path) -> Iterator[str]:
         yield f"Tests skipped for {cause}: {counts.total()}"
         for reason, count in counts.most_common():
             yield f"{count:7}  {reason}"
+
+    # They come last, so that the end of a shortened log has each cause.
+    for test in tests:
+        for failure in (*test.iter("failure"), *test.iter("error")):
+            yield f"Failed after {float(test.get('time')):.1f} s: {test.get('classname')}::{test.get('name'):.120}"
+            yield f"    {' '.join(failure.get('message', '').split()):.400}"
 
 
 if __name__ == "__main__":

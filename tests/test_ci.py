@@ -102,3 +102,13 @@ def test_the_summary_counts_the_tests_that_lack_a_program(tmp_path):
         "Tests skipped for other reasons: 1",
         "1  needs IPv6",
     ]
+
+
+@pytest.mark.slow
+def test_the_summary_ends_with_the_cause_of_each_failure(tmp_path):
+    (tmp_path / "test_a.py").write_text("def test_disk(): raise OSError('no\\nspace')")
+    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "--junitxml=rest.xml"]
+    subprocess.run(command, cwd=tmp_path, env={}, capture_output=True, check=False)
+    *_, name, cause = summary(tmp_path)
+    assert name.endswith(" s: test_a::test_disk")
+    assert cause.strip() == "OSError: no space"
