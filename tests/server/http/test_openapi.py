@@ -6,7 +6,9 @@ from collections.abc import Callable
 
 import pytest
 import schemathesis
-from hypothesis import HealthCheck, given, settings, strategies as st
+from hypothesis import HealthCheck, core, given, settings, strategies as st
+from hypothesis.internal.conjecture import engine
+from hypothesis.strategies._internal import collections
 from jsonschema import Draft202012Validator
 from schemathesis.checks import not_a_server_error
 from schemathesis.specs.openapi.checks import (
@@ -34,6 +36,16 @@ CHECKS = [
 HEADERS = {"Authorization": f"Bearer {'t' * 24}"}
 # Streams that never end.
 NOT_PROBED = ["/api/v1/events"]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _restore_hypothesis():
+    """Schemathesis patches Hypothesis at its first use. Later tests would get larger examples, and not print them."""
+    with pytest.MonkeyPatch.context() as originals:
+        for module in core, engine, collections:
+            originals.setattr(module, "BUFFER_SIZE", module.BUFFER_SIZE)
+        originals.setattr(core, "RepresentationPrinter", core.RepresentationPrinter)
+        yield
 
 
 def test_document_is_served_and_its_schemas_are_schemas(get: Callable[..., Response]) -> None:
