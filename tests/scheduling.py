@@ -8,6 +8,8 @@ from xdist.workermanage import WorkerController
 # These take longest, in `make test` or among the slow tests. If one began late, the other workers would be idle.
 LONGEST = (
     "tests/crash",
+    "tests/server/worn/test_longest_turns.py",
+    "tests/server/http/test_dashboard_clicks.py",
     "tests/broker/model/test_model.py",
     "tests/releases/test_sensors.py",
     "tests/server/http/test_dashboard.py",
@@ -25,6 +27,14 @@ LONGEST = (
     "tests/server/test_login.py",
     "tests/storage/test_backup.py",
     "tests/integration/test_guides.py",
+    "tests/server/http/test_dashboard_pages.py",
+    "tests/benchmarks/test_compare.py",
+    "tests/sinks/test_topic_survey.py",
+    "tests/releases/test_stored.py",
+    "tests/releases/test_details.py",
+    "tests/releases/test_ordered_group_upgrade.py",
+    "tests/jetstream/test_twins.py",
+    "tests/jetstream/test_erasure.py",
 )
 # It only computes, so it uses the core that the last waiting tests leave free.
 LAST = "tests/test_ageing.py"

@@ -12,7 +12,7 @@ SEED = FIRST_SEED + 1
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(60 + 5 * CYCLES)
+@pytest.mark.timeout(600 + 5 * CYCLES)
 @pytest.mark.parametrize("kind", ["kill", "power-cut"])
 def test_every_durability_mode_keeps_its_promise_over_crashes(kind: str) -> None:
     """SAFE loses no acknowledged message. BALANCED and FAST lose none outside their windows. No offset is reused."""

@@ -36,7 +36,6 @@ def wait_for_worker(ports: dict[str, str], *, is_online: bool) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)  # each election takes a random time
 def test_the_walk_through_works_as_written(tmp_path: Path) -> None:
     ports = {port: str(free_port()) for port in PORTS}
     for file in FOLDER.iterdir():

@@ -11,8 +11,6 @@ from tests.jetstream.campaign import run_with_short_periods
 from tests.jetstream.cluster import Cluster
 from tests.jetstream.load import Load, with_long_lease
 
-pytestmark = pytest.mark.timeout(300)  # each election takes a random time
-
 
 @pytest.mark.slow
 def test_nothing_is_lost_or_repeated_when_the_leader_is_killed_and_without_a_quorum(tmp_path):

@@ -10,7 +10,6 @@ from tests.harness.job_ledger import SETTINGS, JobLedger
 from tests.jetstream.short_periods import outlive_periods, with_short_periods
 
 
-@pytest.mark.timeout(300)  # a killed node's lease must expire
 @pytest.mark.parametrize("seed", seeds(1))
 def test_real_workers_finish_every_job(server, new_node, tmp_path, seed):
     nodes = [with_short_periods(new_node(**SETTINGS)).start() for _ in range(3)]

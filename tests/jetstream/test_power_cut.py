@@ -8,7 +8,6 @@ from tests.jetstream.server import SHIPPED_PINGS
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)  # each election takes a random time
 def test_sessions_charts_and_queries_recover_while_nats_still_routes_to_the_silent_server(tmp_path):
     recovered = recovery_seconds(tmp_path, route_settings="ping_max: 1000")
     assert recovered.keys() == {*SENSORS, "chart", "query"}

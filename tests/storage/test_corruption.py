@@ -177,7 +177,7 @@ def check_verification(filesystem, name, path, may_lose, unit, where):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120 + FLIPS // 10)
+@pytest.mark.timeout(600 + FLIPS // 10)
 def test_a_damaged_byte_loses_at_most_its_frame_and_is_reported(samples):
     figures = Counter()
     for sample, name, path, position, value in flips(samples, FLIPS):

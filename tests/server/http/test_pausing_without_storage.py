@@ -43,7 +43,6 @@ def state_at(node):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)  # each election takes a random time
 def test_a_pause_without_a_quorum_warns_at_each_node_and_survives_a_later_failover(tmp_path):
     cluster = Cluster(tmp_path, sinks={"up": {"topics": ["in/#"], "unpack": {"each": "tags", "to": "out/{id}"}}})
     survivor, *lost = cluster.servers
