@@ -13,6 +13,7 @@ from typing import Any
 
 from highway.errors import NodeExpelledError, StorageError
 from highway.storage.interface import Arrival, ClusterMember, Wish
+from highway.tasks import stop_tasks
 
 from .bucket import Bucket
 from .calls import Calls
@@ -133,23 +134,25 @@ class NatsCluster(ReleasedSteps):
         self.handlers[name] = handle
 
     def collect(self, name: str, argument: object, done: Callable[[list[Any] | None], None]) -> None:
+        answers: list[Any] | None = None
+
         async def ask() -> None:
+            nonlocal answers
+            with suppress(StorageError, TimeoutError):
+                async with asyncio.timeout(_COLLECT_S):
+                    answers = await self.ask_each(name, argument, _COLLECT_S)
+
+        async def ask_until_nodes_change() -> None:
             others = self.others()
-            asking = asyncio.ensure_future(self._answers_or_none(name, argument))
+            asking = self._node.tasks.start("ask the nodes", ask())
             try:
                 while not asking.done() and others == self.others():  # a node that has died would never answer
                     await asyncio.wait([asking], timeout=_RETRY_S)
             finally:
-                asking.cancel()
-            done(asking.result() if others == self.others() else None)
+                await stop_tasks(asking)
+            done(answers if others == self.others() else None)
 
-        self._node.start(ask())
-
-    async def _answers_or_none(self, name: str, argument: object) -> list[Any] | None:
-        with suppress(StorageError, TimeoutError):
-            async with asyncio.timeout(_COLLECT_S):
-                return await self.ask_each(name, argument, _COLLECT_S)
-        return None
+        self._node.start(ask_until_nodes_change())
 
     def ask_any(self, name: str, argument: object, done: Callable[[bool], None]) -> None:
         async def ask() -> None:
