@@ -31,6 +31,7 @@ from highway.broker.extensions.bridge_properties import (
 )
 from highway.broker.logs.losses import counts_as_lost
 from highway.broker.message import remaining
+from highway.broker.special_topics import GAP_TOPICS
 from highway.config.forwarders.bridges import BridgeSection, rule_for
 from highway.errors import ProtocolError, StorageError
 from highway.forwarding.forwarder import ForwarderCounters
@@ -278,7 +279,7 @@ class Inbound:
 
         It was queued for a filter that has since been removed, or for another gateway with the same client id.
         """
-        if topic_name.startswith(b"$gap/") or any(matches(rule.topic_filter, topic_name) for rule in self._rules):
+        if topic_name.startswith(GAP_TOPICS) or any(matches(rule.topic_filter, topic_name) for rule in self._rules):
             return
         self._counters.skipped += 1
         if not self._has_warned_of_filter:

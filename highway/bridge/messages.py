@@ -21,11 +21,12 @@ from highway.broker.extensions.bridge_properties import (
     identity,
     split_trail,
 )
-from highway.broker.extensions.bundle import BUNDLE_TOPIC, Bundle, encode_bundle
+from highway.broker.extensions.bundle import Bundle, encode_bundle
 from highway.broker.extensions.generations import Generations
 from highway.broker.extensions.stamps import MAX_PRODUCER_BYTES, Stamp, StampWriter
 from highway.broker.message import Message, expires, remaining, split_publisher
 from highway.broker.publishing.requests import WINDOW, block_producer
+from highway.broker.special_topics import BUNDLE_TOPIC
 from highway.config.forwarders.bridges import BridgeSection, TopicRule, rule_for
 from highway.forwarding.positions import Positions
 from highway.forwarding.readers import RangeReader, SourceReader

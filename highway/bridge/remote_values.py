@@ -16,6 +16,7 @@ from typing import NamedTuple
 from highway.broker.core import Puts
 from highway.broker.extensions.bridge_properties import RESTORING
 from highway.broker.message import expires
+from highway.broker.special_topics import SYS_TOPICS
 from highway.config.forwarders.bridges import TopicRule, rule_for
 from highway.errors import StorageError
 from highway.forwarding.positions import Positions
@@ -141,7 +142,7 @@ class RemoteValues:
         wanted: Puts = [(self._key, b"1")] if self.is_kept else []
         for address, topic_name in self._changed:
             record = self._records[address].get(topic_name)
-            if record is not None and topic_name.startswith(b"$SYS/"):
+            if record is not None and topic_name.startswith(SYS_TOPICS):
                 record = _UNKNOWN  # `$SYS` values keep changing, and an idle gateway must not write to disk
             wanted.append((b"%b\0%b\0%b" % (self._key, address.encode(), topic_name), record))
         self._changed = set()

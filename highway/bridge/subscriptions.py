@@ -16,6 +16,7 @@ from itertools import cycle
 from highway.broker.access.token_bucket import Rate, TokenBucket
 from highway.broker.extensions.bookmarks import BOOKMARK, REFUSED, VISIT, follows_retained
 from highway.broker.logs.losses import counts_as_lost
+from highway.broker.special_topics import GAP_TOPICS
 from highway.config.forwarders.bridges import BridgeSection
 from highway.forwarding.policy import Backoff
 from highway.forwarding.positions import Positions
@@ -42,7 +43,6 @@ from .retained_refresh import RetainedRefresh
 logger = logging.getLogger("highway.bridge")
 
 MAX_CLOSED = 3  # a SUBSCRIBE counts as refused if this many consecutive connections close without its SUBACK
-GAP_TOPICS = b"$gap/"  # on these topics, another Highway reports messages that it deleted before delivering them
 MAX_REMEMBERED_GAPS = 100
 # An idle bridge renews one filter's bookmark at this interval. Resuming at an old bookmark takes a longer search, and
 # overstates `lost`.

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from highway.broker.extensions.bridge_properties import ORIGINAL_TIME
 from highway.broker.extensions.replay_requests import From, FromKind
+from highway.broker.special_topics import SYS_TOPICS
 from highway.broker.topic_tables import TopicCache
 from highway.descriptions import Description
 from highway.mqtt.topics import has_wildcard, matches
@@ -147,7 +148,7 @@ class Selection:
 
 def _is_reading(topic_name: bytes) -> bool:
     """Return False for `$SYS/` topics, where bridges report their connection state instead of readings."""
-    return not topic_name.startswith(b"$SYS/")
+    return not topic_name.startswith(SYS_TOPICS)
 
 
 def _where(messages: Columns, wanted: list[bool]) -> Columns:

@@ -1,8 +1,8 @@
 """The topic on which a gateway tells whether it is connected. With a topic prefix, it is below that prefix."""
 
+from highway.broker.special_topics import BRIDGE_STATES
 from highway.mqtt.topics import matches
 
-from .authorisation import BRIDGE_STATES
 from .topic_prefixes import TopicPrefixes, full_client_id
 
 _BEFORE_NAME, _AFTER_NAME = BRIDGE_STATES.split(b"+")

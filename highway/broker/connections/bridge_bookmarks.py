@@ -24,6 +24,7 @@ from highway.broker.logs.subscription import Subscription
 from highway.broker.sessions import positions
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
+from highway.broker.special_topics import GAP_TOPICS
 from highway.broker.turns import let_others_run
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.foundations.coroutines import answer_to
@@ -180,7 +181,11 @@ class Resumption:
             properties.add_user_property(REFUSED, "1")
         name = self._packet.subscriptions[0].topic_filter  # a bridge sends one SUBSCRIBE for each filter
         subscription = self._reader.subscriptions.get(name)
-        if subscription is None or suback.reason_codes[0] >= ReasonCode.UNSPECIFIED_ERROR or name.startswith(b"$gap/"):
+        if (
+            subscription is None
+            or suback.reason_codes[0] >= ReasonCode.UNSPECIFIED_ERROR
+            or name.startswith(GAP_TOPICS)
+        ):
             return
         bookmark = self._bookmark_of(subscription)
         text = "" if bookmark is None else self._signer.write(bookmark)

@@ -5,11 +5,12 @@ import logging
 from highway.broker.access.authorisation import Undecided
 from highway.broker.access.rates import ClientRates
 from highway.broker.access.topic_prefixes import full_properties
-from highway.broker.extensions.bundle import BUNDLE_TOPIC, Bundle, BundleTooLargeError, decode_bundle
+from highway.broker.extensions.bundle import Bundle, BundleTooLargeError, decode_bundle
 from highway.broker.logs.router import Router
 from highway.broker.publishing.denials import note_refused_in_bundle
 from highway.broker.publishing.dispatcher import Dispatcher
 from highway.broker.publishing.requests import requests_of
+from highway.broker.special_topics import BUNDLE_TOPIC
 from highway.errors import ProtocolError, StorageError
 from highway.foundations.coroutines import wait_for
 from highway.foundations.log_lines import about

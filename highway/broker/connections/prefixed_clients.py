@@ -11,9 +11,9 @@ from functools import partial
 
 from highway.broker.access.topic_prefixes import full_filter, full_properties
 from highway.broker.extensions.bridge_properties import RESTORING
-from highway.broker.extensions.bundle import BUNDLE_TOPIC
 from highway.broker.publishing.denials import Denial, note_denied
 from highway.broker.publishing.requests import Requests
+from highway.broker.special_topics import BUNDLE_TOPIC, FETCH_TOPICS
 from highway.errors import ProtocolError
 from highway.mqtt import (
     V5,
@@ -28,14 +28,12 @@ from highway.mqtt import (
 from .client import Client
 from .publish import Publisher
 
-_FETCH = b"$fetch/"
-
 
 def handle_prefixed(handle: Callable[[Client, Packet], None], client: Client, packet: Packet) -> None:
     """Give a packet its full topics, and pass it to `handle`. No other packet than these three has a topic."""
     prefix = client.topic_prefix
     if isinstance(packet, PublishPacket):
-        if packet.topic_name.startswith(_FETCH):
+        if packet.topic_name.startswith(FETCH_TOPICS):
             packet.topic_name = full_filter(prefix, packet.topic_name)
         elif packet.topic_name != BUNDLE_TOPIC:  # `IncomingBundle` adds the prefix to a bundle's messages
             packet.topic_name = prefix + packet.topic_name
@@ -64,7 +62,7 @@ class PrefixedPublisher(Publisher):
 
     def _check_topic(self, topic_name: bytes) -> bool:
         # With the prefix, even the empty name of a message with a topic alias would be valid.
-        if topic_name and topic_name != BUNDLE_TOPIC and not topic_name.startswith(_FETCH):
+        if topic_name and topic_name != BUNDLE_TOPIC and not topic_name.startswith(FETCH_TOPICS):
             super()._check_topic(self._client.topic_prefix + topic_name)
         return topic_name in self._decoder.known_topics
 

@@ -18,10 +18,10 @@ from highway.broker.logs.feed import Feed
 from highway.broker.logs.router import Router
 from highway.broker.logs.subscription import standard_options
 from highway.broker.mailboxes.mailboxes import mailboxes_of
-from highway.broker.sessions.notices import NOTICE_TOPICS
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.recipient import ANSWER, Recipient
 from highway.broker.sessions.session import Session
+from highway.broker.special_topics import NOTICE_TOPICS
 from highway.errors import ProtocolError, StorageError
 from highway.foundations.coroutines import answer_to, run, wait_for
 from highway.mqtt import ReasonCode, SubackPacket, SubscribePacket, Subscription as Request

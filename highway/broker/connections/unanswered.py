@@ -14,6 +14,7 @@ from typing import Protocol
 from highway.broker.access.authorisation import Permission, Undecided
 from highway.broker.core import Core, serve
 from highway.broker.publishing.requests import requests_of
+from highway.broker.special_topics import FETCH_TOPICS
 from highway.errors import ProtocolError
 from highway.mqtt import V5, PublishPacket, ReasonCode
 
@@ -49,7 +50,7 @@ class UnansweredMessages:
 
         Closes the connection if the message can neither be kept nor refused.
         """
-        if packet.topic_name.startswith(b"$fetch/"):
+        if packet.topic_name.startswith(FETCH_TOPICS):
             return False  # it needs decisions about other topics than its own
         if self._must_refuse(packet):
             self.watch(packet.topic_name)

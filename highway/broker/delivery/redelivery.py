@@ -6,11 +6,12 @@ from highway.broker.logs.loader import READ_RETRY_S
 from highway.broker.logs.subscription import DENIED, NOTHING, DeliveryOptions, without_identifiers
 from highway.broker.message import Message
 from highway.broker.sessions.inflight import MAX_PACKET_ID, RELEASED, SENT_1, SENT_2, Entry
-from highway.broker.sessions.notices import NOTICE_TOPICS, log_of_notice
+from highway.broker.sessions.notices import log_of_notice
 from highway.broker.sessions.online_reader import OnlineReader, online_part
 from highway.broker.sessions.reader import SessionCursor, SessionReader
 from highway.broker.sessions.recipient import Recipient
 from highway.broker.sessions.session import Session
+from highway.broker.special_topics import NOTICE_TOPICS
 from highway.foundations.record_fields import OFFSET, TOPIC
 from highway.mqtt import PubrelPacket
 from highway.storage import FLAG_RETAIN, Durability, Record

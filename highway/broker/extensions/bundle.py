@@ -29,12 +29,12 @@ from typing import NamedTuple
 
 import zstandard
 
+from highway.broker.special_topics import BUNDLE_TOPIC
 from highway.errors import MqttError, ProtocolError
 from highway.foundations.compression import compress, decompressor
 from highway.mqtt import PublishPacket, ReasonCode, check_stored_properties
 from highway.storage import FLAG_RETAIN, MAX_PROPERTIES_BYTES, pick
 
-BUNDLE_TOPIC = b"$bridge"
 MAX_BUNDLE_BYTES = 80 * 1024  # the sender's limit for the topic names, properties and payloads in one bundle
 # The receiver's limit for the size of the messages, and for the decompressed payload.
 MAX_ACCEPTED_BYTES = 2 * MAX_BUNDLE_BYTES

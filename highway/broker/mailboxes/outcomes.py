@@ -7,8 +7,8 @@ from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
 
-from highway.broker.access.authorisation import RECEIPTS
 from highway.broker.core import Core, Puts
+from highway.broker.special_topics import RECEIPTS
 from highway.errors import StorageError
 from highway.foundations.log_lines import about
 from highway.storage import Durability

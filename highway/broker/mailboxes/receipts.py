@@ -10,9 +10,9 @@ from typing import Any
 
 from pydantic_core import to_json
 
-from highway.broker.access.authorisation import RECEIPTS
 from highway.broker.core import Core
 from highway.broker.sessions.waiting_message import WaitingMessage
+from highway.broker.special_topics import RECEIPTS
 from highway.mqtt.properties import decode_properties
 from highway.mqtt.reason_codes import PacketType
 from highway.mqtt.topics import MAX_TOPIC_BYTES

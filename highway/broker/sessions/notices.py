@@ -28,8 +28,6 @@ from .inflight import Inflight
 
 logger = logging.getLogger("highway.broker")
 
-# A subscription to these needs no access rule, because they tell a client only about its other subscriptions.
-NOTICE_TOPICS = (b"$gap/", b"$end/")
 ANY_READER = b"*"  # the source of a gap notice that may be attached to a message of any reader
 # Maximum number of queued notices of each kind for one client. Beyond that, older notices are dropped and counted.
 MAX_NOTICES = 100

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from highway.broker.access.authorisation import CONNECTIONS, RECEIPTS
+from highway.broker.special_topics import CONNECTIONS, RECEIPTS
 from highway.mqtt.topics import intersection
 
 

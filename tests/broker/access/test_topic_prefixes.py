@@ -6,10 +6,11 @@ from dataclasses import replace
 import pytest
 
 from highway.broker.access.authentication import Identity
-from highway.broker.access.authorisation import RESERVED, AclRule, Permission
+from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.access.gateway_states import gateway_of, state_topic_of
 from highway.broker.access.topic_prefixes import TopicPrefixes
 from highway.broker.settings import MailboxPattern
+from highway.broker.special_topics import RESERVED
 from highway.mqtt import PacketType, ReasonCode
 from highway.storage import Durability
 from tests.broker import bundles

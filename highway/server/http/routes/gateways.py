@@ -6,8 +6,8 @@ from typing import Any
 
 from aiohttp import web
 
-from highway.broker.access.authorisation import HEALTH_ALARMS
 from highway.broker.access.gateway_states import gateway_of, state_filters, state_topic_of
+from highway.broker.special_topics import HEALTH_ALARMS
 from highway.foundations.turns import in_turns
 from highway.server.http import models
 from highway.server.http.api import Api
