@@ -106,7 +106,7 @@ def test_a_refused_key_gets_its_line_and_a_remedy(tmp_path, first, second, remed
 
 
 def test_the_conversions_of_the_guide_give_their_results():
-    guide = section((ROOT / "docs/readings.md").read_text("utf-8"), "Convert or calibrate a value")
+    guide = section((ROOT / "docs/payloads.md").read_text("utf-8"), "Convert or calibrate a value")
     rows = re.findall(r"\| `(.+)` \| (\S+) \| (\S+) \|", guide)
     assert len(rows) == 4
     for keys, sent, result in rows:

@@ -52,7 +52,7 @@ def test_bits_apply_before_scale_add_and_valid():
 
 
 def test_the_examples_of_the_guide_give_their_results():
-    guide = section((ROOT / "docs/readings.md").read_text("utf-8"), "Read bits and signed registers")
+    guide = section((ROOT / "docs/payloads.md").read_text("utf-8"), "Read bits and signed registers")
     rows = re.findall(r"\| `(.+)` \| (\S+) \| (\S+) \|", guide)
     assert len(rows) == 4
     for keys, sent, result in rows:
