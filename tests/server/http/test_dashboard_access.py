@@ -128,7 +128,7 @@ def test_the_token_form_stays_at_every_address_and_says_what_is_wrong(visit):
 
 
 def nginx_recipe(start):
-    (recipe,) = re.findall(rf"```nginx\n({start}.*?)```", (ROOT / "docs/access.md").read_text(), re.DOTALL)
+    (recipe,) = re.findall(rf"```nginx\n({start}.*?)```", (ROOT / "docs/http-access.md").read_text(), re.DOTALL)
     return recipe
 
 
