@@ -107,7 +107,8 @@ def test_only_the_guide_to_upgrading_names_earlier_releases() -> None:
     earlier = "|".join(re.escape(number) for number in numbers if number != __version__)
     # An address such as 10.0.1.0 is no release.
     mention = re.compile(
-        rf"(?<![\d.])(?:{earlier})(?!\.?\d)|\b(?:earlier|first|older|previous)\s+release", re.IGNORECASE
+        rf"(?<![\d.])(?:{earlier})(?!\.?\d)|\b(?:earlier|first|older|previous)\s+(?:Highway\s+)?release|\bto\s+a\s+release\s+without\b",
+        re.IGNORECASE,
     )
     allowed = {"upgrading.md", "command-reference.md"}  # a flag exists only for old backups
     pages = [page for page in (ROOT / "README.md", *MANUAL, *ROOT.glob("config/*.yaml")) if page.name not in allowed]
