@@ -1,7 +1,8 @@
 """Sphinx's settings for `make manual`.
 
 The pages stay plain Markdown, so what only a site needs is added here while Sphinx reads them. docs/README.md gives
-the sidebar. The pages beside the code are built too, because the manual links to them, but they aren't searched.
+the sidebar. The pages beside the code are built too, because the manual links to them. Of the packages' pages, the
+search covers only the sections on edge cases, and ranks them below the guides.
 """
 
 import json
@@ -13,13 +14,16 @@ from pathlib import Path
 from docutils import nodes
 from pygments.lexers.special import TextLexer
 from sphinx.application import Sphinx
+from sphinx.builders.html import StandaloneHTMLBuilder
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
 CONTENTS = (ROOT / "docs/README.md").read_text("utf-8")
 CONTENTS_ROW = re.compile(r"^\| \[.+?\]\((\S+?)\.md\) \| (.+) \|$", re.MULTILINE)
 LINK_TARGET = re.compile(r"(?<=\]\()[\w./-]+(?=\))")
-NOT_SEARCHED = ("highway/", "tests/", "CHANGELOG", "docs/README")
+NOT_SEARCHED = ("tests/", "CHANGELOG", "docs/README")
+PACKAGES = "highway/"
+EDGE_CASES = re.compile(r"Edge cases|Rare |Limits$|Limitations$")  # the start of a heading
 # An example that has run leaves secrets and data in its folder, so only its sources are offered.
 EXAMPLE_SOURCE = re.compile(r"(\.(cfg|conf|html|m?js|json|png|py|service|sh|tpl|yaml)|Dockerfile)$")
 LEFT_BY_EXAMPLES = re.compile(r"(node_modules|-data)/")
@@ -95,13 +99,42 @@ def sections_of(document: nodes.document) -> Iterator[dict[str, str]]:
         yield {"anchor": section["ids"][0], "heading": heading, "text": " ".join(" ".join(body).split())}
 
 
+def searched_part(page: str, document: nodes.document) -> nodes.document:
+    """Return a whole guide, or a copy of a package's page with only its title and its sections on edge cases."""
+    if not page.startswith(PACKAGES):
+        return document
+    part = document.deepcopy()
+    top = next(part.findall(nodes.section))
+    top[1:] = list(edge_cases(top))
+    return part
+
+
+def edge_cases(parent: nodes.section) -> Iterator[nodes.section]:
+    """Yield the outermost sections on edge cases below a section."""
+    for section in parent.children:
+        if isinstance(section, nodes.section):
+            yield from [section] if EDGE_CASES.match(section[0].astext()) else edge_cases(section)
+
+
+class ManualBuilder(StandaloneHTMLBuilder):
+    """Sphinx's HTML builder, with an index of only the searched part of each page."""
+
+    def index_page(self, pagename: str, doctree: nodes.document, title: str) -> None:
+        """Add a page to the search index."""
+        super().index_page(pagename, searched_part(pagename, doctree), title)
+
+
 def add_ranking(app: Sphinx, page: str, *_: object) -> None:
     """Give the search page its ranking, and the texts that the ranking needs."""
     if page != "search":
         return
     questions = {f"docs/{name}": question for name, question in CONTENTS_ROW.findall(CONTENTS)}
     pages = {
-        name: {"question": questions.get(name, ""), "sections": list(sections_of(app.env.get_doctree(name)))}
+        name: {
+            "question": questions.get(name, ""),
+            "isPackage": name.startswith(PACKAGES),
+            "sections": list(sections_of(searched_part(name, app.env.get_doctree(name)))),
+        }
         for name in sorted(app.env.found_docs)
         if not name.startswith(NOT_SEARCHED)
     }
@@ -118,6 +151,7 @@ def add_index_page(app: Sphinx, error: Exception | None) -> None:
 
 def setup(app: Sphinx) -> None:
     """Register the hooks; Sphinx calls this."""
+    app.add_builder(ManualBuilder, override=True)
     app.add_lexer("sql", TextLexer)  # Pygments fails on the macros in Grafana's queries
     app.connect("source-read", adapt_page)
     app.connect("html-page-context", add_ranking)

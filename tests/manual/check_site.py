@@ -53,7 +53,9 @@ def search(tab, query):
         ("ssl", "access"),
         ("how long are messages kept", "concepts"),
         ("postgres", "sinks"),
-        ("run time per shift", "readings"),
+        ("run time per shift", "dashboard"),
+        ("audit log", "http-access"),
+        ("production checklist", "security"),
         ("fault word", "devices"),
         ("sessions reset", "command-reference"),
         ("segment_bytes", "configuration"),
@@ -63,10 +65,20 @@ def test_the_right_page_is_among_the_first_three_results(tab, query, page):
     assert f"docs/{page}" in search(tab, query)[:3]
 
 
-def test_the_pages_beside_the_code_are_not_searched(tab):
-    found = search(tab, "journal")
-    assert found
-    assert [page for page in found if page.startswith(("highway/", "tests/"))] == []
+def test_the_edge_cases_of_a_package_are_found(tab):
+    assert "highway/server/README" in search(tab, "lone CONNECT")[:3]
+
+
+def test_the_design_notes_of_a_package_are_not_searched(tab):
+    assert "TopicSection" in (ROOT / "highway/broker/README.md").read_text("utf-8")
+    assert search(tab, "TopicSection") == []
+
+
+def test_the_packages_follow_the_guides_and_the_pages_of_tests_are_not_searched(tab):
+    folders = [page.partition("/")[0] for page in search(tab, "journal")]
+    assert "highway" not in folders[:5]
+    assert "highway" in folders
+    assert "tests" not in folders
 
 
 @pytest.mark.parametrize("page", ["index", "docs/configuration", "docs/command-reference", "docs/workers"])
