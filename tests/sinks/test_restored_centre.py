@@ -1,4 +1,4 @@
-"""The steps of "After a restore of a centre" in docs/sinks.md, with its own statements."""
+"""The steps of "After restoring the central broker" in docs/sinks.md, with its own statements."""
 
 import re
 import shutil
