@@ -130,7 +130,7 @@ def test_the_guide_to_sinks_writes_to_postgresql(site, monkeypatch):
         type_secret(site, "db.password", "secret")
         run("highway reload")
         (send, _), (select, shown) = commands_of(*blocks(text, "console"))
-        run(send)
+        run(f"{send} -p {site.port}")  # another broker may be listening on the default port
         wait_until(lambda: re.search(r"acknowledged +1\n", run("highway sink show warehouse")), every=0.2)
         assert [line.rstrip() for line in site.terminal.run(select).rstrip().splitlines()] == shown
         for start in ("pause", "resume", "retry", "show", "list"):
