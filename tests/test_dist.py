@@ -17,6 +17,8 @@ from packaging.requirements import Requirement
 from highway import __version__, speedups
 from highway.speedups.compiler import missing_tool
 from tests.harness.broker_process import ROOT, BrokerProcess
+from tests.harness.demo_process import running_demo
+from tests.harness.network_site import follow_printed_steps
 
 TEST_PACKAGES = Path(sysconfig.get_path("purelib"))
 
@@ -96,3 +98,16 @@ def test_the_installed_broker_serves_clients(installed: Path, tmp_path: Path) ->
     broker.environment = {"PYTHONPATH": ""}  # not the modules of this folder
     with broker, broker.client("reader") as reader:
         reader.ping()
+
+
+def test_the_installed_demo_needs_no_extra(installed: Path, tmp_path: Path) -> None:
+    with running_demo(tmp_path, python=installed / "python", variables={"PYTHONPATH": ""}) as demo:
+        demo.wait_for("command: #3")
+        assert demo.stop() == 0
+
+
+def test_the_installed_command_writes_a_site_for_the_network(
+    installed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", "")
+    follow_printed_steps(tmp_path / "site", program=[installed / "highway"])

@@ -91,7 +91,8 @@ def _access_summary(settings: Settings) -> str:
         users = {user for passwords in auth.password_files.values() for user in passwords.hashes}
         # Stored users can't be counted, because the storage isn't open yet.
         stored = "" if auth.passwords is None else " and any stored users"
-        known.append(f"{counted(len(users), 'user')} with a password{stored}")
+        with_password = f"{counted(len(users), 'user')} with a password{stored}"
+        known.append("stored users" if stored and not users else with_password)
     if auth.tokens is not None:
         known.append(f"clients with a token of {auth.tokens.issuer}")
     if auth.plugins:

@@ -35,6 +35,7 @@ WITHOUT_CONFIGURATION = {
     "completion",
     "config init",
     "config schema",
+    "demo",
     "import mosquitto",
 }
 WITHOUT_LIST = {"acl", "backup", "bench", "config", "import"}

@@ -43,7 +43,7 @@ def test_without_a_file_the_defaults_apply(highway, served, tmp_path):
 def test_the_start_does_not_say_that_nobody_may_connect_if_stored_users_may(highway, served, tmp_path):
     (tmp_path / "passwd").touch(0o600)
     (tmp_path / "c.yaml").write_text("auth: {password_file: passwd}\n")
-    assert "only 0 users with a password and any stored users may connect" in highway("serve", "-c", "c.yaml").err
+    assert "only stored users may connect" in highway("serve", "-c", "c.yaml").err
 
 
 def test_options_override_the_file(highway, served, tmp_path):

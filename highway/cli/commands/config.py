@@ -11,6 +11,7 @@ from highway.broker.history_logs import is_history_log
 from highway.cli.clients.admin_socket import ask
 from highway.cli.commands.reload import explaining_permissions, print_plan
 from highway.cli.console.exits import CommandError, Exit
+from highway.cli.console.host_names import parse_host
 from highway.cli.console.nouns import Noun
 from highway.cli.console.output import json_option, print_object, remark, wants_json
 from highway.cli.console.terminal import print_data, say
@@ -85,7 +86,7 @@ def check(file: Path | None, config_file: Path | None) -> int:
             remark(f"{hint}; set it only if its devices also send at regular times" if entry.only_changes else hint)
     http = settings.file.http
     if http is not None and http.tokens and http.tls is None and not is_loopback(http.bind):
-        remedy = 'set `http.tls`, as in "HTTPS" in docs/access.md'
+        remedy = 'set `http.tls`, as in "HTTPS" in docs/http-access.md'
         remark(f"hint: the HTTP port is unencrypted, so others on the network can read the tokens; {remedy}")
     addresses = ", ".join(item.address for item in settings.file.listeners.values())
     logs = ", ".join(log.name for log in settings.logs if not is_history_log(log.name))
@@ -175,14 +176,59 @@ def schema(*, topics: bool) -> None:
     print_data(json.dumps(topics_json_schema() if topics else json_schema(), indent=2))
 
 
+def _parse_hosts(_context: click.Context, _: click.Parameter, values: tuple[str, ...]) -> list[str]:
+    texts = [text for value in values for text in value.replace(",", " ").split() or [value]]
+    try:
+        return list(dict.fromkeys(map(parse_host, texts)))
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+def _is_another_host(directory: Path, hosts: list[str]) -> bool:
+    """Return whether DIRECTORY seems to be the second name in `--network broker.example 192.0.2.10`."""
+    try:
+        host = parse_host(str(directory))
+    except ValueError:
+        return False
+    return ("." in host or ":" in host) and host not in hosts and not directory.exists()
+
+
 @config.command()
 @click.argument("directory", default=".", type=click.Path(path_type=Path, file_okay=False))
 @click.option("--force", is_flag=True, help="Overwrite existing files.")
-def init(directory: Path, *, force: bool) -> None:
-    """Write highway.yaml and topics.yaml to DIRECTORY, with comments on every key, and their schemas for editors."""
+@click.option(
+    "--network",
+    "hosts",
+    multiple=True,
+    metavar="NAME",
+    callback=_parse_hosts,
+    help="Open the broker to devices, which reach it by this host name or IP address. Can be repeated.",
+)
+@click.option("--https", is_flag=True, help="With --network: open the dashboard to the network too, with HTTPS.")
+def init(directory: Path, hosts: list[str], *, force: bool, https: bool) -> None:
+    """Write highway.yaml and topics.yaml to DIRECTORY, with comments on every key, and their schemas for editors.
+
+    With --network, also write a self-signed ECDSA certificate, three users, a token for the dashboard, and
+    conf.d/network.yaml with access rules and a TLS listener on port 8883. The command then prints the passwords and the
+    next commands. It keeps an existing highway.yaml, such as the package's in /etc/highway, and overwrites nothing.
+
+    Exit code 6 when a file exists or, with --network, when the broker already has logins or a network listener.
+    """
+    if https and not hosts:
+        raise click.UsageError("--https needs --network NAME, which creates the certificate")
+    if force and hosts:
+        raise click.UsageError("--network never overwrites keys or passwords, so leave out --force")
+    if hosts and _is_another_host(directory, hosts):
+        advice = f"write --network {directory} or, if it is a new folder, give its absolute path"
+        raise click.UsageError(f"the DIRECTORY {directory} looks like a host; {advice}")
     texts = {name: shipped_text(name) for name in ("highway.yaml", "topics.yaml")}
     texts["highway.schema.json"] = json.dumps(json_schema(), indent=2) + "\n"
     texts["topics.schema.json"] = json.dumps(topics_json_schema(), indent=2) + "\n"
+    if hosts:
+        from highway.cli.steps.network_site import write_network_site  # noqa: PLC0415  slow to import
+
+        write_network_site(directory, hosts, texts, https=https)
+        return
     present = [name for name in texts if (directory / name).exists()]
     if present and not force:
         text = f"{directory} already has {', '.join(present)}; --force overwrites them"

@@ -23,3 +23,16 @@ def _interrupt(number: int, _frame: FrameType | None) -> None:
     # A second signal would interrupt the deletion. Both the shell and the kernel send SIGHUP when a terminal closes.
     signal.signal(number, signal.SIG_IGN)
     raise KeyboardInterrupt
+
+
+@contextmanager
+def noting_stop_signals() -> Iterator[list[int]]:
+    """Collect Ctrl-C, SIGTERM and SIGHUP in a list that the command polls, so that none interrupts its cleanup."""
+    received: list[int] = []
+    with ExitStack() as stack:
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            is_under_nohup = number == signal.SIGHUP and signal.getsignal(number) == signal.SIG_IGN
+            if not is_under_nohup:
+                earlier = signal.signal(number, lambda arrived, _frame: received.append(arrived))
+                stack.callback(signal.signal, number, earlier)
+        yield received

@@ -88,6 +88,11 @@ def permissions_of(broker: Installed) -> ServicePermissions | None:
     )
 
 
+def has_unit(broker: Installed) -> bool:
+    """Return whether systemd runs a broker. A container has the same paths, but no unit."""
+    return bool(_read_unit(broker))
+
+
 def group_name(gid: int) -> str:
     """Return the name of a group, or its number if it has none."""
     with suppress(KeyError):

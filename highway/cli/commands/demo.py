@@ -1,0 +1,62 @@
+"""`highway demo`: a temporary broker with a simulated site."""
+
+import time
+from contextlib import closing
+
+import click
+
+from highway.cli.console.own_command import own_command
+from highway.cli.console.terminal import say, say_lines
+from highway.cli.demo.fleet import COMMAND_TOPIC, Fleet
+from highway.cli.demo.sensors import SLEEPER
+from highway.cli.demo.site import demo_broker
+from highway.cli.installation.interruptions import noting_stop_signals
+from highway.embedding import Broker
+
+_STEP_S = 1.0
+_STEPS_PER_REMINDER = 60  # by then, the dashboard's address has scrolled off a small terminal
+
+
+@click.command()
+def demo() -> None:
+    """Run a temporary broker with simulated sensors, until Ctrl-C.
+
+    The dashboard shows a week of readings, live readings and alarms. One sensor goes offline again and again, and the
+    terminal shows how it gets the commands that it missed.
+
+    The broker listens on 127.0.0.1 without passwords, on ports 1883 and 8080 or, if those are taken, on free ports. It
+    ignores your configuration and data. Its own files are in a temporary folder, which it deletes when it stops.
+    """
+    start_s = int(time.time())
+    with noting_stop_signals() as stop_signals:
+        say("Starting the demo. All of its sensors, readings and alarms are simulated.")
+        with demo_broker(start_s) as broker, closing(Fleet(broker.port, start_s, _report)) as fleet:
+            fleet.start()
+            say_lines(_invitation(broker))
+            say("The demo is ready. Ctrl-C stops it, and deletes its files.")
+            steps = 0
+            while not stop_signals:
+                fleet.step()
+                time.sleep(_STEP_S)
+                steps += 1
+                if steps % _STEPS_PER_REMINDER == 0:
+                    say_lines(_invitation(broker))
+        say_lines("\nThe demo has stopped, and its files are deleted.")
+
+
+def _invitation(broker: Broker) -> str:
+    port = str(broker.port)
+    return f"""
+  Dashboard  {broker.http_url}/#/sensors
+  MQTT       {broker.host}:{port}
+  Files      {broker.data_dir.parent}
+
+In another terminal, send a command to the simulated sensor {SLEEPER.name}, even while it is offline:
+  {own_command("pub", "-p", port, "-t", COMMAND_TOPIC, "-m", "water the plants")}
+Or replay a freezer's last two hours, followed by its live readings:
+  {own_command("sub", "-p", port, "-t", "freezer/kitchen", "--from", "2h")}
+"""
+
+
+def _report(event: str) -> None:
+    say(f"{time.strftime('%H:%M:%S')}  {event}")

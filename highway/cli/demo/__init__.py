@@ -1,0 +1,1 @@
+"""The simulated site of `highway demo`, which the screenshots also show."""

@@ -1,0 +1,143 @@
+"""The demo's devices, which are ordinary MQTT clients. All that they report has really crossed a connection."""
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+
+from highway.cli.clients.mqtt_client import CommandClient, ConnectOptions
+from highway.cli.console.exits import CommandError
+from highway.cli.demo.sensors import SENSORS, SLEEPER, Moment, Sensor
+from highway.cli.demo.site import RECENT_TIMES_S
+
+COMMAND_TOPIC = f"commands/{SLEEPER.name}"
+
+# A cycle starts when the sleeper goes offline. A step takes about a second.
+CYCLE_STEPS = 20
+_COMMAND_STEPS = (2, 4, 6)
+_WAKE_STEP = 10
+_STEPS_PER_READING = 5
+_POLL_S = 0.01
+_CATCH_UP_S = 1.0  # what arrives within this time after a reconnect is shown as missed
+_MAX_SHOWN_BYTES = 200
+
+
+class _Device:
+    """A client that connects on demand, and outlasts a ban or a disconnect from the dashboard."""
+
+    def __init__(self, name: str, port: int, report: Callable[[str], None], *, subscription: str = "") -> None:
+        self._options = ConnectOptions("127.0.0.1", port, None, None, name)
+        self._report = report
+        self._subscription = subscription
+        self._client: CommandClient | None = None
+        self._connection = ExitStack()
+        self._last_failure = ""
+
+    @property
+    def is_online(self) -> bool:
+        return self._client is not None
+
+    def publish(self, topic: str, payloads: Iterable[bytes]) -> bool:
+        """Publish with QoS 1, and return whether the broker has accepted all payloads."""
+        with self._reporting_failure():
+            client = self._client or self._connect()
+            for payload in payloads:
+                client.publish(topic, payload, qos=1, retain=False)
+            client.settle()
+            if client.refusal:
+                raise CommandError(f"the broker refused a message: {client.refusal}")
+            self._last_failure = ""
+        return self.is_online
+
+    def receive(self, within_s: float) -> Iterator[bytes]:
+        """Yield the payloads that arrive within some seconds, if the device is online."""
+        if self._client is not None:
+            with self._reporting_failure():
+                for message in self._client.messages(within_s):
+                    yield message.payload
+
+    def disconnect(self) -> None:
+        self._client = None
+        self._connection.close()
+
+    def _connect(self) -> CommandClient:
+        client = CommandClient(self._options, clean_session=not self._subscription)
+        self._client = self._connection.enter_context(client)
+        if self._subscription:
+            client.request(self._subscription, qos=1)
+        return client
+
+    @contextmanager
+    def _reporting_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except CommandError as error:
+            self.disconnect()
+            if error.message != self._last_failure:
+                self._report(f"{self._options.client_id}: {error.message}")
+            self._last_failure = error.message
+
+
+class Fleet:
+    """The working sensors, and a controller that sends commands to the sleeper while it is offline."""
+
+    def __init__(self, port: int, start_s: int, report: Callable[[str], None]) -> None:
+        self._start_s = start_s
+        self._report = report
+        self._sleeper = _Device(SLEEPER.name, port, report, subscription=COMMAND_TOPIC)
+        self._controller = _Device("controller", port, report)
+        self._devices = {
+            sensor: self._sleeper if sensor is SLEEPER else _Device(sensor.name, port, report)
+            for sensor in SENSORS
+            if sensor.fails_at_s > 0
+        }
+        self._steps = 0
+        self._commands = 0
+
+    def start(self) -> None:
+        """Connect the sensors, and publish their recent readings."""
+        moments = [Moment(self._start_s, elapsed_s) for elapsed_s in (*RECENT_TIMES_S, 0)]
+        for sensor, device in self._devices.items():
+            device.publish(sensor.topic, map(sensor.reading, moments))
+
+    def step(self) -> None:
+        """Do what is due in the next second."""
+        step = self._steps % CYCLE_STEPS
+        self._steps += 1
+        for payload in self._sleeper.receive(_POLL_S):
+            self._report(f"{SLEEPER.name} gets a live command: {_shown(payload)}")
+        if step == 0 and self._sleeper.is_online:
+            self._sleeper.disconnect()
+            self._report(f"{SLEEPER.name} goes offline for {_WAKE_STEP} seconds")
+        elif step in _COMMAND_STEPS:
+            self._send_command()
+        elif step == _WAKE_STEP:
+            self._wake()
+        if self._steps % _STEPS_PER_READING == 0:
+            for sensor in self._devices:
+                if sensor is not SLEEPER:
+                    self._publish_reading(sensor)
+
+    def close(self) -> None:
+        for device in (self._controller, *self._devices.values()):
+            device.disconnect()
+
+    def _publish_reading(self, sensor: Sensor) -> bool:
+        now = Moment(self._start_s, int(time.time()) - self._start_s)
+        return self._devices[sensor].publish(sensor.topic, [sensor.reading(now)])
+
+    def _send_command(self) -> None:
+        self._commands += 1
+        command = f"#{self._commands} {'open' if self._commands % 2 else 'close'} the vent"
+        if self._controller.publish(COMMAND_TOPIC, [command.encode()]):
+            self._report(f"  the controller sends: {command}")
+
+    def _wake(self) -> None:
+        if self._publish_reading(SLEEPER):
+            self._report(f"{SLEEPER.name} is back online")
+        for payload in self._sleeper.receive(_CATCH_UP_S):
+            self._report(f"  {SLEEPER.name} gets a missed command: {_shown(payload)}")
+
+
+def _shown(payload: bytes) -> str:
+    text = payload[:_MAX_SHOWN_BYTES].decode(errors="replace")
+    return f"{text}..." if len(payload) > _MAX_SHOWN_BYTES else text
