@@ -23,9 +23,9 @@ from tests.sinks.kafka.conftest import empty_kafka, kafka  # noqa: F401  fixture
 from tests.sinks.mail_server import IGNORE_PGPY, MailServer
 from tests.sinks.servers import WebServer
 
-BRIDGES, GATEWAYS, GETTING_STARTED, MOVING_IN, QUERIES, SINKS = (
+ACCESS, BRIDGES, GATEWAYS, MOVING_IN, QUERIES, SINKS = (
     (ROOT / "docs" / f"{name}.md").read_text("utf-8")
-    for name in ("bridges", "gateways", "getting-started", "from-mosquitto", "queries", "sinks")
+    for name in ("access", "bridges", "gateways", "from-mosquitto", "queries", "sinks")
 )
 READING = b'{"speed_kmh": 82.5, "site": "north"}'
 
@@ -232,7 +232,7 @@ def test_the_guide_to_bridges_finds_a_reading_and_steers_the_bridge(tmp_path):
     for name in ("centre", "gateway"):
         (tmp_path / name).mkdir()
     rules = yaml.safe_load(blocks(GATEWAYS, "yaml")[0])
-    network = yaml.safe_load(blocks(GETTING_STARTED, "yaml")[0])["auth"]
+    network = yaml.safe_load(blocks(section(ACCESS, "Set up a site by hand"), "yaml")[0])["auth"]
     network["acl"] += rules["auth"]["acl"]
     centre = BrokerProcess(tmp_path / "centre", topics=rules["topics"], auth=network)
     for user in ("site7", "office"):

@@ -8,7 +8,7 @@ import pytest
 
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
-from tests.harness.guides import blocks, section
+from tests.harness.guides import blocks, commands_of, section
 from tests.harness.timing import PATIENCE_S
 from tests.integration.page_terminal import Terminal
 
@@ -46,24 +46,24 @@ def test_the_guide_to_access_makes_users_and_locks_one_out(tmp_path):
         (tmp_path / "secrets.csv").write_text(f"user,secret\nprobe-8,{secrets['sensor-8']}\n")
         terminal.run("users set")
         assert may_log_in("probe-8", secrets["sensor-8"])
-    serve_https(terminal)
     for part in (">> keys", "--psk-identity"):  # test_preshared_keys.py runs these, on a newer Python
         terminal.take(part)
-    assert terminal.programs_left() == set()
+    by_hand = "".join(blocks(section(terminal.page, "Set up a site by hand"), "console"))
+    assert terminal.waiting == list(commands_of(by_hand))  # test_guides.py runs these
 
 
-def serve_https(terminal):
-    """Follow the section on HTTPS, with the certificate of Getting started."""
-    start = Terminal("getting-started.md", terminal.folder / "start")
-    start.folder = terminal.folder
-    start.waiting = [(command.removeprefix("sudo "), shown) for command, shown in start.waiting]
-    start.run("openssl req")
+@pytest.mark.usefixtures("curl")
+def test_the_guide_to_http_access_serves_https_with_the_files_of_getting_started(tmp_path):
+    terminal = Terminal("http-access.md", tmp_path)
+    assert highway("config", "init", tmp_path, "--network", "broker.example").code == 0
+    terminal.environment |= {"HIGHWAY__LISTENERS__SECURE__BIND": "127.0.0.1", "HIGHWAY__LISTENERS__SECURE__PORT": "0"}
     (terminal.folder / "conf.d" / "https.yaml").write_text(blocks(section(terminal.page, "HTTPS"), "yaml")[0])
     terminal.environment["HIGHWAY__HTTP__BIND"] = "127.0.0.1"
     terminal.run("config check")
     terminal.take("systemctl restart")
     with terminal.running("highway serve -c highway.yaml"):
         terminal.run("curl --cacert")
+    assert terminal.programs_left() == set()
 
 
 def test_the_guide_to_other_brokers_converts_users_and_rules(tmp_path):

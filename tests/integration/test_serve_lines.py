@@ -141,6 +141,14 @@ def initialised(machine, file="highway.yaml"):
     return Expected(file, str(Path(file).with_name("highway-data")))
 
 
+def network_site(machine):
+    machine.move_default_ports()
+    machine.variables["HIGHWAY__LISTENERS__SECURE__BIND"] = "127.0.0.1"
+    machine.variables["HIGHWAY__LISTENERS__SECURE__PORT"] = str(machine.ports[8883])
+    output_of("config", "init", machine.folder, "--network", "broker.example")
+    return Expected("highway.yaml", "highway-data", is_open=False)
+
+
 def installed(machine):
     return initialised(machine, "/etc/highway/highway.yaml")
 
@@ -229,8 +237,9 @@ CASES = {
         partial(imported, folder="/mosquitto/data/highway"),
         partial(imported, folder="/srv/highway"),
     ],
+    "docs/getting-started.md": [network_site],
     "docs/history.md": [restarted],
-    "docs/installing.md": [initialised],
+    "docs/installing.md": [network_site],
     "docs/operations.md": [partial(restored, original=installed, data="/srv/trial")],
     "docs/tenants.md": [tenants],
     "docs/tokens.md": [web_app],

@@ -64,7 +64,7 @@ _USERS_NOTE = (
 )
 _SINKS_NOTE = (
     "note: if gateways send their readings since the backup again, sinks write them twice. "
-    'Before you start the broker, see "After a restore of a centre" in docs/sinks.md.'
+    'Before you start the broker, see "After restoring the central broker" in docs/sinks.md.'
 )
 _COMMANDS_NOTE = (
     "note: the backup has {}. Each that hasn't expired is sent again, even if its device has run it since. "
