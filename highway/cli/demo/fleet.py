@@ -53,7 +53,7 @@ class _Device:
         if self._client is not None:
             with self._reporting_failure():
                 for message in self._client.messages(within_s):
-                    yield message.payload
+                    yield bytes(message.payload)
 
     def disconnect(self) -> None:
         self._client = None

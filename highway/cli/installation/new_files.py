@@ -37,6 +37,9 @@ class NewFiles:
         """Create a private file, or fill an empty one, such as the package's password file."""
         if is_empty_file(path):
             fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW)
+            before = os.fstat(fd)
+            self._undo.callback(path.chmod, stat.S_IMODE(before.st_mode))
+            self._undo.callback(os.chown, path, _UNCHANGED, before.st_gid)
             self._undo.callback(os.truncate, path, 0)
         else:
             fd = self._create(path)

@@ -19,9 +19,13 @@ from highway.cli.installation.service_permissions import has_unit, permissions_o
 from highway.cli.steps.self_signed import create_certificate
 from highway.config import Source
 from highway.config.auth.passwords import generate_secret
+from highway.config.files.text_files import TextFileError, read_text
 from highway.config.files.units import is_loopback
+from highway.config.files.yaml_loader import load_yaml
 from highway.config.schema import ConfigFile
-from highway.foundations.installed import Installed, installed_broker, installed_brokers, installed_with
+from highway.config.sources import MAX_FILE_BYTES
+from highway.errors import ConfigError
+from highway.foundations.installed import Installed, installed_broker, installed_with
 
 _MAIN_FILE = "highway.yaml"
 _DROP_IN = "conf.d/network.yaml"
@@ -47,7 +51,7 @@ _ACCESS = """\
 auth:
   anonymous: false
   password_file: passwd # to add a device: highway users generate NAME
-  acl: # a client may do only what a rule allows; %u is its user name. Adapt the first two rules to your topics.
+  acl: # a client may do only what a rule allows; %u is its user name. Add rules like these for your own topics.
     - {allow: publish, topic: "greenhouse/%u/#"}
     - {allow: subscribe, topic: "commands/%u/#"}
     - {allow: [subscribe, replay], user: office, topic: "#"}
@@ -68,7 +72,7 @@ def write_network_site(folder: Path, hosts: Sequence[str], base_files: Mapping[s
     """
     source = Source(folder / _MAIN_FILE)
     service = installed_with(folder / _MAIN_FILE)
-    _check_folder(folder, service)
+    _check_folder(folder)
     is_new = not os.path.lexists(folder / _MAIN_FILE)
     missing = [name for name in base_files if is_new and not os.path.lexists(folder / name)]
     with adding_files(_reader_gid(folder, service)) as files:
@@ -85,7 +89,7 @@ def write_network_site(folder: Path, hosts: Sequence[str], base_files: Mapping[s
         files.add_secret(folder / "passwd", "".join(f"{name}:{hashed}\n" for name, (_, hashed) in users.items()))
         files.add_secret(folder / "http-token", f"{token}\n")
         files.add(folder / _DROP_IN, _drop_in(hosts, https=https))  # last, because a broker may be watching conf.d
-        written = load_for_service(source).file
+        written = _load_written(source)
 
         # Print within the block, because the site is useless without its secrets.
         say(f"wrote {', '.join([*missing, *_OWN_FILES])} to {folder.absolute()}")
@@ -97,18 +101,42 @@ def write_network_site(folder: Path, hosts: Sequence[str], base_files: Mapping[s
 
 
 def _refusal(fault: str) -> CommandError:
-    advice = 'name an empty folder, or follow "Set up a site by hand" in docs/access.md'
-    return CommandError(f"{fault}; nothing was changed: {advice}", Exit.REFUSED)
+    guides = '"Set up a site by hand" in docs/access.md, and "HTTPS" in docs/http-access.md'
+    advice = f"For a new site, name an empty folder. To extend this one, see {guides}"
+    return CommandError(f"{fault}; nothing was changed. {advice}", Exit.REFUSED)
 
 
-def _check_folder(folder: Path, service: Installed | None) -> None:
+def _check_folder(folder: Path) -> None:
     present = [name for name in _OWN_FILES if os.path.lexists(folder / name)]
     if is_empty_file(folder / "passwd"):
         present.remove("passwd")
     if present:
         raise _refusal(f"{folder.absolute()} already has {', '.join(present)}")
-    if service is not None and (others := [one.unit for one in installed_brokers() if one != service]):
-        raise _refusal(f"{folder / _DROP_IN} would also apply to {', '.join(others)}")
+    main = (folder / _MAIN_FILE).resolve()
+    others = [path.name for path in sorted(folder.glob("*.y*ml")) if path.resolve() != main and _is_configuration(path)]
+    if others:
+        raise _refusal(f"{folder / _DROP_IN} would also apply to a broker that runs with {' or '.join(others)}")
+
+
+def _is_configuration(path: Path) -> bool:
+    """Return whether a YAML file is a broker's main file, rather than a list of topics or another program's file."""
+    try:
+        keys = load_yaml(read_text(path, MAX_FILE_BYTES), str(path)).value
+    except TextFileError:
+        return False
+    return isinstance(keys, dict) and bool(keys) and keys.keys() <= ConfigFile.model_fields.keys()
+
+
+def _load_written(source: Source) -> ConfigFile:
+    """Return the merged configuration. Raises CommandError if other settings undo the new ones."""
+    try:
+        file = load_for_service(source).file
+    except ConfigError as error:
+        raise _refusal(f"{_DROP_IN} doesn't work with the existing settings ({error.problems[0]})") from error
+    if file.auth.anonymous or file.http is None:
+        key = "auth.anonymous" if file.auth.anonymous else "http"
+        raise _refusal(f"a later file in conf.d, or the environment, would override `{key}` of {_DROP_IN}")
+    return file
 
 
 def _conflicting_keys(file: ConfigFile) -> Iterator[str]:
@@ -117,9 +145,11 @@ def _conflicting_keys(file: ConfigFile) -> Iterator[str]:
         is_taken = name in ("secure", "secure-ipv6") or listener.port == _TLS_PORT
         if is_taken or listener.is_open or listener.auth or listener.tls or listener.psk or listener.proxy:
             yield f"listeners.{name}"
-    for key in ("password_file", "acl", "jwt", "backend", "plugins"):
-        if getattr(file.auth, key):
+    for key in ("password_file", "acl", "jwt", "backend"):
+        if getattr(file.auth, key) is not None:
             yield f"auth.{key}"
+    if file.auth.plugins:
+        yield "auth.plugins"
     if file.http is not None and (file.http.token or file.http.tls or not is_loopback(file.http.bind)):
         yield "http"
 
@@ -180,11 +210,11 @@ def _print_first_use(folder: Path, file: ConfigFile, hosts: Sequence[str], token
     publish = own_command("pub", *connection, "-t", "greenhouse/north", "-m", '{"temp": 21.5}')
     say("2. In another terminal, publish a reading over TLS. The command asks for the password of north:")
     say(f"     {publish}")
-    if file.http is not None:
-        scheme, host = ("http", file.http.bind) if file.http.tls is None else ("https", hosts[0])
-        url = f"{scheme}://{f'[{host}]' if _is_ipv6(host) else host}:{file.http.port}/#/sensors"
-        say(f"3. Open {url} and click the sensor. Log in with this token, which is in http-token:")
-        say(f"     {token}")
+    assert file.http is not None
+    scheme, host = ("http", file.http.bind) if file.http.tls is None else ("https", hosts[0])
+    url = f"{scheme}://{f'[{host}]' if _is_ipv6(host) else host}:{file.http.port}/#/sensors"
+    say(f"3. Open {url} and click the sensor. Log in with this token, which is in http-token:")
+    say(f"     {token}")
     say("")
     say(f"Devices connect to {' or '.join(hosts)} on port {port}, with server.pem as their CA certificate.")
     say(f"Each may publish only on greenhouse/USER and its subtopics. For other topics, edit {_DROP_IN}.")

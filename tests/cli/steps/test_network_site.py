@@ -136,9 +136,10 @@ def test_no_file_is_overwritten(name, is_link, highway, tmp_path):
     [
         ("highway.yaml", "memory_budget: 8MiB"),
         ("highway.yaml", (ROOT / "config/gateway.yaml").read_text("utf-8")),
+        ("compose.yaml", "services: {}"),
         ("topics.yaml", "- {topic: a/#, log: a}"),
     ],
-    ids=["small", "gateway", "topics"],
+    ids=["small", "gateway", "other program", "topics"],
 )
 def test_an_existing_configuration_is_kept(name, text, highway):
     Path(name).write_text(text, "utf-8")
@@ -154,6 +155,7 @@ def test_an_existing_configuration_is_kept(name, text, highway):
         ("auth: {password_file: users}", "auth.password_file"),
         ("auth: {anonymous: true, acl: [{allow: publish, topic: '#'}]}", "auth.acl"),
         ("{insecure: true, listeners: {lan: {bind: 0.0.0.0, port: 1884}}}", "listeners.lan"),
+        ("auth: {anonymous: true, acl: []}", "auth.acl"),
         ("listeners: {secure: {port: 1884}}", "listeners.secure"),
         ("listeners: {other: {port: 8883}}", "listeners.other"),
         ("http: {token: {file: token}}", "http"),
@@ -177,10 +179,12 @@ def test_a_site_whose_secrets_were_not_printed_is_removed(folder, error, highway
     def fail(*_):
         raise error
 
-    Path("passwd").touch(0o640)
+    Path("passwd").touch()
+    Path("passwd").chmod(0o660)
     monkeypatch.setattr(network_site, "say", fail)
     assert highway(*INIT, folder).code == Exit.FAILURE
     assert contents(tmp_path) == {tmp_path / "passwd": b""}
+    assert modes(tmp_path) == {"passwd": 0o660}
 
 
 @needs_root
@@ -227,8 +231,20 @@ def test_a_service_without_an_account_gets_advice(etc, highway):
     assert not (etc / "conf.d").exists()
 
 
-def test_a_second_service_does_not_get_the_same_listener(etc, highway):
-    (etc / "site7.yaml").write_text("listeners: {local: {port: 1884}}")
-    (etc.parents[1] / "var/lib/highway-site7").mkdir()
-    assert "would also apply to highway@site7.service" in highway(*INIT, etc).err
-    assert not (etc / "conf.d").exists()
+@pytest.mark.parametrize("names", [["broker.yml"], ["site7.yaml", "highway.yaml"]])
+def test_another_broker_in_the_folder_does_not_get_the_new_settings(names, highway, tmp_path):
+    for name in names:
+        Path(name).write_text("listeners: {local: {port: 1884}}")
+    before = contents(tmp_path)
+    assert f"would also apply to a broker that runs with {names[0]};" in highway(*INIT).err
+    assert contents(tmp_path) == before
+
+
+@pytest.mark.parametrize("text", ["{insecure: true, auth: {anonymous: true}}", "auth: {anonymous: true}", "http: null"])
+def test_a_later_file_that_undoes_the_new_settings_is_refused(text, highway, tmp_path):
+    Path("conf.d").mkdir()
+    Path("conf.d/z.yaml").write_text(text)
+    before = contents(tmp_path)
+    ran = highway(*INIT)
+    assert (ran.code, contents(tmp_path)) == (Exit.REFUSED, before)
+    assert "nothing was changed" in ran.err
