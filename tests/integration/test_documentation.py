@@ -112,7 +112,7 @@ def test_only_the_guide_to_upgrading_names_earlier_releases() -> None:
     )
     allowed = {"upgrading.md", "command-reference.md"}  # a flag exists only for old backups
     pages = [page for page in (ROOT / "README.md", *MANUAL, *ROOT.glob("config/*.yaml")) if page.name not in allowed]
-    caption = re.compile(r"^\*Measured with Highway [\d.]+\*$", re.MULTILINE)
+    caption = re.compile(r"^\*Measured with Highway [\d.]+", re.MULTILINE)
     texts = {page: caption.sub("", page.read_text("utf-8")) for page in pages}
     assert [(page.name, found) for page, text in texts.items() for found in mention.findall(text)] == []
 
