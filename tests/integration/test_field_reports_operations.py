@@ -193,7 +193,7 @@ def test_an_empty_security_section_never_opens_the_broker(tmp_path: Path) -> Non
             client.send(connect)
             assert client.expect(0x20)[1] in (4, 5)
             client.expect_closed()
-        assert broker.lines("^highway: .*password") != []
+        assert broker.lines("^highway: only stored users may connect") != []
 
 
 def test_the_broker_logs_at_its_start_who_may_connect(broker: BrokerProcess) -> None:
