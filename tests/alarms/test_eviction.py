@@ -1,10 +1,12 @@
 """A full device list gives up the topics that least resemble a sensor."""
 
 import time
+from unittest import mock
 
 import pytest
 
 from highway import Broker
+from highway.alarms.silence import eviction
 from highway.alarms.silence.device_file import DEVICES, StoredDevices, read_devices, write_devices
 from highway.broker.devices import Device
 from tests.harness.broker_process import SMALL_FILES, wait_until
@@ -49,8 +51,9 @@ def listed_after_start(broker, data_dir, rows):
     def ask():
         return request(data_dir / "admin.sock", f"/api/v1/devices?limit={LIMIT}").json()
 
-    with broker:
-        wait_until(lambda: ask()["complete"])
+    with mock.patch.object(eviction, "logger", wraps=eviction.logger) as logger, broker:
+        # The list has space after an eviction's first step, but only the warning marks its end.
+        wait_until(lambda: logger.warning.called and ask()["complete"])
         return {row["topic"] for row in ask()["devices"]}
 
 
