@@ -111,8 +111,8 @@ class Audience:
     """The online readers of a wide filter, by the parts of it that their access rules may allow.
 
     With `acl_wide_subscriptions: filter`, thousands of customers may share one filter. This index keeps a message away
-    from those who would skip it anyway, so it isn't counted as denied for them. It grants nothing: delivery still checks
-    the permission for each message.
+    from readers that would skip it anyway, so it isn't counted as denied for them. It grants nothing: delivery still
+    checks the permission for each message.
     """
 
     __slots__ = ("_parts", "by_reader")

@@ -14,9 +14,8 @@ def parse_host(text: str) -> str:
         if address.is_unspecified:
             raise ValueError(f"devices can't connect to {text}; give this machine's host name or address")
         return str(address)
-    if (
-        not text.isascii()
-    ):  # IDNA 2003 and 2008 encode some names differently, and only the DNS zone knows which applies
+    # IDNA 2003 and 2008 encode some names differently, and only the DNS zone knows which applies.
+    if not text.isascii():
         raise ValueError(f"{text!r} isn't ASCII; write an international name in its Punycode form (xn--...)")
     name = text.lower().removesuffix(".")
     labels = name.split(".")
