@@ -57,7 +57,8 @@ function holdRows() {
   const elements = [...document.querySelectorAll("body, .head, .facts, .list th, .list tr")];
   const sizes = elements.map(sizeToKeep);
   for (const pin of pins) pin.cancel();
-  pins = elements.map((element, at) => element.animate(sizes[at], { fill: "forwards" }));
+  // A single keyframe would blend a column's percentage with the pixels, and a table treats such a width as `auto`.
+  pins = elements.map((element, at) => element.animate([sizes[at], sizes[at]], { fill: "forwards" }));
 }
 
 // The listener runs after the button's own, so the time in a confirmation dialog doesn't count.

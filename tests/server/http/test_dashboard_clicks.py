@@ -27,6 +27,13 @@ CLICK_WHEN_DISPLACED = """(button) => {
 }"""
 RELEASE_ROWS = "import('./dashboard/steady.js').then((steady) => steady.releaseRows())"  # saves the wait
 TOPS = "(elements) => elements.map((element) => Math.round(element.getBoundingClientRect().top + scrollY))"
+# Both measurements are in one turn, so that no refresh comes between them.
+COLUMNS_AROUND_CLICK = """(button) => {
+  const widths = () => [...document.querySelectorAll("th")].map((header) => header.getBoundingClientRect().width);
+  const before = widths();
+  button.dispatchEvent(new MouseEvent("click", { bubbles: true, detail: 1 }));
+  return [before, widths()];
+}"""
 
 
 class Action(NamedTuple):
@@ -146,6 +153,20 @@ def test_a_click_that_removes_a_row_leaves_the_next_button_in_place(action, brok
     assert changes == [AIMED, OTHER]
     page.evaluate(RELEASE_ROWS)
     expect(page.locator("[inert]")).to_have_count(0)
+
+
+@pytest.mark.usefixtures("agreeing")
+@pytest.mark.parametrize("address", ["alarms", "sensors", "clients", "clients?tab=refusals", "forwarding?sort=backlog"])
+def test_a_click_keeps_the_widths_of_the_columns(address, broker, tab, show):
+    action = next(action for action in ACTIONS if action.address == address)
+    serve_two_rows(tab, action, ask(broker, action.route), later=[OTHER])
+    buttons = show(f"#/{address}").get_by_role("button", name=action.label, exact=True)
+    aimed = buttons.and_(tab.locator(f"[aria-description*='{AIMED}']"))
+    aimed.hover()
+    before, after = aimed.evaluate(COLUMNS_AROUND_CLICK)
+    expect(aimed).to_be_hidden()
+    assert any(before)
+    assert after == pytest.approx(before, abs=1)
 
 
 @pytest.mark.usefixtures("agreeing")
