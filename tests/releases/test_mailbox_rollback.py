@@ -17,7 +17,7 @@ def payloads(client, count):
 
 
 @pytest.mark.parametrize("engine", ["embedded", "jetstream"])
-def test_the_next_upgrade_has_the_waiting_commands_again(tmp_path, request, last_release, engine):
+def test_the_next_upgrade_has_the_waiting_commands_again(tmp_path, request, release_0_13_0, engine):
     settings = {}
     if engine == "jetstream":
         nats = NatsServer()
@@ -37,7 +37,7 @@ def test_the_next_upgrade_has_the_waiting_commands_again(tmp_path, request, last
         broker.reload(topics=[WITHOUT_THE_KEY])
         broker.wait_for_line("no mailbox for 3 waiting commands")
         assert broker.stop() == 0
-        broker.program = last_release
+        broker.program = release_0_13_0
         assert release_of(broker.start()) == "0.13.0"
         valve = broker.client("valve", clean=False)
         assert payloads(valve, 2) == [b"withdrawn", b"open"], "a persistent session reads the log"
