@@ -448,9 +448,9 @@ class Engine(Protocol):
 
         Unless `durability` is SAFE, the puts may stay unsynced for `sync_ms`, by default for a second.
 
-        The puts of one call survive together or not at all. While the disk is full, the puts wait, and are stored
-        before all later entries: the broker already relies on them, and doesn't repeat them. Raises StorageError,
-        without changing anything, if the disk has failed.
+        `meta` has the changes at once. The puts of one call survive together or not at all. While the disk is full, the
+        puts wait, and are stored before all later entries: the broker already relies on them, and doesn't repeat them.
+        Raises StorageError, without changing anything, if the disk has failed.
         """
 
     def when_current(self, callback: Callable[[], None]) -> None:

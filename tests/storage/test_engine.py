@@ -266,7 +266,7 @@ def test_a_full_disk_refuses_records_but_serves_readers_and_recovers_by_itself()
         harness.append("safe", b"2")
     harness.storage.put([(b"k", b"v"), (b"gone", None)])  # the storage keeps puts until they can be written
     harness.storage.put([(b"k", b"w")])
-    assert harness.storage.meta.get(b"k") is None
+    assert (harness.storage.meta.get(b"k"), harness.storage.journalled_value(b"k")) == (b"w", None)
     assert harness.reached(FAST)[0] is not None
     assert harness.contents("safe") == {0: b"0", 1: b"1"}, "the reserve stores the last accepted record"
     harness.advance(3)

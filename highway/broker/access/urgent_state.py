@@ -1,7 +1,6 @@
-"""Stored state whose changes take effect at once, even while the disk is full.
+"""Stored state whose changes are synced at once, and take effect even while the disk is full.
 
-The storage engine applies a change only when it has free space. A ban can't wait for that, because the client to be
-banned may be the one that filled the disk.
+A ban can't wait for disk space, because the client to be banned may be the one that filled the disk.
 """
 
 from collections.abc import Iterator, Mapping
@@ -15,12 +14,8 @@ class UrgentState:
     def __init__(self, storage: Engine, prefix: bytes) -> None:
         self._storage = storage
         self._prefix = prefix
-        # Changes that the storage has not applied yet, because the disk is full.
-        self._early: dict[str, bytes | None] = {}
 
     def get(self, name: str) -> bytes | None:
-        if name in self._early:
-            return self._early[name]
         return self._storage.meta.get(self._prefix + name.encode())
 
     def names(self) -> list[str]:
@@ -29,17 +24,11 @@ class UrgentState:
 
     def items(self) -> Iterator[tuple[str, bytes]]:
         """Yield the keys and values in no order, as they were at the first step. The caller may pause between steps."""
-        start, early = len(self._prefix), self._early.copy()
+        start = len(self._prefix)
         for key, stored in self._storage.meta.items(self._prefix):
-            if (name := key[start:].decode()) not in early:
-                yield name, stored
-        yield from ((name, value) for name, value in early.items() if value is not None)
+            yield key[start:].decode(), stored
 
     def put(self, values: Mapping[str, bytes | None]) -> None:
         """Store values together; None deletes a key. Raises StorageError if the disk has failed."""
         puts = [(self._prefix + name.encode(), value) for name, value in values.items()]
         self._storage.put(puts, Durability.SAFE)
-        for name, value in values.items():
-            self._early.pop(name, None)
-            if self.get(name) != value:
-                self._early[name] = value

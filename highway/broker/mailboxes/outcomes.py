@@ -12,6 +12,7 @@ from highway.broker.special_topics import RECEIPTS
 from highway.errors import StorageError
 from highway.foundations.log_lines import about
 from highway.storage import Durability
+from highway.storage_access.engine_options import journalled_value
 
 from .command import Command, Outcome
 from .deliveries import drop_puts
@@ -83,7 +84,7 @@ class Outcomes:
         """Queue some of the `unstored` outcomes for the disk; return whether it has taken them all."""
         if not keys:
             return True
-        meta, flush = self._core.storage.meta, self._appender.flush
+        flush = self._appender.flush
         flush()  # a copy must be stored before it is deleted
         with suppress(StorageError):  # the storage reports its own faults
             for count, key in enumerate(keys, 1):
@@ -92,14 +93,14 @@ class Outcomes:
                     flush()
         flush()
         for key in keys:
-            if meta.get(key) is None:
+            if journalled_value(self._core.storage, key) is None:
                 self.unstored.pop(key, None)
         return self.unstored.keys().isdisjoint(keys)
 
     def _delete(self, key: bytes) -> None:
         core = self._core
         command, outcome = self.unstored[key]
-        if core.storage.meta.get(key) is None:  # another node has ended the command too
+        if core.storage.meta.get(key) is None:  # another node has ended the command too, or the disk is full
             core.store(drop_puts(core, command))
             return
         puts = [(key, None), *drop_puts(core, command)]

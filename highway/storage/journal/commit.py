@@ -66,6 +66,7 @@ class Committer:
         self.fault: StorageError | None = None
         self.touched: list[Touched] = []
         self.on_fault: Callable[[StorageError], None] = lambda _: None
+        self.on_space: Callable[[], None] = lambda: None  # called by `resume`, before any other append
         self.on_committed: Callable[[], None] = lambda: None  # after each Commit without error
         self.before_timed_sync: Callable[[], None] = lambda: None
         self.on_drained: Callable[[], None] = lambda: None  # after each write of a tail to a segment
@@ -77,7 +78,8 @@ class Committer:
         # Time from the append to the acknowledgement, for the oldest entry of each commit.
         self.ack_seconds = {stage: Histogram() for stage in (Durability.BALANCED, Durability.SAFE)}
         self.stalled = False  # the journal couldn't write its last frame, and will try again
-        self.owed: dict[bytes, bytes | None] = {}  # puts deferred while the disk is full: the last value of each key
+        # The keys whose changes wait for disk space, each with the value that the journal has.
+        self.owed: dict[bytes, bytes | None] = {}
         # End of the journal at the last commit, and sequence number of the next frame.
         self.end_position = make_position(recovered.start.file_sequence, FIRST_FRAME)
         self.end_frame = recovered.start.frame_sequence
@@ -120,6 +122,12 @@ class Committer:
         self.last_put = self.entry + 1
         self.meta.update(puts)
         return list(starmap(encode_put, puts))
+
+    def put_later(self, puts: Sequence[tuple[bytes, bytes | None]]) -> None:
+        """Change meta while the disk is full. `put_owed` passes the changes to the journal."""
+        for key, _ in puts:
+            self.owed.setdefault(key, self.meta.get(key))
+        self.meta.update(puts)
 
     def hand_over(self, extra: Sequence[bytes]) -> int:
         """Pass encoded entries without a batch to the journal; return the number of the last one."""
@@ -309,12 +317,13 @@ class Committer:
         if isinstance(self.fault, DiskFullError):
             self.fault = None
             self.put_owed()
+            self.on_space()
 
     def put_owed(self) -> None:
         """Pass the puts that waited for disk space to the journal, before any new entry."""
         owed, self.owed = self.owed, {}
         if owed:
-            self.hand_over(self.put(list(owed.items())))
+            self.hand_over(self.put([(key, self.meta.get(key)) for key in owed]))
             self.journal.want_synced(self.entry)
 
     def close(self) -> None:

@@ -2,7 +2,7 @@
 
 Any write that fails for lack of space ends in a call of `SpaceGuard.hit`. Then:
 
-1. Appends are refused, and puts wait in memory. The callbacks that wait for entries which the journal couldn't write
+1. Appends are refused, and puts change only Meta. The callbacks that wait for entries which the journal couldn't write
    get the error. These entries stay queued and are written when there is space, because readers have already seen FAST
    records among them, and their puts are already in Meta. Publishers send refused messages again, so such a message may
    be stored twice, but is never lost.
