@@ -196,7 +196,7 @@ class Inbox:
         self.is_lost = True
 
     def close(self) -> None:
-        """Drop all unhandled packets, and the coroutine that waits, because the client has ended."""
+        """Drop all unhandled packets, and the coroutine that waits, because the client has ended or is about to."""
         self._client = None
         self.is_open = self.has_more = False
         if self._go_on is not None:

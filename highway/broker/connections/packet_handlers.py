@@ -167,7 +167,7 @@ class PacketHandlers:
         logger.warning("closed: %s", what, extra=about(client=client.client_id, peer=client.link.peer))
         client.note_refusal(f"closed: {what}")
         self._core.counters.malformed_packets += 1
-        client.end(ReasonCode.PROTOCOL_ERROR, what)
+        client.end_after_answers(ReasonCode.PROTOCOL_ERROR, what)
 
     def _on_disconnect(self, client: Client, session: Session, packet: DisconnectPacket) -> None:
         """Close the connection at the client's request.

@@ -40,7 +40,7 @@ def handle_prefixed(handle: Callable[[Client, Packet], None], client: Client, pa
         try:
             packet.properties = full_properties(prefix, packet.properties)
         except ProtocolError as error:
-            client.end_because(error, error.reason_code, packet.topic_name)
+            client.refuse_packet(error, error.reason_code, packet.topic_name)
             return
     elif isinstance(packet, SubscribePacket):
         requests = [replace(one, topic_filter=_full_name(client, one.topic_filter)) for one in packet.subscriptions]
@@ -98,4 +98,4 @@ class PrefixedPublisher(Publisher):
         if client.version == V5 or not (packet.qos or self._core.settings.acl_denied_closes):
             self._refuse(packet, ReasonCode.NOT_AUTHORIZED)
         else:
-            client.end(ReasonCode.NOT_AUTHORIZED, "a message was denied")
+            client.end_after_answers(ReasonCode.NOT_AUTHORIZED, "a message was denied")

@@ -54,7 +54,7 @@ class SubscribeHandler:
     def handle(self, client: Client, recipient: Recipient, packet: SubscribePacket) -> None:
         if recipient.declines_identifiers and packet.properties.subscription_identifiers:  # 5.0, section 3.2.2.3.12
             why = "a SUBSCRIBE has a Subscription Identifier, but the listener has `subscription_identifiers: false`"
-            client.end_because(why, ReasonCode.SUBSCRIPTION_IDENTIFIERS_NOT_SUPPORTED)
+            client.refuse_packet(why, ReasonCode.SUBSCRIPTION_IDENTIFIERS_NOT_SUPPORTED)
             return
         if recipient.bridge:
             packet = as_meant_by(recipient.bridge, packet)
@@ -71,7 +71,7 @@ class SubscribeHandler:
                 break
             if len(questions) > MAX_QUESTIONS:
                 why = f"a SUBSCRIBE has {len(questions)} filters for plugins to decide, the limit is {MAX_QUESTIONS}"
-                client.end_because(why, ReasonCode.QUOTA_EXCEEDED)
+                client.refuse_packet(why, ReasonCode.QUOTA_EXCEEDED)
                 return
             timed_out |= await permissions.decide(questions)
 

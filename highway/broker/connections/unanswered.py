@@ -57,7 +57,7 @@ class UnansweredMessages:
             return False
         if self._bytes >= MAX_BYTES:
             why = "too many messages wait for an answer from the plugins or auth.backend"
-            self._client.end_because(why, ReasonCode.SERVER_UNAVAILABLE)
+            self._client.refuse_packet(why, ReasonCode.SERVER_UNAVAILABLE)
         else:
             self.watch(packet.topic_name)
             self.topics[packet.topic_name].append(packet)

@@ -146,10 +146,11 @@ def test_a_client_that_exceeds_the_receive_maximum_of_the_broker_is_disconnected
         if qos == 2:
             peer.send(b"".join(packets5.ack(0x62, n) for n in range(1, 6)))
             assert len(peer.acks()) == 5
-    peer.feed(publishes(qos, 1, 3) + publishes(qos, 4, 6, topic="u"))
-    assert peer.disconnected_with() == 0x93
-    harness.settle()
-    assert 18 <= harness.storage.logs["safe"].log_end_offset <= 20, "messages within the limit may be stored"
+    peer.send(publishes(qos, 1, 3) + publishes(qos, 4, 6, topic="u"))
+    *acks, last = peer.take()
+    assert (peer.link.closed, packets5.parse_disconnect(*last)[0]) == (True, 0x93)
+    assert 3 <= len(acks) <= 5, "messages within the limit may be stored"
+    assert harness.storage.logs["safe"].log_end_offset == 15 + len(acks)
 
 
 def test_the_receive_maximum_counts_qos_1_and_2_but_not_qos_0(tmp_path: Path) -> None:
