@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Container, Iterable, Sequence
 from itertools import chain
 
+from highway.broker.arrival_order import COUNTER_BITS
 from highway.broker.logs.feed import NO_LIMIT, Feed, FormerLog
 from highway.broker.logs.subscription import Subscription
 from highway.broker.message import Message
@@ -128,13 +129,20 @@ class RetainedSnapshot:
                 self._topic_names = [name for name in self._topic_names if not matches(part, name)]
         while self._topic_names:
             message = store.get(self._topic_names[-1])
-            if message is not None and message.offset < self._starts.get(message.log, NO_LIMIT):
+            if message is not None and self._is_older(message):
                 former = _delayed_former(reader, message)
                 if former is None:
                     return message
                 self._postponed[message.topic_name] = former
             self.advance()
         return None
+
+    def _is_older(self, message: Message) -> bool:
+        """Return whether a retained message is from before the SUBSCRIBE."""
+        if message.log in self._starts:
+            return message.offset < self._starts[message.log]
+        # Its topic had left that log before the SUBSCRIBE, or has entered it since.
+        return not message.log or message.stored_ms < self.order >> COUNTER_BITS
 
     def advance(self) -> None:
         if self._topic_names:
