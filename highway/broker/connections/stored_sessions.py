@@ -96,6 +96,8 @@ def _load(groups: Groups, stored: dict[str, bytes], prefix: bytes = b"") -> dict
         session = sessions[client_id] = Session(core, groups.router, client_id)
         session.load(row, now_ms if prefix else core.started_ms)
         upgrade.note_session(session, row)
+        if "ended" in row:
+            session.subscriptions.load_ended_replays(row["ended"])
         for subscription_row in upgrade.subscriptions_in(session, row):
             _load_subscription(session, subscription_row, groups, upgrade, now_ms)
         if "notices" in row or "held" in row or "failures" in row:
@@ -261,7 +263,7 @@ def _load_entry(
         else:
             group.enter_new_logs()
         return group.cursors.get(feed) or GroupCursor(group, feed, offset), offset, state
-    reader = session.subscriptions.reader_with(source) or SessionReader(session, groups.router, source)
+    reader = session.subscriptions.reader_with(source) or session.subscriptions.ended_reader(source)
     cursor = reader.cursors.get(feed) or ended.setdefault((session, source, log), SessionCursor(reader, feed, offset))
     return cursor, offset, state
 
