@@ -23,7 +23,7 @@ from highway.broker.sessions.recipient import ANSWER, Recipient
 from highway.broker.sessions.session import Session
 from highway.broker.special_topics import NOTICE_TOPICS
 from highway.errors import ProtocolError, StorageError
-from highway.foundations.coroutines import answer_to, run, wait_for
+from highway.foundations.coroutines import answer_to, wait_for
 from highway.mqtt import ReasonCode, SubackPacket, SubscribePacket, Subscription as Request
 from highway.storage import BALANCED, FAST
 
@@ -97,7 +97,7 @@ class SubscribeHandler:
         if core.peers.may_publish:
             # Wait until earlier messages are stored, because in a cluster their offsets are unknown until then.
             _: StorageError | None = await answer_to(partial(core.storage.after, BALANCED))
-        run(operation.run())
+        await operation.start()
 
     def _changes_nothing(self, client: Client, recipient: Recipient, packet: SubscribePacket) -> bool:
         """Return whether all filters of a SUBSCRIBE can be granted without any change to the session."""

@@ -190,9 +190,10 @@ def test_filters_that_wait_for_a_later_turn_need_no_further_decisions(harness: B
     recipient.permissions = Permissions(None, plugin)
     peer.take()
     peer.feed(packets.subscribe(1, *((f"t/{number}", 0) for number in range(200))))
-    while not harness.broker.core.lookups.waiting(recipient):
+    while not len(recipient.session.subscriptions):
         callback, args = harness.scheduler.soon.popleft()
         callback(*args)
+    assert len(recipient.session.subscriptions) == 100
     recipient.permissions = Permissions(None, plugin)  # forgets the earlier decisions
     harness.settle()
     ((_, suback),) = peer.take()
