@@ -1,10 +1,11 @@
 """The end of a replay with `replay-until`.
 
 An end given as an offset, or as a past time, is known in each log from the start. If the end is a future time, the
-replay gets all messages until that time, and the end offsets are looked up then.
+replay gets all messages until that time, and the end offsets are looked up then. A replay that reads no log,
+because its topics have none, ends in the log that they would get.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import partial
 
 from highway.broker.core import Puts
@@ -33,7 +34,7 @@ def knows_end(online: OnlineReader, feeds: Collection[Feed]) -> bool:
     left_ms = reader.until_ms - recipient.core.clock.now_ms()
     if left_ms > 0:
         recipient.wake_after(min(left_ms / 1000, MAX_WAIT_S))
-    elif feeds and not online.is_finding_end:
+    elif not online.is_finding_end:
         online.lookup_begun()
         done = partial(_found, online, reader.until_ms)
         recipient.core.lookups.run(recipient, partial(_offsets_at, reader.until_ms, list(feeds)), done)
@@ -56,18 +57,26 @@ def _found(online: OnlineReader, until_ms: int, outcome: dict[str, int] | Except
     if isinstance(outcome, Exception):
         recipient.wake_after(READ_RETRY_S)
     elif outcome is not None:
-        if reader.until_ms == until_ms:  # the client may have chosen another end meanwhile
-            reader.set_replay_options(reader.replay_options, outcome)
+        if reader.until_ms == until_ms and reader.subscriptions:  # the client may have changed or ended the replay
+            until = outcome or reader.logs.end_without_log(reader.topic_filters[0])
+            reader.set_replay_options(reader.replay_options, until)
             if session.persistent:
                 session.core.store(session.subscriptions.puts(reader.subscriptions))
         recipient.wake_all()
 
 
-def end_replay(session: Session, reader: SessionReader, feed: Feed) -> None:
+def end_in_log(session: Session, reader: SessionReader, feed: Feed) -> None:
     """End a replay in a log in which it reached its end; after the last log, end its subscription."""
-    log = feed.log.name
-    session.notify(f"$end/{log}", {"until": reader.end_in(feed)}, unasked=reader.is_plain)
-    puts: Puts = [reader.drop(feed)]
+    _end(session, reader, {feed.log.name: reader.end_in(feed)}, [reader.drop(feed)])
+
+
+def end_without_log(session: Session, reader: SessionReader) -> None:
+    """End a replay that has no position in any log."""
+    _end(session, reader, reader.until, [])
+
+
+def _end(session: Session, reader: SessionReader, ends: Mapping[str, int], puts: Puts) -> None:
+    announce_ends(session, reader.topic_filters[0], ends, unasked=reader.is_plain)
     if not reader.cursors:
         names = list(reader.subscriptions)
         puts += [*session.subscriptions.end(reader), *session.subscriptions.puts(names)]
@@ -75,3 +84,13 @@ def end_replay(session: Session, reader: SessionReader, feed: Feed) -> None:
         # The position is deleted, so the unacknowledged messages must be stored individually to survive a restart.
         progress = session.progress_puts() if session.inflight else []
         session.core.store([*puts, *progress, session.put()])
+
+
+def announce_ends(session: Session, topic_filter: bytes, ends: Mapping[str, int], *, unasked: bool = False) -> None:
+    """Send the `$end` notices, with the offsets at which the next replay can start.
+
+    That replay would skip messages in the topics' new log if it started above the offset at which they left a log.
+    """
+    logs = session.subscriptions.router.logs
+    for log, offset in ends.items():
+        session.notify(f"$end/{log}", {"until": min(offset, logs.left_at(log, topic_filter))}, unasked=unasked)

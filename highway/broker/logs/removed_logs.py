@@ -1,7 +1,7 @@
 """Remember which single-topic logs were removed, for readers that keep their position outside this broker.
 
-A bridge's bookmark, or a sink's position in a restored database, may be older than the removal. These records show
-which messages such a reader has missed.
+A bridge's bookmark, a program's offset, or a sink's position in a restored database may be older than the removal. These
+records show which messages such a reader has missed.
 
     N/<number u64>      JSON: `Removed`
     N/                  u64: the commit time of the newest removal whose record was dropped at `MAX_REMOVED`
@@ -66,6 +66,10 @@ class RemovedLogs:
     def last_ms(self) -> int:
         """The commit time of the newest message that these logs had."""
         return max((one.last_ms for _, one in self._removed), default=0)
+
+    def ending_above(self, offset: int) -> list[Removed]:
+        """Return the logs that had messages at or above `offset`."""
+        return [one for _, one in self._removed if one.end > offset and one.end > one.origin]
 
     def since(self, commit_ms: int) -> Iterator[Removed]:
         """Yield the logs that were removed at or after `commit_ms`, the most recent first."""

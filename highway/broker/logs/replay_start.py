@@ -36,11 +36,7 @@ async def find_starts(
     StorageError if a log can't be read now.
     """
     reachable = list(feeds)
-    for feed in reachable:
-        if not feed.is_known:
-            await let_others_run()
-            await wait_for(feed.when_known)
-            feed.check_known()
+    await wait_until_known(reachable)
     if start.kind is FromKind.TIME:
         await let_others_run()
         starts: Starts = {}
@@ -57,11 +53,26 @@ async def find_starts(
     return await _last_matching(start.value, topic_filters, reachable)
 
 
+async def wait_until_known(feeds: Iterable[Feed]) -> None:
+    """Wait until delayed logs have found their visible ends. Run this with `turns.Lookups`. Raises StorageError."""
+    for feed in feeds:
+        if not feed.is_known:
+            await let_others_run()
+            await wait_for(feed.when_known)
+            feed.check_known()
+
+
 def _known_starts(start: From, topic_filters: Sequence[bytes], feeds: list[Feed], taking: list[Feed]) -> Starts:
     if start.kind is FromKind.EARLIEST:
         return {feed: feed.log.log_start_offset for feed in feeds}
     if start.kind is FromKind.LATEST:
         return {feed: feed.visible_end for feed in feeds}
+    check_offset(start.value, topic_filters, taking)
+    return {feed: min(feed.visible_end, start.value) for feed in feeds}
+
+
+def check_offset(offset: int, topic_filters: Sequence[bytes], taking: Sequence[Feed]) -> None:
+    """Raise ProtocolError unless the topics' new messages go to one log, which has reached `offset`."""
     if len(taking) != 1:
         names = ", ".join(sorted(set(map(_entry_name, taking)))) or "none"
         filters = ", ".join(repr(topic_filter.decode()) for topic_filter in topic_filters)
@@ -70,17 +81,11 @@ def _known_starts(start: From, topic_filters: Sequence[bytes], feeds: list[Feed]
             TOPIC_FILTER_INVALID,
         )
     feed = taking[0]
-    if start.value > feed.visible_end:
+    if offset > feed.visible_end:
         holds = describe_range(feed.log.log_start_offset, feed.visible_end)
         raise ProtocolError(
-            f"offset {start.value} is beyond the end of log {_entry_name(feed)!r}: {holds}", TOPIC_FILTER_INVALID
+            f"offset {offset} is beyond the end of log {_entry_name(feed)!r}: {holds}", TOPIC_FILTER_INVALID
         )
-    starts = {one: min(one.visible_end, max(start.value, one.log.log_start_offset)) for one in feeds}
-    # Only the oldest log may start below its first message, and so report a gap. In a later log, the lower offsets may
-    # belong to an earlier log instead of being deleted.
-    oldest = min(feeds, key=lambda one: one.log.log_start_offset)
-    starts[oldest] = min(oldest.visible_end, start.value)
-    return starts
 
 
 def _entry_name(feed: Feed) -> str:
