@@ -38,6 +38,8 @@ class ManualScheduler:
     call_soon_threadsafe = call_soon
 
     def call_later(self, delay: float, callback: Callable[..., object], *args: Any) -> Timer:
+        if 0 < delay <= ROUNDING_S:  # it would be due at once, so a wait for the clock to advance would never end
+            delay = 2 * ROUNDING_S
         timer = Timer(self.clock.monotonic() + delay, callback, args)
         self.timers.append(timer)
         return timer

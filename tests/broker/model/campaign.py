@@ -1,4 +1,4 @@
-"""Run the delivery model with consecutive seeds, and print a short trace for each seed that fails.
+"""Run the delivery model with consecutive seeds, and print a short trace for each run that fails.
 
 The exit code is 1 if a seed has failed. `make model` calls this module.
 """
@@ -17,7 +17,9 @@ from time import monotonic, time
 from unittest.mock import patch
 
 from tests.broker.model import rules, trace
+from tests.broker.model.site import rules as site_rules
 
+KINDS = {"simulation": rules, "site": site_rules}  # each seed gives one run of each kind
 DEFAULT_DURATION_S = 600
 MAX_CPU_S = 300  # for one seed and the shortening of its trace; only an endless loop takes so long
 
@@ -30,19 +32,23 @@ def processes(count):
         yield executor
 
 
-def failure_of(seed, *, shortens=True):
+def failure_of(kind, seed, *, shortens=True):
     """Run a seed. Return the report of its failure, or "" if it passes."""
     with _cpu_limit():
-        simulation, error = rules.run(seed)
+        simulation, error = KINDS[kind].run(seed)
         if error is None:
             return ""
         report = trace.describe(*trace.shorten(simulation, error)) if shortens else trace.explain(error)
-    return f"Seed {seed} failed: {report}\n\nTo repeat it: make model SEED={seed} RUNS=1\n"
+    return f"Seed {seed} failed: {report}\n\nTo repeat it: make model KIND={kind} SEED={seed} RUNS=1\n"
 
 
-def packets_of(seed):
+def _failures_of(kinds, seed):
+    return "\n".join(filter(None, (failure_of(kind, seed) for kind in kinds)))
+
+
+def packets_of(kind, seed):
     """Run a seed. Return its steps, what was sent in each, and a checksum of all bytes that subscribers got."""
-    simulation, _ = rules.run(seed)
+    simulation, _ = KINDS[kind].run(seed)
     return simulation.steps, simulation.notes, simulation.checksum
 
 
@@ -59,13 +65,13 @@ def _cpu_limit():
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
 
 
-def _results(seeds, jobs):
+def _results(kinds, seeds, jobs):
     """Yield (seed, report) as the runs end. A seed is taken only when a process is free."""
     running = {}
     with processes(jobs) as executor:
         while True:
             for seed in itertools.islice(seeds, jobs - len(running)):
-                running[executor.submit(failure_of, seed)] = seed
+                running[executor.submit(_failures_of, kinds, seed)] = seed
             if not running:
                 return
             for future in wait(running, return_when=FIRST_COMPLETED).done:
@@ -95,6 +101,7 @@ def _say(text):
 def main(arguments):
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=int(time()) * 10_000, help="the first seed; default: a new one")
+    parser.add_argument("--kind", choices=KINDS, help="the kind of run; default: both")
     parser.add_argument("--runs", type=_positive, help="the number of seeds")
     parser.add_argument("--duration", type=_positive, help=f"in seconds; default without --runs: {DEFAULT_DURATION_S}")
     parser.add_argument("--jobs", type=_positive, default=os.cpu_count(), help="processes; default: one for each core")
@@ -102,8 +109,8 @@ def main(arguments):
 
     _say(f"The first seed is {options.seed}.")
     seeds = _seeds(options.seed, options.runs, options.duration)
-    failed = []
-    for count, (seed, report) in enumerate(_results(seeds, options.jobs), 1):
+    kinds, failed = [options.kind] if options.kind else list(KINDS), []
+    for count, (seed, report) in enumerate(_results(kinds, seeds, options.jobs), 1):
         if report:
             failed.append(seed)
             _say(f"\n{report}")

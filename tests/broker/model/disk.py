@@ -1,5 +1,7 @@
-"""The disk of a run: it is in memory, can lose its power, and lets the run interfere with reads."""
+"""The disk of a run: it is in memory, can fill up or lose its power, and lets the run interfere with reads."""
 
+import errno
+import os
 import random
 
 from tests.storage.simulated_filesystem import Crash, SimulatedFileSystem
@@ -9,6 +11,13 @@ class Disk(SimulatedFileSystem):
     def __init__(self, after_read):
         super().__init__()
         self._after_read = after_read  # takes the position at which a read has ended
+        self.refused_writes = 0  # so many of the next writes find no space, even within a file's present length
+
+    def pwrite(self, fd, data, position):
+        if self.refused_writes:
+            self.refused_writes -= 1
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        super().pwrite(fd, data, position)
 
     def pread(self, fd, length, position):
         data = super().pread(fd, length, position)
@@ -21,5 +30,5 @@ class Disk(SimulatedFileSystem):
 
     def _empty_copy(self):
         disk = Disk(self._after_read)
-        disk.mount = self.mount
+        disk.mount, disk.capacity, disk.refused_writes = self.mount, self.capacity, self.refused_writes
         return disk

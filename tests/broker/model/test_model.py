@@ -1,6 +1,7 @@
 """The delivery model with fixed seeds. README.md explains the model, and `make model` tries fresh seeds."""
 
 import sys
+from functools import partial
 
 import pytest
 
@@ -14,21 +15,31 @@ def process():
         yield executor
 
 
-@pytest.mark.parametrize("seed", seeds(90))
-def test_every_message_is_delivered_or_reported_as_missed(process, seed):
+def check(process, kind, seed):
     if sys.flags.hash_randomization:
-        report = process.submit(campaign.failure_of, seed, shortens=False).result()
+        report = process.submit(campaign.failure_of, kind, seed, shortens=False).result()
     else:  # with PYTHONHASHSEED=0, debuggers and coverage tools can follow the run
-        report = campaign.failure_of(seed, shortens=False)
+        report = campaign.failure_of(kind, seed, shortens=False)
     if report:
         pytest.fail(report, pytrace=False)
 
 
+@pytest.mark.parametrize("seed", seeds(90))
+def test_every_message_is_delivered_or_reported_as_missed(process, seed):
+    check(process, "simulation", seed)
+
+
+@pytest.mark.parametrize("seed", seeds(400))
+def test_a_site_keeps_the_promises_of_the_manual(process, seed):
+    check(process, "site", seed)
+
+
 @pytest.mark.slow
-def test_a_seed_gives_the_same_packets_in_another_process_and_after_other_seeds(process):
-    chosen = [FIRST_SEED + 1, FIRST_SEED + 2]
-    first = list(process.map(campaign.packets_of, chosen))
+@pytest.mark.parametrize("kind", campaign.KINDS)
+def test_a_seed_gives_the_same_packets_in_another_process_and_after_other_seeds(process, kind):
+    chosen, packets_of = [FIRST_SEED + 1, FIRST_SEED + 2], partial(campaign.packets_of, kind)
+    first = list(process.map(packets_of, chosen))
     with campaign.processes(1) as other:
-        second = list(other.map(campaign.packets_of, reversed(chosen)))
+        second = list(other.map(packets_of, reversed(chosen)))
     assert first == second[::-1]
     assert first[0] != first[1]
