@@ -168,8 +168,8 @@ limits:
   # Maximum subscriptions per session. This value also limits a client's pending `$replay`, `$fetch` and `$range`
   # requests.
   max_subscriptions: 10000
-  # Maximum number of persistent sessions. At the limit, new sessions are refused, unless an offline session can be
-  # evicted (see `max_idle_sessions_per_user`).
+  # Maximum number of sessions, including those of connected clients with a clean session. At the limit, a new
+  # persistent session is refused, unless an offline session can be evicted (see `max_idle_sessions_per_user`).
   max_sessions: 250000
   # Number of offline sessions that one user may keep once `max_sessions` is reached. If a user has more, the broker
   # evicts that user's oldest offline session to admit a new one, and logs a warning. Anonymous sessions are never

@@ -3,8 +3,8 @@
 import math
 from dataclasses import dataclass, field, replace
 
-from highway.broker.recent_losses import recent_losses
 from tests.broker.model.site import layout
+from tests.broker.model.site.connection import Gap
 from tests.harness import packets5
 
 SESSION_S = 10**6
@@ -286,10 +286,8 @@ class Sessions:
         if any(gap.covers(record) for gap in subscriber.debts.gaps):
             return True
         # A group's notice ends with the session of the member that had it, but the operator sees the loss.
-        lost = f"log {record.log}: offsets"
-        return subscriber.is_worker and bool(
-            self._site.lines_with(lost) or any(recent_losses(self._site.harness.broker.core))
-        )
+        logged = (Gap(*line.args[:3], "") for line in self._site.lines_with(f"log {record.log}: offsets"))
+        return subscriber.is_worker and any(gap.covers(record) for gap in logged)
 
     def on_balance(self):
         for name, subscriber in self._subscribers.items():
