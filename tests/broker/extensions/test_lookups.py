@@ -220,3 +220,14 @@ def test_a_failed_lookup_does_not_end_another_task_that_got_the_same_error(harne
     harness.settle()
     assert answers == [error]
     assert list(other) == ["tries again"]
+
+
+def test_a_session_keeps_the_filters_that_were_in_place_when_its_connection_ended(harness):
+    peer = harness.connect("c", clean=False)
+    session = peer.client.recipient.session
+    peer.feed(packets.subscribe(1, *((f"t/{number}", 1) for number in range(250))))
+    assert len(session.subscriptions) == 100
+    peer.client.end(0x8D)
+    harness.settle()
+    harness.kill()
+    assert len(harness.broker.sessions["c"].subscriptions) == len(session.subscriptions) == 100

@@ -289,6 +289,30 @@ def test_a_will_that_does_not_fit_on_a_full_disk_is_published_later(harness: Bro
     assert reader.payloads() == [b"off"]
 
 
+def test_a_refused_will_is_tried_again_if_the_storage_does_not_announce_its_recovery(harness, watcher):
+    peer = with_will(harness)
+    harness.storage._committer.fault = DiskFullError("no space left")
+    peer.drop()
+    harness.advance(25)
+    harness.storage._committer.fault = None
+    assert watcher.payloads() == []
+    harness.advance(10)
+    assert (watcher.payloads(), stored_wills(harness)) == ([b"off"], [])
+
+
+def test_no_more_wills_wait_for_a_full_disk_than_there_can_be_clients(tmp_path, caplog):
+    harness = BrokerHarness(tmp_path, max_connections=2, max_sessions=1)
+    watcher = harness.connect5("watcher")
+    watcher.subscribe(("st/#", 1))
+    harness.storage._committer.fault = DiskFullError("no space left")
+    for number in range(5):
+        harness.connect5(f"c{number}", will=(f"st/{number}", b"%d" % number, 1, False)).drop()
+    assert caplog.text.count("will dropped: as many wait as limits.max_connections and limits.max_sessions") == 2
+    harness.storage._committer.resume()
+    harness.settle()
+    assert (watcher.payloads(), stored_wills(harness)) == ([b"0", b"1", b"2"], [])
+
+
 def test_a_refused_connection_publishes_no_will(tmp_path: Path) -> None:
     harness = BrokerHarness(tmp_path)
     harness.broker.admission.use_authenticator(NobodyAuthenticator())

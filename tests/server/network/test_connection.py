@@ -10,6 +10,7 @@ import pytest
 from highway.broker.access.token_bucket import Rate
 from highway.mqtt import ReasonCode, ServerProtocol
 from highway.server.network.connection import MAX_QUEUED_BYTES, Connections, ServerConnection
+from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5
 from tests.server.manual_loop import Loop
@@ -79,6 +80,28 @@ def test_an_error_after_connect_is_answered_after_connack(tmp_path: Path) -> Non
     connack, disconnect = packets.PacketSplitter().feed(transport.written)
     assert packets5.parse_connack(*connack).reason_code == 0
     assert disconnect == (0xE0, b"\x81")
+
+
+@pytest.mark.parametrize("ending", ["stored", "lost"])
+def test_an_undecodable_packet_closes_the_connection_after_the_earlier_answers(tmp_path, ending):
+    harness = BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),))
+    shared = Connections(harness.broker, Loop(harness.clock))
+    connection, transport = accepted(shared), SlowTransport()
+    connection.connection_made(transport)
+    connection.data_received(packets5.connect("c", will=("t", b"off", 0, False)))
+    harness.settle()
+    transport.written, reading = b"", packets5.publish("t", b"1", qos=1, packet_id=7)
+    for data in (reading + b"\x00\x00", reading):
+        connection.data_received(data)
+        shared.handle_reads()
+    assert (transport.written, transport.closing) == (b"", False)
+    if ending == "lost":
+        connection.connection_lost(None)
+    harness.settle()
+    answers = [first for first, _ in packets.PacketSplitter().feed(transport.written)]
+    assert answers == ([0x40, 0xE0] if ending == "stored" else [])
+    assert harness.storage.logs["other"].log_end_offset == 2, "the first reading, and the will"
+    assert (len(harness.broker.sessions), harness.broker.core.counters.malformed_packets) == (0, 1)
 
 
 def connected(harness: BrokerHarness, keep_alive: int = 60) -> tuple[ServerConnection, SlowTransport, Loop]:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from highway.broker.logs import removed_logs
 from tests.broker.model import trace
 from tests.broker.model.site.programs import FORMS
 from tests.broker.model.site.publishers import BAD_PACKETS
@@ -168,6 +169,13 @@ def test_a_resumed_replay_reports_what_was_lost_while_a_full_entry_passed_the_to
         REMOVE_EMPTY_LOGS,
         ("resume", "s/0/a"),
     )
+
+
+def test_a_resumed_replay_reports_what_a_forgotten_log_may_have_lost(monkeypatch):
+    monkeypatch.setattr(removed_logs, "MAX_REMOVED", 1)
+    own_logs = entry("s/#", "north", cleanup="delete", max_logs=100)
+    steps = EMPTY_THE_LOGS, REMOVE_EMPTY_LOGS, ("publish", ["s/1/a"]), EMPTY_THE_LOGS, REMOVE_EMPTY_LOGS
+    repeat({}, own_logs, *READ_ONE_AND_MISS_ONE, *steps, ("resume", "s/0/a"))
 
 
 def test_a_topic_that_has_no_log_yet_can_be_resumed():
