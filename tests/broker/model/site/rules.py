@@ -120,7 +120,10 @@ PUBLISH_ON_ALL = step("publish", ALL_TOPICS, one_of("plain", "retained"))
 NUMBER_ALL = step("publish_numbered", ALL_TOPICS, one_of("log"))
 MOVE = step("add_entry", HOW, one_of(0), *ENTRY)
 MOVE_TO_OWN_LOGS = step("add_entry", HOW, one_of(0), *ENTRY[:3], one_of("delete"), one_of(1, 100, 100))
+OVERFLOW = step("add_entry", HOW, one_of(0), *ENTRY[:4], one_of(1))
+MAKE_ROOM = either(step("change_entry", HOW, one_of(0), one_of("max_logs"), one_of(100)), AGE)
 AFTER_MOVES = [
+    in_turn(OVERFLOW, PUBLISH_ON_ALL, MAKE_ROOM, AGE, either(STOP, EDIT), PUBLISH_ON_ALL),
     in_turn(MOVE, NUMBER, NUMBER_ALL, MOVE, NUMBER_ALL, RESEND),
     in_turn(MOVE_TO_OWN_LOGS, PUBLISH_ON_ALL, AGE, either(MOVE, MOVE, EDIT), PUBLISH_ON_ALL),
     in_turn(step("publish", ALL_TOPICS, one_of("retained")), MOVE_TO_OWN_LOGS, SUBSCRIBE_AND_PUBLISH),
@@ -150,6 +153,7 @@ GROUPS = (
     [PUBLISH, EXPORT, in_turn(EXPORT, SYNC, STOP), step("exporter_returns")],
     [step("publish_and_be_refused", TOPICS, one_of(*BAD_PACKETS), one_of(4, 5), one_of(1, 1, 2))],
     [RETAIN, SUBSCRIBE_AND_PUBLISH],
+    AFTER_MOVES,
     AFTER_MOVES,
     _comes_and_goes(SUBSCRIBER),
     [*_comes_and_goes(WORKER), step("name_group", HOW, one_of(True, True, False))],

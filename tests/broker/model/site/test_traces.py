@@ -116,6 +116,19 @@ def test_a_new_entry_continues_above_the_removed_logs_of_its_topics():
     )
 
 
+def test_a_topic_that_a_full_entry_has_passed_on_continues_above_its_emptied_log():
+    repeat(
+        {},
+        entry("s/#", "north", max_logs=1),
+        ("publish", ["s/1/a", "s/0/a", "s/0/a"], "retained"),
+        ("change_entry", "reload", 0, "max_logs", 100),
+        EMPTY_THE_LOGS,
+        ("stop", "restart"),
+        ("publish", ["s/0/a"], "retained"),
+        ("look_at_retained",),
+    )
+
+
 def test_a_topic_that_was_rejected_for_a_while_continues_above_its_emptied_log():
     repeat(
         {},
