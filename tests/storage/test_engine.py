@@ -281,6 +281,22 @@ def test_a_full_disk_refuses_records_but_serves_readers_and_recovers_by_itself()
     assert len(harness.faults) == 1
 
 
+def test_a_snapshot_lacks_the_puts_that_wait_for_disk_space():
+    harness = opened()
+    harness.storage.put([(b"k", b"v")])
+    harness.settle()
+    harness.storage._committer.fault = DiskFullError("no space")
+    harness.storage.put([(b"k", None), (b"new", b"w")])
+    harness.storage._checkpointer._is_snapshot_due = lambda: True
+    durable = []
+    harness.storage._checkpointer.request(durable.append)
+    harness.settle()
+    assert durable == [True]
+    harness.power_cut()
+    harness.reopen()
+    assert (harness.storage.meta.get(b"k"), harness.storage.meta.get(b"new")) == (b"v", None)
+
+
 def test_a_put_on_a_full_disk_is_repeated_when_the_storage_closes():
     harness = opened()
     harness.storage._committer.refuse(DiskFullError("full"))

@@ -17,6 +17,7 @@ from typing import Protocol
 from highway.clock import Clock
 from highway.errors import DiskFailedError, DiskFullError, StorageError
 from highway.metrics import Histogram
+from highway.storage.checkpoint.meta import Meta
 from highway.storage.disk.pool import Scheduler
 from highway.storage.recovery.recovery import Recovery
 from highway.storage.segment.format import MAX_FRAME_BYTES
@@ -128,6 +129,12 @@ class Committer:
         for key, _ in puts:
             self.owed.setdefault(key, self.meta.get(key))
         self.meta.update(puts)
+
+    def journalled_meta(self) -> Meta:
+        """Return a copy of meta without the changes that wait for disk space."""
+        meta = self.meta.copy()
+        meta.update(self.owed.items())
+        return meta
 
     def hand_over(self, extra: Sequence[bytes]) -> int:
         """Pass encoded entries without a batch to the journal; return the number of the last one."""
