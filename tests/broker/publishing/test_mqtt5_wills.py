@@ -300,6 +300,20 @@ def test_a_refused_will_is_tried_again_if_the_storage_does_not_announce_its_reco
     assert (watcher.payloads(), stored_wills(harness)) == ([b"off"], [])
 
 
+@pytest.mark.parametrize("returning", [0, 1, 3])
+def test_each_connection_cancels_one_identical_will_that_waits_for_a_full_disk(harness, watcher, returning):
+    will = "st/shared", b"off", 1, False
+    peers = [harness.connect5(f"old-{number}", will=will) for number in range(3)]
+    harness.storage._committer.fault = DiskFullError("no space left")
+    for peer in peers:
+        peer.drop()
+    for number in range(returning):
+        harness.connect5(f"new-{number}", will=will)
+    harness.storage._committer.resume()
+    harness.settle()
+    assert (watcher.payloads(), len(stored_wills(harness))) == ([b"off"] * (3 - returning), returning)
+
+
 def test_no_more_wills_wait_for_a_full_disk_than_there_can_be_clients(tmp_path, caplog):
     harness = BrokerHarness(tmp_path, max_connections=2, max_sessions=1)
     watcher = harness.connect5("watcher")

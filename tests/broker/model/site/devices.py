@@ -1,7 +1,8 @@
 """Devices with a Last Will, and their connection events.
 
 A will is published if, and only if, its connection ends without DISCONNECT, and before the device's later messages. A
-reconnect under the same id cancels a will that still waits: for its delay, for `will_grace`, or for disk space.
+reconnect under the same id cancels a will that still waits: for its delay, for `will_grace`, or for disk space. In the last
+two cases, so does a connection with an identical will.
 """
 
 import json
@@ -133,8 +134,9 @@ class Devices:
         count = payloads.count(b"offline")
         assert count <= self._most_identical, f"false will: {count} identical ones instead of {self._most_identical}"
         visit = self._open.get(STUBBORN)
-        if visit and visit.online in payloads and not any(one.may_be_late for one in self._stubborn_visits()):
-            assert payloads[-1] == visit.online, f"stale will: it has followed {visit.online}"
+        if visit and not any(one.may_be_late for one in self._stubborn_visits()):
+            is_stale = any(one.moment > visit.changed_at for one in self._records(STUBBORN, b"offline"))
+            assert not is_stale, f"stale will: it has followed the CONNECT of {visit.connection.name}"
 
     def _stubborn_visits(self):
         return [one for one in self._visits if one.device == STUBBORN]
