@@ -10,10 +10,11 @@ records show which messages such a reader has missed.
 import json
 from collections import deque
 from collections.abc import Iterable, Iterator
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import NamedTuple
 
 from highway.broker.core import Core, Puts
+from highway.broker.topic_tables import TopicMap
 from highway.foundations.stored_keys import REMOVED_LOG
 
 from .feed import Feed
@@ -46,6 +47,13 @@ class RemovedLogs:
             (int.from_bytes(key[len(REMOVED_LOG) :], "big"), Removed(*json.loads(stored[key])))
             for key in sorted(stored)
         )
+        self._by_topic: TopicMap[list[Removed]] = TopicMap()  # the same records, also oldest first
+        for _, removed in self._removed:
+            self._index(removed)
+
+    def _index(self, removed: Removed) -> None:
+        self._by_topic.set(removed.topic_name, self._by_topic.get(removed.topic_name) or [])
+        self._by_topic[removed.topic_name].append(removed)
 
     def add(self, feeds: Iterable[Feed]) -> Puts:
         """Record logs that are about to be removed; return the changes to store."""
@@ -55,9 +63,14 @@ class RemovedLogs:
             log, number = feed.log, self._removed[-1][0] + 1 if self._removed else 0
             removed = Removed(log.name, feed.origin, log.log_end_offset, log.last_ms or now_ms, now_ms)
             self._removed.append((number, removed))
+            self._index(removed)
             puts.append((_key(number), json.dumps(removed).encode()))
         while len(self._removed) > MAX_REMOVED:
             number, removed = self._removed.popleft()
+            of_topic = self._by_topic[removed.topic_name]
+            del of_topic[0]
+            if not of_topic:
+                self._by_topic.delete(removed.topic_name)
             self.forgotten_ms = removed.removed_ms
             puts += [(_key(number), None), (REMOVED_LOG, self.forgotten_ms.to_bytes(8, "big"))]
         return list(dict(puts).items())
@@ -67,9 +80,9 @@ class RemovedLogs:
         """The commit time of the newest message that these logs had."""
         return max((one.last_ms for _, one in self._removed), default=0)
 
-    def ending_above(self, offset: int) -> list[Removed]:
-        """Return the logs that had messages at or above `offset`."""
-        return [one for _, one in self._removed if one.end > offset and one.end > one.origin]
+    def of(self, topic_filter: bytes) -> list[Removed]:
+        """Return the logs of the topics that match a filter."""
+        return list(chain.from_iterable(self._by_topic.match(topic_filter)))
 
     def since(self, commit_ms: int) -> Iterator[Removed]:
         """Yield the logs that were removed at or after `commit_ms`, the most recent first."""

@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeAlias
 
 from highway.broker.extensions.replay_requests import TOPIC_FILTER_INVALID, From, FromKind
 from highway.errors import ProtocolError
-from highway.mqtt.topics import has_wildcard, matches
+from highway.mqtt.topics import has_wildcard
 from highway.storage import RETENTION, Gap, add_gap
 
 from .feed import NO_LIMIT, Feed, gaps_between
@@ -75,10 +75,12 @@ def _in_emptied_logs(logs: Logs, offset: int, stays: Sequence[Stay], holding: Co
 
 
 def _in_removed_logs(logs: Logs, offset: int, topic_filter: bytes) -> Iterator[Missed]:
-    removed = [one for one in logs.removed.ending_above(offset) if matches(topic_filter, one.topic_name)]
+    removed = logs.removed.of(topic_filter)
     for one in removed:
-        yield one.log, Gap(max(offset, one.origin), one.end, RETENTION, 0)
+        if (first := max(offset, one.origin)) < one.end:
+            yield one.log, Gap(first, one.end, RETENTION, 0)
     name, origin = logs.own_log_of(topic_filter)
     known_from = min([origin, *(one.origin for one in removed)])
-    if logs.removed.forgotten_ms and name and offset < known_from:  # the topic may have had a log that is forgotten
+    # A program that resumes above 0 has read the topic before, perhaps in a log whose removal is forgotten.
+    if logs.removed.forgotten_ms and name and 0 < offset < known_from:
         yield name, Gap(offset, known_from, RETENTION, 0)

@@ -151,7 +151,7 @@ class Records:
         least = Durability.SAFE if is_power_cut else Durability.BALANCED
         for name, records in self._by_log.items():
             log = self._site.harness.storage.logs.get(name)
-            for record in [one for one in records if not one.is_lost and one.moment < self._site.crashed_at]:
+            for record in [one for one in records if not one.is_lost and one.moment < self._site.started_at]:
                 must_survive = self._site.is_synced(record.moment) or (
                     record in promised and record.durability >= least
                 )

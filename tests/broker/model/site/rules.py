@@ -84,10 +84,12 @@ STOP = either(
     step("stop", one_of("power cut"), one_of("NOTHING", "NOTHING", "SUBSET", "TORN", "EVERYTHING")),
 )
 ADD_ENTRY = step("add_entry", HOW, PLACE, *ENTRY)
+UNDO = step("undo_edit", HOW)
 EDIT = either(
     ADD_ENTRY,
     ADD_ENTRY,
     step("remove_entry", HOW, PLACE),
+    UNDO,
     either(*(step("change_entry", HOW, PLACE, one_of(key), value) for key, value in ENTRY_KEYS.items())),
 )
 FILL = step("fill_disk", one_of("now", "next"), BOOLEANS)
@@ -122,7 +124,11 @@ MOVE = step("add_entry", HOW, one_of(0), *ENTRY)
 MOVE_TO_OWN_LOGS = step("add_entry", HOW, one_of(0), *ENTRY[:3], one_of("delete"), one_of(1, 100, 100))
 OVERFLOW = step("add_entry", HOW, one_of(0), *ENTRY[:4], one_of(1))
 MAKE_ROOM = either(step("change_entry", HOW, one_of(0), one_of("max_logs"), one_of(100)), AGE)
+SLEEP = in_turn(
+    SYNC, step("subscriber_returns", one_of("valve")), step("subscriber_leaves", one_of("valve"), one_of("disconnect"))
+)
 AFTER_MOVES = [
+    in_turn(MOVE_TO_OWN_LOGS, SLEEP, PUBLISH_ON_ALL, either(MOVE, OVERFLOW, OVERFLOW), PUBLISH_ON_ALL, UNDO),
     in_turn(OVERFLOW, PUBLISH_ON_ALL, MAKE_ROOM, AGE, either(STOP, EDIT), PUBLISH_ON_ALL),
     in_turn(MOVE, NUMBER, NUMBER_ALL, MOVE, NUMBER_ALL, RESEND),
     in_turn(MOVE_TO_OWN_LOGS, PUBLISH_ON_ALL, AGE, either(MOVE, MOVE, EDIT), PUBLISH_ON_ALL),

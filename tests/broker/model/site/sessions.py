@@ -29,6 +29,7 @@ class Profile:
 PROFILES = {
     "archive": Profile(layout.EVERYTHING, qos=2, user="plant", retain_as_published=True),
     "display": Profile("s/+/a", version=4, user="plant"),
+    "valve": Profile("s/1/b"),
     "sensor-node": Profile(layout.EVERYTHING, no_local=True, max_packet_bytes=layout.SMALL_PACKET_BYTES, window=2),
     layout.GUEST: Profile(layout.EVERYTHING, user="plant"),
     "clerk": Profile(layout.SHARE, window=2),

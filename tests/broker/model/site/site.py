@@ -42,15 +42,19 @@ class Site:
         self.records = Records(self)
         self._log = BufferingHandler(capacity=1 << 30)
         self._checked_lines = 0
+        self._versions = [[]]  # the entries that the operator has applied
         with ExitStack() as stack:
             stack.enter_context(repeatable(setup.pop("hash_seed", 0)))
             self._watch_log(stack)
-            self.harness = SiteBroker(self.records.appended, **setup)
+            self.harness = SiteBroker(self._starting, self.records.appended, **setup)
             stack.callback(self.harness.dispose)
             self._resources = stack.pop_all()
         self.parts = {name: kind(self) for name, kind in PARTS.items()}
         self._entries_changed()
         self.notes.clear()
+
+    def _starting(self):
+        self.started_at = self.moment()
 
     def _watch_log(self, stack):
         logger = logging.getLogger("highway")
@@ -196,6 +200,8 @@ class Site:
     def apply(self, how):
         """Apply the configuration by a "reload", or by a way to `stop`."""
         self._entries_changed()
+        if (edited := self.harness.edited) != self._versions[-1]:
+            self._versions.append(list(edited))
         if how == "reload":
             self.harness.reload()
         else:
@@ -223,6 +229,10 @@ class Site:
         if edited := self.harness.edited:
             del edited[place % len(edited)]
             self.apply(how)
+
+    def undo_edit(self, how):
+        self.harness.edited = list(self._versions[-2:][0])
+        self.apply(how)
 
     def reject_unmatched(self, how, is_rejected):
         self.harness.rejects_unmatched = is_rejected

@@ -42,9 +42,9 @@ class DenyingPlugin(Plugin):
 
 
 class SiteBroker(SteppedBroker):
-    def __init__(self, on_append, *, keys=(), events=False, turn_filters=None, **options):
+    def __init__(self, on_start, on_append, *, keys=(), events=False, turn_filters=None, **options):
         """`keys` are fields of `BrokerSettings`. `on_append` gets the log, offset, topic and payload of each record."""
-        self._on_append, self._keys = on_append, dict(keys)
+        self._on_start, self._on_append, self._keys = on_start, on_append, dict(keys)
         self._fixed = [layout.STATUS, *[layout.CONNECTIONS] * events]
         self.edited, self.rejects_unmatched = [], False
         super().__init__(**options)
@@ -58,6 +58,10 @@ class SiteBroker(SteppedBroker):
     @property
     def has_rates(self):
         return any(name in RATES for name in self._keys)
+
+    def start(self):
+        self._on_start()
+        super().start()
 
     def _configure_logs(self):
         self.logs = [

@@ -85,7 +85,7 @@ def test_a_reconnect_cancels_a_waiting_will():
     )
 
 
-def test_only_one_of_identical_wills_waits():
+def test_a_device_with_changing_ids_cancels_its_waiting_will_at_each_attempt():
     repeat({}, ("fill_disk", "now", False), *[("device_connects", "stubborn", False)] * 5, ("balance",))
 
 
@@ -138,6 +138,23 @@ def test_a_topic_that_was_rejected_for_a_while_continues_above_its_emptied_log()
         entry("s/0/#", "east"),
         ("publish", ["s/0/a"], "retained"),
         ("look_at_retained",),
+    )
+
+
+@pytest.mark.parametrize("reader", [("subscriber_returns", "valve"), ("resume", "s/1/b")])
+def test_a_topic_that_overflowed_is_read_there_although_it_has_returned_to_an_older_log_of_its_own(reader):
+    repeat(
+        {},
+        entry("s/1/#", "east", max_logs=100),
+        ("wait", 1),
+        ("subscriber_returns", "valve"),
+        ("subscriber_leaves", "valve", "disconnect"),
+        ("publish", ["s/1/b"]),
+        entry("s/1/#", "south", max_logs=1),
+        ("publish", ["s/1/a", "s/1/b"]),
+        entry("s/1/#", "east", max_logs=100),
+        *[EMPTY_THE_LOGS, ("stop", "restart")] * (reader[0] == "resume"),
+        reader,
     )
 
 
