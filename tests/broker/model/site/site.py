@@ -124,7 +124,7 @@ class Site:
         """A notice is true. After a crash, a range of unused offsets may count as deleted."""
         is_deleted = gap.reason == "retention" and self.records.has_deleted(gap.log, gap.first, gap.last)
         is_true = (is_deleted and not self.records.has_readable(gap)) or self.crashed_at
-        assert is_true, f"false notice: {name} was told of {gap}"
+        assert is_true, f"false notice: {name} got {gap}"
 
     def _check_log(self):
         for line in self._log.buffer[self._checked_lines :]:
