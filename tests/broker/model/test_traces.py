@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.broker.model.fleet import COMMANDS, SHARE
+from tests.broker.model.fleet import COMMANDS, JOBS, SHARE
 from tests.broker.model.trace import repeat
 
 
@@ -868,5 +868,51 @@ def test_a_command_passes_those_whose_topic_is_denied_while_they_wait_for_a_slow
         ("settle",),
         ("device_reads", "relay", 100),
         ("deny", ("subscribe", "box/+/fw", None)),
+        ("balance",),
+    )
+
+
+def test_an_empty_segment_that_was_replaced_before_a_crash_survives_a_power_cut():
+    repeat(
+        {"flush_records": 1, "built_in_retention": True},
+        ("restart",),
+        ("name", "reload", True),
+        ("publish", ["jobs/new", "jobs/pay", "jobs/for/0"], 1, 2),
+        ("settle",),
+        ("wait", 31),
+        ("advance", 40),
+        ("crash",),
+        ("fail_reads", 1000),
+        ("settle",),
+        ("publish", ["jobs/new", "jobs/pay", "jobs/for/0"], 1),
+        ("settle",),
+        ("name", "crash", False),
+        ("cut_power", "NOTHING"),
+    )
+
+
+@pytest.mark.parametrize("topic", JOBS)
+def test_a_group_gets_no_message_that_waited_for_the_disk_when_it_was_named(topic):
+    repeat(
+        {},
+        ("publish", [topic], 1),
+        ("name", "reload", True),
+        ("connect", "temp"),
+        ("subscribe", "temp", SHARE, 2),
+        ("balance",),
+    )
+
+
+def test_a_new_delay_does_not_put_an_earlier_message_behind_live_ones():
+    repeat(
+        {},
+        ("begin", "archive", 5),
+        ("subscribe", "archive", "#", 0),
+        ("publish", ["jobs/new"], 2, 1, True),
+        ("settle",),
+        ("delay", "crash", "jobs", 3),
+        ("connect", "archive"),
+        ("subscribe", "archive", "#", 2),
+        ("publish", list(JOBS), 0, 2),
         ("balance",),
     )
