@@ -8,8 +8,8 @@ from tests.harness import packets, packets5
 
 
 class Device:
-    def __init__(self, ledger, name, version, window, topic_filter, qos):
-        """Connect, and subscribe without waiting for the CONNACK."""
+    def __init__(self, ledger, name, version, window, topic_filter, qos, client_id):
+        """Connect, and subscribe to the broadcasts and the commands without waiting for the CONNACK."""
         self.ledger, self.name, self._filter = ledger, name, topic_filter
         self._codec = packets5 if version == 5 else packets
         self._is_clean = name != fleet.PERSISTENT_DEVICE
@@ -17,15 +17,17 @@ class Device:
         self.unread = deque()
         self._unheard = []  # the letters with QoS 0 after which the device has sent nothing
         self.is_answered = self._is_granted = False
+        self.is_dead = False  # the connection is open, but the device has forgotten it
         self._is_awake = True  # until the broker has sent what was waiting at the SUBSCRIBE
+        if self._is_clean or ledger.harness.mailbox_qos > qos:
+            ledger.commands.limit_resends(name)
         if version == 5:
-            expiry_s = 0 if self._is_clean else 10**6
-            connect = packets5.connect(
-                name, clean_start=self._is_clean, session_expiry_interval=expiry_s, receive_maximum=window
-            )
+            asked = {"session_expiry_interval": 0 if self._is_clean else 10**6, "receive_maximum": window}
+            connect = packets5.connect(client_id, clean_start=self._is_clean, username=name, **asked)
         else:
-            connect = packets.connect(name, clean=self._is_clean)
-        self.peer = ledger.harness.unsettled(connect + self._codec.subscribe(1, (topic_filter, qos)))
+            connect = packets.connect(client_id, clean=self._is_clean, username=name)
+        subscribe = self._codec.subscribe(1, *((one, qos) for one in (*fleet.BROADCASTS, topic_filter)))
+        self.peer = ledger.harness.unsettled(connect + subscribe)
         self.peer.link.slow_bytes = ledger.harness.slow_link_bytes
 
     def is_denied(self, name):
@@ -49,14 +51,24 @@ class Device:
 
     def _written(self, packet):
         commands, message = self.ledger.commands, self.ledger.published[int(packet.payload)]
-        self.ledger.note(self.name, f"{message.number} {packet.topic} qos={packet.qos} id={packet.packet_id}")
+        who = self.name + " (dead)" * self.is_dead
+        self.ledger.note(who, f"{message.number} {packet.topic} qos={packet.qos} id={packet.packet_id}")
         assert packet.topic == message.topic, f"wrong topic: {self.name} got {message} on {packet.topic}"
         assert self.is_answered or not self._is_clean, f"early: {self.name} got {message} before its SUBACK"
-        letter = commands.check_sent(self, message)
-        if letter is None:
-            return
-        assert packet.qos < 2 or letter.is_exposed, f"wrong QoS: {self.name} got {letter} with QoS 2"
-        commands.sent(letter, is_clean=self._is_clean)
+        if message.topic in fleet.BROADCASTS:
+            commands.check_place(self, message)
+            self.unread.append((packet, None))
+        elif letter := commands.check_sent(self, message):
+            self._command_written(packet, letter)
+        else:
+            self.unread.append((packet, None))
+
+    def _command_written(self, packet, letter):
+        is_raised = self.ledger.harness.mailbox_qos == 1
+        assert is_raised <= packet.qos < 2 or letter.is_exposed, (
+            f"wrong QoS: {self.name} got {letter} with QoS {packet.qos}"
+        )
+        self.ledger.commands.sent(letter, is_awake=self._is_awake)
         self.got.add(letter)
         self.unread.append((packet, letter))
         if not packet.qos:
@@ -72,13 +84,14 @@ class Device:
         return any(letter.may_wait and letter not in self.got and self.may_get(letter.message.topic) for letter in own)
 
     def read(self, count, *, refuses=False):
-        """Acknowledge the next commands. `refuses` applies only to MQTT 5."""
+        """Acknowledge the next messages. `refuses` applies only to MQTT 5."""
         code = 0x80 if refuses and self._codec is packets5 else 0
         for _ in range(min(count, len(self.unread))):
             packet, letter = self.unread.popleft()
             if packet.qos == 1:
                 self.say(packets5.ack(PUBACK, packet.packet_id, code))
-                self.ledger.commands.ended(letter, "refused" if code else "acknowledged")
+                if letter:
+                    self.ledger.commands.ended(letter, "refused" if code else "acknowledged")
 
     def say(self, data):
         self.observe()

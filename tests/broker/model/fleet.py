@@ -18,8 +18,8 @@ ENTRIES = (
     (b"#", "other", Durability.SAFE),
 )
 LOGS = tuple(log for _, log, _ in ENTRIES)
-# In some runs, these entries come first. Those below BOXES have the mailbox MAILBOX, and each device uses all of them.
-BOXES, MAILBOX, COMMAND_LIFE_S = "box/#", "box/%c/#", 100
+# In some runs, these entries come first. Those below BOXES have a mailbox, and each device uses all of them.
+BOXES, COMMAND_LIFE_S = "box/#", 100
 BOX_ENTRIES = (
     (b"box/+/set", "box_safe", Durability.SAFE),
     (b"box/+/led", "box_fast", Durability.FAST),
@@ -95,6 +95,8 @@ DEVICE_FILTERS = {
     "stranger": ("box/valve/#", "box/relay/+"),
 }
 BOX_TOPICS = tuple(f"box/{name}/{level}" for name in ("valve", PERSISTENT_DEVICE) for level in ("set", "led", "fw"))
+BROADCASTS = ("cast", "fleet/cast")  # ordinary topics in two logs, to which each device subscribes too
+MAX_RESENT = 6  # the controller gives up older commands
 BOX_DENIALS = (
     ("subscribe", "box/valve/set", None),
     ("subscribe", "box/relay/#", None),

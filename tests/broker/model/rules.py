@@ -100,6 +100,10 @@ SETUPS = dictionaries(
         "mailboxes": BOOLEANS,
         "receipts": one_of(True, True, False),
         "prefixed_worker": BOOLEANS,
+        "mailbox_name": one_of("%c", "%u"),
+        "mailbox_qos": one_of(0, 1),
+        "mailbox_full": one_of("close", "drop"),
+        "mailbox_bytes": one_of(None, None, 5000, 12_000),
     }
 )
 # A client's MQTT version, and the QoS and number of its first subscriptions.
@@ -111,6 +115,7 @@ GROUP_KEYS = tuples(one_of(True, True, False), one_of(None, 1, 2, 2, 3))  # `ord
 FAILING_READS = one_of(1, 2, 3, 1000)
 DEVICES = one_of("valve", fleet.PERSISTENT_DEVICE)
 BOX_TOPICS = lists(one_of(*fleet.BOX_TOPICS), min_size=1, max_size=5)
+MIXED_TOPICS = lists(either(one_of(*fleet.BOX_TOPICS), one_of(*fleet.BROADCASTS)), min_size=2, max_size=7)
 # The arguments of `Simulation.wake` after the name: QoS, MQTT version, window, and which of its filters it takes.
 WAKES = tuples(QOS, VERSIONS, one_of(100, 1, 2), one_of(0, 0, 1))
 # What happens to commands that wait or are in flight.
@@ -728,3 +733,47 @@ class Delivery:
         self.go_on(progress)
         self.do("mailbox_key", steps[1], True)
         self.do("drain_device", name)
+
+    @rule(
+        MAILBOX_RULES,
+        name=DEVICES,
+        wakes=tuples(WAKES, WAKES),
+        topics=tuples(MIXED_TOPICS, MIXED_TOPICS, MIXED_TOPICS),
+        qos=one_of(1, 1, 0),
+        pause_s=one_of(0.002, 0.2),
+        reads=one_of(0, 1, 3),
+        drops=BOOLEANS,
+        mishap=either(one_of(("settle",)), MISHAPS),
+    )
+    def mix_commands_and_broadcasts(self, *, name, wakes, topics, qos, pause_s, reads, drops, mishap):
+        """The device reads only some packets. It gets the rest on its next connection, while further ones arrive."""
+        self.do("wake", name, *wakes[0])
+        self.do("send_in_turn", topics[0], qos, pause_s)
+        self.do("device_reads", name, reads)
+        if drops:
+            self.do("device_drops", name)
+        self.do("send_in_turn", topics[1], qos, pause_s)
+        self.do(*mishap)
+        self.do("wake", name, *wakes[1])
+        self.do("send_in_turn", topics[2], qos, pause_s)
+        self.do("drain_device", name)
+
+    @rule(MAILBOX_RULES, wakes=lists(WAKES, min_size=1, max_size=4), topics=BOX_TOPICS, progress=PROGRESS)
+    def leave_dead_connections(self, wakes, topics, progress):
+        for wake in wakes:
+            self.do("wake", "valve", *wake)
+            self.do("settle")
+            self.do("device_vanishes", "valve")
+        self.do("command", [topic.replace(fleet.PERSISTENT_DEVICE, "valve") for topic in topics])
+        for _ in wakes[: len(topics) + 1]:
+            self.go_on(progress)
+            self.do("reset_dead_connection")
+        self.do("wake", "valve", *wakes[0])
+        self.do("drain_device", "valve")
+
+    @rule(MAILBOX_RULES, name=DEVICES, topics=lists(BOX_TOPICS, min_size=2, max_size=3), progress=PROGRESS)
+    def fill_the_mailbox_of_a_dead_device(self, name, topics, progress):
+        self.do("device_drops", name)
+        for others in topics:
+            self.do("command", [f"box/{name}/set"] * 3 + others[:2])
+            self.go_on(progress)
