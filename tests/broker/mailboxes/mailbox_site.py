@@ -26,8 +26,9 @@ class Site(BrokerHarness):
     def mailboxes(self):
         return self.broker.dispatcher.mailboxes
 
-    def use(self, pattern):
-        self.change_entries("commands", expires_after_s=LIFE_S, mailbox=pattern and MailboxPattern.parse(pattern))
+    def use(self, pattern="cmd/%c/#", **keys):
+        mailbox = pattern and MailboxPattern.parse(pattern)
+        self.change_entries("commands", expires_after_s=LIFE_S, mailbox=mailbox, **keys)
         self.settle()
 
     def reload(self, **settings):

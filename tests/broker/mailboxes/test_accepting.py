@@ -3,7 +3,10 @@
 import pytest
 
 from highway.broker.full_stores import StoreLimit, full_stores
+from highway.broker.mailboxes.mailboxes import Mailboxes
+from highway.broker.mailboxes.outcomes import AT_ONCE, Outcomes
 from highway.mqtt import ReasonCode
+from highway.storage import Durability
 from tests.broker import bundles
 from tests.broker.mailboxes.mailbox_site import Site, got
 from tests.harness import packets, packets5
@@ -42,6 +45,21 @@ def test_a_reply_that_repeats_the_properties_of_its_command_is_no_command(site, 
     device.send(packets5.publish("cmd/d1/reply", b"done", **echoed))
     reply = app.message()
     assert (reply.payload, reply.all("user_property")) == (b"done", echoed["user_property"])
+
+
+def test_a_reply_on_a_topic_without_a_mailbox_is_not_taken_for_its_waiting_command(site):
+    app = site.wake("app", "replies/app/#")
+    site.send("cmd/d1/vent", "open")
+    device = site.wake("d1")
+    device.send(packets5.publish("replies/app/d1", b"done", user_property=device.message().all("user_property")))
+    assert got(app) == ["done"]
+
+
+def test_the_address_of_a_command_is_looked_up_once(site, monkeypatch):
+    device, asked, address_of = site.wake("d1"), [], Mailboxes.address_of
+    monkeypatch.setattr(Mailboxes, "address_of", lambda self, name: asked.append(name) or address_of(self, name))
+    site.send("cmd/d1/vent", "open")
+    assert (got(device), asked) == (["open"], [b"cmd/d1/vent"])
 
 
 @pytest.mark.parametrize("dup", [False, True])
@@ -113,3 +131,58 @@ def test_a_backlog_larger_than_its_mailbox_arrives_in_parts_and_nothing_in_fligh
     assert ([ack.reason_code for ack in gateway.acks()], got(device)) == ([FULL] * 3, [])
     gateway.send(bundles.bundle_of(payloads[6:], first=6, topic=b"cmd/d1/x"))
     assert got(device) == list("6789")
+
+
+def commands(topic, count, qos=1):
+    return b"".join(packets.publish(topic, b"%d" % n, qos=qos, packet_id=n % 60_000 + 1) for n in range(count))
+
+
+@pytest.mark.parametrize("durability", [Durability.BALANCED, Durability.SAFE])
+def test_a_close_for_a_full_mailbox_follows_the_earlier_acknowledgements_and_names_the_key(
+    tmp_path, caplog, durability
+):
+    site = Site(tmp_path, durability=durability, max_mailbox_bytes=10_000)
+    sender = site.connect("sender").send(commands("cmd/dead/x", 10))
+    assert sender.link.closed
+    assert len(sender.take()[1:]) == len(site.waiting()) == 6
+    assert "`mailbox_full: drop`" in caplog.text
+
+
+@pytest.mark.parametrize("qos", [0, 1, 2])
+def test_with_drop_a_full_mailbox_stops_no_command_for_another_device(tmp_path, caplog, qos):
+    site = Site(tmp_path, max_mailbox_bytes=10_000)
+    site.use(mailbox_drops=True)
+    last = packets.publish("cmd/d1/x", b"open", qos=qos, packet_id=99)
+    sender = site.connect("sender").send(commands("cmd/dead/x", 8, qos) + last)
+    assert (sender.link.closed, len(sender.take()[1:])) == (False, 9 if qos else 0)
+    assert "acknowledged and dropped: the mailbox of the client id 'dead' is full" in caplog.text
+    assert [store.limit for store in full_stores(site.broker.core)] == [StoreLimit.MAILBOX_BYTES]
+    site.kill()
+    assert site.outcomes() == [("6", "refused"), ("7", "refused")]
+    assert (got(site.wake("d1")), got(site.wake("dead"))) == (["open"], list("012345"))
+
+
+def test_a_dropped_command_does_not_reach_a_persistent_session_from_the_log(tmp_path):
+    site = Site(tmp_path, max_mailbox_bytes=10_000)
+    site.use(mailbox_drops=True)
+    site.wake("d1", persistent=True).drop()
+    site.connect("sender").send(commands("cmd/d1/x", 8))
+    assert got(site.wake("d1", persistent=True)) == list("012345")
+
+
+def test_with_drop_an_error_code_is_still_sent_and_a_full_store_still_closes(tmp_path):
+    site = Site(tmp_path, max_mailbox_bytes=10_000)
+    site.use(mailbox_drops=True)
+    assert site.send("cmd/dead/x", *"0123456") == [0] * 6 + [FULL]
+    sender = site.connect("sender").send(b"".join(commands(f"cmd/d{number}/x", 1) for number in range(20)))
+    assert (sender.link.closed, site.outcomes()) == (True, [])
+
+
+def test_a_flood_of_dropped_commands_does_not_pile_up_in_memory(tmp_path, monkeypatch):
+    site = Site(tmp_path, max_mailbox_bytes=10_000)
+    site.use(mailbox_drops=True)
+    sizes, store_soon = [], Outcomes.store_soon
+    monkeypatch.setattr(Outcomes, "store_soon", lambda self: sizes.append(len(self.unstored)) or store_soon(self))
+    sender = site.connect("sender").send(commands("cmd/dead/x", 4 * AT_ONCE))
+    assert (max(sizes), site.mailboxes.outcomes.counts) == (AT_ONCE, {"refused": 4 * AT_ONCE - 6})
+    assert len(sender.take()[1:]) == 4 * AT_ONCE

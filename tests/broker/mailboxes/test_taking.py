@@ -1,5 +1,7 @@
 """Who gets a command, in which order, and when it counts as received."""
 
+import logging
+
 import pytest
 
 from highway.broker.access.authorisation import AclRule, Permission
@@ -139,3 +141,41 @@ def test_an_error_code_and_a_maximum_packet_size_refuse_a_command(site):
     bad, good = device.messages()
     device.send(packets5.ack(0x40, bad.packet_id, 0x99) + packets5.ack(0x40, good.packet_id))
     assert site.outcomes() == [("x" * 200, "refused"), ("bad", "refused"), ("good", "acknowledged")]
+
+
+@pytest.mark.parametrize("persistent", [False, True])
+def test_mailbox_qos_keeps_a_command_until_it_is_acknowledged_but_not_for_ever(site, persistent):
+    site.use(mailbox_qos=1)
+    site.send("cmd/d1/do", "restart", "open")
+    for _ in range(3):
+        device = site.wake("d1", qos=0, persistent=persistent)
+        assert [(message.payload, message.qos) for message in device.messages()] == [(b"restart", 1), (b"open", 1)]
+        device.drop()
+    assert got(site.wake("d1", qos=0, persistent=persistent)) == ["open"]
+    assert site.outcomes() == [("restart", "unacknowledged"), ("open", "acknowledged")]
+
+
+def test_mailbox_qos_raises_no_other_message(site):
+    site.use(mailbox_qos=1)
+    device, watcher = site.wake("d1", qos=0), site.wake("watcher", "cmd/#", qos=0)
+    site.send("cmd/d1/mode", "eco", retain=True)
+    site.send("cmd/d1/vent", "open")
+    assert [[message.qos for message in one.messages()] for one in (device, watcher)] == [[0, 1], [0, 0]]
+
+
+def test_the_first_command_with_qos_0_logs_a_hint(site, caplog):
+    caplog.set_level(logging.INFO)
+    for name, qos, hints in (("d1", 1, 0), ("d2", 0, 1), ("d3", 0, 1)):
+        site.send(f"cmd/{name}/vent", "open")
+        assert got(site.wake(name, qos=qos)) == ["open"]
+        assert caplog.text.count("`mailbox_qos: 1`") == hints
+
+
+def test_dead_connections_do_not_use_up_a_command(tmp_path):
+    site = Site(tmp_path, "cmd/%u/#")
+    dead = [site.wake(f"random-{number}", "cmd/anna/#", username="anna") for number in range(5)]
+    site.send("cmd/anna/vent", "open")
+    for connection in reversed(dead):
+        assert connection.payloads() == [b"open"]
+        connection.drop()
+    assert got(site.wake("random-5", "cmd/anna/#", username="anna")) == ["open"]
