@@ -92,3 +92,15 @@ def test_only_the_connection_that_gets_a_command_waits_for_it(tmp_path):
     site.wake("second", "cmd/d1/#", username="d1", receive_maximum=1)
     send(site, ["1", "2", "all:stop"])
     assert got(older) == ["all:stop"]
+
+
+def test_the_sorting_after_a_reload_holds_up_only_devices_with_commands(site):
+    device, archive = pump(site, 0, receive_maximum=1), site.wake("archive", "#")
+    send(site, ["1", "2"])
+    assert got(archive) == ["1", "2"]
+    steps = site.mailboxes.table.sort(site.mailboxes.address_of)
+    send(site, ["all:stop"])
+    assert (got(archive), got(device)) == (["all:stop"], ["1"])
+    list(steps)
+    site.advance(1.1)
+    assert got(device) == ["2", "all:stop"]

@@ -130,7 +130,7 @@ class Commands:
     def _expose(self):
         for letter in self.letters.values():
             letter.was_orphan |= not self.has_key
-            letter.is_exposed |= not self.has_key and bool(letter.connections or letter.is_withdrawn)
+            letter.is_exposed |= not self.has_key and bool(letter.connections or letter.outcomes)
 
     def check_sent(self, device, message):
         """Check a message that a device gets, and return its letter; None if it is only a stranger's copy."""
@@ -159,10 +159,17 @@ class Commands:
         """Check that a broadcast comes after a device's older commands, and before its newer ones."""
         what = f"order of publishing: {device.name} got {broadcast}"
         for letter in () if device.is_dead else self.owed_to(device):
-            is_older = broadcast.sent_ms > letter.rested_ms + letter.margin_ms
-            assert not is_older or letter.was_blocked or letter.was_orphan, f"{what} before {letter}"
+            assert letter.was_blocked or letter.was_orphan or not self._precedes(letter, broadcast), (
+                f"{what} before {letter}"
+            )
         for letter in () if self._ledger.schedule.may_be_overtaken(broadcast) else device.got:
             assert letter.message.number < broadcast.precedes or letter.is_exposed, f"{what} after {letter}"
+
+    def _precedes(self, letter, broadcast):
+        """Return whether a command is surely older than a broadcast, and so are those that it must follow."""
+        own = (one for one in self.letters.values() if one.device == letter.device and one.may_wait)
+        earlier = (one for one in own if one.message.number <= letter.message.number)
+        return all(broadcast.sent_ms > one.rested_ms + one.margin_ms for one in earlier)
 
     def sent(self, letter, *, is_awake):
         letter.connections += 1

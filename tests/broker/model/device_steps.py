@@ -1,5 +1,8 @@
 """The steps of a run that concern mailboxes. `Simulation` inherits them, and `commands` has their oracle."""
 
+from dataclasses import replace
+
+from highway.broker.settings import MAX_MAILBOX_BYTES
 from highway.storage import Durability
 from tests.broker.model import fleet
 from tests.broker.model.device import Device
@@ -110,6 +113,10 @@ class DeviceSteps:
                 raise AssertionError(f"lost command: {name} did not get {letter}")
 
     def _restore_mailboxes(self):
+        if self.harness.mailbox_bytes:
+            self.harness.mailbox_bytes = None
+            self.harness.settings = replace(self.harness.settings, max_mailbox_bytes=MAX_MAILBOX_BYTES)
+            self.reload()
         if not self.ledger.commands.has_key:
             self.mailbox_key("reload", has_key=True)
 
