@@ -85,6 +85,21 @@ def test_a_recipe_works_with_a_service_for_that_broker(start, service, title):
 
 
 @pytest.mark.slow
+def test_only_needs_password_keeps_a_login_without_a_password_from_the_service(start, service):
+    service.answer = lambda _: (200, "allow")
+    auth = recipe("RabbitMQ", service)
+    broker = start(auth)
+    assert [code(broker, "d1", None), code(broker, "d1", b""), service.asked] == [4, 4, []]
+    assert code(broker, "d1", b" ") == 0
+    del auth["backend"]["needs_password"]
+    broker.reload(auth=auth)
+    assert [code(broker, "d1", None), code(broker, "d1", b"")] == [0, 0]
+    auth["backend"]["needs_password"] = True
+    broker.reload(auth=auth | {"anonymous": True})
+    assert [code(broker, "d1", None), code(broker, None, None)] == [4, 0]
+
+
+@pytest.mark.slow
 def test_a_wrong_api_key_is_a_health_problem_until_a_reload_reads_the_right_one(start, service, tmp_path):
     service.answer = lambda asked: emqx(asked) if asked.headers["X-Api-Key"] == "key-right" else (401, "key-wrong?")
     (tmp_path / "api.key").touch(0o600)
