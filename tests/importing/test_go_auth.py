@@ -54,6 +54,12 @@ def test_modes_and_switches_are_read_as_the_plugin_does(imported):
     assert backend["login"]["url"].startswith("http://")
 
 
+@pytest.mark.parametrize(("mode", "is_listed"), [("json", True), ("text", True), ("status", False)])
+def test_status_204_denies_where_the_plugin_needs_a_yes_in_the_body(imported, mode, is_listed):
+    auth, _ = imported(PLUGIN + f"auth_opt_http_response_mode {mode}")
+    assert (204 in auth["backend"]["denies"]) is is_listed
+
+
 def test_anonymous_clients_may_use_no_topic(imported):
     auth, _ = imported(PLUGIN + "allow_anonymous true")
     assert {rule["anonymous"] for rule in auth["acl"]} == {False}

@@ -100,6 +100,12 @@ def test_only_needs_password_keeps_a_login_without_a_password_from_the_service(s
 
 
 @pytest.mark.slow
+def test_the_recipe_for_vernemq_takes_status_204_for_a_no(start, service):
+    service.answer = lambda _: (204, "")
+    assert code(start(recipe("VerneMQ", service)), "d1", b"guess") == 4
+
+
+@pytest.mark.slow
 def test_a_wrong_api_key_is_a_health_problem_until_a_reload_reads_the_right_one(start, service, tmp_path):
     service.answer = lambda asked: emqx(asked) if asked.headers["X-Api-Key"] == "key-right" else (401, "key-wrong?")
     (tmp_path / "api.key").touch(0o600)

@@ -98,3 +98,8 @@ def test_a_web_page_is_no_answer(answer):
 
 def test_status_204_is_a_yes_of_emqx():
     assert verdict("json", "", 204) is True
+
+
+@pytest.mark.parametrize("answer", ["json", "text", "status"])
+def test_status_204_is_a_no_if_it_is_listed(answer):
+    assert verdict(answer, "", 204, denies=[204]) is False
