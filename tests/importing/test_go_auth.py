@@ -60,6 +60,11 @@ def test_status_204_denies_where_the_plugin_needs_a_yes_in_the_body(imported, mo
     assert (204 in auth["backend"]["denies"]) is is_listed
 
 
+def test_a_uri_keeps_its_parameters(imported):
+    auth, _ = imported(PLUGIN + "auth_opt_http_getuser_uri /check?kind=login&site=a%2Fb")
+    assert auth["backend"]["login"]["url"] == "https://api.example/check?kind=login&site=a%2Fb"
+
+
 def test_anonymous_clients_may_use_no_topic(imported):
     auth, _ = imported(PLUGIN + "allow_anonymous true")
     assert {rule["anonymous"] for rule in auth["acl"]} == {False}
@@ -72,7 +77,7 @@ def test_anonymous_clients_may_use_no_topic(imported):
         (PLUGIN + "auth_opt_http_register user", "auth_opt_http_register: has no equivalent"),
         (PLUGIN + "auth_opt_use_clientid_as_username true", "as_username: has no equivalent"),
         (PLUGIN + "auth_opt_http_method GET", "only with POST"),
-        (PLUGIN + "auth_opt_http_getuser_uri /user?key=s3cr3t", "can't have parameters"),
+        (PLUGIN + "auth_opt_http_getuser_uri /user?key=s3cr3t", "name suggests a secret"),
         (PLUGIN + "acl_file m.conf", "alone checks all listeners"),
         ("per_listener_settings true\n" + PLUGIN, "alone checks all listeners"),
         (PLUGIN.replace("auth_opt_http_port 443\n", ""), "needs a line `auth_opt_http_port`"),

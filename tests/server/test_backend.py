@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 from contextlib import ExitStack
+from urllib.parse import parse_qsl
 
 import pytest
 import yaml
@@ -119,6 +120,24 @@ def test_a_wrong_api_key_is_a_health_problem_until_a_reload_reads_the_right_one(
     assert "its files have changed" in said
     assert (code(broker, "d1", b"secret"), problems(broker)) == (0, "")
     assert "key-" not in said + "".join(broker.stderr) + (broker.data / "last-good.yaml").read_text()
+
+
+@pytest.mark.slow
+def test_the_parameters_of_a_url_reach_only_the_service(start, service):
+    service.answer = lambda asked: (500, asked.query)
+    auth = recipe("EMQX", service, plugin_timeout="100ms")
+    auth["backend"]["login"]["url"] += "?k=s3cr3t-1"
+    broker = start(auth, logging={"level": "debug"})
+    assert code(broker, "d1", b"secret") == 3
+    shown = problems(broker)
+    assert f"the `login` request to {service.url}/auth?(hidden)" in shown
+    broker.wait_for_line("auth.backend can't decide: .*the `login` request")
+    auth["backend"]["login"]["url"] += "&s3cr3t-2"
+    shown += broker.reload(auth=auth | {"plugin_timeout": "1m"})
+    service.answer = lambda asked: emqx(asked) if asked.query == "k=s3cr3t-1&s3cr3t-2" else (500, "")
+    assert code(broker, "d1", b"secret") == 0
+    assert broker.lines("only clients that .*/auth")
+    assert "s3cr3t" not in shown + "".join(broker.stderr) + (broker.data / "last-good.yaml").read_text()
 
 
 @pytest.mark.slow
@@ -244,6 +263,14 @@ def test_the_text_of_a_client_stays_text(service, form):
     ]
 
 
+@pytest.mark.parametrize("form", ["json", "form", "query"])
+def test_the_parameters_of_a_url_are_sent_beside_the_fields(service, form):
+    assert log_in(f"{service.url}/auth?kind=login&vhost=%2F&site=a%26b%2B+c&kind=", format=form) == [True]
+    constants = [("kind", "login"), ("vhost", "/"), ("site", "a&b+ c"), ("kind", "")]
+    fields = [("username", "d1"), ("password", "secret"), ("clientid", "c")] if form == "query" else []
+    assert parse_qsl(service.asked[0].query, keep_blank_values=True) == constants + fields
+
+
 def test_cookies_are_not_kept(service):
     service.answer = lambda _: (204, "", ("Set-Cookie", "session=d1"))
     assert log_in(service.url.replace("127.0.0.1", "localhost"), {}, {}) == [True, True]
@@ -263,7 +290,7 @@ def test_cookies_are_not_kept(service):
 def test_a_failure_is_named_without_the_password(service, answer, expected):
     service.answer = lambda _: answer
     with pytest.raises(NoAnswerError, match=expected) as raised:
-        log_in(service.url, answer="status", format="query")
+        log_in(f"{service.url}?k=secret", answer="status", format="query")
     assert "secret" not in str(raised.value)
 
 
@@ -272,9 +299,10 @@ def test_a_refused_connection_is_no_answer():
         log_in(f"http://127.0.0.1:{free_port()}")
 
 
-def test_a_hidden_value_of_a_copy_is_not_sent(service):
+@pytest.mark.parametrize(("query", "headers"), [("", {"vernemq-hook": "(hidden)"}), ("?(hidden)", {})])
+def test_a_hidden_value_of_a_copy_is_not_sent(service, query, headers):
     with pytest.raises(NoAnswerError, match="hides a value"):
-        log_in(service.url, headers={"vernemq-hook": "(hidden)"})
+        log_in(service.url + query, headers=headers)
     assert service.asked == []
 
 
