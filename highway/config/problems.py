@@ -74,7 +74,8 @@ def is_secret_name(name: str) -> bool:
 
 def may_hold_secrets(path: KeyPath) -> bool:
     """Return whether a key is in a mapping whose keys Highway doesn't know, so that any value may be a secret."""
-    is_in_request = path[:2] == ("auth", "backend") and path[3:4] in (("headers",), ("fields",))
+    # Besides `fields` and `headers`, this covers an unknown key, which may be the end of a URL with a comma.
+    is_in_request = path[:2] == ("auth", "backend") and len(path) > 3 and isinstance(path[3], str) and path[3] != "url"
     return is_in_request or path[:2] == ("auth", "plugins")
 
 

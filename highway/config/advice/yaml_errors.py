@@ -9,7 +9,7 @@ import re
 
 import yaml
 
-from highway.config.problems import is_secret_name
+from highway.config.problems import hide_named_secret, is_secret_name
 
 MISSING_SPACE = "a space is missing after the ':' of `{0}:`; write `{0}: ...`"
 MISSING_COLON = "a ':' is missing after `{0}`; write `{0}: ...`"
@@ -100,7 +100,7 @@ def diagnose(text: str, error: yaml.YAMLError) -> tuple[int, str, str | None]:
         explanation = f'a value can\'t begin with {text[at]!r} in YAML; put it in quotes: "{value}"'
         if _COMPARISON.match(value):
             explanation = _EXPLANATIONS["while scanning a block scalar"]
-        if is_after_secret_key(text[start:at]):
+        if may_be_secret(text[start:at], value):
             explanation = "a value can't begin with this character in YAML; put it in quotes"
         return at, explanation, f"{text[:at]}_{text[at + 1 :]}"
     if "flow" in context and (comment := _swallowing_comment(text[start:at])) is not None:
@@ -175,9 +175,9 @@ def comment_mistake(value: str) -> str:
     return "only a '#' after a space begins a comment in YAML" if _FOREIGN_COMMENT.search(value) else ""
 
 
-def is_after_secret_key(before: str) -> bool:
-    """Return whether the last key in the text `before` is named like a secret, so that its value must not be shown."""
-    return any(map(is_secret_name, _KEY.findall(before[-_NEARBY:])[-1:]))
+def may_be_secret(before: str, value: str) -> bool:
+    """Return whether a value must not be shown, judging by its form and by the last key in the text `before`."""
+    return hide_named_secret(value) != value or any(map(is_secret_name, _KEY.findall(before[-_NEARBY:])[-1:]))
 
 
 def _without_tab(text: str, at: int) -> str:

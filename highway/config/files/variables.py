@@ -76,6 +76,8 @@ def _value_of(match: re.Match[str], node: Node, path: KeyPath, environ: Mapping[
         remedy = ((is_rule or is_mailbox) and remedy_in_rule(name)) or f"write ${match[0]} for this very text"
         if path[:2] == ("auth", "backend") and path[3:4] == ("fields",):
             remedy = 'write a placeholder: "%u" (user name), "%P" (password), "%c" (client id) or "%t" (topic)'
+        elif path[:2] == ("auth", "backend") and path[3:] == ("url",):
+            remedy = 'send a placeholder in `fields`, such as "%u"; `format: query` adds the fields to the URL'
         node.add(f"the environment variable {name} is not set; set it, or {remedy}")
         return match[0]
     node.is_secret |= is_secret_name(name)
