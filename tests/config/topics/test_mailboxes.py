@@ -1,4 +1,4 @@
-"""The key `mailbox` of a topic entry."""
+"""The keys `mailbox`, `mailbox_qos` and `mailbox_full` of a topic entry."""
 
 import pytest
 
@@ -66,7 +66,11 @@ def test_a_mailbox_that_would_get_no_commands_gets_one_warning(load, text, advic
         site(),  # clients may send user names, even if the broker checks none
         site("commands/+/%c"),
         site(earlier="topic: commands/all/#"),
-        site(keys="expires_after: 7d, retention: 1h"),  # a command outlasts its record
+        site(keys="expires_after: 7d"),  # as long as the default retention
+        site(keys="expires_after: 30d, retention: unlimited"),
+        site(keys="expires_after: 30d", defaults="retention: 30d"),
+        site(keys="expires_after: 30d, cleanup: compact", defaults="retention: 1d"),
+        site(keys="expires_after: 1d, mailbox_qos: 1, mailbox_full: drop"),
         site(keys="expires_after: 1d, delay: 0s", defaults="delay: 1s"),
         site("commands/%u/set", earlier="topic: +/+/set, per_topic: true"),
     ],
@@ -80,3 +84,54 @@ def test_a_working_mailbox_gets_no_warning(load, text):
 def test_only_an_entry_with_the_key_stores_it_so_that_an_older_node_reads_the_others(load):
     entries = to_tree(load(site(earlier="topic: commands/all/#")))["topics"]
     assert [entry.get("mailbox", "omitted") for entry in entries] == ["omitted", "commands/%u/#", "omitted"]
+
+
+@pytest.mark.parametrize(
+    ("keys", "qos", "drops", "stored"),
+    [
+        ("", 0, False, {}),
+        (", mailbox_qos: 0, mailbox_full: close", 0, False, {}),
+        (", mailbox_qos: 1", 1, False, {"mailbox_qos": 1}),
+        (", mailbox_full: drop", 0, True, {"mailbox_full": "drop"}),
+    ],
+)
+def test_the_options_reach_the_broker_and_are_stored_without_their_defaults(load, keys, qos, drops, stored):
+    settings = load(site(keys="expires_after: 1d" + keys))
+    entry, tree = settings.broker.entries[0], to_tree(settings)["topics"][0]
+    assert (entry.mailbox_qos, entry.mailbox_drops) == (qos, drops)
+    assert {key: value for key, value in tree.items() if key.startswith("mailbox_")} == stored
+
+
+@pytest.mark.parametrize("option", ["mailbox_qos: 1", "mailbox_full: drop"])
+def test_an_option_without_a_mailbox_gets_a_warning_and_keeps_the_fast_path(load, option):
+    settings = load(f"topics: [{{topic: commands/#, {option}}}]")
+    (warning,) = settings.warnings
+    assert f"{option.partition(':')[0]}: has no effect, because this entry has no `mailbox`" in warning
+    assert settings.broker.entries[0].allows_plain
+
+
+@pytest.mark.parametrize(
+    ("option", "advice"),
+    [("mailbox_qos: 2", "at most 1"), ("mailbox_qos: true", "whole number"), ("mailbox_full: refuse", "drop")],
+)
+def test_an_invalid_option_gets_one_error(load, option, advice):
+    with pytest.raises(ConfigError) as raised:
+        load(site(keys=f"expires_after: 1d, {option}"))
+    (line,) = str(raised.value).splitlines()
+    assert advice in line.partition(f".{option.partition(':')[0]}: ")[2]
+
+
+@pytest.mark.parametrize(
+    ("keys", "defaults", "place"),
+    [
+        (", retention: 1h", "", "retention: `retention` (1h)"),
+        (", retention: 1h, cleanup: compact", "", "retention: `retention` (1h)"),
+        ("", "retention: 1d", "expires_after: `retention` (1d)"),
+        ("", "", "expires_after: `retention` (7d)"),
+    ],
+)
+def test_a_command_that_can_outlast_its_record_gets_a_warning_whose_advice_ends_it(load, keys, defaults, place):
+    (warning,) = load(site(keys="expires_after: 30d" + keys, defaults=defaults)).warnings
+    assert f"{place} is shorter than `expires_after` (30d)" in warning
+    advice = warning.split("`")[-2]
+    assert load(site(keys=f"expires_after: 30d, {advice}", defaults=defaults)).warnings == ()
