@@ -149,6 +149,41 @@ def test_each_sender_notices_a_full_mailbox_and_the_refusals_are_counted(broker,
     assert "limits.max_mailbox_bytes (64KiB) was reached" in problem["text"]
 
 
+@pytest.mark.slow
+def test_following_the_advice_of_a_full_mailbox_keeps_the_sender_connected(tmp_path):
+    def problem():
+        (text,) = (one["text"] for one in ask(broker, "status")["attention"] if one["kind"] == "storage")
+        return text
+
+    topic, large, dropping = "valves/north/image", bytes(12_000), {"mailbox_full": "drop"}
+    with SiteBroker(tmp_path, topics=[VALVES, PUMPS], limits={"max_mailbox_bytes": "64KiB"}) as broker:
+        with broker.client("old") as sender:
+            for _ in range(2):
+                sender.publish(topic, large, qos=1)
+            sender.send(packets.publish(topic, large))
+            sender.expect_closed()
+        assert "A command was refused, because" in problem()
+        assert "set `mailbox_full: drop`" in problem()
+
+        broker.reload(topics=[VALVES | dropping, PUMPS])
+        with broker.client("old") as sender:
+            sender.publish(topic, large, qos=1)
+            sender.ping()
+        assert len(waiting(broker)) == 2
+        assert "refused or dropped" in problem()
+        assert "mailbox_full" in problem(), "the pumps' senders can still be disconnected"
+        broker.reload(topics=[VALVES | dropping, PUMPS | dropping])
+        assert "mailbox_full" not in problem()
+
+
+def test_a_diff_names_the_changed_options_but_no_default(broker):
+    draft = broker.directory / "draft.yaml"
+    topics = [VALVES | {"mailbox_qos": 1, "mailbox_full": "drop"}, PUMPS | {"mailbox_qos": 0, "mailbox_full": "close"}]
+    draft.write_text(json.dumps(json.loads(broker.config.read_text()) | {"topics": topics}))
+    changes = re.findall(r"topics\..+", broker.run("config", "diff", draft).out.decode())
+    assert changes == ["topics.valves.mailbox_qos: nothing -> 1", "topics.valves.mailbox_full: nothing -> drop"]
+
+
 @pytest.mark.parametrize(
     ("topics", "lost"),
     [
