@@ -11,6 +11,12 @@ def last_release(tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
+def release_0_14_0(tmp_path_factory):
+    """The command of the newest release without `mailbox_qos` and `mailbox_full`. It has today's format."""
+    return program_of(COMMITS["0.14.0"], tmp_path_factory.mktemp("release"))
+
+
+@pytest.fixture(scope="session")
 def release_0_13_0(tmp_path_factory):
     """The command of the newest release without mailboxes and `http.tls`. It has today's format."""
     return program_of(COMMITS["0.13.0"], tmp_path_factory.mktemp("release"))

@@ -22,7 +22,10 @@ STATION = {
 # The defaults are written out here. test_stored.py and test_rolling_upgrade.py omit the keys.
 SETTINGS = {
     "defaults": {"durability": "SAFE", "min_qos": 0},
-    "topics": [JOBS | {"min_qos": 0}, {"topic": "plant/#", "log": "plant", **STATION}],
+    "topics": [
+        JOBS | {"min_qos": 0, "mailbox_qos": 0, "mailbox_full": "close"},
+        {"topic": "plant/#", "log": "plant", **STATION},
+    ],
     "groups": {"workers": WORKERS | {"ordered": False}},
 }
 
