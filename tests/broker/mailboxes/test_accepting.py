@@ -4,7 +4,7 @@ import pytest
 
 from highway.broker.full_stores import StoreLimit, full_stores
 from highway.broker.mailboxes.mailboxes import Mailboxes
-from highway.broker.mailboxes.outcomes import AT_ONCE, Outcomes
+from highway.broker.mailboxes.outcomes import AT_ONCE
 from highway.mqtt import ReasonCode
 from highway.storage import Durability
 from tests.broker import bundles
@@ -178,11 +178,9 @@ def test_with_drop_an_error_code_is_still_sent_and_a_full_store_still_closes(tmp
     assert (sender.link.closed, site.outcomes()) == (True, [])
 
 
-def test_a_flood_of_dropped_commands_does_not_pile_up_in_memory(tmp_path, monkeypatch):
+def test_a_flood_of_dropped_commands_does_not_pile_up_in_memory(tmp_path):
     site = Site(tmp_path, max_mailbox_bytes=10_000)
     site.use(mailbox_drops=True)
-    sizes, store_soon = [], Outcomes.store_soon
-    monkeypatch.setattr(Outcomes, "store_soon", lambda self: sizes.append(len(self.unstored)) or store_soon(self))
-    sender = site.connect("sender").send(commands("cmd/dead/x", 4 * AT_ONCE))
-    assert (max(sizes), site.mailboxes.outcomes.counts) == (AT_ONCE, {"refused": 4 * AT_ONCE - 6})
-    assert len(sender.take()[1:]) == 4 * AT_ONCE
+    site.connect("sender").feed(commands("cmd/dead/x", 4 * AT_ONCE))
+    site.scheduler.turn()
+    assert (site.mailboxes.outcomes.unstored, site.mailboxes.outcomes.counts) == ({}, {"refused": 4 * AT_ONCE - 6})

@@ -2,6 +2,7 @@
 
 import pytest
 
+from highway.broker.mailboxes.takers import Takers
 from tests.broker.mailboxes.mailbox_site import Site, got
 from tests.harness import packets
 
@@ -81,7 +82,7 @@ def test_messages_go_on_once_the_command_before_them_is_withdrawn(site, is_retai
     site.connect("clock").send(packets.publish("all", b"12:00") * (not is_retained))
     assert device.payloads() == [b"unanswered"]
     site.mailboxes.withdraw(list(site.mailboxes.table.commands.values()))
-    site.advance(1.1)
+    site.settle()
     assert device.payloads() == [b"12:00"]
 
 
@@ -98,9 +99,42 @@ def test_the_sorting_after_a_reload_holds_up_only_devices_with_commands(site):
     device, archive = pump(site, 0, receive_maximum=1), site.wake("archive", "#")
     send(site, ["1", "2"])
     assert got(archive) == ["1", "2"]
-    steps = site.mailboxes.table.sort(site.mailboxes.address_of)
+    site.mailboxes.table.sort(site.mailboxes.address_of)  # its steps are not taken
     send(site, ["all:stop"])
     assert (got(archive), got(device)) == (["all:stop"], ["1"])
-    list(steps)
-    site.advance(1.1)
+    site.mailboxes.reconfigure([])
+    site.settle()
     assert got(device) == ["2", "all:stop"]
+
+
+def test_a_replay_does_not_starve_a_command(site):
+    site.send("history", *map(str, range(100)))
+    device = site.wake("d1", receive_maximum=1)
+    device.subscribe(("$replay/earliest/history", 1))
+    send(site, ["stop"])
+    assert got(device).index("stop") < 4
+
+
+def test_a_command_with_qos_0_does_not_wait_for_the_packet_id_of_a_later_message(site):
+    device = pump(site, 2, persistent=True)
+    device.subscribe(("cmd/d1/#", 0))
+    device.drop()
+    send(site, ["start"])
+    site.connect("sender").send(packets.publish("all", b"stop", qos=2, packet_id=1))
+    device = site.unsettled(packets.connect("d1", clean=False))
+    for _ in range(10):
+        site.scheduler.run()
+        if not site.waiting():
+            break
+        site.storage.settle()
+    assert device.payloads() == [b"start"]
+
+
+def test_commands_that_a_device_cannot_get_are_not_searched_for_each_message(site, monkeypatch):
+    device = site.wake("d1", "cmd/d1/pump")
+    device.subscribe(("all", 0))
+    site.send("cmd/d1/other", "waits")
+    searches, chosen_for = [], Takers.chosen_for
+    monkeypatch.setattr(Takers, "chosen_for", lambda self, one: searches.append(one) or chosen_for(self, one))
+    send(site, ["all:1", "all:2"])
+    assert (got(device), searches) == (["all:1", "all:2"], [])

@@ -51,6 +51,7 @@ class Claim:
     is_withdrawn: bool = False  # at some moment, no filter matched it
     may_be_due_later: bool = False  # than a new subscription that matches it, although it is withdrawn
     was_paused: bool = False  # it may have waited for a permission, while other topics went on
+    may_follow_retained: bool = False  # after a start, in a delayed log: see "Delivery and order" in the README
     keeps_topic_order: bool = True
     # The clients whose connection ended when the broker may have given it a packet id, and not written it yet.
     begun_for: set = field(default_factory=set)

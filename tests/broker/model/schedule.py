@@ -81,6 +81,9 @@ class Schedule:
         may_wait = message.may_wait or message.number < self._blocked_below
         return may_wait or message.entry in self._ever_delayed | self._met_move
 
+    def was_ever_delayed(self, message):
+        return message.entry in self._ever_delayed
+
     def is_early(self, message):
         now = self._clock.now_ms()
         older = (one for one in self._delayed[message.log] if now < one.due_from and one.number < message.number)

@@ -256,7 +256,7 @@ class Subscriber:
         claim.was_in_session |= claims is not self.claims and self.name != fleet.TEMP
         if claims is self.claims and message.number >= self.live_from and claim.permissions == {"subscribe"}:
             self.got_live = message
-        if claims is self.claims and not claim.is_received and not claim.was_paused:
+        if claims is self.claims and not (claim.is_received or claim.was_paused or claim.may_follow_retained):
             limits = self.overtaken.values() if self._keeps_order(claim) else [self.overtaken.get(message.topic, 0)]
             assert message.number >= max(limits, default=0), (
                 f"overtaken: {self.name} got {message} after a retained one"

@@ -916,3 +916,18 @@ def test_a_new_delay_does_not_put_an_earlier_message_behind_live_ones():
         ("publish", list(JOBS), 0, 2),
         ("balance",),
     )
+
+
+def test_a_retained_message_with_qos_0_does_not_wait_for_the_packet_id_of_the_next_one():
+    repeat(
+        {"mailboxes": True},
+        ("begin", "lamp", 4),
+        *(("subscribe", "lamp", topic_filter, 2) for topic_filter in ("+/2/+", "all", "+/0/cmd")),
+        ("publish", ["all"], 0, 1, True),
+        ("publish", ["fleet/0/cmd"], 2, 1, True),
+        ("balance",),
+        ("send_connect", "lamp", 1, 2, True),
+        ("subscribe", "lamp", "fleet/2/cmd", 2),
+        ("crash",),
+        ("balance",),
+    )
