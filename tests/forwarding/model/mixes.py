@@ -24,6 +24,7 @@ SITES = {
     "plant": Traffic(20, 5),
     "fleet": Traffic(1000, 300),
     "busy": Traffic(10, 1, burst=10),
+    "lone": Traffic(1, 1, burst=20),
 }
 FAULTS = {
     "none": "the target accepts everything",
@@ -41,10 +42,11 @@ FAULTS = {
     "mixed": "the same for 10 minutes, and one topic is bad for ever",
     "queue": "a queue is full for 2 minutes, and then empties at three times the site's rate",
     "slow": "for 5 minutes, a full queue empties at a third of the site's rate",
+    "trickle": "for 2 minutes, a full queue frees one place every 10 s",
 }
-OUTAGES_S = {"blip": 20, "outage": 600, "quota": 3600, "mixed": 600, "queue": 120, "slow": 300}
+OUTAGES_S = {"blip": 20, "outage": 600, "quota": 3600, "mixed": 600, "queue": 120, "slow": 300, "trickle": 120}
 RUNS = {"single": 1, "each": 1, "run": 20, "all": 10}  # the bad messages in a row on each affected topic
-BY_CHANCE = ("queue", "slow", "flaky")  # the target accepts some good messages, and refuses others
+BY_CHANCE = ("queue", "slow", "trickle", "flaky")  # the target accepts some good messages, and refuses others
 VARIANTS = {
     "plain": "all settings have their defaults",
     "restart": "the broker restarts once during the fault",
@@ -92,7 +94,7 @@ def _combined(kinds, sites, faults, variant="plain"):
     return [mix for mix in mixes if mix.is_possible]
 
 
-_EVERY_FAULT = " ".join(FAULTS)
+_EVERY_FAULT = " ".join(FAULTS).replace("trickle", "")  # that one needs a long backlog on one topic
 _ALL_BUT_QUOTA = _EVERY_FAULT.replace("quota", "")
 _WITH_REASONS = [kind for kind in TARGETS if kind not in KINDS]
 # The whole product would take an hour. Apart from `quiet` and `plant`, a site gets the faults that its shape affects.
@@ -104,6 +106,7 @@ MIXES = [
     *_combined(KINDS, "streams", "single outage mixed queue"),
     *_combined(["http", "puback", "closing"], "fleet", "all each outage"),
     *_combined(KINDS, "busy", "none single blip"),
+    *_combined(["http", "puback"], "lone", "run trickle"),
     *_combined(_WITH_REASONS, "quiet", _ALL_BUT_QUOTA),
     *_combined(_WITH_REASONS, "plant", "none all each share outage mixed"),
     *_combined(TARGETS, "quiet", "each share outage mixed slow", "restart"),
