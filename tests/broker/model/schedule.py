@@ -81,6 +81,10 @@ class Schedule:
         may_wait = message.may_wait or message.number < self._blocked_below
         return may_wait or message.entry in self._ever_delayed | self._met_move
 
+    def may_be_held_up(self, message):
+        """Return whether a message may have waited for a former log or a failed read, while its reader went on."""
+        return (message.may_wait and message.entry in self._met_move) or message.number < self._blocked_below
+
     def was_ever_delayed(self, message):
         return message.entry in self._ever_delayed
 

@@ -283,7 +283,8 @@ class Subscriber:
         is_wanted = any(fleet.matches(name, message.topic) for name in names if name != fleet.SHARE)
         assert message.retain, f"not retained: {self.name} got {message} with RETAIN"
         assert is_wanted, f"unexpected: {self.name} got the retained {message}"
-        may_be_postponed = packet.dup or message.may_wait
+        waits = self.ledger.schedule.may_be_held_up  # such a message holds up the retained ones behind it
+        may_be_postponed = packet.dup or message.may_wait or any(waits(one.message) for one in self.claims.values())
         assert may_be_postponed or not self.got_live, f"retained late: {self.name} got {message} after {self.got_live}"
         if self.name != fleet.VIEWER:
             self.overtaken[message.topic] = self.missed_below or 0
