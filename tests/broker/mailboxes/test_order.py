@@ -138,3 +138,12 @@ def test_commands_that_a_device_cannot_get_are_not_searched_for_each_message(sit
     monkeypatch.setattr(Takers, "chosen_for", lambda self, one: searches.append(one) or chosen_for(self, one))
     send(site, ["all:1", "all:2"])
     assert (got(device), searches) == (["all:1", "all:2"], [])
+
+
+def test_a_delayed_broadcast_follows_a_command_from_before_it_was_due(tmp_path):
+    site = Site(tmp_path, delays={"other": 60_000})
+    device = pump(site, persistent=True)
+    send(site, ["all:stop", "start"], 10)
+    device.drop()
+    site.advance(60)
+    assert got(site.wake("d1", persistent=True)) == ["start", "all:stop"]
