@@ -15,7 +15,6 @@ class _Rest(NamedTuple):
     time_ms: int
     messages: int
     changes: int
-    log_ends: dict[str, int]
 
 
 class Crashes:
@@ -25,7 +24,8 @@ class Crashes:
         self._changes = 0
         self._deleted_below = Counter()  # by log: its highest start at any stop
         # The clock jumps, so a write and its sync may each need a pause. All before the first of these rests is synced.
-        self._rests = deque([_Rest(0, 0, 0, {})], maxlen=3)
+        self._rests = deque([_Rest(0, 0, 0)], maxlen=3)
+        self._log_ends = {}  # by log, at the last rest at which it existed
         self._suspect_gaps = set()  # those that may have held acknowledged messages, as (log, first offset, end offset)
 
     def session_changed(self):
@@ -43,8 +43,8 @@ class Crashes:
     def broker_rests(self):
         now_ms = self._harness.clock.now_ms()
         if now_ms >= self._rests[-1].time_ms + round(SYNC_S * 1000):
-            log_ends = {name: log.log_end_offset for name, log in self._harness.storage.logs.items()}
-            self._rests.append(_Rest(now_ms, len(self._ledger.published), self._changes, log_ends))
+            self._log_ends |= {name: log.log_end_offset for name, log in self._harness.storage.logs.items()}
+            self._rests.append(_Rest(now_ms, len(self._ledger.published), self._changes))
 
     def stopping(self):
         ledger = self._ledger
@@ -67,8 +67,8 @@ class Crashes:
             is_promised = message.is_acknowledged and not may_be_lost
             assert not (message.is_lost and is_promised), f"not durable: {message}"
         new_gaps = self._gaps() - self._gaps_before
-        # The start removes empty topic logs with their gaps. That includes logs whose earlier removal wasn't synced.
-        recent = {name: end for rest in self._rests for name, end in rest.log_ends.items()} | self._starts
+        # The start removes empty topic logs with their gaps. That includes logs whose removal no checkpoint recorded.
+        recent = self._log_ends | self._starts
         new_gaps |= {(name, recent[name], math.inf) for name in recent.keys() - self._harness.storage.logs.keys()}
         self._suspect_gaps |= {gap for gap in new_gaps if self._may_lose(gap[0], is_power_cut)}
 
