@@ -26,12 +26,24 @@ def test_a_second_flood_raises_a_second_alarm(site, kind, sign):
         pytest.param({"above": 212.5, "margin": 3}, [FLOOD] + [USUAL] * 300, id="written margin"),
         pytest.param({"above": -18}, ([-17.8] * 20 + [-18.3] * 200) * 2, id="cycling freezer"),
         pytest.param({"below": 10}, [9] + [10] * 300 + [9], id="battery at its threshold"),
+        pytest.param({"below": 5}, [4] + [5] * 300 + [4], id="lowest threshold of a battery"),
+        pytest.param({"below": 3}, [2.9] + [3] * 300 + [2.9], id="voltage at its threshold"),
+        pytest.param({"above": 4}, ([5] * 20 + [4] * 200) * 2, id="fridge in whole degrees"),
     ],
 )
 def test_one_alarm_stays_open(site, rule, values):
     site.reload(cold(**rule))
     site.temps(*values)
     assert len(site.alarms()) == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "limit", "wrong"), [("below", 1, 0), ("below", 2, 1), ("below", 4, 3), ("above", 3, 4)]
+)
+def test_a_small_count_at_its_threshold_clears(site, kind, limit, wrong):
+    site.reload(cold(**{kind: limit}))
+    site.temps(wrong, *[limit] * 300, wrong)
+    assert minutes_of(site) == [(kind, 0, 0), ("ok", 241, 1), (kind, 301, 301)]
 
 
 def test_crossing_the_edge_of_the_margin_does_not_restart_the_four_hours(site):
