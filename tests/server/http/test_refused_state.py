@@ -7,11 +7,13 @@ import pytest
 
 from highway import Broker
 from highway.alarms.silence.device_file import StoredDevices, read_devices, write_devices
-from highway.broker.devices import Devices, Refusal
+from highway.broker.devices import Devices, Refusal, refusal_reason
+from highway.broker.publishing.denials import Denial
 from highway.server.http.cluster import device_clients
 from highway.server.http.routes import devices as device_list
 from tests.harness import packets
-from tests.harness.http import request
+from tests.harness.broker_process import BrokerProcess
+from tests.harness.http import ask, request
 from tests.harness.raw_client import RawClient
 
 ONLY_PLANT = {"auth": {"anonymous": True, "acl": [{"allow": ["publish", "subscribe"], "topic": "plant/#"}]}}
@@ -76,6 +78,86 @@ def test_other_refusals_outlast_a_login_until_they_are_an_hour_old(monkeypatch):
         assert states(broker) == {"returns": "refused", "stays-away": "refused", "127.0.0.1": "refused"}
         monkeypatch.setattr(device_list, "_RECENT_REFUSAL_MS", -1000)
         assert states(broker) == {"returns": "ok", "stays-away": "refused", "127.0.0.1": "ok"}
+
+
+def states_in_both_views(broker):
+    """Return the states of the rows with a refusal, as `highway devices` and the dashboard show them."""
+    views = [ask(broker, f"devices?own_refusals={are_own}")["devices"] for are_own in ("false", "true")]
+    return [{row["topic"] or row["client"]: row["state"] for row in rows if row["refusal"]} for rows in views]
+
+
+@pytest.mark.slow
+def test_a_denial_ends_when_the_same_client_gets_a_message_accepted_on_that_topic(tmp_path):
+    def allowing(topic):
+        return {"anonymous": True, "acl": [{"allow": "publish", "topic": topic}]}
+
+    with BrokerProcess(tmp_path, auth=allowing("plant/#")) as broker:
+        for client_id in ("north", "stranger"):
+            with broker.client(client_id) as client:
+                client.publish("home/north", b"1")
+    with BrokerProcess(tmp_path, auth=allowing("#")) as broker, broker.client("north") as north:
+        north.publish("plant/north", b"2")
+        assert states_in_both_views(broker)[0] == {"plant/north": "refused", "stranger": "refused"}
+        north.publish("home/north", b"3")
+        ended = {"home/north": "ok", "stranger": "refused"}
+        assert states_in_both_views(broker) == [ended | {"plant/north": "ok"}, ended]
+        assert ask(broker, "devices?topic=home/north")["devices"][0]["state"] == "ok"
+        assert ask(broker, "sensors")["states"]["refused"] == 0
+
+
+@pytest.mark.parametrize("topic", ["a/b", 'it\'s/"b"', "gewächs\\haus/温度\u00a0", "a: topic 'b'"])
+@pytest.mark.parametrize(
+    ("what", "has_ended"),
+    [
+        (Denial.RULES, True),
+        (Denial.SHORT_RULE, True),
+        (Denial.UNMATCHED, True),
+        (Denial.UNDECIDED, False),
+        ("publish refused: quota exceeded", False),
+        ("closed: the payload is not UTF-8", False),
+    ],
+)
+def test_only_a_denial_ends_with_a_newer_message(what, has_ended, topic):
+    devices, refusal = Devices(), Refusal(2000, refusal_reason(what, "user", topic.encode()), "")
+    for time_ms in (1000, 2000):
+        devices.note_dated(topic.encode(), "north", time_ms)
+        assert not devices.has_denial_ended("north", refusal)
+    devices.note_dated(topic.encode(), "north", 2001)
+    assert devices.has_denial_ended("north", refusal) == has_ended
+
+
+@pytest.mark.slow
+def test_a_topic_without_an_entry_is_a_denial_although_it_closes_the_connection(tmp_path):
+    with Broker({"unmatched": "reject", "topics": [{"topic": "plant/#"}]}, data_dir=tmp_path) as broker:
+        with RawClient.connected(broker.port, "north") as north:
+            north.send(packets.publish("home/north", b"1", qos=1, packet_id=1))
+            north.expect_closed()
+        assert states(broker) == {"north": "refused"}
+    with Broker({}, data_dir=tmp_path) as broker, RawClient.connected(broker.port, "north") as north:
+        north.publish("home/north", b"2")
+        assert states(broker) == {"home/north": "ok"}
+
+
+@pytest.mark.slow
+def test_a_search_for_a_user_finds_the_refusals_of_clients_whose_id_the_broker_chose():
+    def reasons(user):
+        return sorted(row["refusal"]["reason"] for row in api(broker, f"devices?search={user}").json()["devices"])
+
+    with Broker(ONLY_PLANT) as broker:
+        for client_id, user in ("", "south"), ("north", "north"):
+            with RawClient.connected(broker.port, client_id, username=user) as client:
+                client.publish("home", b"1")
+        with RawClient.connected(broker.port, "", username="south") as client:
+            client.subscribe(("home", 1))
+        denied, unsubscribed = reasons("south")
+        assert denied == "publish denied by the access rules (user 'south'): topic 'home'"
+        assert unsubscribed.startswith("subscription to 'home' refused")
+        assert reasons("north") == ["publish denied by the access rules: topic 'home'"]
+
+
+@pytest.mark.parametrize("ban", ["the client id", "user 'south'", "address 192.0.2.0/24"])
+def test_the_reason_of_a_ban_keeps_the_form_that_earlier_releases_recognise(ban):
+    assert refusal_reason(f"closed: {ban} is banned", "south", None) == f"closed: {ban} is banned"
 
 
 def test_a_login_counts_for_the_id_that_its_user_name_replaces():
