@@ -66,6 +66,24 @@ def test_a_new_site_is_private_and_gives_no_warning(highway, tmp_path):
     assert not certificate().extensions.get_extension_for_class(x509.BasicConstraints).value.ca
 
 
+@pytest.mark.parametrize(
+    ("settings", "fate"),
+    [
+        (None, "keeps messages for 1d"),
+        ("defaults: {retention: 30d}", "keeps messages for 30d"),
+        ("unmatched: reject\ntopics: [{topic: plant/#}]", "are refused"),
+        ("topics: [{topic: greenhouse/+}]", None),
+    ],
+)
+def test_the_command_says_how_long_readings_without_an_entry_are_kept(settings, fate, highway):
+    if settings:
+        Path("highway.yaml").write_text(f"auth: {{anonymous: true}}\n{settings}")
+    ran = highway(*INIT)
+    assert ran.code == 0, ran.err
+    said = [line for line in ran.out.splitlines() if "greenhouse/# has no topic entry" in line]
+    assert [fate in line for line in said] == ([True] if fate else [])
+
+
 def test_the_site_has_the_settings_of_the_manual_steps(highway):
     highway(*INIT)
     (by_hand,) = blocks(section((ROOT / "docs/access.md").read_text("utf-8"), "Set up a site by hand"), "yaml")
@@ -86,7 +104,7 @@ def test_the_dashboard_leaves_loopback_only_with_https(options, bind, highway):
         (["Broker.Example."], ["broker.example"]),
         (["pi", "192.0.2.10", "pi"], ["pi", "192.0.2.10"]),
         (["pi.local, 192.0.2.10"], ["pi.local", "192.0.2.10"]),
-        (["[2001:DB8::1]"], ["2001:db8::1"]),
+        (["[2001:DB8::1]"], ["2001:db8::1", "::1"]),
         (["a" * 60 + ".example"], ["a" * 60 + ".example"]),
         (["localhost"], []),
     ],
@@ -94,7 +112,10 @@ def test_the_dashboard_leaves_loopback_only_with_https(options, bind, highway):
 def test_the_certificate_has_the_given_hosts_and_this_machine(typed, names, highway):
     assert highway("config", "init", *(f"--network={text}" for text in typed)).code == 0
     found = certificate().extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    assert [str(name.value) for name in found] == [*names, "localhost", "127.0.0.1"]
+    hosts = {*names, "localhost", "127.0.0.1"}
+    addresses = hosts & {"192.0.2.10", "127.0.0.1", "2001:db8::1", "::1"}
+    assert sorted(map(str, found.get_values_for_type(x509.IPAddress))) == sorted(addresses)
+    assert sorted(found.get_values_for_type(x509.DNSName)) == sorted(host for host in hosts if ":" not in host)
     binds = {listener.bind for listener in Source(Path("highway.yaml")).load().file.listeners.values()}
     assert ("::" in binds) == (":" in typed[0])
 
