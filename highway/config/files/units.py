@@ -124,6 +124,11 @@ def is_loopback(host: str) -> bool:
         return host.lower() == "localhost"
 
 
+def local_host(bind: str) -> str:
+    """Return the host at which a program on this machine reaches a socket that listens on `bind`."""
+    return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(bind, bind)
+
+
 def format_address(host: str, port: int) -> str:
     """Return `127.0.0.1:1883` or `[::1]:1883`."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -2,9 +2,11 @@
 
 import http.client
 import json
+import re
 import socket
 import ssl
 from contextlib import ExitStack, closing
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -13,6 +15,8 @@ from tests.harness.broker_process import BrokerProcess, free_port
 from tests.harness.certificates import Authority
 from tests.harness.commands import highway
 from tests.harness.http import ask, request
+from tests.harness.machine import needs_ipv6
+from tests.harness.network_site import on_loopback, serving, steps_in
 from tests.harness.timing import PATIENCE_S
 
 TOKEN = "a-token-of-the-operator"
@@ -74,7 +78,28 @@ def site(tmp_path):
     return Site(tmp_path)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("network", "bind", "host"),
+    [("broker.example", "0.0.0.0", "127.0.0.1"), pytest.param("2001:db8::1", "::", "::1", marks=needs_ipv6)],
+)
+def test_a_start_on_all_interfaces_prints_an_address_that_the_certificate_names(network, bind, host, tmp_path):
+    printed = highway("config", "init", tmp_path, "--network", network, "--https").out.decode()
+    environment = on_loopback()
+    del environment["HIGHWAY__HTTP__BIND"]
+    drop_in = tmp_path / "conf.d/network.yaml"
+    drop_in.write_text(re.sub(r"  secure-ipv6:\n(    .*\n)+", "", drop_in.read_text()))  # it has a fixed port
+    port = int(environment["HIGHWAY__HTTP__PORT"])
+    with serving(steps_in(printed)[0].removeprefix("sudo "), tmp_path, environment):
+        urls = re.findall(r"https://\S+", (tmp_path / "output").read_text())
+        assert [(urlsplit(url).hostname, urlsplit(url).port) for url in urls] == [(bind, port), (host, port)]
+        trust = ssl.create_default_context(cafile=tmp_path / "server.pem")
+        with closing(http.client.HTTPSConnection(host, port, timeout=PATIENCE_S, context=trust)) as connection:
+            assert status_of(connection, "/", {}) == 200
+
+
 def test_the_api_and_the_dashboard_are_served_over_https(running):
+    assert running.broker.lines("on this machine, open") == []
     assert running.broker.lines(f"HTTP on https://127.0.0.1:{running.port}")
     assert running.status_of("/api/v1/status") == 200
     assert running.status_of("/api/v1/status", {}) == 401
