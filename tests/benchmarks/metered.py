@@ -31,7 +31,7 @@ from tests.benchmarks import peers
 from tests.benchmarks.emulated_links import Link, Network, in_private_network
 from tests.benchmarks.running import Running
 from tests.harness import packets
-from tests.harness.broker_process import ROOT, BrokerProcess, free_port
+from tests.harness.broker_process import ROOT, BrokerProcess, free_port, wait_until
 from tests.harness.certificates import Certificate
 from tests.harness.guides import blocks
 from tests.harness.raw_client import RawClient
@@ -179,6 +179,18 @@ class Sites:
         self._watch(self._start_mosquitto("mosquitto-centre", listener))
         return [self._highway_gateway(), self._mosquitto_gateway()]
 
+    def lacking(self):
+        """Describe the sites of which too few messages have arrived."""
+        return [
+            f"{setup.gateway}, {setup.name}: only {self.arrived[site]:,} messages have arrived"
+            for site, setup in self.setups.items()
+            if self.arrived[site] < 0.95 * min(self._scale, 1) * setup.expected_messages
+        ]
+
+    def wait_for_messages(self):
+        with suppress(AssertionError):
+            wait_until(lambda: not self.lacking(), every=0.1)
+
     def _address(self, site):
         return f"{self._hosts[site]}:{self._tls_ports[self.setups[site].centre]}"
 
@@ -257,11 +269,11 @@ async def measure(scale):
         sites.arrived.clear()
         sites.network.carried_bytes.clear()
         await asyncio.sleep(COUNTED_S * scale)
+        if scale < 1:  # a busy machine can pause for longer than a shortened round
+            await asyncio.to_thread(sites.wait_for_messages)
+        assert not sites.lacking(), "; ".join(sites.lacking())
         figures = {}
         for site, setup in sites.setups.items():
-            arrived = sites.arrived[site]
-            needed = 0.95 * min(scale, 1) * setup.expected_messages
-            assert arrived >= needed, f"{setup.gateway}, {setup.name}: only {arrived:,} messages have arrived"
             month_bytes = sites.network.carried_bytes[site] * MONTH_S / COUNTED_S
             figures.setdefault(setup.gateway, {})[setup.name] = round(month_bytes / 1e6, 1)
         await loads
