@@ -36,7 +36,7 @@ WAYS = {
 _DOOR = {"type": "text", "alarm": {"equals": "open"}}
 # A logger has a right clock of its own.
 SENSORS = {"door": {"only_changes": True}, "meter": {}, "logger": {"time_field": "at"}}
-_QUICK = {"backoff": "20ms..100ms", "notifications": "off", "max_hops": 3}
+_QUICK = {"backoff": "100ms..300ms", "notifications": "off", "max_hops": 3}
 
 
 def _entries(suffix=""):

@@ -15,8 +15,6 @@ from tests.harness.depth import DEPTH
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("mosquitto"), reason="mosquitto is not installed")]
 
-YEAR_H = 365 * 24
-
 
 def by_ntp(site):
     site.set_clock(0, by_ntp=True)
@@ -28,7 +26,7 @@ CLOCKS = {
     "saved": (lambda site: site.boot(-6, off_h=6), by_ntp),
     "saved, set by the centre": (lambda site: site.boot(-6, off_h=6), Site.connect_centre),
     "saved before the last reading": (lambda site: site.boot(-7, off_h=6), by_ntp),
-    "unset": (lambda site: site.boot(1 - time.time() // 3600), by_ntp),
+    "unset": (lambda site: site.boot(-5 - time.time() // 3600, off_h=6), by_ntp),
     "ahead at the boot": (lambda site: site.boot(5), by_ntp),
     "set forward": (lambda site: site.set_clock(3), by_ntp),
     "set back": (lambda site: site.set_clock(-3), by_ntp),
@@ -44,7 +42,15 @@ OPERATIONS = {
 # After the others, the wrong clock has dated an earlier run, which may keep its dates.
 WITHIN_THE_RUN = ("none", "move")
 # With a higher HIGHWAY_TEST_DEPTH, each clock meets each operation.
-SELECTION = [*product(list(CLOCKS)[1:], ["none"]), *product(["saved"], list(OPERATIONS)[1:]), ("right", "outage")]
+SELECTION = [
+    ("saved", "move"),
+    ("saved", "restore"),
+    ("saved, set by the centre", "none"),
+    ("saved before the last reading", "outage"),
+    ("unset", "restart"),
+    ("ahead at the boot", "none"),
+    ("set back", "none"),
+]
 
 CORRECTED_ASPECTS = ("history", "centre", "paused rows", "last value", "last heard")
 # Rows that a sink has written, and alarm messages, keep the time that they had.
