@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from highway.broker.message import without_publisher
 from highway.config.forwarders.sinks import SinkSection
 from highway.foundations.record_fields import OFFSET, PAYLOAD, PROPERTIES, TOPIC
 from highway.mqtt import publish_properties
@@ -36,7 +37,7 @@ class RefusedRecord(NamedTuple):
 
 def records_of(rows: Sequence[Row], section: SinkSection) -> Iterator[KafkaRecord]:
     """Yield the records for the rows of one message. Without `columns`, the only row is the unchanged message."""
-    message = rows[0].record
+    message = without_publisher(rows[0].record)
     key = message[TOPIC]
     headers = _publisher_headers(message[PROPERTIES], is_json_row=bool(section.columns))
     headers += ("log", rows[0].log.encode()), ("offset", b"%d" % message[OFFSET])

@@ -5,6 +5,8 @@ import time
 
 import pytest
 
+from highway.broker.extensions.replay_requests import user_property
+from highway.broker.message import FLAG_PUBLISHER, mark_publisher
 from highway.config.forwarders.sinks import SinkSection
 from highway.sinks.kafka.records import records_of
 from highway.sinks.rows import RowMaker
@@ -15,13 +17,21 @@ TWO_READINGS = b'[{"n": 1, "t": 1700000000},  {"n": 2, "t": 1700000001}]'
 COLUMNS = {"n": {"type": "integer"}}
 
 
-def rows_of(section, properties=b"", dated=lambda record: record):
-    records = [(7, 1, 1000, b"plant/a", properties, b'{"n": 1}')]
+def rows_of(section, properties=b"", dated=lambda record: record, flags=1):
+    records = [(7, flags, 1000, b"plant/a", properties, b'{"n": 1}')]
     return next(RowMaker(section, dated).portions({"plant": records})).rows
 
 
 def section_with(columns):
     return SinkSection(topics=["#"], columns=columns, kafka={"servers": ["127.0.0.1:1"], "topic": "a"})
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("publisher", ["", "bridge up 0123", "\0clock=1"], ids=["will", "fetched", "unpacked"])
+def test_the_stored_publisher_is_no_header(publisher):
+    section, stored = section_with({}), mark_publisher(publisher, user_property("unit", "kW"))
+    (record,) = records_of(rows_of(section, stored, flags=1 | FLAG_PUBLISHER), section)
+    assert record.headers == [("unit", b"kW"), ("log", b"plant"), ("offset", b"7")]
 
 
 @pytest.mark.smoke
