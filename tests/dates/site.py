@@ -58,6 +58,7 @@ class Site:
     def __init__(self, directory, stack):
         self.sent_ms = []  # the true time of each reading, by its number
         self._stored = []  # the numbers of the readings that the broker should have
+        self._logs = set()  # the present and former logs of the sensors
         self._true_shift_ms = 0
         self._directory = directory
         self._servers = {name: stack.enter_context(WebServer()) for name in ("live", "paused")}
@@ -84,10 +85,11 @@ class Site:
             "fetch": _bridge(self._mosquitto_port, "fetch", "site/# in 1", "radio/# in 1"),
             "up": _bridge(self.uplink.port, "broker", "site/# out 1"),
         }
+        self._logs |= {sensor + suffix for sensor in SENSORS}
         self.broker.write_config({"topics": _entries(suffix), "sinks": sinks, "bridges": bridges})
 
     def _command(self, *words):
-        output_of(*words, "--data-dir", self.broker.data)
+        return output_of(*words, "--data-dir", self.broker.data)
 
     # Readings.
 
@@ -193,6 +195,7 @@ class Site:
         seen = {
             "history": self._points(self.broker),
             "centre": self._points(self.centre),
+            "export": self._exported(),
             "live rows": self._rows("live"),
             "paused rows": self._rows("paused"),
             "last value": self._last_values(),
@@ -217,6 +220,13 @@ class Site:
     def _points(machine):
         points = ask(machine, "history?topic=site/%23&field=n&points=all&from=earliest&until=2100-01-01")
         return [(point["topic"], int(point["value"]), point["time"]) for point in points]
+
+    def _exported(self):
+        printed = b"".join(self._command("export", "jsonl", log) for log in sorted(self._logs))
+        return [
+            (row["topic"], json.loads(row["payload"])["n"], row["time_ms"])
+            for row in map(json.loads, printed.splitlines())
+        ]
 
     def _last_values(self):
         topics = [f"site/{sensor}/{way}" for sensor in SENSORS for way in WAYS]

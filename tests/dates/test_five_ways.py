@@ -28,6 +28,7 @@ CLOCKS = {
     "saved before the last reading": (lambda site: site.boot(-7, off_h=6), by_ntp),
     "unset": (lambda site: site.boot(-5 - time.time() // 3600, off_h=6), by_ntp),
     "ahead at the boot": (lambda site: site.boot(5), by_ntp),
+    "seconds ahead at the boot": (lambda site: site.boot(50 / 3600), by_ntp),
     "set forward": (lambda site: site.set_clock(3), by_ntp),
     "set back": (lambda site: site.set_clock(-3), by_ntp),
 }
@@ -49,10 +50,11 @@ SELECTION = [
     ("saved before the last reading", "outage"),
     ("unset", "restart"),
     ("ahead at the boot", "none"),
+    ("seconds ahead at the boot", "none"),
     ("set back", "none"),
 ]
 
-CORRECTED_ASPECTS = ("history", "centre", "paused rows", "last value", "last heard")
+CORRECTED_ASPECTS = ("history", "export", "centre", "paused rows", "last value", "last heard")
 # Rows that a sink has written, and alarm messages, keep the time that they had.
 ASPECTS = (*CORRECTED_ASPECTS, "live rows", "alarms")
 
