@@ -52,6 +52,7 @@ class Claim:
     may_be_due_later: bool = False  # than a new subscription that matches it, although it is withdrawn
     was_paused: bool = False  # it may have waited for a permission, while other topics went on
     may_follow_retained: bool = False  # after a start, in a delayed log: see "Delivery and order" in the README
+    is_resent_by_offset: bool = False  # after a start, if a topic was overtaken: see the same section
     keeps_topic_order: bool = True
     # The clients whose connection ended when the broker may have given it a packet id, and not written it yet.
     begun_for: set = field(default_factory=set)

@@ -332,10 +332,18 @@ class Subscriber:
             claim.is_received = True
             self._check_order(claim)
 
+    def broker_stops(self):
+        """Note that a start resends the messages in flight by their offsets, if one may have been overtaken."""
+        claims = [exchange.claim for exchange in self.exchanges.values() if exchange.claim]
+        if not all(map(self._keeps_order, claims)):
+            for claim in claims:
+                claim.is_resent_by_offset = True
+
     def _keeps_order(self, claim):
         """Return whether a message also has its place among those of other topics. One that waits holds up no others."""
         is_own = self.claims_for(claim.message.topic) is self.claims  # the logs of a group take turns
-        return is_own and not claim.was_paused and not self.ledger.schedule.may_be_overtaken(claim.message)
+        may_wait = claim.was_paused or self.ledger.schedule.may_be_overtaken(claim.message)
+        return is_own and not may_wait and not claim.is_resent_by_offset
 
     def _check_order(self, claim):
         message = claim.message
