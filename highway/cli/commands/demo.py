@@ -21,8 +21,8 @@ _STEPS_PER_REMINDER = 60  # by then, the dashboard's address has scrolled off a 
 def demo() -> None:
     """Run a temporary broker with simulated sensors, until Ctrl-C.
 
-    The dashboard shows a week of readings, live readings and alarms. One sensor goes offline again and again, and the
-    terminal shows how it gets the commands that it missed.
+    The dashboard shows a week of readings, live readings and alarms. Two devices sleep, and the terminal shows how they
+    get their commands: from a session, and from a mailbox with receipts.
 
     The broker listens on 127.0.0.1 without passwords, on ports 1883 and 8080 or, if those are taken, on free ports. It
     ignores your configuration and data. Its own files are in a temporary folder, which it deletes when it stops.

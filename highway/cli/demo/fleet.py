@@ -1,20 +1,25 @@
 """The demo's devices, which are ordinary MQTT clients. All that they report has really crossed a connection."""
 
+import json
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 
 from highway.cli.clients.mqtt_client import CommandClient, ConnectOptions
 from highway.cli.console.exits import CommandError
-from highway.cli.demo.sensors import SENSORS, SLEEPER, Moment, Sensor
+from highway.cli.demo.sensors import SENSORS, SLEEPER, VALVE, Moment, Sensor
 from highway.cli.demo.site import RECENT_TIMES_S
 
 COMMAND_TOPIC = f"commands/{SLEEPER.name}"
+_VALVE_TOPIC = f"{VALVE.topic}/set"
+_RECEIPT_TOPIC = f"$highway/receipts/{_VALVE_TOPIC}"
 
 # A cycle starts when the sleeper goes offline. A step takes about a second.
 CYCLE_STEPS = 20
 _COMMAND_STEPS = (2, 4, 6)
 _WAKE_STEP = 10
+_VALVE_WAKE_STEP = 15
+_VALVE_COMMAND_STEP = 17  # soon after the valve has left, so that a command waits for most of the time
 _STEPS_PER_READING = 5
 _POLL_S = 0.01
 _CATCH_UP_S = 1.0  # what arrives within this time after a reconnect is shown as missed
@@ -24,10 +29,13 @@ _MAX_SHOWN_BYTES = 200
 class _Device:
     """A client that connects on demand, and outlasts a ban or a disconnect from the dashboard."""
 
-    def __init__(self, name: str, port: int, report: Callable[[str], None], *, subscription: str = "") -> None:
+    def __init__(
+        self, name: str, port: int, report: Callable[[str], None], *, subscription: str = "", persistent: bool = False
+    ) -> None:
         self._options = ConnectOptions("127.0.0.1", port, None, None, name)
         self._report = report
         self._subscription = subscription
+        self._persistent = persistent
         self._client: CommandClient | None = None
         self._connection = ExitStack()
         self._last_failure = ""
@@ -60,7 +68,7 @@ class _Device:
         self._connection.close()
 
     def _connect(self) -> CommandClient:
-        client = CommandClient(self._options, clean_session=not self._subscription)
+        client = CommandClient(self._options, clean_session=not self._persistent)
         self._client = self._connection.enter_context(client)
         if self._subscription:
             client.request(self._subscription, qos=1)
@@ -78,17 +86,19 @@ class _Device:
 
 
 class Fleet:
-    """The working sensors, and a controller that sends commands to the sleeper while it is offline."""
+    """The working sensors, and a controller that sends commands to the sleeper and the valve while they are offline."""
 
     def __init__(self, port: int, start_s: int, report: Callable[[str], None]) -> None:
         self._start_s = start_s
         self._report = report
-        self._sleeper = _Device(SLEEPER.name, port, report, subscription=COMMAND_TOPIC)
-        self._controller = _Device("controller", port, report)
+        self._sleeper = _Device(SLEEPER.name, port, report, subscription=COMMAND_TOPIC, persistent=True)
+        self._valve = _Device(VALVE.name, port, report, subscription=_VALVE_TOPIC)
+        self._controller = _Device("controller", port, report, subscription=_RECEIPT_TOPIC)
+        self._sleeping = {SLEEPER: self._sleeper, VALVE: self._valve}
         self._devices = {
-            sensor: self._sleeper if sensor is SLEEPER else _Device(sensor.name, port, report)
+            sensor: self._sleeping.get(sensor) or _Device(sensor.name, port, report)
             for sensor in SENSORS
-            if sensor.fails_at_s > 0
+            if sensor.is_working
         }
         self._steps = 0
         self._commands = 0
@@ -98,6 +108,7 @@ class Fleet:
         moments = [Moment(self._start_s, elapsed_s) for elapsed_s in (*RECENT_TIMES_S, 0)]
         for sensor, device in self._devices.items():
             device.publish(sensor.topic, map(sensor.reading, moments))
+        self._valve.disconnect()
 
     def step(self) -> None:
         """Do what is due in the next second."""
@@ -105,6 +116,8 @@ class Fleet:
         self._steps += 1
         for payload in self._sleeper.receive(_POLL_S):
             self._report(f"{SLEEPER.name} gets a live command: {_shown(payload)}")
+        for payload in self._controller.receive(_POLL_S):
+            self._report(f"  the controller has a receipt: {_status_in(payload)}")
         if step == 0 and self._sleeper.is_online:
             self._sleeper.disconnect()
             self._report(f"{SLEEPER.name} goes offline for {_WAKE_STEP} seconds")
@@ -112,9 +125,13 @@ class Fleet:
             self._send_command()
         elif step == _WAKE_STEP:
             self._wake()
+        elif step == _VALVE_WAKE_STEP:
+            self._wake_valve()
+        if step == _VALVE_COMMAND_STEP or self._steps == 1:
+            self._send_valve_command()
         if self._steps % _STEPS_PER_READING == 0:
             for sensor in self._devices:
-                if sensor is not SLEEPER:
+                if sensor not in self._sleeping:
                     self._publish_reading(sensor)
 
     def close(self) -> None:
@@ -136,6 +153,21 @@ class Fleet:
             self._report(f"{SLEEPER.name} is back online")
         for payload in self._sleeper.receive(_CATCH_UP_S):
             self._report(f"  {SLEEPER.name} gets a missed command: {_shown(payload)}")
+
+    def _send_valve_command(self) -> None:
+        command = "water for 5 minutes"
+        if self._controller.publish(_VALVE_TOPIC, [command.encode()]):
+            self._report(f"the controller leaves in {VALVE.name}'s mailbox: {command}")
+
+    def _wake_valve(self) -> None:
+        self._publish_reading(VALVE)
+        for payload in self._valve.receive(_POLL_S):  # waiting commands precede the PUBACK of the reading
+            self._report(f"{VALVE.name} wakes, and takes from its mailbox: {_shown(payload)}")
+        self._valve.disconnect()
+
+
+def _status_in(receipt: bytes) -> str:
+    return str(json.loads(receipt)["status"])
 
 
 def _shown(payload: bytes) -> str:

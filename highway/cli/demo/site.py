@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from highway.cli.demo.sensors import DAY_S, HOUR_S, MINUTE_S, SENSORS, TOPIC_ENTRIES, Moment
+from highway.broker.message import mark_no_publisher
+from highway.cli.demo.sensors import DAY_S, HOUR_S, MINUTE_S, SENSORS, TOPIC_ENTRIES, Moment, Sensor
 from highway.config import Settings, Source
 from highway.embedding import Broker
 from highway.errors import HighwayError
@@ -86,6 +87,15 @@ class _PastClock:
         return self.unix_s
 
 
+def _marks_of(sensor: Sensor) -> tuple[int, bytes]:
+    """Return the flags and properties of a sensor's stored readings.
+
+    A working sensor reports every few seconds, and its stored week is much coarser. That week is marked as having no
+    publisher, so that the device list takes the sensor's interval from its live readings.
+    """
+    return mark_no_publisher(_QOS, b"") if sensor.is_working else (_QOS, b"")
+
+
 async def _store_week(settings: Settings, start_s: int) -> None:
     """Store each reading with its own commit time, so that `$replay/2h` finds only the last two hours."""
     clock = _PastClock(start_s + _STORED_TIMES_S.start)
@@ -96,8 +106,11 @@ async def _store_week(settings: Settings, start_s: int) -> None:
             clock.unix_s = moment.unix_s
             for sensor in SENSORS:
                 if elapsed_s < sensor.fails_at_s:
+                    flags, properties = _marks_of(sensor)
                     log = storage.logs[sensor.log]
-                    log.append([sensor.topic.encode()], [_QOS], [b""], [sensor.reading(moment)], Durability.FAST)
+                    log.append(
+                        [sensor.topic.encode()], [flags], [properties], [sensor.reading(moment)], Durability.FAST
+                    )
         await result_of(partial(storage.after, Durability.SAFE))
     finally:
         await close_storage(storage)

@@ -40,6 +40,13 @@ function nearestPoint({ data }, line, near, at, holds) {
   return after < times.length && times[after] - at < at - times[before] ? after : before;
 }
 
+// Whether a line has a gap at the time `at`. `near` is the index of the nearest time.
+function isInGap({ data }, line, near, at) {
+  let before = near;
+  while (before >= 0 && (data[line][before] === undefined || data[0][before] > at)) before -= 1;
+  return data[line][before] === null;
+}
+
 // Returns the indexes of the points that get a dot: all of them up to MAX_DOTS, otherwise only isolated points.
 function dots({ data }, line) {
   const values = data[line];
@@ -138,14 +145,14 @@ function lookOf(settings) {
 }
 
 export class Chart {
-  // A line for each of `colors`. With `seconds` it shows a rate over at most that time, otherwise readings with their dates.
+  // A line for each of `colors`, which the tooltip calls by its `labels`. With `seconds` it shows a rate over at most that time, otherwise readings with their dates.
   // `onZoom` gets the first and the last second that the pointer was dragged over. `holds` tells for each line whether
   // it is drawn as steps. `limits` are those of `drawLimits`. With `barSeconds`, each point is the bar of a step of that length.
   // `stepSeconds` is the length of the steps whose unknown time `set` gets.
   // With `states`, each value is the index of one of these texts. `directions` tells for each line whether only its points are drawn.
-  constructor(box, { colors, seconds = 0, format = rate, onZoom = null, holds = [], directions = [], limits = [], barSeconds = 0, stepSeconds = 0, states = null }) {
+  constructor(box, { colors, labels, seconds = 0, format = rate, onZoom = null, holds = [], directions = [], limits = [], barSeconds = 0, stepSeconds = 0, states = null }) {
     this.box = box;
-    this.settings = { colors, seconds, format, onZoom, holds, directions, limits, barSeconds, stepSeconds, states };
+    this.settings = { colors, labels, seconds, format, onZoom, holds, directions, limits, barSeconds, stepSeconds, states };
     this.bands = [];
     this.unknown = [];
     this.data = [[], ...colors.map(() => [])];
@@ -163,7 +170,7 @@ export class Chart {
 
   build() {
     if (this.plot) this.plot.destroy();
-    const { colors, seconds, format, onZoom, holds, limits, barSeconds, stepSeconds, states } = this.settings;
+    const { colors, labels, seconds, format, onZoom, holds, limits, barSeconds, stepSeconds, states } = this.settings;
     const look = lookOf(this.settings);
     const hasLines = !barSeconds && !states;
     const axis = { stroke: color("muted"), font: FONT, ticks: { show: false } };
@@ -175,8 +182,11 @@ export class Chart {
         return this.range ?? [Math.max(last - seconds, Math.min(first, last - 60)), last];
       },
     };
-    const labelWidth = (_, labels) => Math.max(52, ...(labels ?? []).map((label) => 12 + DIGIT_PX * label.length));
-    const pointAt = (plot, line, near, at) => nearestPoint(plot, line, near, at, holds[line - 1] || !hasLines);
+    const labelWidth = (_, ticks) => Math.max(52, ...(ticks ?? []).map((label) => 12 + DIGIT_PX * label.length));
+    const pointAt = (plot, line, near, at) => {
+      if (holds[line - 1] && isInGap(plot, line, near, at)) return null;
+      return nearestPoint(plot, line, near, at, holds[line - 1] || !hasLines);
+    };
     const range = (plot, min, max) => look.range(plot, min, barSeconds ? Math.max(max, highestStack(this.unknown)) : max);
     const drawBehind = (plot) => {
       drawBands(plot, this.bands);
@@ -184,7 +194,7 @@ export class Chart {
     };
     const tipText = (at, value, line) => {
       const unknown = this.unknown[line]?.get(at);
-      return `${look.timeText(Math.round(at * 1000))}   ${format(value)}${unknown ? `, ${unknownText(unknown.ms)}` : ""}`;
+      return `${look.timeText(Math.round(at * 1000))}   ${labels[line]}: ${format(value)}${unknown ? `, ${unknownText(unknown.ms)}` : ""}`;
     };
     const options = {
       ...this.size(),

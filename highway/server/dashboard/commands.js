@@ -1,4 +1,4 @@
-// The commands that wait in the mailbox of a sensor's device. Without any, the card is hidden.
+// The commands that wait in the mailbox of a sensor's device. The card appears with the first one.
 
 import { request, withQuery } from "./api.js";
 import { h, put } from "./dom.js";
@@ -72,7 +72,7 @@ export class WaitingCommands {
 
   show() {
     const { commands, total } = this.found;
-    this.element.hidden = !total && !this.outcome.element.textContent;
+    if (total) this.element.hidden = false; // it then stays, so that the chart beside it keeps its width
     put(this.title, `Waiting commands: ${total > commands.length ? `the oldest ${commands.length} of ` : ""}${number(total)}`);
     showSteadily(this.list, commands.map((command) => this.line(command)));
   }

@@ -112,6 +112,9 @@ export function span(seconds) {
   return `${(seconds / 86_400).toFixed(1)} days`;
 }
 
+// Like `span`, for milliseconds, and without a needless decimal: "24 h".
+export const wholeSpan = (ms) => span(ms / 1000).replace(".0 ", " ");
+
 export const ago = (ms) => `${span(Math.max(0, (Date.now() - ms) / 1000))} ago`;
 
 export function time(ms) {

@@ -1,4 +1,4 @@
-// For sensors that report only changes: the value that holds at the start of a chart, from a reading before it.
+// For sensors that report only changes: the value that holds at the start of a chart, and the times when no value holds.
 
 const DAY_MS = 86_400_000;
 
@@ -36,4 +36,56 @@ export async function withHeldValues({ from_ms: fromMs, series }, ask) {
     const before = held.get(one.topic);
     return before?.field === one.field && before.isState === one.isState ? { ...one, held: before.points[0].value } : one;
   });
+}
+
+// Joins the broker's `unknown` steps into gaps, each {fromMs, untilMs}. A gap needs a step that is wholly unknown, and
+// takes the unknown time of the steps beside it. A gap that lasts to the end has no end.
+export function gapsOf(steps, fromMs, untilMs) {
+  const starts = [...steps.map(({ time }) => Math.max(time, fromMs)), untilMs];
+  const isUnknown = (at) => steps[at]?.ms > 0 && steps[at].ms >= starts[at + 1] - starts[at];
+  const gaps = [];
+  steps.forEach((_, at) => {
+    if (!isUnknown(at)) return;
+    if (!isUnknown(at - 1)) gaps.push({ fromMs: starts[at] - (steps[at - 1]?.ms ?? 0) });
+    gaps.at(-1).untilMs = at + 1 < steps.length ? starts[at + 1] + steps[at + 1].ms : Infinity;
+  });
+  return gaps;
+}
+
+// Returns the series of `withHeldValues`, adding `gaps`: when a held value is unknown, as after a Last Will. The broker
+// owns that rule, and tells the result for about `stepCount` steps. `ask` repeats the query with other parameters.
+export function withGaps({ from_ms: fromMs, until_ms: untilMs, series }, ask, stepCount) {
+  return Promise.all(series.map(async (one) => {
+    const { topic, field, points, held, isState } = one;
+    const firstMs = held === undefined ? points[0]?.time : fromMs;
+    const lastMs = Math.min(untilMs, Date.now());
+    if (!one.only_changes || !(firstMs < lastMs)) return one;
+    const answer = await ask({
+      topic, field, from: `@${firstMs}`, until: `@${lastMs}`, step: `${Math.ceil((lastMs - firstMs) / stepCount)}ms`,
+      aggregate: "hours", unknown: true,
+      equals: isState ? points[0]?.value ?? held : "", // a text is valid only if it is compared; with what doesn't matter
+      look_back: held === undefined ? "0s" : `${Math.ceil(firstMs / DAY_MS)}d`, // as far as the search for `held`
+    });
+    return { ...one, gaps: gapsOf(answer.series[0]?.unknown ?? [], firstMs, lastMs) };
+  }));
+}
+
+// Returns the points of a held line from `firstMs` to `lastMs`, with a null value in each of its gaps.
+export function heldPoints({ points, held, gaps = [] }, firstMs, lastMs) {
+  const changes = held === undefined || points[0]?.time <= firstMs ? points : [{ time: firstMs, value: held }, ...points];
+  if (!changes.length) return [];
+  const heldAt = (time) => ({ time, value: changes.findLast((change) => change.time <= time).value });
+  const piece = (fromMs, untilMs) => {
+    const within = changes.filter(({ time }) => fromMs <= time && time <= untilMs);
+    return [...(within[0]?.time === fromMs ? [] : [heldAt(fromMs)]), ...within, heldAt(untilMs)];
+  };
+  const endMs = Math.max(lastMs, changes.at(-1).time);
+  const pieces = [];
+  let knownMs = changes[0].time; // where the next piece of the line begins
+  for (const { fromMs, untilMs } of gaps) {
+    if (fromMs > knownMs) pieces.push(piece(knownMs, fromMs), { time: fromMs, value: null });
+    knownMs = Math.max(knownMs, untilMs);
+  }
+  if (knownMs <= endMs) pieces.push(piece(knownMs, endMs));
+  return pieces.flat();
 }

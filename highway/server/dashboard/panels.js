@@ -4,6 +4,7 @@
 import { Chart } from "./chart.js";
 import { h, put, show } from "./dom.js";
 import { fieldName, isTemperature, reading, rounded, roundedText } from "./format.js";
+import { heldPoints } from "./held.js";
 import { BAR_VALUE } from "./marks.js";
 import { outages, outagesOfSteps, thinningMs } from "./outages.js";
 import { BARS_END } from "./shapes.js";
@@ -35,12 +36,11 @@ function lineOf({ points, messages, missing, unconverted, isState }, stepMs) {
 }
 
 // [seconds, values] of a sensor that reports only changes: from the start of the range to its end, and never into the future.
-function heldLineOf({ points, held }, [firstMs, lastMs]) {
-  const changes = held === undefined || points[0]?.time <= firstMs ? points : [{ time: firstMs, value: held }, ...points];
-  const end = { time: Math.min(lastMs, Date.now()), value: changes.at(-1).value };
+function heldLineOf(one, [firstMs, lastMs]) {
+  const points = heldPoints(one, firstMs, Math.min(lastMs, Date.now()));
   const seconds = [];
-  for (const { time } of [...changes, end]) seconds.push(Math.max(time / 1000, (seconds.at(-1) ?? -1) + NUDGE_S));
-  return [seconds, [...changes, end].map(({ value }) => value)];
+  for (const { time } of points) seconds.push(Math.max(time / 1000, (seconds.at(-1) ?? -1) + NUDGE_S));
+  return [seconds, points.map(({ value }) => value)];
 }
 
 // The texts of a series of states, in the order of their lanes; null for numbers.
@@ -170,7 +170,7 @@ export class Panels {
       const onZoom = (first, last) => this.onZoom(first * 1000, last * 1000);
       const [colors, holds] = [group.map(({ color }) => color), group.map((one) => one.only_changes)];
       const directions = group.map(({ circular }) => circular);
-      return { legend, chart: new Chart(box, { colors, holds, directions, limits, barSeconds, stepSeconds: stepMs / 1000, states, format: states ? (lane) => states[lane] : tipFormat(group[0].unit, limits), onZoom }) };
+      return { legend, chart: new Chart(box, { colors, labels: group.map(({ label }) => label), holds, directions, limits, barSeconds, stepSeconds: stepMs / 1000, states, format: states ? (lane) => states[lane] : tipFormat(group[0].unit, limits), onZoom }) };
     });
   }
 
