@@ -53,6 +53,10 @@ def test_the_site_has_a_week_alarms_and_a_sensor_that_gets_its_missed_commands(t
         assert re.findall(r"gets a \w+ command: #(\d+)", demo.printed())[:6] == list("123456")
         demo.wait_for(r"(?s)goes offline.*sends: (#\d+).*back online.*gets a missed command: \1")
 
+        demo.wait_for(r"(?s)in garden's mailbox: (water.*?)\n.*takes from its mailbox: \1.*has a receipt: acknowledged")
+        intervals_ms = {one["topic"]: one["interval_ms"] for one in listed(demo, "devices")}
+        assert intervals_ms["greenhouse/north"] < 300_000 == intervals_ms["greenhouse/west"], "live, and only stored"
+
         records = listed(demo, "log", "dump", "greenhouse/north")
         times = [json.loads(record["payload"])["ts"] for record in records]
         assert times[-1] - times[0] > 7 * DAY_S, "a week, and live readings"

@@ -50,8 +50,7 @@ ACTIONS = [
     Action("End mute", "alarms", "alarms/mutes", None, (("until_ms", 2**41),)),
     Action("Acknowledge", "sensors", "sensors", "sensors"),
     Action("Mute", "sensors", "sensors", "sensors"),
-    Action("Forget", "sensors", "sensors", "sensors"),
-    Action("Ban", "sensors", "sensors", "sensors"),
+    Action("Forget", "sensors", "sensors", "sensors", (("state", "silent"),)),
     Action("Dismiss", "sensors", "sensors", "sensors", (("state", "refused"),)),
     Action("Disconnect", "clients", "clients", "clients", (("online", True),)),
     Action("Dismiss", "clients?tab=refusals", "refusals", "refusals"),
@@ -153,6 +152,23 @@ def test_a_click_that_removes_a_row_leaves_the_next_button_in_place(action, brok
     assert changes == [AIMED, OTHER]
     page.evaluate(RELEASE_ROWS)
     expect(page.locator("[inert]")).to_have_count(0)
+
+
+@pytest.mark.usefixtures("agreeing")
+def test_neither_a_double_click_nor_a_new_publisher_makes_a_sensors_page_ban_another_device(broker, tab, show):
+    action = Action("Ban", "log/cold/cold%2Ffish", "devices", "devices")
+    changes = serve_two_rows(tab, action, ask(broker, "devices?topic=cold/fish"))
+    page = show(f"#/{action.address}")
+    ban = page.get_by_role("button", name="Ban", exact=True)
+    ban.hover()
+    ban.evaluate(CLICK_WHEN_DISPLACED)
+    with page.expect_response(lambda response: response.request.method != "GET"):
+        ban.dblclick()
+    expect(page.locator("body")).to_have_attribute("data-displaced", "true")
+    assert changes == [AIMED]
+    with page.expect_response(lambda response: response.request.method != "GET"):
+        ban.click()
+    assert changes == [AIMED, OTHER]
 
 
 @pytest.mark.usefixtures("agreeing")

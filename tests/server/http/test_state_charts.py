@@ -9,6 +9,7 @@ from playwright.sync_api import expect
 from highway.readings.state_timeline import MAX_STATES
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.publisher import publish_all
+from tests.server.http.painting import PAINTED
 
 NOW, DAY = int(time.time()), 86_400
 MODE = {"mode": {"type": "text"}}
@@ -25,6 +26,13 @@ PAYLOADS = {
     "door/relay": [b"ON"],
     "pump/1": MODES,
     "pump/2": [{"rssi": -70}],
+    "pump/3": [
+        {"ts": NOW - 9 * DAY, "rssi": -70, "mode": "auto"},
+        {"ts": NOW - 5 * DAY, "online": False},
+        {"ts": NOW - 3 * DAY, "online": True},
+        {"ts": NOW - 2 * DAY, "rssi": -60, "mode": "off"},
+        {"ts": NOW - DAY, "online": False},
+    ],
     "home/light": [b"ON"],
     "old/1": MODES,
     "plain": [{"sent": "2025-01-01T00:00:00Z", "state": "idle"}, {"state": None}],
@@ -120,6 +128,20 @@ def test_a_state_holds_until_the_next_change_and_from_before_the_range(broker, s
     for share, text in zip((0.12, 0.55, 0.9), texts, strict=True):
         plot.hover(position={"x": share * plot.bounding_box()["width"], "y": 50})
         expect(page.locator("#plot .tip")).to_contain_text(f" {text}")
+
+
+@pytest.mark.parametrize(("query", "days"), [("from=7d&field=mode", 7), ("from=7d&field=rssi", 7), ("field=mode", 9)])
+def test_a_held_value_has_a_gap_while_its_device_is_offline(broker, show, query, days):
+    page = show(f"#/log/pump/pump%2F3?{query}")
+    expect(page.locator(".history")).to_have_attribute("aria-busy", "false")
+    days_ago = [days * (1 - share) for run in page.locator(".plot").evaluate(PAINTED) for share in run]
+    assert days_ago == pytest.approx([days, 5, 3, 1], abs=0.05)
+
+    plot, tip = page.locator("#plot .u-over"), page.locator("#plot .tip")
+    plot.hover(position={"x": (1 - 6 / days) * plot.bounding_box()["width"], "y": 50})
+    expect(tip).to_contain_text("mode: auto" if "mode" in query else "rssi: -70")
+    plot.hover(position={"x": (1 - 4 / days) * plot.bounding_box()["width"], "y": 50})
+    expect(tip).to_be_hidden()
 
 
 def test_programs_still_find_a_named_payload_as_the_whole_payload(get):
