@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.sync_api import expect
 
-from tests.harness.broker_process import BrokerProcess, free_port
+from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.http import ask
 from tests.harness.publisher import publish_all
 from tests.server.http.sites import site, troubled_day
@@ -213,17 +213,19 @@ def test_an_operator_works_down_the_alarms_and_the_page_catches_up_afterwards(tm
 def test_the_focus_stays_in_the_table_and_never_passes_to_another_action(tmp_path, show):
     port = free_port()
     topics = [{"topic": "cold/+", "log": "cold", "fields": {"temp": {"alarm": {"above": -15}}}}]
+    topics.append({"topic": "yard/+", "log": "yard", "silent_after": "1s"})
     with BrokerProcess(tmp_path, topics=topics, http={"port": port}) as broker:
-        for name in ("fish", "meat"):
-            publish_all(broker.port, f"cold/{name}", [b'{"temp": -2}'])
+        for topic in ("cold/fish", "cold/meat", "yard/gate", "yard/pump"):
+            publish_all(broker.port, topic, [b'{"temp": -2}'])
+        wait_until(lambda: ask(broker, "alarms")["total"] == 4)
         page = show("#/alarms", port=port)
-        fish, meat = (page.locator("tbody tr", has_text=name) for name in ("fish", "meat"))
+        fish, gate, pump = (page.locator("tbody tr", has_text=name) for name in ("fish", "yard/gate", "yard/pump"))
         fish.get_by_role("button", name="Acknowledge").press("Enter")
         expect(fish.locator(".actions")).to_be_focused()
-        show("#/sensors", port=port, width=390)
-        fish.get_by_role("button", name="Forget").press("Enter")
-        expect(meat).to_be_focused()
-        meat.get_by_role("button", name="Forget").press("Enter")
+        show("#/sensors?search=yard", port=port, width=390)
+        gate.get_by_role("button", name="Forget").press("Enter")
+        expect(pump).to_be_focused()
+        pump.get_by_role("button", name="Forget").press("Enter")
         expect(page.locator(":focus > .empty")).to_be_visible()
 
 

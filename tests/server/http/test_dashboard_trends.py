@@ -62,6 +62,12 @@ def broker(tmp_path_factory, http_port):
         yield process
 
 
+def set_credit(page, *, has_credit):
+    """Replace the budget's answer, so that a test of many trends doesn't depend on the machine's speed."""
+    script = "async (answer) => { (await import('./dashboard/trend-budget.js')).WaitingBudget.prototype.hasCredit = () => answer; }"
+    page.evaluate(script, has_credit)
+
+
 def trend_of(page, topic):
     trend = page.locator(f"[data-topic='{topic}'] .trend")
     trend.scroll_into_view_if_needed()
@@ -83,6 +89,7 @@ def topics_on(page):
 
 def test_each_trend_names_its_field_and_range_and_follows_the_rules_of_the_large_chart(broker, show):
     page = show("#/sensors?sort=topic")
+    set_credit(page, has_credit=True)
     expected = {
         "cold/warm": ("temp -20 to -9", [(23, 0)]),
         "dead/box": ("temp -3", [(23, 12)]),
@@ -120,7 +127,7 @@ def test_only_the_field_with_an_alarm_is_red_and_a_click_opens_the_same_chart(br
 
 def test_a_new_sites_axis_begins_with_its_oldest_reading(broker, show):
     page = show("#/sensors?search=wind")
-    expect(page.locator("th.history")).to_have_text(re.compile(r"^Trend: 3(\.1)? h ago now$"))
+    expect(page.locator("th.history")).to_have_text(re.compile(r"^Trend: 3(\.\d)? h ago now$"))
     expect(trend_of(page, "wind/mast").locator(".line")).to_have_attribute("d", re.compile(r"^M0\.0 "))
 
 
@@ -141,8 +148,8 @@ def test_after_retention_a_trend_has_what_the_history_has(broker, show):
     expect(trend_of(page, "brief/1").locator(".line")).to_have_attribute("d", "")
 
 
-def test_only_visible_rows_are_loaded_each_once_and_a_failure_is_named(broker, show):
-    page, asked = show("livez"), []
+def test_only_visible_rows_are_loaded_once_and_within_the_budget(broker, show):
+    page, asked = show("#/gateways"), []
 
     def answer(route):
         (topic,) = parse_qs(urlsplit(route.request.url).query)["topic"]
@@ -150,7 +157,13 @@ def test_only_visible_rows_are_loaded_each_once_and_a_failure_is_named(broker, s
         return route.abort() if topic == "zone/1" else route.continue_()
 
     page.route("**/api/v1/series*", answer)
+    set_credit(page, has_credit=False)
     show("#/sensors?search=zone")
+    expect(page.locator(".trend")).to_have_count(30)
+    with page.expect_response("**/api/v1/sensors*"):  # the next refresh
+        pass
+    assert not asked
+    set_credit(page, has_credit=True)
     expect(page.locator(".trend").nth(1)).to_have_text("not loaded")
     expect(page.locator(".trend").nth(9)).to_have_text("level 9")
     expect(page.locator(".trend").last).to_have_text("loading…")
