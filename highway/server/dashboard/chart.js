@@ -11,6 +11,7 @@ const FONT = "12px system-ui, sans-serif";
 const DIGIT_PX = 7.5;
 const DATE = "{YYYY}-{MM}-{DD}";
 const MAX_DOTS = 200; // with more points, dots would hide the line
+const DOT_PX = 4;
 const NULL_EXPAND = 2; // a uPlot.join mode: a gap in one line also covers the other lines' timestamps within it
 const LIMIT_PADDING = 0.15; // padding for threshold labels at each end of the axis, as a share of its range
 const MIN_DRAG_PX = 8; // a shorter drag counts as a click
@@ -53,6 +54,18 @@ function dots({ data }, line) {
   const own = [...values.keys()].filter((at) => values[at] !== undefined);
   const isAlone = (place) => !isPoint(values[own[place - 1]]) && !isPoint(values[own[place + 1]]);
   return own.filter((at, place) => isPoint(values[at]) && (own.length <= MAX_DOTS || isAlone(place)));
+}
+
+// Returns the indexes of the points of a held line whose pieces between two gaps are too short to be seen.
+function shortPieces(plot, line) {
+  const [times, values] = [plot.data[0], plot.data[line]];
+  const pieces = [[]];
+  values.forEach((value, at) => {
+    if (value === null) pieces.push([]);
+    else if (isPoint(value)) pieces.at(-1).push(at);
+  });
+  const widthOf = (piece) => plot.valToPos(times[piece.at(-1)], "x") - plot.valToPos(times[piece[0]], "x");
+  return pieces.filter((piece) => piece.length && widthOf(piece) < DOT_PX).flat();
 }
 
 function tip(colors, text) {
@@ -103,9 +116,9 @@ function lineLook({ seconds, holds, directions, limits }) {
       ...(holds[line] ? { paths: uPlot.paths.stepped({ align: 1 }) } : {}),
       width: 1.75,
       fill: seconds ? `${stroke}22` : undefined,
-      points: { show: false, filter: seconds || holds[line] ? undefined : dots, size: 4, fill: stroke },
+      points: { show: false, filter: seconds ? undefined : holds[line] ? shortPieces : dots, size: DOT_PX, fill: stroke },
       // A line from 359° to 1° would cross the whole chart.
-      ...(directions[line] ? { paths: () => null, points: { show: true, size: 4, fill: stroke } } : {}),
+      ...(directions[line] ? { paths: () => null, points: { show: true, size: DOT_PX, fill: stroke } } : {}),
     }),
   };
 }

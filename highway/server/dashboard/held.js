@@ -70,7 +70,8 @@ export function withGaps({ from_ms: fromMs, until_ms: untilMs, series }, ask, st
   }));
 }
 
-// Returns the points of a held line from `firstMs` to `lastMs`, with a null value in each of its gaps.
+// Returns the points of a held line from `firstMs` to `lastMs`, with a null value in each of its gaps. The gaps are only
+// as exact as their steps, so a reading within one stays, as a point of its own.
 export function heldPoints({ points, held, gaps = [] }, firstMs, lastMs) {
   const changes = held === undefined || points[0]?.time <= firstMs ? points : [{ time: firstMs, value: held }, ...points];
   if (!changes.length) return [];
@@ -83,7 +84,10 @@ export function heldPoints({ points, held, gaps = [] }, firstMs, lastMs) {
   const pieces = [];
   let knownMs = changes[0].time; // where the next piece of the line begins
   for (const { fromMs, untilMs } of gaps) {
-    if (fromMs > knownMs) pieces.push(piece(knownMs, fromMs), { time: fromMs, value: null });
+    const hasPiece = fromMs > knownMs;
+    if (hasPiece) pieces.push(piece(knownMs, fromMs), { time: fromMs, value: null });
+    const covered = points.filter(({ time }) => (hasPiece ? time > fromMs : time >= knownMs) && time < untilMs);
+    for (const point of covered) pieces.push(point, { time: point.time, value: null });
     knownMs = Math.max(knownMs, untilMs);
   }
   if (knownMs <= endMs) pieces.push(piece(knownMs, endMs));

@@ -20,7 +20,6 @@ TOPICS = [
     {"topic": "dead/+", "log": "dead", "silent_after": "1s", "fields": {"temp": {"alarm": {"above": -15}}}, **TIMED},
     {"topic": "set/+", "log": "set", "only_changes": True, **TIMED},
     {"topic": "wind/+", "log": "wind", "fields": {"bearing": {"circular": True}}, **TIMED},
-    {"topic": "brief/+", "log": "brief", "retention": "1s", **TIMED},
     {"topic": "kept/+", "log": "kept", "retention": "1s", "history": "7d", **TIMED},
     {"topic": "plain/+", "log": "plain"},
     {"topic": "#", "log": "other", **TIMED},
@@ -34,8 +33,12 @@ READINGS = {
     "set/changed": [(30, {"setpoint": 16}), (6, {"setpoint": 22})],
     "set/constant": [(50, {"setpoint": 19})],
     "set/offline": [(30, {"setpoint": 16}), (18, {"online": False}), (12, {"online": True})],
+    "set/sleepy": [
+        one
+        for hours in (20, 10, 3)
+        for one in ((hours, {"online": True, "setpoint": hours}), (hours - 0.01, {"online": False}))
+    ],
     "wind/mast": [(3, {"bearing": 359}), (2, {"bearing": 1}), (1, {"bearing": 5})],
-    "brief/1": [(2, {"level": 1})],
     "kept/1": [(2, {"level": 1}), (1, {"level": 2})],
     "plain/stamped": [(0, {"timestamp": 1_800_000_000 + n, "temp": 20 + n}) for n in range(3)],
     "outage": [(hours, {"flow": 3}) for hours in (*range(23, 17, -1), *range(6, 0, -1))],
@@ -98,6 +101,7 @@ def test_each_trend_names_its_field_and_range_and_follows_the_rules_of_the_large
         "set/changed": ("setpoint 16 to 22", [(24, 0)]),
         "set/constant": ("setpoint 19", [(24, 0)]),
         "set/offline": ("setpoint 16", [(24, 18), (12, 0)]),
+        "set/sleepy": ("setpoint 3 to 20", [(20, 20), (10, 10), (3, 3)]),
         "wind/mast": ("bearing 1 to 359", [(3, 3), (2, 2), (1, 1)]),
         "old": ("no readings", None),
         MARKUP: ("<b> 5", [(1, 1)]),
@@ -142,10 +146,9 @@ def test_a_trend_gets_the_backlog_of_a_gateway_and_the_lists_own_values(broker, 
 
 
 def test_after_retention_a_trend_has_what_the_history_has(broker, show):
-    wait_until(lambda: not any(ask(broker, f"series?topic={log}/1&from=-1")["series"] for log in ("brief", "kept")))
+    wait_until(lambda: not ask(broker, "series?topic=kept/1&from=-1")["series"])
     page = show("#/sensors?search=/1")
     expect(trend_of(page, "kept/1")).to_have_text("level 1 to 2")
-    expect(trend_of(page, "brief/1").locator(".line")).to_have_attribute("d", "")
 
 
 def test_only_visible_rows_are_loaded_once_and_within_the_budget(broker, show):

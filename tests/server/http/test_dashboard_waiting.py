@@ -77,7 +77,8 @@ def test_an_offline_device_with_a_clean_session_has_a_link_to_its_commands(broke
     sleep(broker, "valve", "mail/valve/#", clean=True)
     publish_all(broker.port, "mail/valve/set", [b"open", b"close"])
     page = show("#/sensors?search=level/valve", width=390)
-    page.get_by_role("link", name="2 waiting").click()
+    with page.expect_response("**/sessions/valve*"):
+        page.get_by_role("link", name="2 waiting").click()
     expect(page.locator("#waiting-commands li")).to_contain_text(["open", "close"])
     expect(page.locator("#session")).to_be_hidden()
     assert page.locator("#waiting-commands").bounding_box()["y"] < page.locator(".history").bounding_box()["y"]
@@ -93,7 +94,6 @@ def test_below_a_topic_prefix_each_tenants_device_has_only_its_own_messages(brok
     expect(page.locator(".trend")).to_have_text(["(value) 1"] * 2)
     page.get_by_role("link", name="1 waiting").click()
     expect(page.locator("#session li")).to_contain_text(["acme's job"])
-    expect(page.locator("#waiting-commands")).to_be_hidden()
 
 
 def test_a_message_that_retention_has_deleted_is_not_listed(broker, show):

@@ -33,6 +33,14 @@ PAYLOADS = {
         {"ts": NOW - 2 * DAY, "rssi": -60, "mode": "off"},
         {"ts": NOW - DAY, "online": False},
     ],
+    "pump/4": [
+        one
+        for days in (6, 4, 1)
+        for one in (
+            {"ts": NOW - days * DAY, "online": True, "rssi": -days, "mode": "auto"},
+            {"ts": NOW - days * DAY + 60, "online": False},
+        )
+    ],
     "home/light": [b"ON"],
     "old/1": MODES,
     "plain": [{"sent": "2025-01-01T00:00:00Z", "state": "idle"}, {"state": None}],
@@ -142,6 +150,14 @@ def test_a_held_value_has_a_gap_while_its_device_is_offline(broker, show, query,
     expect(tip).to_contain_text("mode: auto" if "mode" in query else "rssi: -70")
     plot.hover(position={"x": (1 - 4 / days) * plot.bounding_box()["width"], "y": 50})
     expect(tip).to_be_hidden()
+
+
+@pytest.mark.parametrize("field", ["mode", "rssi"])
+def test_each_reading_of_a_device_that_is_mostly_offline_is_drawn(broker, show, field):
+    page = show(f"#/log/pump/pump%2F4?from=7d&field={field}")
+    expect(page.locator(".history")).to_have_attribute("aria-busy", "false")
+    days_ago = [7 * (1 - start) for start, _ in page.locator(".plot").evaluate(PAINTED)]
+    assert days_ago == pytest.approx([6, 4, 1], abs=0.05)
 
 
 def test_programs_still_find_a_named_payload_as_the_whole_payload(get):
