@@ -29,6 +29,18 @@ class Schedule:
         self._fixed = {entry.log for entry in self._entries if not entry.per_topic}
         self._delays.update({entry.log: {entry.delay_ms} for entry in self._entries})
 
+    def remove_hidden_entries(self, entries, published):
+        """Let messages wait for the delayed log of a removed entry that matches them, even if another one took them."""
+        kept = {(entry.topic_filter, entry.log) for entry in entries}
+        for entry in self._entries:
+            due_by = self._log_by.get(entry.log, 0)
+            if (entry.topic_filter, entry.log) in kept or due_by < self._clock.now_ms():
+                continue
+            for message in published:
+                if _takes(entry, message.topic) and message.log != entry.log and message.due_by < due_by:
+                    message.due_by, message.may_wait = due_by, True
+                    self._rested[message] = None
+
     def change_entries(self, entries):
         before, self._entries = self._entries, entries
         for entry in entries:
