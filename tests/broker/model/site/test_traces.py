@@ -272,3 +272,18 @@ def test_no_older_value_follows_a_retained_one_from_a_new_log():
         entry("s/+/a", "north", max_logs=100),
         ("subscribe_and_publish", ["s/+/a"], ["s/1/a", "s/1/a"], "retained", 0, 100),
     )
+
+
+def test_a_resume_is_granted_once_a_full_entry_has_passed_the_topic_on():
+    repeat(
+        {},
+        ("add_entry", "reload", 0, "s/+/a", "east", "FAST", "delete", 1),
+        ("publish", ["s/1/a", "s/1/a", "s/1/b", "s/1/a"], "large", 2, None),
+        ("resume", "s/1/a", "properties"),
+        ("wait", 61, 31, 31, 31, 31, 31, 31, 1.1),
+        ("publish", ["s/0/a"], "plain", 1, None),
+        ("resume", "s/1/a", "properties"),
+        ("publish", ["s/1/a"], "plain", 1, None),
+        ("resume", "s/1/a", "properties"),
+        ("balance",),
+    )
