@@ -30,11 +30,11 @@ class Peers:
         """Return the `$share/<name>/<filter>` of each group that has a stored position."""
         return {key.removeprefix(GROUP_POSITION).rpartition(b"\0")[0] for key, _ in meta.items(GROUP_POSITION)}
 
-    async def take_client(self, login: Login, claim: Sequence[object], opened_at: float) -> None:
+    async def take_client(self, login: Login, id_request: Sequence[object], opened_at: float) -> None:
         """Move a client to this node: wait until its previous node has released it, and its session, if any, is loaded.
 
-        `claim` is the client's `admission.Claim`, and `opened_at` is when its connection was opened. The previous node
-        checks both before anything changes. Raises ProtocolError to refuse the client.
+        `id_request` is the client's `admission.IdRequest`, and `opened_at` is when its connection was opened. The
+        previous node checks both before anything changes. Raises ProtocolError to refuse the client.
         """
 
     @property

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from highway.broker.connections.admission import Admission, Claim, refusal
+from highway.broker.connections.admission import Admission, IdRequest, refusal
 from highway.broker.connections.all_sessions import Sessions
 from highway.broker.connections.connected_clients import ConnectedClients
 from highway.broker.connections.stored_sessions import load_foreign_session
@@ -165,8 +165,8 @@ class Handover:
             return "its client is connected"
         try:
             if wish.claim:
-                claim, age_s = wish.claim
-                self._admission.check_claim(Claim(*claim))
+                id_request, age_s = wish.claim
+                self._admission.check_id_request(IdRequest(*id_request))
                 # Refuse the login at the other node if the client has a newer connection here. `age_s` omits the
                 # network delay, so the login seems newer than it is. The delay therefore can't cause a refusal.
                 self._admission.check_order(wish.client_id, self._core.clock.monotonic() - age_s)

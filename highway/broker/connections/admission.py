@@ -50,7 +50,7 @@ logger = logging.getLogger("highway.broker")
 _OVERTAKEN = "a connection that was opened later has this client id"
 
 
-class Claim(NamedTuple):
+class IdRequest(NamedTuple):
     """A connecting client's request for a client id. Cluster nodes send it to each other as JSON."""
 
     client_id: str
@@ -128,42 +128,42 @@ class Admission:
         if newest > opened_at:
             raise refusal(_OVERTAKEN)
 
-    def check_claim(self, claim: Claim) -> str:
+    def check_id_request(self, request: IdRequest) -> str:
         """Return why the existing session must end for this client; "" if the client may resume it, or there is none.
 
         Raises ProtocolError if the client doesn't get the id.
         """
-        session = self._sessions.find(claim.client_id)
-        connected = self._clients.get(claim.client_id)
+        session = self._sessions.find(request.client_id)
+        connected = self._clients.get(request.client_id)
         if connected is not None and connected.identity.is_internal:
             raise refusal("this client id belongs to a part of the broker")
-        return "" if session is None else self._why_it_gives_way(session, claim)
+        return "" if session is None else self._why_it_gives_way(session, request)
 
-    def _why_it_gives_way(self, session: Session, claim: Claim) -> str:
+    def _why_it_gives_way(self, session: Session, request: IdRequest) -> str:
         """Return why a session must end, or "" if the client may resume it.
 
         Raises ProtocolError to refuse the client.
         """
-        if session.owner is not None and session.owner == claim.owner:
+        if session.owner is not None and session.owner == request.owner:
             return ""
-        if session.owner is None and claim.owner is None:
-            if self._has_permissions_of(session, claim):
+        if session.owner is None and request.owner is None:
+            if self._has_permissions_of(session, request):
                 return ""
             raise refusal("the session of this client id was made with more rights than this anonymous client has")
         if session.owner is None and not self.authenticator.accepts_anonymous:
             return ""  # anonymous access was turned off, so the device must now log in to resume its session
-        if claim.is_id_reserved and claim.owner is not None:
-            return f"the client id is reserved for user {claim.owner!r} by use_username_as_clientid"
+        if request.is_id_reserved and request.owner is not None:
+            return f"the client id is reserved for user {request.owner!r} by use_username_as_clientid"
         if lapse := self._lapse_of(session):
             return f"{lapse}, and another client asked for the client id"
-        raise refusal(f"user {claim.user!r}: the session of this client id belongs to another user")
+        raise refusal(f"user {request.user!r}: the session of this client id belongs to another user")
 
-    def reclaim_capacity(self, claim: Claim) -> bool:
+    def reclaim_capacity(self, request: IdRequest) -> bool:
         """Evict an offline session for a new client, because `max_sessions` is reached; return False if none may go."""
         core = self._core
         limit = core.settings.max_idle_sessions_per_user
-        session = self._sessions.idle.giving_way_to(claim.owner, limit)
-        if session is None or not self._may_displace(session, claim):
+        session = self._sessions.idle.giving_way_to(request.owner, limit)
+        if session is None or not self._may_displace(session, request):
             return False
         core.counters.limited["max_idle_sessions_per_user"] += 1
         logger.warning(
@@ -176,9 +176,9 @@ class Admission:
         core.store(self._sessions.end_session(session, why))
         return True
 
-    def _may_displace(self, session: Session, claim: Claim) -> bool:
+    def _may_displace(self, session: Session, request: IdRequest) -> bool:
         """Return whether a client may evict the session of another client id when `max_sessions` is reached."""
-        return claim.owner is not None or bool(self._lapse_of(session)) or self._has_permissions_of(session, claim)
+        return request.owner is not None or bool(self._lapse_of(session)) or self._has_permissions_of(session, request)
 
     def _lapse_of(self, session: Session) -> str:
         """Return why a session's user can no longer log in, or "" if nothing prevents that."""
@@ -191,7 +191,7 @@ class Admission:
             return f"user {user!r} was removed"
         return ""
 
-    def _has_permissions_of(self, session: Session, claim: Claim) -> bool:
+    def _has_permissions_of(self, session: Session, request: IdRequest) -> bool:
         """Return whether a client has at least the permissions of the session's last client."""
         settings = self._core.settings
         if settings.acl is None:
@@ -204,7 +204,7 @@ class Admission:
             earlier = [settings.rights_for(Identity(session.user, listener=session.listener), session.client_id)]
         else:
             return True  # an earlier release stored the session, and its own client must not be locked out
-        own = settings.rights_for(Identity(claim.user, claim.owner, listener=claim.listener), claim.client_id)
+        own = settings.rights_for(Identity(request.user, request.owner, listener=request.listener), request.client_id)
         return all(has_all_permissions(own, permissions) for permissions in earlier)
 
     # Clients that are connected when the rules change.
