@@ -36,6 +36,7 @@ def test_retention_and_statistics_know_what_waits(harness, stop):
 @pytest.mark.parametrize("stop", STOPS)
 def test_an_operator_sees_the_same_session_after_a_start(harness, stop):
     sleep(harness)
+    harness.advance(0.1)  # see test_end_of_a_visit.py
     before = administration.session_detail(harness.broker.sessions["door"])
     getattr(harness, stop)()
     after = administration.session_detail(harness.broker.sessions["door"])
