@@ -8,21 +8,33 @@ from collections.abc import Iterator
 import click
 
 from highway.cli.console.help_texts import EXIT_CODES, SECTIONS, examples_of
+from highway.cli.console.output import json_option
 from highway.cli.console.positions import FORMS, TIME_FORMS
+from highway.cli.installation.config_search import config_option, data_dir_option
 from highway.cli.main import highway
 
 _HEAD = """# Command reference
 
 This page has every command and flag. `highway COMMAND --help` and `man highway` show the same texts. See also
 [which broker a command uses](commands.md#which-broker-a-command-uses)."""
+_COMMON_HEAD = "Most commands take these *common options*. Each command lists the ones that it takes."
 # A code span, a flag, or a character that Markdown would interpret.
 _MARKUP = re.compile(r"(?P<code>`[^`]+`)|(?P<flag>(?<![\w-])--?[a-zA-Z][\w-]*)|[*<\\$]")
+
+
+@click.command()
+@config_option()
+@data_dir_option
+@json_option
+def _common() -> None:
+    """Carry the options that the page describes only once."""
 
 
 def command_reference() -> str:
     """Return the page."""
     context = click.Context(highway, info_name="highway", **highway.context_settings)
-    blocks = [_HEAD, *_options(highway.get_params(context), context), EXIT_CODES]
+    blocks = [_HEAD, _table(_rows(highway.get_params(context), context))]
+    blocks += [_COMMON_HEAD, _table(_rows(_common.params, context)), EXIT_CODES]
     blocks += [*_paragraphs(FORMS), *_paragraphs(TIME_FORMS)]
     for heading, names in SECTIONS.items():
         blocks.append(f"## {heading}")
@@ -58,14 +70,32 @@ def _paragraphs(text: str) -> Iterator[str]:
 
 
 def _options(parameters: list[click.Parameter], context: click.Context) -> Iterator[str]:
-    """Yield the table of options, if there are any."""
+    """Yield the table of a command's own options, and the line that names its common ones.
+
+    An option with a common flag but another help text keeps its row.
+    """
+    rows = _rows(parameters, context)
+    common_rows = _rows(_common.params, context)
+    own_rows = [row for row in rows if row not in common_rows]
+    common_flags = [re.search(r"--[\w-]+", row)[0] for row in common_rows if row in rows]
+    if own_rows:
+        yield _table(own_rows)
+    if common_flags:
+        yield _as_markdown(f"Common options: {', '.join(common_flags)}.")
+
+
+def _rows(parameters: list[click.Parameter], context: click.Context) -> list[str]:
+    """Return a table row for each option that the help shows."""
     rows = []
     for parameter in parameters:
         if isinstance(parameter, click.Option) and (record := parameter.get_help_record(context)):
             flags, meaning = (cell.replace("|", "\\|") for cell in (record[0], _as_markdown(record[1])))
             rows.append(f"| `{flags}` | {meaning} |")
-    if rows:
-        yield "\n".join(["| option | meaning |", "|---|---|", *rows])
+    return rows
+
+
+def _table(rows: list[str]) -> str:
+    return "\n".join(["| option | meaning |", "|---|---|", *rows])
 
 
 def _as_markdown(text: str) -> str:

@@ -22,13 +22,37 @@ def commands_below(group, path):
             yield from commands_below(command, f"{path} {name}")
 
 
+def text_of(path):
+    return COMMANDS.partition(f"# {path}\n")[2].partition("\n#")[0]
+
+
+def flag_cells(text):
+    return re.findall(r"^\| `(.+?)`", text, re.MULTILINE)
+
+
 def test_each_command_is_listed_with_all_its_flags():
+    head = COMMANDS.partition("\n## ")[0]
     for path, command in commands_below(highway, "highway"):
-        text = COMMANDS.partition(f"# {path}\n")[2].partition("\n#")[0]
+        text = text_of(path)
         assert text, path
-        first_cells = " ".join(re.findall(r"^\| `(.+?)`", text, re.MULTILINE))
+        common_line = "".join(re.findall(r"^Common options: .*", text, re.MULTILINE))
+        common = [cell for flag in re.findall("`(.+?)`", common_line) for cell in flag_cells(head) if flag in cell]
+        first_cells = " ".join(flag_cells(text) + common)
         flags = {flag for parameter in command.params for flag in parameter.opts if flag.startswith("-")}
         assert flags <= set(re.findall(r"-[\w-]+", first_cells)), path
+
+
+def test_a_common_option_is_described_once():
+    assert COMMANDS.count("Print JSON: one object, or one per line.") == 1
+    assert "Common options: `--config`, `--data-dir`, `--json`." in text_of("highway status")
+
+
+def test_a_common_flag_with_another_meaning_keeps_its_row():
+    serve = text_of("highway serve")
+    assert (
+        "| `-c, --config PATH` | The broker's configuration. [default: the file last used in this directory] |" in serve
+    )
+    assert "`--config`" not in serve
 
 
 def unknown_commands(text):
