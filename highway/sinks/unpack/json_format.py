@@ -5,7 +5,7 @@ from typing import Any
 
 from highway.config.forwarders.unpack import KEY, UnpackSection
 from highway.readings.batched_readings import as_object, fields_beside
-from highway.readings.decoding import parse_payload, path_of, value_at
+from highway.readings.decoding import location_of, parse_payload, path_of, value_at
 
 from .readings import Format, PackedMessage, UnfitError, Unpacked, as_json
 from .template import MisfitError
@@ -19,7 +19,7 @@ class JsonFormat(Format):
     def __init__(self, section: UnpackSection) -> None:
         super().__init__(section)
         self._each = section.each
-        self._paths = {name: path_of(name) for name in section.placeholders}
+        self._locations = {name: location_of(name) for name in section.placeholders}
 
     def _decode(self, message: PackedMessage, unpacked: Unpacked) -> None:
         self._add_readings(message.topic_name, parse_payload(message.payload), message.payload, unpacked)
@@ -53,7 +53,6 @@ class JsonFormat(Format):
     def _value_of(self, key: object, content: Any, name: str) -> object:
         if name == KEY:
             return key
-        path = self._paths[name]
-        if len(path) == 1 and isinstance(content, dict):  # fast path for a top-level field, three times quicker
+        if "." not in name and isinstance(content, dict):  # fast path for a top-level field, three times quicker
             return content.get(name)
-        return value_at(content, path)
+        return value_at(content, self._locations[name])

@@ -49,6 +49,22 @@ def test_without_each_the_payload_stays_unchanged():
 
 
 @pytest.mark.parametrize(
+    ("sent", "level"),
+    [(b"0", b"0"), (b"ON", b"ON"), (b"true", b"true"), (b'"a/b"', b"a%2Fb"), (b'{"value": 7}', b"7")],
+)
+def test_a_bare_payload_has_the_field_value_as_in_a_topic_entry(sent, level):
+    assert [reading[:2] for reading in unpack_json(sent, "out/{value}", None).readings] == [(b"out/" + level, sent)]
+
+
+@pytest.mark.parametrize(
+    ("sent", "name"), [(b"ON", "state"), (b"", "value"), (b"\xff", "value"), (b"[1]", "value"), (b'{"v": 1}', "value")]
+)
+def test_a_payload_without_the_placeholders_field_gives_no_reading(sent, name):
+    unpacked = unpack_json(sent, f"out/{{{name}}}", None)
+    assert (unpacked.readings, f"{{{name}}} is missing" in unpacked.reason) == ([], True)
+
+
+@pytest.mark.parametrize(
     ("content", "reason"),
     [
         ({"values": []}, "no list or object `vals`"),
