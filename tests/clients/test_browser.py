@@ -11,6 +11,7 @@ from tests.harness.broker_process import ROOT, free_port
 from tests.harness.browser import CHROMIUM, launch_chromium
 from tests.harness.certificates import Authority
 from tests.harness.raw_client import PUBACK
+from tests.harness.raw_client5 import RawClient5
 from tests.harness.timing import PATIENCE_S
 
 MQTT_JS = ROOT / "tests/clients/node_modules/mqtt/dist/mqtt.min.js"
@@ -102,6 +103,13 @@ def test_the_chart_page_has_no_repeat_and_no_hole_after_a_reconnect_and_a_reload
     expect_all_points()
     publish(10)
     expect_all_points()
+    # The page must not take a publisher's own properties for the broker's.
+    with RawClient5.connected(site.ports["local"], "stamping-sensor", **office) as sensor:
+        own = [("offset", "5000"), ("timestamp", "5")]
+        sensor.publish("greenhouse/0", b'{"temp": %d}' % len(sent), user_property=own)
+        sent.append(len(sent))
+    expect_all_points()
+    assert float(page.locator("circle").last.get_attribute("cx")) == pytest.approx(0, abs=120)
     # While the listener has another port, the page is certain to miss the live messages.
     for listener_port in (free_port(), port):
         site.kill()
