@@ -164,7 +164,7 @@ class Handover:
         if wish.is_for_offline and wish.client_id in self._clients:
             return "its client is connected"
         try:
-            if wish.claim:
+            if wish.claim:  # the field has a released name
                 id_request, age_s = wish.claim
                 self._admission.check_id_request(IdRequest(*id_request))
                 # Refuse the login at the other node if the client has a newer connection here. `age_s` omits the

@@ -59,7 +59,7 @@ export class StepControls {
     });
     this.equalsLabel = h("label", {}, "While value equals", this.equals);
     this.element = h("div", { class: "controls steps" },
-      h("label", {}, "Step", this.step), h("label", { class: "aggregate" }, "Of each step", this.aggregate),
+      h("label", {}, "Step", this.step), h("label", {}, "Of each step", this.aggregate),
       h("label", {}, "Day starts at", this.dayStart), this.equalsLabel, this.states);
   }
 
