@@ -12,8 +12,8 @@ from highway import Broker
 from highway.alarms.monitor import Monitor
 from highway.alarms.silence import sender as alarms
 from highway.alarms.silence.watch import DeviceWatch
-from highway.broker.devices import Refusal
 from highway.broker.extensions.bridge_properties import Trail
+from highway.broker.refusals import Refusal
 from highway.config.schema import TopicSection
 from highway.config.sources import Source
 from highway.storage import Durability

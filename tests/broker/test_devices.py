@@ -7,9 +7,10 @@ from itertools import groupby
 import pytest
 
 from highway.broker import devices
-from highway.broker.devices import Device, Devices, Refusal
+from highway.broker.devices import Device, Devices
 from highway.broker.extensions.bridge_properties import Trail
 from highway.broker.logs import router as routing
+from highway.broker.refusals import Refusal
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 

@@ -21,7 +21,8 @@ from dataclasses import dataclass, field
 from itertools import chain, groupby, repeat
 from pathlib import Path
 
-from highway.broker.devices import Device, Refusal
+from highway.broker.devices import Device
+from highway.broker.refusals import Refusal
 from highway.foundations.ranges import subtract
 from highway.storage import DISK, replace_file
 

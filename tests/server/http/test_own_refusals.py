@@ -2,7 +2,8 @@
 
 import pytest
 
-from highway.broker.devices import Devices, Refusal, refused_topic
+from highway.broker.devices import Devices
+from highway.broker.refusals import Refusal, refused_topic
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.http import ask, request
 

@@ -7,8 +7,9 @@ import pytest
 
 from highway import Broker
 from highway.alarms.silence.device_file import StoredDevices, read_devices, write_devices
-from highway.broker.devices import Devices, Refusal, refusal_reason
+from highway.broker.devices import Devices
 from highway.broker.publishing.denials import Denial
+from highway.broker.refusals import Refusal, refusal_reason
 from highway.server.http.cluster import device_clients
 from highway.server.http.routes import devices as device_list
 from tests.harness import packets

@@ -6,8 +6,8 @@ from typing import Any
 
 from aiohttp import web
 
-from highway.broker.devices import Refusal
 from highway.broker.operations.administration import user_of
+from highway.broker.refusals import Refusal
 from highway.foundations.turns import in_turns
 from highway.server.http import models
 from highway.server.http.api import Api
