@@ -5,6 +5,7 @@ import pytest
 from highway.broker.full_stores import StoreLimit, full_stores
 from highway.broker.mailboxes.mailboxes import Mailboxes
 from highway.broker.mailboxes.outcomes import AT_ONCE
+from highway.errors import DiskFullError
 from highway.mqtt import ReasonCode
 from highway.storage import Durability
 from tests.broker import bundles
@@ -184,3 +185,21 @@ def test_a_flood_of_dropped_commands_does_not_pile_up_in_memory(tmp_path):
     site.connect("sender").feed(commands("cmd/dead/x", 4 * AT_ONCE))
     site.scheduler.turn()
     assert (site.mailboxes.outcomes.unstored, site.mailboxes.outcomes.counts) == ({}, {"refused": 4 * AT_ONCE - 6})
+
+
+def test_a_will_waits_for_its_full_mailbox_and_hides_no_full_disk(tmp_path, caplog):
+    site = Site(tmp_path, max_mailbox_bytes=2000)
+    assert site.send("cmd/d1/x", "x") == [0]
+    site.unsettled(packets.connect("remote", will=("cmd/d1/x", b"stop", 1, False))).send(b"").drop()
+    door = site.unsettled(packets.connect("door", will=("door", b"gone", 1, False))).send(b"")
+    site.storage._committer.refuse(DiskFullError("no space"))
+    door.drop()
+    site.storage._committer.resume()
+    site.advance(10)
+    waits = [line for line in caplog.messages if line.startswith("will could not be stored")]
+    assert ["not writable" in line for line in waits] == [False, True]
+
+    device = site.wake("d1")
+    assert got(device) == ["x"]
+    site.advance(10)
+    assert got(device) == ["stop"]
