@@ -182,5 +182,8 @@ class PacketHandlers:
             session.notices.connection_ended(is_orderly=True)
         expiry_s = packet.properties.session_expiry_interval if packet.properties else None
         if expiry_s is not None:
+            before_ms = session.expiry_ms
             session.set_expiry(expiry_s, self._core.settings.session_expiry_ms)
+            if session.persistent and session.expiry_ms != before_ms:
+                self._core.store([session.put()])  # at once, because the end of the connection may be written later
         client.disconnect(packet.reason_code)

@@ -6,7 +6,7 @@ from highway.broker.operations import administration
 from highway.storage import BALANCED
 from highway.storage.journal.journal import Journal
 from tests.broker.harness import BrokerHarness
-from tests.harness import packets
+from tests.harness import packets, packets5
 
 
 @pytest.fixture
@@ -66,3 +66,13 @@ def test_a_kill_repeats_no_message_that_was_acknowledged_before_its_resend(harne
     assert door.messages() == []
     harness.kill()
     assert harness.connect("door", clean=False).drain() == []
+
+
+@pytest.mark.parametrize(("first_s", "last_s", "is_kept"), [(1, 3600, True), (3600, 1, False)])
+def test_a_kill_right_after_a_disconnect_keeps_its_session_expiry_interval(harness, first_s, last_s, is_kept):
+    meter = harness.connect5("meter", clean_start=False, session_expiry_interval=first_s)
+    meter.send(packets5.disconnect(session_expiry_interval=last_s))
+    harness.kill()
+    for _ in range(60):
+        harness.advance(10)
+    assert ("meter" in harness.broker.sessions) == is_kept
