@@ -40,7 +40,7 @@ def results_of(message, time_ms):
     """Return all results of a message, or none if `transform` can't read its payload."""
     try:
         return list(transform(message.topic, message.payload, time_ms))
-    except (ValueError, LookupError, TypeError, RecursionError) as error:
+    except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError) as error:
         print(f"skipped a message on {message.topic!r}: {error!r}", file=sys.stderr)
         return []
 
