@@ -77,8 +77,8 @@ class Taker:
     def use(self, addresses: Sequence[Address], *, is_awake: bool) -> None:
         self.addresses = addresses
         self.look_again()
-        table, recipient = self._takers.table, self.recipient
-        if is_awake and (table.is_sorting or any(self._unsent())):
+        recipient = self.recipient
+        if is_awake and (self._awaits_sorting() or any(self._unsent())):
             self.is_awake = True
             if recipient.held_answers is None and not recipient.bridge:
                 recipient.hold_answers()  # a sensor may sleep as soon as it has the PUBACK of its reading
@@ -86,6 +86,10 @@ class Taker:
     def has_work(self) -> bool:
         """Return whether a command may wait for this connection."""
         return self.is_awake or self._takers.table.may_have_commands(self.addresses)
+
+    def _awaits_sorting(self) -> bool:
+        """Return whether its mailboxes may still lack commands. The sorting's end wakes only takers with a mailbox."""
+        return self._takers.table.is_sorting and bool(self.addresses)
 
     def has_sent(self, command: Command) -> bool:
         return command in self._sent
@@ -136,7 +140,7 @@ class Taker:
         """Return the commit time up to which messages may precede the next command; infinity if none can be sent."""
         if not self.has_work():
             return math.inf
-        if self._takers.table.is_sorting:
+        if self._awaits_sorting():
             return 0
         command = self._first()
         return command.appended_by_ms if command is not None and command.is_stored else math.inf
@@ -169,7 +173,7 @@ class Taker:
         Whatever ends such a wait also wakes the recipient.
         """
         recipient = self.recipient
-        if self._takers.table.is_sorting:
+        if self._awaits_sorting():
             return False
         for _ in range(_AT_ONCE):
             command = self._first()

@@ -147,3 +147,14 @@ def test_a_delayed_broadcast_follows_a_command_from_before_it_was_due(tmp_path):
     device.drop()
     site.advance(60)
     assert got(site.wake("d1", persistent=True)) == ["start", "all:stop"]
+
+
+def test_the_sorting_holds_up_no_client_that_has_left_its_mailbox(site):
+    site.send("cmd/d2/x", "for another device")
+    site.mailboxes.table.sort(site.mailboxes.address_of)  # its steps are not taken
+    device = site.wake("d1")
+    device.subscribe(("all", 1), ("cmd/d2/x", 1))
+    device.unsubscribe("cmd/d1/#")
+    site.send("cmd/d2/x", "withheld")
+    site.send("all", "stop")
+    assert got(device) == ["stop"]

@@ -931,3 +931,21 @@ def test_a_retained_message_with_qos_0_does_not_wait_for_the_packet_id_of_the_ne
         ("crash",),
         ("balance",),
     )
+
+
+def test_a_client_that_leaves_its_mailbox_during_the_sorting_gets_its_other_messages():
+    commands = ["box/valve/set", "box/valve/set", "box/valve/set"]
+    repeat(
+        {"ticks": True, "mailboxes": True},
+        ("command", [*commands, "box/relay/set", "box/relay/fw"]),
+        ("command", [*commands, "box/relay/led", "box/valve/set"]),
+        ("begin", "archive", 5),
+        ("subscribe", "archive", "fleet/#", 1),
+        ("subscribe", "archive", "#", 1),
+        ("publish", ["fleet/0/cmd", "fleet/1/cmd", "fleet/0/set", "fleet/1/temp"], 1, 2),
+        ("connect", "archive", 3),
+        ("crash",),
+        ("connect", "archive"),
+        ("unsubscribe", "archive", "#"),
+        ("balance",),
+    )
