@@ -27,6 +27,7 @@ from tests.storage.worn import matrix as worn_disk
 KINDS = {
     "simulation": partial(delivery.failure_of, "simulation"),
     "site": partial(delivery.failure_of, "site"),
+    "cluster": partial(delivery.failure_of, "cluster"),
     "disk": worn_disk.failure_of,
     "edits": edits.failure_of,
     "gateway": gateway_outages.failure_of,
@@ -106,7 +107,7 @@ def _say(text):
 def main(arguments):
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=int(time()) * 10_000, help="the first seed; default: a new one")
-    parser.add_argument("--kind", choices=KINDS, help="the kind of run; default: both kinds of the delivery model")
+    parser.add_argument("--kind", choices=KINDS, help="the kind of run; default: simulation and site")
     parser.add_argument("--runs", type=_positive, help="the number of seeds")
     parser.add_argument("--duration", type=_positive, help=f"in seconds; default without --runs: {DEFAULT_DURATION_S}")
     parser.add_argument("--jobs", type=_positive, default=os.cpu_count(), help="processes; default: one for each core")

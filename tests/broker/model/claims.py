@@ -111,8 +111,7 @@ class Claims(dict):
     def __init__(self, name):
         super().__init__()
         self.name = name
-        self.shown_gaps = set()  # to operators, as (log, first offset, last offset)
-        self.told_gaps = set()  # to the client; a user property names no log, which is None then
+        self.told_gaps = set()  # to the client, as (log, first offset, last offset); a user property's log is None
 
     def unreceived(self):
         return [claim for claim in self.values() if not claim.is_received]
@@ -139,12 +138,10 @@ class Claims(dict):
             if claim.sent_with is None and not claim.begun_for and not claim.may_be_due_later:
                 del self[claim.message.number]
 
-    def check_reported(self, can_be_told):
+    def check_reported(self, shown_gaps, can_be_told):
         """Check that each message that did not arrive was reported as missed."""
         for message in [claim.message for claim in self.waiting()]:
-            assert _covers(self.shown_gaps, message), (
-                f"silent loss: operators don't see that {self.name} missed {message}"
-            )
+            assert _covers(shown_gaps, message), f"silent loss: operators don't see that {self.name} missed {message}"
             assert _covers(self.told_gaps, message) or not can_be_told(message), (
                 f"no notice: {self.name} wasn't told that it missed {message}"
             )

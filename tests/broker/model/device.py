@@ -37,17 +37,15 @@ class Device:
         is_denied = any(self.ledger.accesses[0].denies(self.name, "subscribe", name) for name in (self._filter, topic))
         return (self._is_granted or not self.is_answered) and fleet.matches(self._filter, topic) and not is_denied
 
-    def observe(self):
-        commands = self.ledger.commands
-        commands.note_blocked(self)  # a denial lets later commands pass at once
-        for first, body in self.peer.take():
+    def observe(self, data):
+        for first, body in packets.PacketSplitter().feed(data):
             if first == CONNACK:
                 assert body[1] == 0, f"refused: {self.name}"
             elif first == SUBACK:
                 self.is_answered, self._is_granted = True, body[-1] < 0x80
             elif first >> 4 == 3:
                 self._written(self._codec.parse_publish(first, body))
-        commands.note_blocked(self)
+        self.ledger.commands.note_blocked(self)
 
     def _written(self, packet):
         commands, message = self.ledger.commands, self.ledger.published[int(packet.payload)]
@@ -94,7 +92,7 @@ class Device:
                     self.ledger.commands.ended(letter, "refused" if code else "acknowledged")
 
     def say(self, data):
-        self.observe()
+        self.ledger.judge()
         for letter in self._unheard:
             self.ledger.commands.ended(letter, "sent")
         self._unheard.clear()

@@ -95,7 +95,7 @@ class DeviceSteps:
             self._disconnect(device)
 
     def _disconnect(self, device):
-        device.observe()
+        self.ledger.judge()
         device.peer.client.connection_lost()
         self.ledger.devices.remove(device)
 

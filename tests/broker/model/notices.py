@@ -41,7 +41,7 @@ def check_notice(subscriber, notice, logs):
         )
     if notice.reason == "retention":
         log = logs.get(notice.log)
-        is_gone = log is None or notice.last < log.log_start_offset
+        is_gone = log is None or notice.last < subscriber.ledger.events.start_of(log)
         assert is_gone or subscriber.ledger.crashes.was_deleted(notice), f"false notice: {what}, which is stored"
         return
     if notice.reason == "skipped":

@@ -15,7 +15,7 @@ from itertools import count
 
 import pytest
 
-PACKAGES = ("highway.broker.", "highway.storage.", "tests.broker.model.claims")
+PACKAGES = ("highway.broker.", "highway.jetstream.", "highway.storage.", "tests.broker.model.claims")
 
 
 @contextmanager

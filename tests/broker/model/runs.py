@@ -2,8 +2,9 @@
 
 from tests.broker.model import rules, trace
 from tests.broker.model.site import rules as site_rules
+from tests.jetstream.model import rules as cluster_rules
 
-KINDS = {"simulation": rules, "site": site_rules}
+KINDS = {"simulation": rules, "site": site_rules, "cluster": cluster_rules}
 
 
 def failure_of(kind, seed, *, shortens=True):

@@ -132,6 +132,10 @@ class Subscriber:
             return False
         return any(map(self.is_sure_of, self.allowed(topic)))
 
+    def can_be_told(self, lost):
+        """In MQTT 5, a notice needs a message to carry it."""
+        return self.version == 4 or self.matching(lost.topic)
+
     def in_flight(self):
         return {exchange.claim for exchange in self.exchanges.values() if exchange.claim}
 
@@ -142,11 +146,9 @@ class Subscriber:
 
     # What the broker writes.
 
-    def observe(self):
-        if not self.peer.link.written:
-            return
-        self.ledger.checksum = zlib.crc32(self.peer.link.written, self.ledger.checksum)
-        for first, body in self.peer.take():
+    def observe(self, data):
+        self.ledger.checksum = zlib.crc32(data, self.ledger.checksum)
+        for first, body in packets.PacketSplitter().feed(data):
             if first >> 4 == 3:
                 packet = self.codec.parse_publish(first, body)
                 self.unread.append((packet, self._written(packet)))

@@ -13,7 +13,7 @@ from highway.broker.extensions.replay_requests import _OPTION_NAMES
 from highway.config import schema
 from tests.broker.model import rules
 from tests.broker.model.site import rules as site_rules
-from tests.broker.model.site.site_broker import HARD_LIMITS
+from tests.broker.model.site.configuration import HARD_LIMITS
 
 MODEL = Path(__file__).parent
 ROOT = MODEL.parents[2]

@@ -36,6 +36,15 @@ def test_a_site_keeps_the_promises_of_the_manual(process, seed):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed", seeds(4)
+)  # each takes seconds, so `tests/jetstream/model` has the failed ones as traces
+def test_a_cluster_keeps_them_too(process, seed):
+    if report := process.submit(campaign.failure_of, "cluster", seed, shortens=False).result():
+        pytest.fail(report, pytrace=False)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", runs.KINDS)
 def test_a_seed_gives_the_same_packets_in_another_process_and_after_other_seeds(process, kind):
     chosen, packets_of = [FIRST_SEED + 1, FIRST_SEED + 2], partial(runs.packets_of, kind)

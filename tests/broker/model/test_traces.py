@@ -949,3 +949,42 @@ def test_a_client_that_leaves_its_mailbox_during_the_sorting_gets_its_other_mess
         ("unsubscribe", "archive", "#"),
         ("balance",),
     )
+
+
+def test_a_lost_connection_gets_no_message_while_its_last_packets_wait():
+    repeat(
+        {"plugins": True},
+        ("begin", "pump", 4),
+        ("subscribe", "pump", "fleet/1/#", 0),
+        ("subscribe", "pump", "fleet/1/cmd", 0),
+        ("send_connect", "pump", 3, 0, True),
+        ("drop", "pump"),
+        ("publish", ["fleet/1/cmd"], 2),
+        ("settle",),
+        ("balance",),
+    )
+
+
+def test_a_second_power_cut_restores_no_index_beside_a_new_segment():
+    jobs = ["jobs/new", "jobs/pay", "jobs/for/0"]
+    repeat(
+        {"segment_bytes": 400, "flush_records": 1, "built_in_retention": True},
+        ("publish", jobs, 0, 2),
+        ("begin", "clerk", 5),
+        ("publish", jobs, 0, 2),
+        ("advance", 2),
+        ("publish", ["$aws/0/cmd", "$aws/1"], 0),
+        ("run", "run_jobs", "finish_jobs", "finish_jobs", "finish_jobs", "finish_jobs"),
+        ("publish", ["jobs/for/0"], 0, 35),
+        ("settle",),
+        ("publish", ["$aws/1", "jobs/for/0", "fleet/0/cmd", "fleet/1/cmd"], 0),
+        ("restart",),
+        ("publish", [*jobs, "jobs/new"], 2),
+        ("publish", [*jobs, "jobs/new"], 0),
+        ("settle",),
+        ("flood", "jobs/new"),
+        ("reboot",),
+        ("wait", 31),
+        ("advance", 5),
+        ("cut_power", "TORN"),
+    )

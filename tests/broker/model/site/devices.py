@@ -2,17 +2,21 @@
 
 A will is published if, and only if, its connection ends without DISCONNECT, and before the device's later messages. A
 reconnect under the same id cancels a will that still waits: for its delay, for `will_grace`, or for disk space. In the last
-two cases, so does a connection with an identical will.
+two cases, so does a connection with an identical will. The expiry of a session ends a delay, but not `will_grace`.
 """
 
 import json
+import math
 from dataclasses import dataclass
 
 from tests.broker.model.site import layout
 from tests.broker.model.site.connection import Connection
+from tests.broker.model.site.sessions import EVICTION
 from tests.harness import packets5
 
 ONLINE_ID = 63_000
+CLOCK_MS = 10  # each start puts commit times a millisecond ahead of the clock
+HASTE = "will published without its delay", EVICTION  # `max_sessions` ends a delay or a session
 STUBBORN = "stubborn"  # this device has a new id for each connection, but always the same will
 
 
@@ -26,8 +30,16 @@ class Visit:
     online: bytes  # the payload that the device publishes after its CONNECT
     may_be_late: bool  # its will has a delay, or waits for `will_grace`
     changed_at: int  # the last moment at which the broker had to store something about the will
+    delay_s: int
+    expiry_s: int  # of its session
+    due_ms: float = 0  # the will isn't published before this time
     counts: frozenset = frozenset([0])  # how often the will may be published in the end
     is_open: bool = True
+    may_follow_new_ids: bool = False  # "In a cluster, give devices fixed client ids"
+
+    @property
+    def delay_ms(self):
+        return 1000 * min(self.delay_s, self.expiry_s or math.inf)
 
 
 class Devices:
@@ -42,8 +54,11 @@ class Devices:
         records = self._site.records.by_topic[f"status/{device}"]
         return [one for one in records if not one.is_lost and payload in (None, one.payload)]
 
-    def device_connects(self, device, keeps_id, delay_s=0, qos=1):
-        """The earlier connection is taken over if the device keeps its id, and is otherwise lost."""
+    def device_connects(self, device, keeps_id, delay_s=0, qos=1, expiry_s=0):
+        """The earlier connection is taken over if the device keeps its id, and is otherwise lost.
+
+        With `expiry_s`, the device resumes its session. Without, it starts clean.
+        """
         site, number = self._site, len(self._visits)
         is_stubborn = device == STUBBORN
         name = device if keeps_id and not is_stubborn else f"{device}-{number}"
@@ -51,14 +66,26 @@ class Devices:
         if older and older.connection.name != name:
             self.device_leaves(device, "lost")
         will = b"offline" if is_stubborn else b"offline %d" % number
-        delay = {"will_delay_interval": delay_s} if delay_s and not is_stubborn else {}
-        connection = site.connect(name, will=(f"status/{device}", will, 1, False), will_properties=delay)
-        if device in self._open:
-            self._ended(self._open[device], is_orderly=False)
-        for visit in self._visits:
-            if visit.connection.name == name and not self._records(device, visit.will):
-                visit.counts, visit.changed_at = frozenset([0]), site.moment()
-        visit = self._open[device] = Visit(device, connection, will, b"online %d" % number, bool(delay), site.moment())
+        delay_s, expiry_s = (0, 0) if is_stubborn else (delay_s, expiry_s)
+        options = {"will_properties": {"will_delay_interval": delay_s} if delay_s else {}}
+        options |= {"clean_start": False, "session_expiry_interval": expiry_s} if expiry_s else {}
+        began_ms, earlier = site.now_ms, [one for one in self._visits if one.connection.name == name]
+        connection = site.connect(name, will=(f"status/{device}", will, 1, False), **options)
+        if connection.connack[1]:
+            assert expiry_s, f"refused: {name}"
+            assert site.is_at_max_sessions, f"refused: {name}"
+            return
+        if older := self._open.get(device):
+            self._ended(older, began_ms if older.expiry_s else -math.inf, is_orderly=False)
+        for visit in earlier:
+            if visit.expiry_s and not expiry_s:  # a clean start ends the session
+                visit.due_ms = min(visit.due_ms, began_ms)
+            if not self._records(device, visit.will):
+                # A will that a node has accepted may still wait there for space.
+                visit.counts = (visit.counts if site.may_wait_for_space else frozenset()) | {0}
+                visit.changed_at = site.moment()
+        visit = Visit(device, connection, will, b"online %d" % number, bool(delay_s), site.moment(), delay_s, expiry_s)
+        self._open[device] = visit
         self._visits.append(visit)
         connection.send(packets5.publish(f"status/{device}", visit.online, qos=qos, packet_id=ONLINE_ID))
         connection.read()
@@ -68,21 +95,24 @@ class Devices:
         """For `how`, see `Connection.close`."""
         self._notice_closes()
         if visit := self._open.get(device):
+            left_ms = self._site.now_ms
             visit.connection.close(how)
-            self._ended(visit, is_orderly=how == "disconnect")
+            self._ended(visit, left_ms, is_orderly=how == "disconnect")
 
     def _notice_closes(self):
         """The broker closes a connection if it can't store a QoS 0 message."""
         for visit in [one for one in self._open.values() if not one.connection.is_open]:
             assert not self._site.is_writable, f"disconnected: {visit.connection.name}"
-            self._ended(visit, is_orderly=False)
+            self._ended(visit, -math.inf, is_orderly=False)
 
-    def _ended(self, visit, *, is_orderly):
+    def _ended(self, visit, earliest_ms, *, is_orderly):
         site = self._site
         del self._open[visit.device]
+        visit.due_ms, visit.may_follow_new_ids = earliest_ms + visit.delay_ms, site.may_wait_for_space
         visit.is_open, visit.changed_at, visit.counts = False, site.moment(), frozenset([int(not is_orderly)])
         if visit.device == STUBBORN and not is_orderly:
-            is_waiting = site.harness.storage.fault is not None
+            visit.may_be_late |= visit.may_follow_new_ids
+            is_waiting = site.harness.has_fault and not site.keeps_refused
             # The will that has found the disk full is stored too, beside the newest of those that have waited.
             self._most_identical += (not self._waiting) + (is_waiting and not self._waiting)
             self._waiting = is_waiting
@@ -95,13 +125,14 @@ class Devices:
             visit.may_be_late |= not self._records(visit.device, visit.will) or visit.device == STUBBORN
         for visit in self._open.values():
             visit.is_open, visit.counts = False, frozenset([1])
+            visit.due_ms = self._site.now_ms + (visit.delay_ms or self._site.harness.settings.will_grace_ms)
             self._most_identical += visit.device == STUBBORN
         self._open, self._waiting = {}, False
 
     def on_started(self, has_crashed):
         for visit in self._visits:
             if has_crashed and not self._site.is_synced(visit.changed_at):  # see "Delivery and order" in the README
-                visit.counts, visit.may_be_late = frozenset([0, 1]), True
+                visit.counts, visit.may_be_late, visit.due_ms = frozenset([0, 1]), True, 0
                 self._most_identical += visit.device == STUBBORN
             elif has_crashed and not self._records(visit.device, visit.will):
                 visit.may_be_late = True
@@ -110,11 +141,12 @@ class Devices:
 
     def on_check(self):
         self._notice_closes()
-        self._waiting &= self._site.harness.storage.fault is not None
+        self._waiting &= self._site.harness.has_fault
         for visit in self._visits:
             if visit.device != STUBBORN:
                 self._check_count(visit, is_final=False)
                 self._check_order(visit)
+                self._check_time(visit)
         self._check_identical()
 
     def _check_count(self, visit, *, is_final):
@@ -122,8 +154,17 @@ class Devices:
         assert count <= max(visit.counts), f"false will: {visit.will} was published {count} times"
         assert count >= min(visit.counts) or not is_final, f"lost will: {visit.will}"
 
+    def _check_time(self, visit):
+        for record in self._records(visit.device, visit.will):
+            early_ms = visit.due_ms - record.stored_ms
+            is_on_time = early_ms <= CLOCK_MS or any(map(self._site.lines_with, HASTE))
+            assert is_on_time, f"early will: {visit.will} was published {early_ms} ms before it was due"
+
     def _check_order(self, visit):
-        later = [one.online for one in self._visits[self._visits.index(visit) + 1 :] if one.device == visit.device]
+        later = [one for one in self._visits[self._visits.index(visit) + 1 :] if one.device == visit.device]
+        later = [
+            one.online for one in later if one.connection.name == visit.connection.name or not visit.may_follow_new_ids
+        ]
         payloads = [record.payload for record in self._records(visit.device)]
         if visit.will in payloads and not visit.may_be_late:
             overtakers = set(later).intersection(payloads[: payloads.index(visit.will)])

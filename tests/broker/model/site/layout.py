@@ -11,9 +11,15 @@ LOGS = ("north", "south", "east", "west")
 RETENTION_S = 60
 SHARE = "$share/team/s/#"
 EVENTS = "$highway/connections/"
+BOXES, RECEIPT_PREFIX = "box/#", "$highway/receipts/"
+BOX_DEVICES = ("heater", "vent")
+BOX_TOPICS = ("box/heater/set", "box/heater/firmware", "box/vent/set")
+BOX_LOGS = ("commands", "orders")
+COMMAND_LIFE_S = 86_400  # longer than any run
 
 # Nobody may publish on SECRET, and GUEST may read only GUEST_FILTER. Either the access rules or a plugin say so.
 SECRET, GUEST, GUEST_FILTER = "secret", "guest", "s/0/#"
+HELPER = "helper"  # it lacks the `replay` permission
 LARGE_BYTES, SMALL_PACKET_BYTES = 300, 200  # a large payload, and a Maximum Packet Size that all other packets fit
 
 
@@ -28,6 +34,7 @@ class Entry(NamedTuple):
 # The operator never edits these entries.
 STATUS = Entry("status/+", "status")
 CONNECTIONS = Entry(f"{EVENTS}#", "connections")
+RECEIPTS = Entry(f"{RECEIPT_PREFIX}#", "receipts")
 OTHER = Entry("#", "other", "SAFE", "delete")
 DOLLAR = Entry("$#", "_dollar")  # takes the place of OTHER if `unmatched` is `reject`
 

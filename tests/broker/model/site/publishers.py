@@ -3,8 +3,8 @@
 from collections import Counter, defaultdict
 
 from tests.broker.model.site import layout
+from tests.broker.model.site.configuration import HARD_LIMITS, WITHOUT_IDENTIFIERS
 from tests.broker.model.site.connection import FIRST_ERROR, SUBSCRIBE_ID
-from tests.broker.model.site.site_broker import HARD_LIMITS, WITHOUT_IDENTIFIERS
 from tests.harness import packets5
 
 BAD_ID = 64_000
@@ -54,9 +54,8 @@ class Publishers:
 
     def _check_stored(self, messages):
         for message in messages:
-            assert message.record or not (message.is_acknowledged and message.payload), (
-                f"not stored: {message} was acknowledged"
-            )
+            is_promised = message.is_acknowledged and message.payload and not self._site.may_wait_for_space
+            assert message.record or not is_promised, f"not stored: {message} was acknowledged"
             if message.record:
                 logs = layout.logs_for(self._site.harness.entries, message.topic)
                 assert message.record.log in logs, f"wrong log: {message} belongs in {logs}"
@@ -94,8 +93,8 @@ class Publishers:
     def _send_numbered(self, message, producer, sequence):
         """A message is a duplicate only of an earlier one in its own log, or in a log that its topic has left."""
         before = list(message.records)
-        was_acknowledged, message.is_acknowledged = message.is_acknowledged, False
         connection = self._site.connect("numbered")
+        was_acknowledged, message.is_acknowledged = message.is_acknowledged, False
         self.send(connection, [message], user_property=[("producer", producer), ("sequence", str(sequence))])
         connection.close()
         if message.records != before:

@@ -36,11 +36,10 @@ def _keys(random):
     return chosen | {"max_idle_sessions_per_user": 1} if "max_sessions" in chosen else chosen
 
 
+CONFIGURATIONS = {"keys": _keys, "events": one_of(False, False, True), "plugins": one_of(False, False, False, True)}
 SETUPS = dictionaries(
     {
-        "keys": _keys,
-        "events": one_of(False, False, True),
-        "plugins": one_of(False, False, False, True),
+        **CONFIGURATIONS,
         "turn_filters": one_of(None, 1),
         "loop_writes": BOOLEANS,
         "segment_bytes": one_of(1 << 20, 400, 150),  # the least is more than a segment's header, as in a real broker
@@ -83,6 +82,8 @@ STOP = either(
     step("stop", one_of("restart", "kill")),
     step("stop", one_of("power cut"), one_of("NOTHING", "NOTHING", "SUBSET", "TORN", "EVERYTHING")),
 )
+# Longer than the short expiry of a device, or than a retention and `session_expiry`.
+LONG_STOP = step("stop", one_of("restart", "kill"), one_of("NOTHING"), one_of(2, 2, 120))
 ADD_ENTRY = step("add_entry", HOW, PLACE, *ENTRY)
 UNDO = step("undo_edit", HOW)
 EDIT = either(
@@ -93,7 +94,9 @@ EDIT = either(
     either(*(step("change_entry", HOW, PLACE, one_of(key), value) for key, value in ENTRY_KEYS.items())),
 )
 FILL = step("fill_disk", one_of("now", "next"), BOOLEANS)
-CONNECT = step("device_connects", DEVICE, BOOLEANS, one_of(0, 0, 3), one_of(0, 1))
+WILL = one_of(0, 0, 3), one_of(0, 1), one_of(0, 0, 1, 100)  # its delay, the QoS of "online", the session's expiry
+CONNECT = step("device_connects", DEVICE, BOOLEANS, *WILL)
+DOOR_RETURNS = step("device_connects", one_of("door"), one_of(True), *WILL)
 LEAVE = step("device_leaves", DEVICE, one_of("lost", "disconnect", "disconnect", "error", "keepalive"))
 RESUME = step("resume", TOPIC, one_of(*FORMS))
 UNTIL = one_of("latest", "past", "soon")
@@ -115,6 +118,12 @@ SUBSCRIBE_AND_PUBLISH = step(
     one_of(0, 1, 3),
     one_of(1, 1, 100),
 )
+IMPORT = step("import_history", one_of(*layout.FILTERS[:3]), one_of("reads", "reconnects", "leaves"))
+BOX_DEVICE = one_of(*layout.BOX_DEVICES)
+MAILBOXES = step("place_mailboxes", HOW, one_of(*layout.BOX_LOGS), ENTRY_KEYS["durability"], one_of("keep", "delete"))
+COMMAND = step("command", lists(one_of(*layout.BOX_TOPICS), min_size=1, max_size=4), one_of(1, 1, 2))
+WITHDRAW = step("withdraw", BOX_DEVICE)
+WAKE = step("device_wakes", BOX_DEVICE, one_of(4, 5), BOOLEANS, one_of(True, True, False))
 
 # Random steps seldom move a topic that has a history, so some rules do just that.
 ALL_TOPICS = one_of(list(layout.TOPICS))
@@ -148,17 +157,20 @@ GROUPS = (
     [EDIT] * 3,
     [EDIT, step("reject_unmatched", HOW, BOOLEANS)],
     [FILL, step("free_disk"), step("free_disk")],
-    [STOP, in_turn(SYNC, STOP)],
+    [STOP, in_turn(SYNC, STOP), LONG_STOP],
     [step("wait", one_of(1.1, 6)), AGE, AGE],
     [RETAIN, in_turn(RETAIN, step("look_at_retained", one_of(0, 0, 1, 2)))],
     [NUMBER, NUMBER, RESEND],
     [CONNECT, CONNECT, LEAVE],
+    [in_turn(DOOR_RETURNS, SYNC, either(STOP, LONG_STOP), either(DOOR_RETURNS, step("wait", one_of(1.1, 6))))],
     [in_turn(CONNECT, FILL, CONNECT, LEAVE, CONNECT, step("free_disk"), CONNECT)],
     [PUBLISH, RESUME, RESUME, step("fetch", one_of(1, 3, 10))],
     [in_turn(PUBLISH, RESUME, PUBLISH, either(EDIT, AGE), either(EDIT, AGE), PUBLISH)],
     [PUBLISH, EXPORT, in_turn(EXPORT, SYNC, STOP), step("exporter_returns")],
     [step("publish_and_be_refused", TOPICS, one_of(*BAD_PACKETS), one_of(4, 5), one_of(1, 1, 2))],
     [RETAIN, SUBSCRIBE_AND_PUBLISH],
+    [in_turn(PUBLISH, IMPORT)],
+    [in_turn(MAILBOXES, COMMAND), COMMAND, COMMAND, WAKE, WAKE, step("device_sleeps", BOX_DEVICE), WITHDRAW],
     AFTER_MOVES,
     AFTER_MOVES,
     _comes_and_goes(SUBSCRIBER),
@@ -168,9 +180,13 @@ GROUPS = (
 
 def run(seed):
     """Take the steps of a seed; return the site, and its error or None."""
+    return run_with(Site, GROUPS, SETUPS, seed)
+
+
+def run_with(site_type, groups, setups, seed):
     random = Random(seed)
-    rules = [rule for group in random.sample(GROUPS, random.randint(3, 8)) for rule in group]
-    with closing(Site(hash_seed=seed, **SETUPS(random))) as site:
+    rules = [rule for group in random.sample(groups, random.randint(3, 8)) for rule in group]
+    with closing(site_type(hash_seed=seed, **setups(random))) as site:
         try:
             for _ in range(random.randint(0, 3)):
                 site.do("add_entry", "reload", 0, *tuples(*ENTRY)(random))

@@ -4,7 +4,6 @@ import math
 from dataclasses import dataclass, field, replace
 
 from tests.broker.model.site import layout
-from tests.broker.model.site.connection import Gap
 from tests.harness import packets5
 
 SESSION_S = 10**6
@@ -90,8 +89,9 @@ class Sessions:
         if subscriber.connection:
             if how == "disconnect":
                 self._read(subscriber)
+            left_ms = self._site.now_ms
             subscriber.connection.close(how)
-            self._left(subscriber)
+            self._left(subscriber, left_ms)
 
     def subscriber_publishes(self, name, topics):
         self.subscriber_returns(name)
@@ -132,9 +132,7 @@ class Sessions:
         if not is_present:
             self._session_ended(subscriber)
         if code:
-            assert len(site.harness.broker.sessions) >= site.harness.settings.max_sessions, (
-                f"refused: {subscriber.name}"
-            )
+            assert site.is_at_max_sessions, f"refused: {subscriber.name}"
             return False
         subscriber.connection, subscriber.has_session, subscriber.visited_at = connection, True, site.moment()
         self._subscribe(subscriber)
@@ -181,13 +179,13 @@ class Sessions:
     def _notice_close(self, subscriber):
         if subscriber.connection and not subscriber.connection.is_open:
             assert subscriber.connection.needs_disk, f"disconnected: {subscriber.name}"
-            self._left(subscriber)
+            self._left(subscriber, self._site.now_ms)
 
-    def _left(self, subscriber):
+    def _left(self, subscriber, earliest_ms):
         site = self._site
         subscriber.debts.gaps += subscriber.connection.gaps
         subscriber.connection, subscriber.visited_at, subscriber.left_at_line = None, site.moment(), site.line_count
-        subscriber.expires_from_ms = site.now_ms + self._expiry_ms - 1000 * site.patience_s - 1
+        subscriber.expires_from_ms = earliest_ms + self._expiry_ms - 1000 * site.patience_s - 1
         subscriber.expires_by_ms = site.now_ms + self._expiry_ms + 1
         if not subscriber.profile.is_persistent:
             self._session_ended(subscriber)
@@ -203,7 +201,7 @@ class Sessions:
             self._notice_close(subscriber)
             if subscriber.connection:
                 visited_at = subscriber.visited_at
-                self._left(subscriber)
+                self._left(subscriber, self._site.now_ms)
                 subscriber.visited_at = visited_at
 
     def on_started(self, has_crashed):
@@ -287,8 +285,7 @@ class Sessions:
         if any(gap.covers(record) for gap in subscriber.debts.gaps):
             return True
         # A group's notice ends with the session of the member that had it, but the operator sees the loss.
-        logged = (Gap(*line.args[:3], "") for line in self._site.lines_with(f"log {record.log}: offsets"))
-        return subscriber.is_worker and any(gap.covers(record) for gap in logged)
+        return subscriber.is_worker and self._site.reports.covers(layout.SHARE, record.log, record.offset)
 
     def on_balance(self):
         for name, subscriber in self._subscribers.items():

@@ -5,31 +5,52 @@ can be left out of a failed run.
 """
 
 import logging
-import math
 from collections import deque
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from itertools import count
 from logging.handlers import BufferingHandler
 
+import pytest
+
 from tests.broker.model.crashes import SYNC_S
 from tests.broker.model.repeatable import repeatable
+from tests.broker.model.reports import Reports
 from tests.broker.model.site import layout
+from tests.broker.model.site.commands import Commands
 from tests.broker.model.site.connection import Connection
 from tests.broker.model.site.devices import Devices
+from tests.broker.model.site.imports import Imports
 from tests.broker.model.site.programs import Programs
 from tests.broker.model.site.publishers import Publishers
 from tests.broker.model.site.records import Records
 from tests.broker.model.site.retained import Retained
 from tests.broker.model.site.sessions import Sessions
 from tests.broker.model.site.site_broker import SiteBroker
+from tests.broker.model.watching import watch_log
 from tests.harness import packets5
 
-PARTS = {"publishers": Publishers, "retained": Retained, "devices": Devices, "sessions": Sessions, "programs": Programs}
+PARTS = {
+    "publishers": Publishers,
+    "retained": Retained,
+    "devices": Devices,
+    "sessions": Sessions,
+    "programs": Programs,
+    "imports": Imports,
+    "commands": Commands,
+}
 RATE_PATIENCE_S = 8  # no rate limit of a site delays one packet for longer
 MAX_WAIT_S = 60
+FAILED_STOP = "messages lost at close"  # a node has stopped without the NATS servers
+
+
+class _RefusedError(Exception):
+    """Ends a step, because its client can't log in now."""
 
 
 class Site:
+    harness_type, records_type = SiteBroker, Records
+    keeps_refused = False  # whether a message for which there is no space is stored later
+
     def __init__(self, **setup):
         self.setup = dict(setup)
         self.steps, self.notes = [], [[]]
@@ -39,14 +60,15 @@ class Site:
         self._synced_at = 0
         self.crashed_at = 0  # the moment of the last stop that may have lost something
         self.is_full = self._has_been_full = False
-        self.records = Records(self)
+        self.records = self.records_type(self)
         self._log = BufferingHandler(capacity=1 << 30)
         self._checked_lines = 0
         self._versions = [[]]  # the entries that the operator has applied
         with ExitStack() as stack:
             stack.enter_context(repeatable(setup.pop("hash_seed", 0)))
-            self._watch_log(stack)
-            self.harness = SiteBroker(self._starting, self.records.appended, **setup)
+            self.reports = Reports(stack.enter_context(pytest.MonkeyPatch.context()))
+            watch_log(stack, self._log, self.reports)
+            self.harness = self.harness_type(self._starting, self.records.appended, **setup)
             stack.callback(self.harness.dispose)
             self._resources = stack.pop_all()
         self.parts = {name: kind(self) for name, kind in PARTS.items()}
@@ -55,13 +77,6 @@ class Site:
 
     def _starting(self):
         self.started_at = self.moment()
-
-    def _watch_log(self, stack):
-        logger = logging.getLogger("highway")
-        stack.callback(logger.setLevel, logger.level)
-        stack.callback(logger.removeHandler, self._log)
-        logger.setLevel(logging.INFO)
-        logger.addHandler(self._log)
 
     def close(self):
         """Keep only the record of the run, so that the broker is freed while its objects still have their hashes."""
@@ -73,7 +88,8 @@ class Site:
         self.steps.append((name, *arguments))
         self.notes.append([])
         owner = next(one for one in (self, *self.parts.values()) if hasattr(one, name))
-        getattr(owner, name)(*arguments)
+        with suppress(_RefusedError):
+            getattr(owner, name)(*arguments)
         self.settle()
         self._check_log()
         self.records.check()
@@ -90,7 +106,15 @@ class Site:
         self.notes[-1].append(text)
 
     def connect(self, name, version=5, **options):
-        return Connection(self, name, version, **options)
+        connection = Connection(self, name, version, **options)
+        if connection.connack and self.may_refuse(connection.connack[1]):
+            self.note(f"{name} <- refused")
+            raise _RefusedError
+        return connection
+
+    def may_refuse(self, _code):
+        """Return whether any login may be refused with a reason code now."""
+        return False
 
     def moment(self):
         """Return a number that is higher than all earlier ones, because the clock often stands still."""
@@ -106,7 +130,15 @@ class Site:
 
     @property
     def is_writable(self):
-        return not self.is_full and self.harness.storage.fault is None
+        return not self.is_full and not self.harness.has_fault
+
+    @property
+    def may_wait_for_space(self):
+        return self.keeps_refused and not self.is_writable
+
+    @property
+    def is_at_max_sessions(self):
+        return any(len(broker.sessions) >= self.harness.settings.max_sessions for broker in self.harness.brokers)
 
     @property
     def patience_s(self):
@@ -126,10 +158,13 @@ class Site:
         is_true = (is_deleted and not self.records.has_readable(gap)) or self.crashed_at
         assert is_true, f"false notice: {name} got {gap}"
 
+    def is_expected(self, line):
+        """Return whether an error may be logged."""
+        return self._has_been_full and not line.exc_info
+
     def _check_log(self):
         for line in self._log.buffer[self._checked_lines :]:
-            is_expected = self._has_been_full and not line.exc_info
-            assert line.levelno < logging.ERROR or is_expected, f"error logged: {self._log.format(line)}"
+            assert line.levelno < logging.ERROR or self.is_expected(line), f"error logged: {self._log.format(line)}"
         self._checked_lines = self.line_count
 
     # Time.
@@ -162,10 +197,7 @@ class Site:
 
     def fill_disk(self, when, has_reserve):
         """Fill the disk "now", or with the broker's "next" write. Without `has_reserve`, freeing RESERVE doesn't help."""
-        disk = self.harness.filesystem
-        disk.capacity, disk.refused_writes = 0, 1 if has_reserve else math.inf
-        if has_reserve:
-            disk.capacity = disk._used()
+        self.harness.fill(has_reserve=has_reserve)
         self.is_full = self._has_been_full = True
         if when == "now":
             camera = self.connect("camera")
@@ -174,21 +206,19 @@ class Site:
 
     def free_disk(self):
         """Return as soon as the broker accepts messages again, as a publisher that keeps trying would."""
-        disk = self.harness.filesystem
-        disk.capacity, disk.refused_writes, self.is_full = None, 0, False
+        self.harness.free()
+        self.is_full = False
         self.pass_time_until(lambda: self.is_writable, "the broker doesn't notice the free space")
 
     # The operator.
 
-    def stop(self, how, kept="NOTHING"):
+    def stop(self, how, kept="NOTHING", downtime_s=0):
         """Stop by a "restart", a "kill" or a "power cut", and start again. For `kept`, see `Crash`."""
         is_clean = how == "restart" and self.is_writable
-        moment = self.moment()
+        moment, first_line = self.moment(), self.line_count
         self._tell_parts("stopping")
-        if how == "power cut":
-            self.harness.cut_power(kept)
-        else:
-            getattr(self.harness, how)()
+        self.harness.stop(how, kept, downtime_s)
+        is_clean &= not self.lines_with(FAILED_STOP, first_line)
         self._rests.clear()
         if is_clean:
             self._synced_at = moment

@@ -287,3 +287,42 @@ def test_a_resume_is_granted_once_a_full_entry_has_passed_the_topic_on():
         ("resume", "s/1/a", "properties"),
         ("balance",),
     )
+
+
+# Stops.
+
+
+def test_a_replay_is_told_of_a_former_log_whose_deletion_a_kill_has_undone():
+    repeat(
+        {},
+        entry("s/#", "west", cleanup="compact"),
+        ("publish", ["s/0/a", "s/0/b", "s/1/a", "s/1/b"]),
+        ("wait", 61, 31, 1.1),
+        entry("s/+/b", "west", cleanup="delete"),
+        ("add_entry", "restart", 0, "s/+/a", "south", "SAFE", "keep", 0),
+        entry("s/+/b", "north", "BALANCED", "compact"),
+        ("stop", "kill"),
+        ("resume", "s/1/a"),
+    )
+
+
+def test_a_replay_is_not_told_of_offsets_that_an_unused_log_has_skipped():
+    repeat(
+        {},
+        entry("s/0/#", "north", "FAST", "delete", max_logs=1),
+        ("publish", ["s/0/a", "s/0/b", "s/1/a", "s/1/b"]),
+        ("change_entry", "restart", 0, "max_logs", 100),
+        EMPTY_THE_LOGS,
+        ("undo_edit", "reload"),
+        ("add_entry", "reload", 2, "s/0/a", "west", "SAFE", "compact", 0),
+        ("publish", ["s/0/a", "s/0/b", "s/1/a", "s/1/b"], "retained"),
+        ("resume", "s/0/a", "$log"),
+    )
+
+
+@pytest.mark.parametrize("delay_s", [0, 3])
+@pytest.mark.parametrize("how", ["restart", "kill"])
+@pytest.mark.parametrize("then", [("device_connects", "door", True, 0, 1, 1), ("wait", 6, 6)], ids=["returns", "dead"])
+def test_will_grace_outlasts_a_session_that_expires(how, delay_s, then):
+    connect = "device_connects", "door", True, delay_s, 1, 1
+    repeat({}, connect, ("wait", 1.1, 1.1), ("stop", how, "NOTHING", 2), ("wait", 1.1), then, ("balance",))

@@ -1,0 +1,130 @@
+"""The faults that the delivery model has found on a cluster, each as the shortest run that shows it.
+
+The step `route` sends the next connections to certain nodes. Node 0 is the oldest, and inherits the sessions at a start.
+"""
+
+from contextlib import closing
+
+import pytest
+
+from tests.broker.model import trace
+from tests.broker.model.site import layout
+from tests.harness import packets5
+from tests.jetstream.harness import SHIPPED
+from tests.jetstream.model.cluster_site import ClusterSite
+from tests.jetstream.model.streams import Stream
+
+PUBLISH = "publish", list(layout.TOPICS)
+SLEEPING_WORKER = ("subscriber_returns", "clerk"), ("subscriber_leaves", "clerk", "disconnect")
+
+
+def repeat(setup, *steps):
+    trace.repeat(setup, *steps, kind=ClusterSite)
+
+
+def entry(how, topic_filter, log):
+    return "add_entry", how, 0, topic_filter, log, "SAFE", "keep", 0
+
+
+@pytest.fixture(autouse=True)
+def _shipped_timeouts(monkeypatch):
+    for constant in SHIPPED:
+        monkeypatch.setattr(*constant)
+
+
+@pytest.fixture
+def site():
+    with closing(ClusterSite()) as site:
+        yield site
+
+
+# A node has only a part of a group.
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("until", ["latest", "past", "soon"])
+def test_a_groups_replay_ends_after_its_messages(until):
+    repeat({}, PUBLISH, ("export", layout.EVERYTHING, "$share", until, "reads"))
+
+
+def test_a_new_worker_gets_the_log_that_a_restart_has_added():
+    repeat(
+        {},
+        *SLEEPING_WORKER,
+        entry("restart", "s/0/#", "north"),
+        PUBLISH,
+        ("wait", 40, 25),
+        ("route", 1),
+        ("subscriber_returns", "temp"),
+    )
+
+
+def test_a_new_worker_gets_a_former_log_of_a_group_that_a_restart_has_named():
+    repeat(
+        {},
+        entry("reload", layout.EVERYTHING, "north"),
+        *SLEEPING_WORKER,
+        PUBLISH,
+        entry("reload", layout.EVERYTHING, "south"),
+        ("wait", 40, 25),
+        ("name_group", "restart", True),
+        ("route", 1),
+        ("subscriber_returns", "temp"),
+    )
+
+
+@pytest.mark.parametrize("plugins", [False, True])
+@pytest.mark.parametrize("ending", ["reads", "reconnects", "leaves"])
+def test_a_groups_history_waits_only_for_a_member_that_has_asked_for_it(ending, plugins):
+    repeat({"plugins": plugins}, PUBLISH, PUBLISH, ("route", 0, 1), ("import_history", layout.EVERYTHING, ending))
+
+
+@pytest.mark.parametrize("route", [(0, 0, 0, 1), (0, 1, 0, 1), (1, 1, 0, 0)])
+def test_a_group_ends_when_its_last_member_starts_clean_at_another_node(route):
+    """Otherwise the next group of that name continues its position."""
+    repeat({}, PUBLISH, *[("route", *route), ("import_history", layout.EVERYTHING, "reads")] * 2)
+
+
+# Handovers.
+
+
+def test_a_login_that_has_waited_for_a_node_does_not_replace_a_newer_connection(site):
+    home = site.harness.nodes[0]
+    site.do("route", 0, 1, 0)
+    options = {"clean_start": False, "session_expiry_interval": 100}
+    site.connect("sensor", **options).close()
+    client = home.storage.link.connection._client  # for a moment, it doesn't listen to the other nodes
+    takers, client.takers = client.takers, {one: take for one, take in client.takers.items() if "hw.node." not in one}
+    older = site.harness.unsettled(packets5.connect("sensor", **options))
+    site.wait(0.5)
+    newer = site.connect("sensor", **options)
+    assert not older.link.written
+    client.takers |= takers
+    site.wait(1)
+    assert newer.is_open
+    assert packets5.parse_connack(*older.take()[0]).reason_code == 0x88
+
+
+def test_will_grace_outlasts_the_session_of_a_device_that_returns_to_another_node():
+    connect = "device_connects", "door", True, 0, 1, 1
+    repeat({}, connect, ("stop", "restart", "NOTHING", 2), ("route", 1), connect)
+
+
+# The servers.
+
+
+def test_messages_that_expire_during_a_refresh_are_no_outage(site, monkeypatch):
+    select, emptied = Stream.select, []
+
+    def expiring(stream, query):
+        if stream.config["name"] == "HW_log-other" and stream.messages and 1 not in stream.messages:
+            emptied.extend(stream.messages)
+            stream.messages = {}
+        return select(stream, query)
+
+    for step in (PUBLISH, ("wait", 10), PUBLISH):
+        site.do(*step)
+    monkeypatch.setattr(Stream, "select", expiring)
+    site.do("wait", 48, 2.1, 2.1, 10)
+    assert emptied
+    assert all(node.storage.logs["other"].is_empty for node in site.harness.nodes)
