@@ -45,6 +45,7 @@ class Publishers:
         connection.send(*(connection.encode(message, **properties) for message in messages))
         connection.wait_until(lambda: all(message.number in connection.answers for message in messages))
         for message in messages:
+            self.note_waiting(message)
             is_accepted = connection.answers.get(message.number, FIRST_ERROR) < FIRST_ERROR
             if site.is_writable and layout.has_log_for_sure(site.harness.entries, message.topic):
                 assert is_accepted, f"refused: {message}"
@@ -52,9 +53,16 @@ class Publishers:
             may_be_accepted = layout.takers(site.harness.entries, message.topic) or not message.payload
             assert may_be_accepted or not is_accepted, f"not rejected: {message}"
 
+    def note_waiting(self, message):
+        """A node acknowledges a FAST message before the NATS servers have it, even if they then refuse it."""
+        if self._site.may_wait_for_space and not message.record and not message.is_safe:
+            entries = layout.takers(self._site.harness.entries, message.topic)
+            message.may_be_waiting = any(entry.durability == "FAST" for entry in entries)
+
     def _check_stored(self, messages):
         for message in messages:
-            is_promised = message.is_acknowledged and message.payload and not self._site.may_wait_for_space
+            self.note_waiting(message)
+            is_promised = message.is_acknowledged and message.payload and not message.may_be_waiting
             assert message.record or not is_promised, f"not stored: {message} was acknowledged"
             if message.record:
                 logs = layout.logs_for(self._site.harness.entries, message.topic)
@@ -103,7 +111,7 @@ class Publishers:
             return
         twins = [one for one, *identity in self._numbered if identity == [producer, sequence]]
         logs = {record.log for twin in twins for record in twin.records if not record.is_lost}
-        is_dropped = message.is_acknowledged
+        is_dropped = message.is_acknowledged and not message.may_be_waiting
         assert not is_dropped or logs & self._homes[message.topic], f"taken for a duplicate: {message}"
         message.is_acknowledged |= was_acknowledged
 

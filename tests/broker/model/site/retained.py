@@ -1,5 +1,7 @@
 """Retained messages: what a new subscriber gets, and in which order."""
 
+from operator import attrgetter
+
 from tests.broker.model.site import layout
 from tests.broker.model.site.connection import SUBSCRIBE_ID
 from tests.harness import packets5
@@ -24,9 +26,9 @@ class Retained:
     def _possible_values(self, topic):
         """Return the last acknowledged value, and later ones without an answer. b"" stands for none."""
         values = {b""}
-        for message in self._records.messages:
+        for message in sorted(self._records.messages, key=attrgetter("moment")):
             if message.retain and message.topic == topic and (message.record or not message.payload):
-                if message.is_acknowledged and not message.may_be_lost:
+                if message.is_acknowledged and not (message.may_be_lost or message.may_be_waiting):
                     values.clear()
                 values |= {message.payload, b""} if message in self._refused else {message.payload}
         return values
@@ -77,8 +79,11 @@ class Retained:
         is_complete = app.is_open
         app.close()
         for message in messages:
+            site.parts["publishers"].note_waiting(message)
             is_wanted = message.is_acknowledged and any(layout.matches(name, message.topic) for name in filters)
-            is_owed = is_complete and is_wanted and self._records.is_readable(message.record)
+            is_owed = (
+                is_complete and is_wanted and not message.may_be_waiting and self._records.is_readable(message.record)
+            )
             assert message in got or not is_owed, f"overtook its SUBSCRIBE: {message}"
         for topic in layout.TOPICS:
             numbers = [message.number for message in got if message.topic == topic]

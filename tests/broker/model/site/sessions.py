@@ -236,6 +236,7 @@ class Sessions:
         subscriber.debts.gaps += connection.gaps
         connection.gaps.clear()
         may_wait = not self._site.is_writable and subscriber.profile.qos == 2  # its packet ids can't be stored
+        may_wait |= subscriber.is_worker and self._site.may_groups_wait
         others = [one for one in self._subscribers.values() if one.debts is subscriber.debts and one is not subscriber]
         if connection.is_open and not may_wait and not any(one.connection for one in others):
             self._check_complete(subscriber, before)

@@ -137,6 +137,11 @@ class Site:
         return self.keeps_refused and not self.is_writable
 
     @property
+    def may_groups_wait(self):
+        """Whether groups may get nothing now."""
+        return False
+
+    @property
     def is_at_max_sessions(self):
         return any(len(broker.sessions) >= self.harness.settings.max_sessions for broker in self.harness.brokers)
 
