@@ -1,5 +1,6 @@
 """`highway devices`: which topics are silent or have an alarm, and which clients were refused."""
 
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from highway.foundations.typos import nearest
 
 _TABLE_ROWS = 100
 _ALL_ROWS = 10**9
+_OVERLAP_ROWS = 250  # far fewer than the 5,000 of a page
 
 
 @click.command()
@@ -42,18 +44,37 @@ def devices(search: str | None, limit: int | None, forget: str | None, data_dir:
         return
     limit = limit or (_ALL_ROWS if wants_json() else _TABLE_ROWS)
     selection = {"search": search, "state": "silent,overdue" if silent else None}
-    rows: list[Row] = []
-    while True:
-        page = ask(data_dir, "GET", "devices", skip=str(len(rows)), limit=str(limit - len(rows)), **selection)
-        rows += page["devices"]
-        if len(rows) >= min(limit, page["total"]):
-            break
+    rows, page = _first_rows(partial(ask, data_dir, "GET", "devices", **selection), limit)
     has_alarms = any(row.get("alarms") for row in rows)  # older brokers don't report `alarms`
     print_objects(rows, partial(_row, has_alarms=has_alarms), _nothing_found(search, silent=silent))
-    if len(rows) < page["total"]:
+    if len(rows) == limit < page["total"]:
         say(f"highway: these are {len(rows):,} of {page['total']:,}; --limit shows more", err=True)
     if not page["complete"]:
         say("highway: topics may be missing: older messages are being read, or the list is full", err=True)
+
+
+def _first_rows(ask_page: Callable[..., Row], limit: int) -> tuple[list[Row], Row]:
+    """Join the pages of the list; return up to `limit` rows, and the last page.
+
+    A row that changes its state between two pages shifts the others. Pages therefore overlap, and a page counts only if
+    it starts with a row that is already known in that state.
+    """
+    rows: dict[tuple[str | None, str | None], Row] = {}
+    skip = 0
+    while True:
+        page = ask_page(skip=str(skip), limit=str(limit))
+        found = {(row["topic"], None if row["topic"] else row["client"]): row for row in page["devices"]}
+        first = next(iter(found), None)
+        if skip and not (first in rows and rows[first]["state"] == found[first]["state"]):
+            skip = max(0, skip - 10 * _OVERLAP_ROWS)
+            continue
+        for name, row in found.items():
+            if name in rows and rows[name]["state"] != row["state"]:
+                del rows[name]  # so that it moves among the rows of its new state
+            rows[name] = row
+        if len(rows) >= limit or skip + len(found) >= page["total"]:
+            return list(rows.values())[:limit], page
+        skip += len(found) - _OVERLAP_ROWS
 
 
 def _nothing_found(search: str | None, *, silent: bool) -> str:

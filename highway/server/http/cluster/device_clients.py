@@ -4,7 +4,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from highway.broker import Broker
+from highway.foundations.turns import Turns
 from highway.server.http.measurements.lags import BRIEF_WAIT_S, summaries_of
+from highway.storage_access.callbacks import result_of
 
 
 async def refusals(broker: Broker, fields: int | None) -> dict[str, tuple[object, ...]]:
@@ -25,6 +27,21 @@ async def active_times(broker: Broker, client_ids: list[str]) -> dict[str, int]:
     return {client_id: wall_ms(session.since_ms) for client_id, session in sessions.items() if session is not None}
 
 
+async def without_topic(broker: Broker, search: str) -> dict[str, list[str]]:
+    """Return, under the key `clients`, the ids of this node's sessions that are no topic's last publisher.
+
+    Only ids that contain the casefolded text `search` count. The caller gets all of them instead of a page, because it
+    may know of topics that this node hasn't read.
+    """
+    await result_of(broker.dispatcher.note_bundles)
+    turns, publishing, found = Turns(), set[str](), list[str]()
+    async for devices in turns.parts_of(broker.core.devices.topics.values()):
+        publishing.update(device.client_id for device in devices)
+    async for client_ids in turns.parts_of(broker.sessions):
+        found += [one for one in client_ids if one not in publishing and search in one.casefold()]
+    return {"clients": found}
+
+
 async def summaries(broker: Broker, client_ids: list[str]) -> dict[str, dict[str, Any]]:
     """Return client id -> session summary, for the clients with a session on this node."""
     return await summaries_of(broker, client_ids, BRIEF_WAIT_S)
@@ -34,5 +51,6 @@ QUESTIONS: dict[str, Callable[[Broker, Any], Awaitable[Any]]] = {
     "refusals": refusals,
     "publishers": publishers,
     "active_times": active_times,
+    "without_topic": without_topic,
     "summaries": summaries,
 }
