@@ -268,6 +268,35 @@ def test_other_numbers_or_the_flag_decide_the_decimal_mark(read, later, mark, nu
     assert read(f"time;v\n2024-03-13;1.234\n2024-03-14;{later}", decimal_mark=mark)[0][1] == {"v": number}
 
 
+@pytest.mark.parametrize(
+    ("text", "flags"),
+    [
+        ("Datum;Zeit;v\n13.03.2024;12.15;230,125", {}),
+        ("Datum;Zeit;v\n13.03.2024;12.00.00;230,125\n13.03.2024;12.15;230,125", {}),
+        ("Pvm;Klo  1;v\n13.03.2024;12.15;230,125", {"time_columns": ("Pvm", "klo 1")}),
+        ("Datum;Zeit;v\n13.03.2024;12,15;230.125", {"time_format": "%d.%m.%Y %H,%M"}),
+        ("Datum;v\n03.2024;230,125", {"time_format": "%m.%Y"}),
+    ],
+)
+def test_a_dotted_time_does_not_make_a_mark_group_thousands(read, text, flags):
+    with pytest.raises(UnusableFileError, match="add --decimal point or --decimal comma"):
+        read(text, **flags)
+
+
+@pytest.mark.parametrize(
+    ("text", "number"),
+    [
+        ("Datum;Zeit;v\n13.03.2024;12.15;230.125", 230.125),
+        ("Datum;Zeit;v;w\n13.03.2024;12.15;230,125;0,5", 230.125),
+        ("Datum;Zeit;v;w\n13.03.2024;12.15;230.125;0,5", 230125),
+        ("Datum;Zeit;v;w\n13.03.2024;12.15;230,125;21.50", 230125),
+        ('time,v\n1710248400.25,"230,125"', 230125),
+    ],
+)
+def test_real_numbers_decide_the_decimal_mark_before_a_dotted_time(read, text, number):
+    assert read(text)[0][1]["v"] == number
+
+
 @pytest.mark.parametrize("direction", [1, -1])
 @pytest.mark.parametrize(
     ("local", "in_utc"),
