@@ -11,6 +11,7 @@ import pytest
 
 from highway.server.access import plugin_questions
 from highway.server.access.outages import is_failed_connection
+from highway.server.health.kinds import FAILED_FOR_S
 from tests.broker.bundles import bundle_of
 from tests.harness import packets, packets5
 from tests.harness.impatient_devices import DISCONNECT, Attempt
@@ -106,7 +107,20 @@ def test_an_outage_is_a_problem_although_all_devices_give_up_early(site, failure
     site.dial(connect("sensor"), then=Attempt.close)
     site.run(AFTER_TIMEOUT_S)
     assert "authenticate" in site.authenticator.plugins.outages.problem
-    site.run(70)
+
+
+@both_failures
+@pytest.mark.parametrize("answer", [True, False])
+def test_an_outage_at_a_site_with_rare_logins_lasts_until_the_next_answer(site, failure, answer):
+    backend = Backend(0)
+    site.start(logins=backend)
+    fail(backend, failure)
+    site.dial(connect("sensor"))
+    site.run(2 * FAILED_FOR_S)
+    assert "authenticate" in site.authenticator.plugins.outages.problem
+    recover(backend, answer=answer)
+    site.dial(connect("sensor"))
+    site.run(1)
     assert not site.authenticator.plugins.outages.problem
 
 
