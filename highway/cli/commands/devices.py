@@ -1,5 +1,6 @@
 """`highway devices`: which topics are silent or have an alarm, and which clients were refused."""
 
+import math
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -18,7 +19,7 @@ from highway.foundations.typos import nearest
 
 _TABLE_ROWS = 100
 _ALL_ROWS = 10**9
-_OVERLAP_ROWS = 250  # far fewer than the 5,000 of a page
+_OVERLAP = 0.05  # the part of a page that the next one repeats
 
 
 @click.command()
@@ -60,13 +61,13 @@ def _first_rows(ask_page: Callable[..., Row], limit: int) -> tuple[list[Row], Ro
     it starts with a row that is already known in that state.
     """
     rows: dict[tuple[str | None, str | None], Row] = {}
-    skip = 0
+    skip = overlap = 0
     while True:
         page = ask_page(skip=str(skip), limit=str(limit))
         found = {(row["topic"], None if row["topic"] else row["client"]): row for row in page["devices"]}
         first = next(iter(found), None)
-        if skip and not (first in rows and rows[first]["state"] == found[first]["state"]):
-            skip = max(0, skip - 10 * _OVERLAP_ROWS)
+        if skip and overlap and not (first in rows and rows[first]["state"] == found[first]["state"]):
+            skip = max(0, skip - 10 * overlap)
             continue
         for name, row in found.items():
             if name in rows and rows[name]["state"] != row["state"]:
@@ -74,7 +75,8 @@ def _first_rows(ask_page: Callable[..., Row], limit: int) -> tuple[list[Row], Ro
             rows[name] = row
         if len(rows) >= limit or skip + len(found) >= page["total"]:
             return list(rows.values())[:limit], page
-        skip += len(found) - _OVERLAP_ROWS
+        overlap = min(math.ceil(len(found) * _OVERLAP), len(found) - 1)
+        skip += len(found) - overlap
 
 
 def _nothing_found(search: str | None, *, silent: bool) -> str:
