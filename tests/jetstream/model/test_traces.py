@@ -7,6 +7,7 @@ from contextlib import closing
 
 import pytest
 
+from highway.broker.cluster import group_cursor
 from tests.broker.model import trace
 from tests.broker.model.site import layout
 from tests.harness import packets5
@@ -77,6 +78,25 @@ def test_a_new_worker_gets_a_former_log_of_a_group_that_a_restart_has_named():
 @pytest.mark.parametrize("ending", ["reads", "reconnects", "leaves"])
 def test_a_groups_history_waits_only_for_a_member_that_has_asked_for_it(ending, plugins):
     repeat({"plugins": plugins}, PUBLISH, PUBLISH, ("route", 0, 1), ("import_history", layout.EVERYTHING, ending))
+
+
+@pytest.mark.parametrize("has_moving_sessions", [False, True])
+def test_a_group_continues_at_once_when_nobody_wants_its_history_any_more(site, monkeypatch, has_moving_sessions):
+    monkeypatch.setattr(group_cursor, "MAX_HELD_BACK", 2)
+    if has_moving_sessions:
+        site.harness.storage.cluster.released_clients = lambda min_age_s=0: [] if min_age_s else ["sensor"]
+    for step in (PUBLISH, PUBLISH, ("route", 0, 1, 0), ("import_history", layout.EVERYTHING, "leaves")):
+        site.do(*step)
+
+
+def test_offline_groups_cost_no_writes_at_a_takeover(site):
+    for step in (*SLEEPING_WORKER, ("stop", "restart", "NOTHING", 2), ("wait", 1.1)):
+        site.do(*step)
+    claims = site.harness.world.streams["KV_HW_owners"]
+    before = [one for one in claims.messages.values() if b"[" in one.data]
+    site.do("stop", "restart", "NOTHING", 2)
+    assert before
+    assert [one for one in claims.messages.values() if b"[" in one.data] == before
 
 
 @pytest.mark.parametrize("route", [(0, 0, 0, 1), (0, 1, 0, 1), (1, 1, 0, 0)])
