@@ -28,6 +28,7 @@ class Cluster(Configuration):
         self._patches = pytest.MonkeyPatch()
         self._versions = []
         self._ends = defaultdict(lambda: Position(0, 0))  # by log
+        self._places = {}  # the stream and the sequence number of each (log, offset)
         self._recovered_at = 0
         self.route = []  # the numbers of the nodes that get the next connections
         self._watch_logins()
@@ -65,8 +66,13 @@ class Cluster(Configuration):
         for _, batch, end in batches([Stored(message.sequence, message.ms, message.data)], self._ends[name], name):
             self._ends[name], columns = end, batch.columns()
             for offset, topic, payload in zip(columns.offsets, columns.topics, columns.payloads, strict=True):
+                self._places[name, offset] = stream, message.sequence
                 log = next(node.storage.logs[name] for node in self.nodes if node.storage and name in node.storage.logs)
                 self._on_append(log, offset, bytes(topic).decode(), bytes(payload))
+
+    def has_stored(self, log, offset):
+        stream, sequence = self._places[log, offset]
+        return sequence in self.world.streams.current(stream).messages
 
     # The nodes.
 

@@ -11,12 +11,10 @@ from dataclasses import dataclass
 
 from tests.broker.model.site import layout
 from tests.broker.model.site.connection import Connection
-from tests.broker.model.site.sessions import EVICTION
 from tests.harness import packets5
 
 ONLINE_ID = 63_000
 CLOCK_MS = 10  # each start puts commit times a millisecond ahead of the clock
-HASTE = "will published without its delay", EVICTION  # `max_sessions` ends a delay or a session
 STUBBORN = "stubborn"  # this device has a new id for each connection, but always the same will
 
 
@@ -32,6 +30,7 @@ class Visit:
     changed_at: int  # the last moment at which the broker had to store something about the will
     delay_s: int
     expiry_s: int  # of its session
+    first_line: int = 0  # of the broker's log
     due_ms: float = 0  # the will isn't published before this time
     counts: frozenset = frozenset([0])  # how often the will may be published in the end
     is_open: bool = True
@@ -85,7 +84,7 @@ class Devices:
                 visit.counts = (visit.counts if site.may_wait_for_space else frozenset()) | {0}
                 visit.changed_at = site.moment()
         visit = Visit(device, connection, will, b"online %d" % number, bool(delay_s), site.moment(), delay_s, expiry_s)
-        self._open[device] = visit
+        self._open[device], visit.first_line = visit, site.line_count
         self._visits.append(visit)
         connection.send(packets5.publish(f"status/{device}", visit.online, qos=qos, packet_id=ONLINE_ID))
         connection.read()
@@ -157,8 +156,14 @@ class Devices:
     def _check_time(self, visit):
         for record in self._records(visit.device, visit.will):
             early_ms = visit.due_ms - record.stored_ms
-            is_on_time = early_ms <= CLOCK_MS or any(map(self._site.lines_with, HASTE))
-            assert is_on_time, f"early will: {visit.will} was published {early_ms} ms before it was due"
+            assert early_ms <= CLOCK_MS or self._has_met_max_sessions(visit), (
+                f"early will: {visit.will} was published {early_ms} ms before it was due"
+            )
+
+    def _has_met_max_sessions(self, visit):
+        """That limit can end a session, or the delay of a will without one."""
+        lines = self._site.lines_with("max_sessions", visit.first_line)
+        return any(getattr(line, "about", {}).get("client") == visit.connection.name for line in lines)
 
     def _check_order(self, visit):
         later = [one for one in self._visits[self._visits.index(visit) + 1 :] if one.device == visit.device]
@@ -197,9 +202,8 @@ class Devices:
         by_topic = self._site.records.by_topic
         connected = {visit.connection.name for visit in self._open.values()}
         devices = {visit.connection.name for visit in self._visits}
-        for name in devices | {
-            topic.removeprefix(layout.EVENTS) for topic in by_topic if topic.startswith(layout.EVENTS)
-        }:
+        others = {topic.removeprefix(layout.EVENTS) for topic in by_topic if topic.startswith(layout.EVENTS)}
+        for name in (devices | others) - self._site.overtaking_clients:  # see "A full store" in the engine's README
             states = [json.loads(one.payload)["online"] for one in by_topic[layout.EVENTS + name] if not one.is_lost]
             assert states == ([True, False] * len(states))[: len(states)], (
                 f"events don't alternate: {name} has {states}"

@@ -60,6 +60,7 @@ class Site:
         self._synced_at = 0
         self.crashed_at = 0  # the moment of the last stop that may have lost something
         self.is_full = self._has_been_full = False
+        self.overtaking_clients = set()  # their events may have passed older ones that waited for space
         self.records = self.records_type(self)
         self._log = BufferingHandler(capacity=1 << 30)
         self._checked_lines = 0
@@ -106,6 +107,8 @@ class Site:
         self.notes[-1].append(text)
 
     def connect(self, name, version=5, **options):
+        if self.may_wait_for_space:
+            self.overtaking_clients.add(name)
         connection = Connection(self, name, version, **options)
         if connection.connack and self.may_refuse(connection.connack[1]):
             self.note(f"{name} <- refused")
