@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings, strategies as st
 
+from highway import broker
 from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.client_caches import ClientCaches
 from highway.broker.delivery.groups.offline_members import OfflineMembers, Reading
@@ -214,7 +215,8 @@ def test_offline_members_and_their_rules_cost_nothing(tmp_path, own_filter):
             wake(harness, "m0").drop()
             publish(harness, 0, topic="t/last/secret")
 
-        lines = lines_run(work)
+        # Not the storage's lines: the resend to m0 decodes one batch of the log, which is fuller in the longer log.
+        lines = lines_run(work, below=broker.__path__[0])
         assert harness.broker.core.counters.skipped["denied"] == 5
         return lines
 
