@@ -10,6 +10,7 @@ from playwright.sync_api import expect
 
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.http import ask
+from tests.harness.publisher import publish_all
 
 HOUR = 3600
 WIDTH = 200  # of a trend, in SVG units
@@ -176,6 +177,52 @@ def test_only_visible_rows_are_loaded_once_and_within_the_budget(broker, show):
     page.fill("#search", "zone/0")
     expect(page.locator(".trend")).to_have_text(["level 0"])
     assert asked.count("zone/0") == 1, "a row that returns keeps its trend"
+
+
+RELOAD_AT_ONCE = """async () => {
+  const { Trends } = await import("./dashboard/trend.js");
+  Object.defineProperty(Trends.prototype, "reloadMs", { get: () => 0, set() {} });
+}"""
+
+
+def test_topics_searches_a_row_without_a_last_number_once_and_keeps_its_trend(broker, show):
+    payloads = {
+        "plain/loose-bare": [b"20", b"21", b"nan"],
+        "plain/loose-field": [b'{"temp": 20}', b'{"temp": 21}', b'{"temp": null}'],
+        "plain/loose-text": [b"idle", b"busy"],
+        "plain/loose-camera": [b"\xff\xd8"],
+    }
+    for topic, sent in payloads.items():
+        publish_all(broker.port, topic, sent)
+    page, asked = show("#/gateways"), []
+    set_credit(page, has_credit=True)
+    page.evaluate(RELOAD_AT_ONCE)
+
+    def answer(route):
+        asked.extend(parse_qs(urlsplit(route.request.url).query)["topic"])
+        route.continue_()
+
+    page.route("**/api/v1/series*", answer)
+    show("#/topics").fill("#search", "loose")
+    expect(trend_of(page, "plain/loose-bare")).to_have_text(re.compile("20 to 21$"))
+    expect(trend_of(page, "plain/loose-field")).to_have_text("temp 20 to 21")
+    wait_until(lambda: page.wait_for_timeout(50) or asked.count("plain/loose-bare") > 4, what="the reloads")
+    assert (asked.count("plain/loose-text"), asked.count("plain/loose-camera")) == (1, 0)
+    expect(trend_of(page, "plain/loose-text")).to_have_text("")
+
+
+@pytest.mark.parametrize("width", [1920, 390])
+def test_the_lists_show_the_end_of_a_long_client_id_or_topic(broker, show, width):
+    name = "shellyplus1pm" + "a8032ab1" * 12
+    with broker.client(name) as relay:
+        relay.publish(f"plain/{name}", b"40")
+        for path, links in ("#/sensors", "td.client > a"), ("#/topics", ".row .name a"):
+            page = show(path, width=width)
+            expect(page.locator(links).first).to_be_visible()
+            page.fill("#search", name)
+            link = page.locator(links, has_text=name).last
+            assert link.evaluate("({ scrollWidth, parentElement }) => scrollWidth <= parentElement.clientWidth"), path
+            assert link.evaluate("(link) => link.getBoundingClientRect().right") <= width, path
 
 
 def test_the_counts_filter_and_a_row_has_buttons_only_for_its_problem(broker, show):
