@@ -11,6 +11,8 @@ from argon2 import PasswordHasher
 
 from tests.harness.broker_process import ROOT, BrokerProcess
 from tests.harness.closing import _clients_are_closed  # noqa: F401  a fixture
+from tests.harness.fault_proxy import FaultProxy
+from tests.harness.http import ask
 from tests.harness.log_reader import read_log
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client5 import RawClient5
@@ -124,6 +126,29 @@ def test_a_result_has_the_brokers_time_and_none_of_the_publishers_properties(bro
         assert content["time"] == pytest.approx(began_ms, abs=PATIENCE_S * 1000)
         (_, (_, producer)), (_, sequence) = result.properties
         assert (producer.startswith("speeding/0/"), sequence) == (True, ("sequence", str(number)))
+
+
+@pytest.mark.parametrize("original_time", ["soon", "", "-5", "9" * 5000], ids=["text", "empty", "negative", "long"])
+def test_an_original_time_that_is_no_time_leaves_the_brokers(broker, start, original_time):
+    watcher, sensor = watch_results(broker), RawClient5.connected(broker.port, "sensor")
+    subscribed(start())
+    sensor.publish(TOPIC, reading(0), user_property=("original-time", original_time))
+    assert json.loads(watcher.message().payload)["time"] == pytest.approx(time.time() * 1000, abs=PATIENCE_S * 1000)
+
+
+def test_a_result_from_a_gateways_backlog_has_the_time_of_the_brokers_chart(broker, start, tmp_path):
+    watcher = watch_results(broker)
+    subscribed(start())
+    (tmp_path / "gateway").mkdir()
+    with FaultProxy(broker.port) as link:
+        link.refuse()
+        bridge = {"addresses": [f"127.0.0.1:{link.port}"], "topics": ["highway/# out 1"], "backoff": "100ms..300ms"}
+        with BrokerProcess(tmp_path / "gateway", bridges={"up": bridge}) as gateway:
+            publish_all(gateway.port, TOPIC, [reading(0)])
+            link.flow()
+            result = json.loads(watcher.message().payload)
+    (point,) = ask(broker, f"history?topic={TOPIC}&field=number&points=all")
+    assert result["time"] == point["time"]
 
 
 def test_a_message_gives_all_of_its_results_or_none(broker, start):
