@@ -24,6 +24,7 @@ from tests.storage.harness import StorageHarness
 HOUR_MS = 3_600_000
 BEGIN_MS = (int(time.time() * 1000) // HOUR_MS - 100) * HOUR_MS
 SIM = 1234567890123456789
+NS_TEXT = "2026-09-21T14:13:20.123"
 TOPICS = [{"topic": "road/#", "log": "road"}, {"topic": "meter/#", "log": "meter", "time_field": "ts"}]
 
 
@@ -159,6 +160,22 @@ def test_history_names_a_wrong_parameter(broker, wrong):
 )
 def test_statements(broker, statement, topic, expected):
     assert rows(broker, statement, "--topic", topic) == expected
+
+
+@pytest.mark.parametrize(
+    ("expression", "expected"),
+    [
+        ("t", NS_TEXT),
+        ("t::timestamptz_ns", f"{NS_TEXT}Z"),
+        ("'12:00:00.123456789'::time_ns", "12:00:00.123456"),
+        ("[t, null]", [NS_TEXT, None]),
+        ("array_value(t)", [NS_TEXT]),
+        ("{'sent': [t], 'count': 1}", {"sent": [NS_TEXT], "count": 1}),
+        ("map([t], [t])", [[NS_TEXT, NS_TEXT]]),
+    ],
+)
+def test_nanoseconds_are_printed_like_other_times_at_any_depth(broker, expression, expected):
+    assert rows(broker, f"select {expression} from (select make_timestamp_ns(1790000000123456789) t)") == [(expected,)]
 
 
 def test_the_result_is_a_table_or_csv(broker):
