@@ -70,6 +70,14 @@ def offsets_in_hours(name):
     return {month.utcoffset() / timedelta(hours=1) for month in months}
 
 
+@pytest.mark.parametrize(
+    "name", ["Europe", "Europe/Atlantis", "__init__/a", "a/" * 2000 + "a"], ids=lambda name: name[:15]
+)
+def test_a_name_that_neither_the_system_nor_the_library_has_gets_advice(name):
+    with pytest.raises(ValueError, match="not a known time zone: write it as Europe/Berlin"):
+        zone_named(name)
+
+
 def test_whole_hours_are_stored_as_a_name_with_that_offset(stored_zone):
     assert stored_zone("+01:00") == "Etc/GMT-1"
     assert stored_zone("GMT+0") == "GMT+0"
