@@ -1,5 +1,6 @@
 """Memory, open files, thread priorities and socket addresses, which differ between Linux and macOS."""
 
+import ctypes
 import errno
 import os
 import resource
@@ -40,9 +41,7 @@ def peak_resident_bytes() -> int:
 
 def release_free_memory() -> None:
     """Return unused heap pages to the operating system. Does nothing unless the C library is glibc."""
-    with suppress(ImportError, OSError, AttributeError):
-        import ctypes  # noqa: PLC0415  some builds of Python lack it
-
+    with suppress(AttributeError):  # other C libraries lack the function
         # Use `pythonapi`, because creating a CDLL would leave a reference cycle at each call.
         ctypes.pythonapi.malloc_trim(ctypes.c_size_t(0))
 
@@ -54,9 +53,7 @@ def share_free_memory() -> None:
     grow to the size of that cache.
     """
     if "MALLOC_ARENA_MAX" not in os.environ:
-        with suppress(ImportError, OSError, AttributeError):
-            import ctypes  # noqa: PLC0415  some builds of Python lack it
-
+        with suppress(AttributeError):  # other C libraries lack the function
             ctypes.pythonapi.mallopt(_M_ARENA_MAX, 1)
 
 
@@ -66,9 +63,7 @@ def unmap_large_blocks() -> None:
     By default, glibc raises the threshold whenever a larger block is freed. As a fleet grows, each resized hash table
     would then leave its old allocations in the heap.
     """
-    with suppress(ImportError, OSError, AttributeError):
-        import ctypes  # noqa: PLC0415  some builds of Python lack it
-
+    with suppress(AttributeError):  # other C libraries lack the function
         ctypes.pythonapi.mallopt(_M_MMAP_THRESHOLD, _LARGE_BLOCK_BYTES)
         ctypes.pythonapi.mallopt(_M_TRIM_THRESHOLD, _SPARE_HEAP_BYTES)
 
