@@ -5,11 +5,12 @@ The nodes run with shortened periods, so sleeping sensors also keep their comman
 
 import pytest
 
-from tests.harness.depth import seeds
+from tests.harness.depth import DEPTH, seeds
 from tests.harness.job_ledger import SETTINGS, JobLedger
 from tests.jetstream.short_periods import outlive_periods, with_short_periods
 
 
+@pytest.mark.skipif(DEPTH < 1, reason="it takes over a minute, so it runs only at full depth")
 @pytest.mark.parametrize("seed", seeds(1))
 def test_real_workers_finish_every_job(server, new_node, tmp_path, seed):
     nodes = [with_short_periods(new_node(**SETTINGS)).start() for _ in range(3)]
