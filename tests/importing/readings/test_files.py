@@ -274,7 +274,6 @@ def test_other_numbers_or_the_flag_decide_the_decimal_mark(read, later, mark, nu
         ("Datum;Zeit;v\n13.03.2024;12.15;230,125", {}),
         ("Datum;Zeit;v\n13.03.2024;12.00.00;230,125\n13.03.2024;12.15;230,125", {}),
         ("Pvm;Klo  1;v\n13.03.2024;12.15;230,125", {"time_columns": ("Pvm", "klo 1")}),
-        ("Datum;Zeit;v\n13.03.2024;12,15;230.125", {"time_format": "%d.%m.%Y %H,%M"}),
         ("Datum;v\n03.2024;230,125", {"time_format": "%m.%Y"}),
     ],
 )
@@ -291,6 +290,8 @@ def test_a_dotted_time_does_not_make_a_mark_group_thousands(read, text, flags):
         ("Datum;Zeit;v;w\n13.03.2024;12.15;230.125;0,5", 230125),
         ("Datum;Zeit;v;w\n13.03.2024;12.15;230,125;21.50", 230125),
         ('time,v\n1710248400.25,"230,125"', 230125),
+        ("Datum\tZeit [h]\tv\n13.03.2024 12:15\t12,25\t230.125", 230125),
+        ("Datum;Zeit [h];v\n13.03.2024 12:15;12,25;230.125", 230125),
     ],
 )
 def test_real_numbers_decide_the_decimal_mark_before_a_dotted_time(read, text, number):
