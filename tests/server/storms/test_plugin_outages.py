@@ -115,13 +115,25 @@ def test_an_outage_at_a_site_with_rare_logins_lasts_until_the_next_answer(site, 
     backend = Backend(0)
     site.start(logins=backend)
     fail(backend, failure)
-    site.dial(connect("sensor"))
-    site.run(2 * FAILED_FOR_S)
+    for _ in range(2 if failure == "hangs" else 1):  # the broker itself repeats a failed connection
+        site.dial(connect("sensor"))
+        site.run(2 * FAILED_FOR_S)
     assert "authenticate" in site.authenticator.plugins.outages.problem
     recover(backend, answer=answer)
     site.dial(connect("sensor"))
     site.run(1)
     assert not site.authenticator.plugins.outages.problem
+
+
+def test_single_slow_answers_at_a_site_with_rare_logins_end_before_a_notification(site):
+    backend = Backend(0)
+    site.start(logins=backend)
+    for name, backend.seconds in ("first", AFTER_TIMEOUT_S), ("second", 0), ("third", AFTER_TIMEOUT_S):
+        site.dial(connect(name))
+        site.run(AFTER_TIMEOUT_S)
+        assert bool(site.authenticator.plugins.outages.problem) == bool(backend.seconds)
+        site.run(FAILED_FOR_S / 2)
+        assert not site.authenticator.plugins.outages.problem
 
 
 def test_a_delivery_is_denied_only_if_an_exception_is_repeated_after_plugin_cache(site, monkeypatch):
