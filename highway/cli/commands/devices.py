@@ -45,10 +45,13 @@ def devices(search: str | None, limit: int | None, forget: str | None, data_dir:
         return
     limit = limit or (_ALL_ROWS if wants_json() else _TABLE_ROWS)
     selection = {"search": search, "state": "silent,overdue" if silent else None}
-    rows, page = _first_rows(partial(ask, data_dir, "GET", "devices", **selection), limit)
+    ask_page = partial(ask, data_dir, "GET", "devices", **selection)
+    rows, page = _first_rows(ask_page, limit)
+    is_cut = len(rows) == limit < page["total"]
+    rows = _with_latest_refusals(rows, ask_page, is_cut=is_cut)
     has_alarms = any(row.get("alarms") for row in rows)  # older brokers don't report `alarms`
     print_objects(rows, partial(_row, has_alarms=has_alarms), _nothing_found(search, silent=silent))
-    if len(rows) == limit < page["total"]:
+    if is_cut:
         say(f"highway: these are {len(rows):,} of {page['total']:,}; --limit shows more", err=True)
     if not page["complete"]:
         say("highway: topics may be missing: older messages are being read, or the list is full", err=True)
@@ -77,6 +80,21 @@ def _first_rows(ask_page: Callable[..., Row], limit: int) -> tuple[list[Row], Ro
             return list(rows.values())[:limit], page
         overlap = min(math.ceil(len(found) * _OVERLAP), len(found) - 1)
         skip += len(found) - overlap
+
+
+def _with_latest_refusals(rows: list[Row], ask_page: Callable[..., Row], *, is_cut: bool) -> list[Row]:
+    """Fill the places of the refused clients without a topic with those that were refused last, the latest first.
+
+    The broker sorts them by id, to keep its pages stable. But users look for the device that has just failed.
+    """
+
+    def is_refused(row: Row) -> bool:
+        return row["state"] == "refused" and not row["topic"]
+
+    lacks_some = is_cut and is_refused(rows[-1])
+    known = _first_rows(partial(ask_page, state="refused"), _ALL_ROWS)[0] if lacks_some else rows
+    latest = iter(sorted(filter(is_refused, known), key=lambda row: -row["refusal"]["when_ms"]))
+    return [placed for row in rows if (placed := next(latest, None) if is_refused(row) else row)]
 
 
 def _nothing_found(search: str | None, *, silent: bool) -> str:

@@ -1,5 +1,8 @@
 """`highway devices` joins the pages of a list that changes while it is read."""
 
+import json
+from importlib import import_module
+
 import pytest
 
 from highway.cli.commands.devices import _first_rows
@@ -39,3 +42,19 @@ def test_rows_that_change_their_state_hide_no_other_row(changes):
 @pytest.mark.parametrize("limit", [1, 5000, 5001, COUNT])
 def test_the_limit_applies_across_pages(limit):
     assert listed([], limit) == [f"t/{number}" for number in range(limit)]
+
+
+@pytest.mark.parametrize("limit", [1, 2, 3, 5, 100])
+def test_the_client_that_was_refused_last_comes_first(highway, monkeypatch, tmp_path, limit):
+    rows = [{"state": "refused", "topic": "t", "client": "sensor"}]
+    rows += [{"state": "refused", "topic": None, "client": name, "refusal": {"when_ms": ord(name)}} for name in "abc"]
+    rows += [{"state": "ok", "topic": None, "client": name} for name in ("pump", "valve")]
+
+    def ask(*_, skip, limit, state, **__):
+        found = [row for row in rows if state in (None, row["state"])]
+        return {"total": len(found), "complete": True, "devices": found[int(skip) :][: int(limit)]}
+
+    monkeypatch.setattr(import_module("highway.cli.commands.devices"), "ask", ask)
+    ran = highway("devices", "--json", "--limit", str(limit), "--data-dir", tmp_path)
+    clients = [json.loads(line)["client"] for line in ran.out.splitlines()]
+    assert clients == ["sensor", "c", "b", "a", "pump", "valve"][:limit]
