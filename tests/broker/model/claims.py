@@ -138,11 +138,14 @@ class Claims(dict):
             if claim.sent_with is None and not claim.begun_for and not claim.may_be_due_later:
                 del self[claim.message.number]
 
+    def was_told_of(self, message):
+        return _covers(self.told_gaps, message)
+
     def check_reported(self, shown_gaps, can_be_told):
         """Check that each message that did not arrive was reported as missed."""
         for message in [claim.message for claim in self.waiting()]:
             assert _covers(shown_gaps, message), f"silent loss: operators don't see that {self.name} missed {message}"
-            assert _covers(self.told_gaps, message) or not can_be_told(message), (
+            assert self.was_told_of(message) or not can_be_told(message), (
                 f"no notice: {self.name} wasn't told that it missed {message}"
             )
 

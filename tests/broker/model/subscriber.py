@@ -359,9 +359,9 @@ class Subscriber:
             assert newest < message.precedes, f"order of publishing: {self.name} got {message} after message {newest}"
 
     def _begins_a_repetition(self, claim):
-        """Return whether a crash has undone the skipping of a message, and the positions after all later ones."""
+        """Return whether a crash has undone the skipping or eviction of a message, and the positions after all later ones."""
         message = claim.message
-        if not claim.is_excused:
+        if not (claim.is_excused or self.claims_for(message.topic).was_told_of(message)):
             return False
         received = (one for one in self.claims_for(message.topic).values() if one.is_received)
         later = [one for one in received if one.message.topic == message.topic and one.message.number > message.number]
