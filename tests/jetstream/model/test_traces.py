@@ -125,6 +125,24 @@ def test_a_login_that_has_waited_for_a_node_does_not_replace_a_newer_connection(
     assert packets5.parse_connack(*older.take()[0]).reason_code == 0x88
 
 
+@pytest.mark.parametrize("name", ["clerk", "archive"])
+def test_a_reader_from_another_node_is_told_of_a_former_log_that_was_emptied(name):
+    repeat(
+        {},
+        ("add_entry", "reload", 0, "s/0/#", "north", "SAFE", "delete", 0),
+        ("route", 0, 1, 1),
+        ("subscriber_returns", name),
+        ("subscriber_leaves", name, "disconnect"),
+        ("subscriber_returns", "display"),  # so node 1 matches the messages against its own filters
+        PUBLISH,
+        entry("reload", layout.EVERYTHING, "south"),
+        ("wait", 61, 1.1),
+        entry("reload", "s/7/#", "west"),  # the nodes forget the former log
+        ("route", 1),
+        ("subscriber_returns", name),
+    )
+
+
 def test_will_grace_outlasts_the_session_of_a_device_that_returns_to_another_node():
     connect = "device_connects", "door", True, 0, 1, 1
     repeat({}, connect, ("stop", "restart", "NOTHING", 2), ("route", 1), connect)
