@@ -81,12 +81,19 @@ def test_a_groups_history_waits_only_for_a_member_that_has_asked_for_it(ending, 
 
 
 @pytest.mark.parametrize("has_moving_sessions", [False, True])
-def test_a_group_continues_at_once_when_nobody_wants_its_history_any_more(site, monkeypatch, has_moving_sessions):
+def test_a_group_continues_soon_when_nobody_wants_its_history_any_more(site, monkeypatch, has_moving_sessions):
     monkeypatch.setattr(group_cursor, "MAX_HELD_BACK", 2)
     if has_moving_sessions:
         site.harness.storage.cluster.released_clients = lambda min_age_s=0: [] if min_age_s else ["sensor"]
-    for step in (PUBLISH, PUBLISH, ("route", 0, 1, 0), ("import_history", layout.EVERYTHING, "leaves")):
+    for step in (PUBLISH, PUBLISH, ("route", 0, 1, 0)):
         site.do(*step)
+    importer, helper = site.connect("importer", receive_maximum=1), site.connect(layout.HELPER)
+    assert importer.subscribe(("$share/import/$replay/earliest/s/#", 1))
+    assert helper.subscribe(("$share/import/s/#", 1))
+    site.do("publish", ["s/0/a"])
+    assert helper.read(patience_s=6) == []
+    importer.close()
+    assert [packet.payload for packet in helper.read(patience_s=3.5)] == [b"8"]
 
 
 def test_offline_groups_cost_no_writes_at_a_takeover(site):
