@@ -141,7 +141,7 @@ def backup(site):
 
 
 class _CurrentDisk:
-    """The disk of a site, also after a restart has replaced its object."""
+    """The current disk of a site. A restart replaces the object."""
 
     def __init__(self, site):
         self._site = site
