@@ -1,19 +1,13 @@
 """Maintain a bridge's subscriptions on the other broker. A refused subscription is retried, and blocks nothing else.
 
-A third-party broker may send one copy of a message for each matching subscription, and the copies have no identity. So
-the bridge leaves a filter out if another one *stands in* for it: one that covers its topics with at least its QoS, and
-isn't refused. Never raise the QoS of a wider filter for that. Its messages would then wait in the session during an
-outage, and could push the commands out of a limited queue.
-
-A filter that was removed or is left out stays subscribed until the wanted filters that overlap it have taken over.
-Topics that match both therefore lose no messages.
+A filter that was removed, or is left out (`stand_ins.py`), stays subscribed until the wanted filters that overlap it
+have taken over. Topics that match both therefore lose no messages.
 
 Owner: the event loop.
 """
 
 import json
 import logging
-import re
 import time
 from collections import deque
 from functools import partial
@@ -46,10 +40,10 @@ from .inbound import Inbound
 from .outbound import STATE_PACKET_ID
 from .retained_copies import FOR_BACKLOG
 from .retained_refresh import RetainedRefresh
+from .stand_ins import covers, find_stand_ins
 
 logger = logging.getLogger("highway.bridge")
 
-_AWS_ENDPOINT = re.compile(r"\.iot\.[\w-]+\.amazonaws\.com", re.IGNORECASE)
 MAX_CLOSED = 3  # a SUBSCRIBE counts as refused if this many consecutive connections close without its SUBACK
 MAX_REMEMBERED_GAPS = 100
 # An idle bridge renews one filter's bookmark at this interval. Resuming at an old bookmark takes a longer search, and
@@ -65,26 +59,6 @@ def _overlap(one: str, other: str) -> bool:
     return intersection(one.encode(), other.encode()) is not None
 
 
-def _covers(wide: str, narrow: str) -> bool:
-    """Return whether `wide` matches all topics of `narrow`."""
-    if not has_wildcard(wide.encode()):  # a shortcut, because a bridge may have hundreds of such filters
-        return wide == narrow
-    return intersection(wide.encode(), narrow.encode()) == narrow.encode()
-
-
-def _stand_ins(topic_filter: str, configured: dict[str, int]) -> set[str]:
-    """Return the other filters that bring all messages of a filter, with at least its QoS."""
-    qos = configured[topic_filter]
-    covering = {wide for wide in configured if configured[wide] >= qos and _covers(wide, topic_filter)}
-    # At AWS IoT Core, `a/#` doesn't match `a`. Its address may be a custom domain, so no broker is trusted with that.
-    return {wide for wide in covering - {topic_filter} if wide.count("/") <= topic_filter.count("/")}
-
-
-def _is_aws(section: BridgeSection) -> bool:
-    """Return whether a bridge connects to AWS IoT Core, which sends retained messages only for exact filters."""
-    return any(_AWS_ENDPOINT.search(address) for address in section.addresses)
-
-
 class BridgeSubscriptions:
     """The subscriptions of one bridge, over all of its connections.
 
@@ -95,8 +69,7 @@ class BridgeSubscriptions:
         self, section: BridgeSection, positions: Positions, bookmarks: Bookmarks, refresh: RetainedRefresh
     ) -> None:
         self._configured = {rule.topic_filter.decode(): rule.qos for rule in reversed(section.rules()) if rule.inbound}
-        is_aws = _is_aws(section)
-        self._stand_ins = {one: set() if is_aws else _stand_ins(one, self._configured) for one in self._configured}
+        self._stand_ins = find_stand_ins(self._configured, section.addresses)
         self.wanted = self._configured  # the QoS of each filter that needs a subscription of its own
         self.refused: dict[str, str] = {}  # the reason, by filter
         self._section = section
@@ -187,13 +160,13 @@ class BridgeSubscriptions:
     def _waits_for_backlog(self, connection: BridgeConnection, topic_filter: str) -> bool:
         """Return whether a SUBSCRIBE has to wait, while the session's subscriptions deliver the new messages."""
         granted = self._positions.memory.subscriptions if self._peer.has_session else []
-        if not any(_covers(one, topic_filter) for one in granted):
+        if not any(covers(one, topic_filter) for one in granted):
             return False
         if self._brings_unmarked_copies(connection, topic_filter):
             return True  # the retained messages would be indistinguishable from the session's backlog
         # A filter keeps its old QoS while a narrower one with a higher QoS waits. An outage would lose its messages.
         higher = [one for one, qos in self.wanted.items() if qos > self.wanted[topic_filter] and one not in granted]
-        return any(_covers(topic_filter, one) and self._brings_unmarked_copies(connection, one) for one in higher)
+        return any(covers(topic_filter, one) and self._brings_unmarked_copies(connection, one) for one in higher)
 
     def _has_fetched(self, topic_filter: str) -> bool:
         """Return whether a filter's retained messages were already fetched.
