@@ -178,9 +178,8 @@ def recover_segments(log: RecoveredLog, directory: Path, filesystem: FileSystem)
         # The active segment was sealed or is missing. The next append creates a new one after the last sealed one.
         with contextlib.suppress(CorruptionError):  # readers report a damaged header
             index = log.segments[-1].index
-            if (
-                index.end_offset > log.segment_end
-            ):  # the replay skips these records, which are newer than the checkpoint
+            if index.end_offset > log.segment_end:
+                # The replay skips these records, which are newer than the checkpoint.
                 log.segment_end = index.end_offset
                 state.last_ms = max(state.last_ms, index.last_ms)
 
