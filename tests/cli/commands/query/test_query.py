@@ -172,6 +172,7 @@ def test_statements(broker, statement, topic, expected):
         ("array_value(t)", [NS_TEXT]),
         ("{'sent': [t], 'count': 1}", {"sent": [NS_TEXT], "count": 1}),
         ("map([t], [t])", [[NS_TEXT, NS_TEXT]]),
+        ("[map {}]", [[]]),
     ],
 )
 def test_nanoseconds_are_printed_like_other_times_at_any_depth(broker, expression, expected):
