@@ -188,7 +188,7 @@ class BridgeHandshake:
         if not (is_silent and address in self._accepting):
             await self._pause()
         connection, peer = await self._log_in(address, plain)
-        if is_silent and is_known and not was_highway and not packet.is_bridge:
+        if is_silent and is_known and peer.has_session and not was_highway and not packet.is_bridge:
             return connection, peer  # only a Highway reads the user properties, and the next connection has them again
         if not is_refused:
             # The first failure may have been temporary. Now that the broker responds, try the bridge's CONNECT again.

@@ -8,7 +8,7 @@ import pytest
 from highway.bridge.subscriptions import BridgeSubscriptions
 from highway.config import Source
 from highway.config.forwarders.bridges import BridgeSection
-from highway.mqtt import PublishPacket, publish_first_byte
+from highway.mqtt import PropertyId, PublishPacket, publish_first_byte
 from tests.bridge.clouds import AwsIotCore, Cloud, EventGrid
 from tests.forwarding.refusing_site import Site
 from tests.forwarding.refusing_targets import TARGETS
@@ -96,6 +96,31 @@ def test_a_link_that_returns_behind_a_proxy_gets_only_one_login(new_site, restar
         site.target.disconnect()
         if restarts:
             site.restart()
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_broker_without_the_session_gets_the_user_properties_despite_a_cut_login(new_site, restarts):
+    """A Highway may have replaced the earlier broker, and can't deduplicate the messages of a plain client."""
+
+    class BehindProxy(Cloud):
+        cuts = 0
+
+        def _log_in(self, packet, **more):
+            if self.cuts:
+                self.cuts -= 1
+                return b"", True
+            self.has_user_properties = PropertyId.USER_PROPERTY in packet.properties
+            return super()._log_in(packet, **more)
+
+    site = new_site(BehindProxy, topics=[READINGS])
+    site.run(10)
+    site.target.cuts, site.target.subscriptions = 1, None
+    if restarts:
+        site.restart()
+    else:
+        site.target.disconnect()
+    site.run(30)
+    assert (site.forwarder.state, site.target.cuts, site.target.has_user_properties) == ("connected", 0, True)
 
 
 @pytest.mark.parametrize(
