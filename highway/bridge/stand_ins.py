@@ -9,16 +9,20 @@ outage, and could push the commands out of a limited queue.
 import re
 from collections.abc import Mapping, Sequence
 
-from highway.mqtt.topics import has_wildcard, intersection
+from highway.mqtt.topics import intersection
 
 _AWS_ENDPOINT = re.compile(r"\.iot\.[\w-]+\.amazonaws\.com", re.IGNORECASE)
 
 
 def covers(wide: str, narrow: str) -> bool:
     """Return whether `wide` matches all topics of `narrow`."""
-    if not has_wildcard(wide.encode()):  # a shortcut, because a bridge may have hundreds of such filters
-        return wide == narrow
-    return intersection(wide.encode(), narrow.encode()) == narrow.encode()
+    # The first test is a shortcut, because a bridge may have hundreds of filters, and each pair is compared.
+    return narrow.startswith(_fixed_start(wide)) and intersection(wide.encode(), narrow.encode()) == narrow.encode()
+
+
+def _fixed_start(topic_filter: str) -> str:
+    """Return the levels before the first wildcard."""
+    return topic_filter.partition("+")[0].removesuffix("#").removesuffix("/")
 
 
 def find_stand_ins(filters: Mapping[str, int], addresses: Sequence[str]) -> dict[str, set[str]]:

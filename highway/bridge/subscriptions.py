@@ -160,7 +160,7 @@ class BridgeSubscriptions:
     def _waits_for_backlog(self, connection: BridgeConnection, topic_filter: str) -> bool:
         """Return whether a SUBSCRIBE has to wait, while the session's subscriptions deliver the new messages."""
         granted = self._positions.memory.subscriptions if self._peer.has_session else []
-        if not any(covers(one, topic_filter) for one in granted):
+        if topic_filter not in granted and not any(covers(one, topic_filter) for one in granted):
             return False
         if self._brings_unmarked_copies(connection, topic_filter):
             return True  # the retained messages would be indistinguishable from the session's backlog
