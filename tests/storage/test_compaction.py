@@ -11,10 +11,12 @@ from highway.errors import OffsetGapError
 from highway.storage import Durability, LogSettings
 from highway.storage.log import writer as log_writer
 from highway.storage.maintenance import compaction
+from highway.storage.maintenance.segment_rewriter import rewrite
 from highway.storage.segment.format import SEGMENT_HEADER_BYTES
 from tests.harness.depth import seeds
 from tests.storage.harness import SMALL, StorageHarness
 from tests.storage.simulated_filesystem import Crash, Failure
+from tests.storage.wear import Owner
 
 HOUR_MS = 3_600_000
 SETTINGS = {
@@ -186,16 +188,47 @@ def test_a_tombstone_is_kept_if_an_older_segment_is_damaged_during_the_compactio
     fill(harness, 20)
     tombstone = append(harness, b"t/1", b"")
     harness.advance(2)
-    first, rewrite = harness.log("a").writer.segments[0], compaction.rewrite_if_possible
+    first = harness.log("a").writer.segments[0]
 
     def damage_and_rewrite(segment, disk, *arguments):
         if segment is first:
             disk.overwrite(first.path, disk.content(first.path)[:-4] + b"oops")
         return rewrite(segment, disk, *arguments)
 
-    monkeypatch.setattr(compaction, "rewrite_if_possible", damage_and_rewrite)
+    monkeypatch.setattr(compaction, "rewrite", damage_and_rewrite)
     compact(harness)
     assert found(harness)[tombstone] == (b"t/1", b"")
+
+
+@pytest.mark.parametrize("fault", ["owner", "sector", "sector during the rewrite"])
+def test_an_unreadable_segment_still_awaits_compaction(monkeypatch, fault):
+    """Otherwise its outdated values count against `retention_bytes`, and displace the only record of a quiet topic."""
+    harness = opened(segment_bytes=20_000, retention_bytes=3000, compression="none")
+    quiet = {append(harness, b"quiet", b"1"): (b"quiet", b"1")}
+    compact(harness)
+    busy = fill(harness, 60, size=100)
+    disk, bad = harness.filesystem, harness.log("a").writer.segments[1]
+    harness.log("a").roll(lambda: None)
+    harness.settle()
+    assert bad.length > 3000
+
+    def break_and_rewrite(segment, *arguments):
+        disk.make_unreadable(bad.path, SEGMENT_HEADER_BYTES, bad.length)
+        return rewrite(segment, *arguments)
+
+    with monkeypatch.context() as patch:
+        if fault == "owner":
+            disk.wear_of(bad.path).owner = Owner.OTHER
+        elif fault == "sector":
+            disk.make_unreadable(bad.path, SEGMENT_HEADER_BYTES, bad.length)
+        else:
+            patch.setattr(compaction, "rewrite", break_and_rewrite)
+        compact(harness)
+    disk.end_wear()
+    harness.storage.reap()
+    harness.settle()
+    maintain(harness)
+    assert found(harness) == quiet | newest(busy)
 
 
 def test_topics_above_the_limit_of_a_round_are_not_compacted(monkeypatch):

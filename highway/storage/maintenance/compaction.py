@@ -7,6 +7,9 @@ rewritten.
 A record with an empty payload is a tombstone: it deletes its topic. It is removed after `tombstone_ms`, but only when
 all older records of its topic are durably gone. So the oldest segment is rewritten first. If a segment is damaged or
 unreadable, it can't be rewritten and may still have older records, so the tombstones are kept.
+
+A read error may pass, so an unreadable segment still awaits compaction. Its outdated records then don't count against
+`retention_bytes`, and can't displace the only records of quiet topics (`SegmentSizes.allowed_bytes`).
 """
 
 import logging
@@ -19,7 +22,7 @@ from highway.storage.log.log import Log
 from highway.storage.segment.records import Record
 from highway.storage.segment.segment import Segment
 
-from .segment_rewriter import Rewriting, concerns_only, rewrite_if_possible
+from .segment_rewriter import Rewriting, concerns_only, rewrite
 
 # Maximum number of topics that one compaction tracks, in about 100 MB of memory. Further topics keep all records.
 MAX_TOPICS = 500_000
@@ -48,6 +51,7 @@ class Compactor:
         self._expired_ms = expired_ms
         self._newest: dict[bytes, int] = {}
         self._changed: set[int] = set()  # base offsets of segments with records to remove
+        self._unreadable: set[Segment] = set()
         self._intact = True
 
     def run(self, segments: Sequence[Segment]) -> Rewriting:
@@ -58,12 +62,25 @@ class Compactor:
             # Make earlier rewrites durable. Otherwise a power cut could restore a record whose tombstone is removed.
             self._core.filesystem.sync_dir(segments[0].path.parent)
         for segment in segments:
-            if segment.base_offset in self._changed:
-                is_readable = yield from rewrite_if_possible(
-                    segment, self._core.filesystem, self._log.settings, self._keep
-                )
-                self._intact = self._intact and is_readable
-            segment.tidy = True
+            if segment.base_offset in self._changed and segment not in self._unreadable:
+                yield from self._rewrite(segment)
+            segment.tidy = segment not in self._unreadable
+
+    def _rewrite(self, segment: Segment) -> Rewriting:
+        try:
+            is_readable = yield from rewrite(segment, self._core.filesystem, self._log.settings, self._keep)
+        except OSError as error:
+            self._skip_unreadable(segment, error)
+        else:
+            self._intact = self._intact and is_readable
+
+    def _skip_unreadable(self, segment: Segment, error: OSError) -> None:
+        """Go on without a segment, or raise the error if it concerns more than that file."""
+        if not concerns_only(segment, error):
+            raise error
+        self._unreadable.add(segment)
+        self._intact = False
+        _logger.warning("segment not compacted: path=%s error=%s", segment.path, error)
 
     def _learn(self, segment: Segment) -> Iterator[int]:
         """Read a segment to find the newest offset of each topic, and the segments with older records."""
@@ -76,11 +93,11 @@ class Compactor:
                 if records >= _STEP_RECORDS:
                     yield size
                     size = records = 0
-        except (CorruptionError, OSError) as error:
-            if isinstance(error, OSError) and not concerns_only(segment, error):
-                raise
+        except (CorruptionError, FileNotFoundError) as error:
             self._intact = False
             _logger.info("segment not compacted: path=%s error=%s", segment.path, error)
+        except OSError as error:
+            self._skip_unreadable(segment, error)
         yield max(size, 1)
 
     def _look_at(self, records: Sequence[Record], segment: Segment) -> None:

@@ -22,7 +22,7 @@ from highway.storage.settings import KIB, MIB, LogSettings
 
 from .background import Background, Task
 from .compaction import Compactor, is_due
-from .segment_rewriter import Rewriting, Rewritten, rewrite, rewrite_if_possible
+from .segment_rewriter import Rewriting, Rewritten, concerns_only, rewrite
 
 RATE = 16 * MIB  # maximum read rate, in bytes per second
 _REST = 3  # pause for three times each step's duration, so that maintenance uses at most a quarter of a CPU
@@ -149,7 +149,13 @@ class Maintainer(Background):
     def _merge_frames(self, log: Log, segments: Sequence[Segment]) -> Rewriting:
         # Newest first: earlier runs have already tried the older segments, and this run may be short.
         for segment in reversed(segments):
-            yield from rewrite_if_possible(segment, self._core.filesystem, _settings_for_copy(log, segment))
+            try:
+                yield from rewrite(segment, self._core.filesystem, _settings_for_copy(log, segment))
+            except OSError as error:
+                if not concerns_only(segment, error):
+                    raise
+                _logger.warning("segment not rewritten: path=%s error=%s", segment.path, error)
+                segment.tidy = True  # merging only saves space, so it isn't worth another attempt
 
     def _maintain(self, work: Sequence[tuple[Log, LogSettings, Rewriting]]) -> Task:
         for log, settings, rewriting in work:

@@ -97,20 +97,6 @@ def rewrite(
     return is_readable
 
 
-def rewrite_if_possible(
-    segment: Segment, filesystem: FileSystem, settings: LogSettings, keep: Callable[[Record], bool] | None = None
-) -> Generator[int | Rewritten, None, bool]:
-    """Like `rewrite`, but also return False if this file can't be read, so that the other segments get their turn."""
-    try:
-        return (yield from rewrite(segment, filesystem, settings, keep))
-    except OSError as error:
-        if not concerns_only(segment, error):
-            raise
-        _logger.warning("segment not rewritten: path=%s error=%s", segment.path, error)
-    segment.tidy = True
-    return False
-
-
 def concerns_only(segment: Segment, error: OSError) -> bool:
     """Return whether an error is that of one segment's file, unlike a full disk or a failed write of its copy."""
     return str(error.filename) == str(segment.path) and is_local(error)
