@@ -49,14 +49,15 @@ def _refusal_of_messages(core: Core) -> Iterator[HealthFinding]:
 def _damage(core: Core) -> Iterator[HealthFinding]:
     if lost := warning(core.storage.report.lost_state, shown=MAX_NAMED):
         yield HealthFinding(ProblemKind.DAMAGED_STATE, lost)
-    for name, error in scrub_errors(core.storage).items():
-        yield _of_log(ProblemKind.UNREADABLE_LOG, f"Log {name} can't be read: {error}", name)
+    of_scrub = scrub_errors(core.storage)
     for log in core.storage.logs.values():
         if log.fault is not None:
             yield _of_log(ProblemKind.STOPPED_LOG, f"The {log.fault}", log.name)
         if log.read_error is not None and core.time.age_ms(log.read_error_ms) < _READ_ERROR_MS:
             text = f"Log {log.name} can't be read: {log.read_error}"
             yield _of_log(ProblemKind.UNREADABLE_LOG, text, log.name, core.time.wall_ms(log.read_error_ms))
+        elif log.name in of_scrub:
+            yield _of_log(ProblemKind.UNREADABLE_LOG, f"Log {log.name} can't be read: {of_scrub[log.name]}", log.name)
         for gap in log.gaps:
             if gap.reason == _LOST:
                 count = gap.to_offset - gap.from_offset

@@ -109,6 +109,9 @@ def scrub(site):
     if "segment" in damage.kind.name and damage.fault not in CABLES and not site.problems():
         found, _ = site.read("a")
         require(found.keys() >= site.ledger.records["a"].keys(), "told", "no problem is shown after a scrub")
+    site.read("a")
+    unreadable = [text for text in site.problems() if text.startswith("Log a can't be read")]
+    require(len(unreadable) <= 1, "told", f"a reader and the scrub each give a problem: {unreadable}")
     if damage.passes:
         site.fs.end_wear()
         site.revive_logs()
