@@ -200,11 +200,11 @@ def test_a_tombstone_is_kept_if_an_older_segment_is_damaged_during_the_compactio
     assert found(harness)[tombstone] == (b"t/1", b"")
 
 
-@pytest.mark.parametrize("fault", ["owner", "sector", "sector during the rewrite"])
-def test_an_unreadable_segment_still_awaits_compaction(monkeypatch, fault):
-    """Otherwise its outdated values count against `retention_bytes`, and displace the only record of a quiet topic."""
+@pytest.mark.parametrize("fault", ["owner", "sector", "sector during the rewrite", "checksum"])
+def test_a_segment_that_can_not_be_compacted_displaces_no_quiet_topic(monkeypatch, fault):
+    """Its outdated values must not count against `retention_bytes`."""
     harness = opened(segment_bytes=20_000, retention_bytes=3000, compression="none")
-    quiet = {append(harness, b"quiet", b"1"): (b"quiet", b"1")}
+    quiet = append(harness, b"quiet", b"1")
     compact(harness)
     busy = fill(harness, 60, size=100)
     disk, bad = harness.filesystem, harness.log("a").writer.segments[1]
@@ -221,14 +221,34 @@ def test_an_unreadable_segment_still_awaits_compaction(monkeypatch, fault):
             disk.wear_of(bad.path).owner = Owner.OTHER
         elif fault == "sector":
             disk.make_unreadable(bad.path, SEGMENT_HEADER_BYTES, bad.length)
+        elif fault == "checksum":
+            disk.overwrite(bad.path, disk.content(bad.path)[:-4] + b"oops")
         else:
             patch.setattr(compaction, "rewrite", break_and_rewrite)
         compact(harness)
     disk.end_wear()
     harness.storage.reap()
     harness.settle()
+    assert harness.log("a").log_start_offset == quiet
+    if fault != "checksum":  # the next compaction tries again
+        busy |= fill(harness, 1)
+        compact(harness)
+        assert found(harness) == {quiet: (b"quiet", b"1")} | newest(busy)
+
+
+def test_a_bad_sector_causes_no_further_compaction_of_an_idle_log():
+    harness = opened(segment_bytes=20_000, tombstone_ms=1000)
+    append(harness, b"gone", b"")
+    compact(harness)
+    fill(harness, 60)
+    harness.advance(2)
+    disk, bad = harness.filesystem, harness.log("a").writer.segments[1]
+    disk.make_unreadable(bad.path, SEGMENT_HEADER_BYTES, bad.length)
+    compact(harness)
+    operations = []
+    disk.on_operation = operations.append
     maintain(harness)
-    assert found(harness) == quiet | newest(busy)
+    assert not operations
 
 
 def test_topics_above_the_limit_of_a_round_are_not_compacted(monkeypatch):

@@ -64,7 +64,7 @@ def _own_facts(segment: Segment, following_ms: int) -> SegmentFacts:
     except OSError as error:
         facts = facts._replace(error=error)
     # Compaction may have replaced the segment since the caller listed it. The length is then that of the old file.
-    return facts._replace(is_tidy=segment.tidy and not segment.stale)
+    return facts._replace(is_tidy=segment.tidy and not segment.was_skipped and not segment.stale)
 
 
 def parts_of(segment: Segment, whole: SegmentFacts, log_start: int, part_bytes: int) -> Iterator[SegmentFacts]:

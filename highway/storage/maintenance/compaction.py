@@ -8,8 +8,8 @@ A record with an empty payload is a tombstone: it deletes its topic. It is remov
 all older records of its topic are durably gone. So the oldest segment is rewritten first. If a segment is damaged or
 unreadable, it can't be rewritten and may still have older records, so the tombstones are kept.
 
-A read error may pass, so an unreadable segment still awaits compaction. Its outdated records then don't count against
-`retention_bytes`, and can't displace the only records of quiet topics (`SegmentSizes.allowed_bytes`).
+Such a segment is *skipped*. Its outdated records don't count against `retention_bytes`, or they would displace the only
+records of quiet topics (`SegmentSizes.allowed_bytes`). Only new data makes the next attempt due, to spare a failing disk.
 """
 
 import logging
@@ -35,7 +35,8 @@ _logger = logging.getLogger(__name__)
 def is_due(segments: Sequence[Segment]) -> bool:
     """Return whether there is enough new data in these sealed segments to compact the log."""
     fresh = [segment.length for segment in segments if not segment.tidy]  # after a start, a length may still be 0
-    return bool(fresh) and sum(fresh) >= _DIRTY * sum(segment.length for segment in segments if segment.tidy)
+    compacted = [segment.length for segment in segments if segment.tidy and not segment.was_skipped]
+    return bool(fresh) and sum(fresh) >= _DIRTY * sum(compacted)
 
 
 class Compactor:
@@ -51,8 +52,7 @@ class Compactor:
         self._expired_ms = expired_ms
         self._newest: dict[bytes, int] = {}
         self._changed: set[int] = set()  # base offsets of segments with records to remove
-        self._unreadable: set[Segment] = set()
-        self._intact = True
+        self._skipped: set[Segment] = set()
 
     def run(self, segments: Sequence[Segment]) -> Rewriting:
         """Compact the log. `segments` are the sealed segments that may be rewritten, from the oldest on."""
@@ -62,25 +62,24 @@ class Compactor:
             # Make earlier rewrites durable. Otherwise a power cut could restore a record whose tombstone is removed.
             self._core.filesystem.sync_dir(segments[0].path.parent)
         for segment in segments:
-            if segment.base_offset in self._changed and segment not in self._unreadable:
+            if segment.base_offset in self._changed and segment not in self._skipped:
                 yield from self._rewrite(segment)
-            segment.tidy = segment not in self._unreadable
+            segment.was_skipped = segment in self._skipped
+            segment.tidy = True
 
     def _rewrite(self, segment: Segment) -> Rewriting:
         try:
-            is_readable = yield from rewrite(segment, self._core.filesystem, self._log.settings, self._keep)
+            if not (yield from rewrite(segment, self._core.filesystem, self._log.settings, self._keep)):
+                self._skipped.add(segment)
         except OSError as error:
-            self._skip_unreadable(segment, error)
-        else:
-            self._intact = self._intact and is_readable
+            self._skip(segment, error)
 
-    def _skip_unreadable(self, segment: Segment, error: OSError) -> None:
+    def _skip(self, segment: Segment, error: CorruptionError | OSError) -> None:
         """Go on without a segment, or raise the error if it concerns more than that file."""
-        if not concerns_only(segment, error):
+        if isinstance(error, OSError) and not concerns_only(segment, error):
             raise error
-        self._unreadable.add(segment)
-        self._intact = False
-        _logger.warning("segment not compacted: path=%s error=%s", segment.path, error)
+        self._skipped.add(segment)
+        _logger.info("segment not compacted: path=%s error=%s", segment.path, error)
 
     def _learn(self, segment: Segment) -> Iterator[int]:
         """Read a segment to find the newest offset of each topic, and the segments with older records."""
@@ -93,11 +92,8 @@ class Compactor:
                 if records >= _STEP_RECORDS:
                     yield size
                     size = records = 0
-        except (CorruptionError, FileNotFoundError) as error:
-            self._intact = False
-            _logger.info("segment not compacted: path=%s error=%s", segment.path, error)
-        except OSError as error:
-            self._skip_unreadable(segment, error)
+        except (CorruptionError, OSError) as error:
+            self._skip(segment, error)
         yield max(size, 1)
 
     def _look_at(self, records: Sequence[Record], segment: Segment) -> None:
@@ -119,4 +115,4 @@ class Compactor:
         latest = self._newest.get(topic)
         if latest is None or offset > latest:
             return True
-        return offset == latest and bool(payload or time_ms >= self._expired_ms or not self._intact)
+        return offset == latest and bool(payload or time_ms >= self._expired_ms or self._skipped)

@@ -34,7 +34,7 @@ _EARLY_REST = 30
 _EARLY_MS = 600_000
 # The fractional parts of this number's multiples spread evenly between 0 and 1, however many multiples there are.
 _GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
-_UNTIL_NEXT_ROUND = "the next scrub or a restart then ends this problem"
+_UNTIL_NEXT_ROUND = "(shown until the next scrub or a restart)"
 
 _logger = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ class Scrubber(Background):
     def errors(self) -> dict[str, StorageError]:
         """See `storage_access.engine_options.scrub_errors`."""
         return {
-            log.name: StorageError(f"the scrub met {error}", f"{hint_for_reading(error)}; {_UNTIL_NEXT_ROUND}")
+            log.name: StorageError(f"the scrub met {error} {_UNTIL_NEXT_ROUND}", hint_for_reading(error))
             for segment, (log, error) in self._unread.items()
             if not _is_gone(segment)
         }
