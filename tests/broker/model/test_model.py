@@ -36,10 +36,9 @@ def test_a_site_keeps_the_promises_of_the_manual(process, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "seed", seeds(4)
-)  # each takes seconds, so `tests/jetstream/model` has the failed ones as traces
+@pytest.mark.parametrize("seed", seeds(4))
 def test_a_cluster_keeps_them_too(process, seed):
+    """Each seed takes seconds, so `tests/jetstream/model` has the failed ones as traces."""
     if report := process.submit(campaign.failure_of, "cluster", seed, shortens=False).result():
         pytest.fail(report, pytrace=False)
 
