@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+from highway import speedups
+from highway.storage.segment.format import FRAME_RECORDS
 from tests.server.worn.counting_loop import ACTIVITY, JOBS, CountingLoop
 from tests.server.worn.site import Site
 from tests.server.worn.stores import STORES, topic_logs, topic_logs_of_a_live_subscriber
@@ -35,7 +37,8 @@ ALL_JOBS_S = 65  # each periodic job runs within this time
 
 MAX_GROWTH = 3  # for ten times the size
 # A turn may grow up to these numbers of calls, because the smaller site may not fill a time slice or a step.
-FREE_CALLS = 10_000
+# Without the C module, a step that reads a log also decodes a whole frame, with ten calls for each record.
+FREE_CALLS = 10_000 + (0 if speedups.IN_USE else 10 * FRAME_RECORDS)
 FREE_CALLS_OF_ONE_FUNCTION = 1050
 # A checkpoint needs the state of all logs at one moment, and a round of retention begins with a look at each log.
 JOB_CALLS_PER_LOG = 25
