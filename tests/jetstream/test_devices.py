@@ -5,7 +5,7 @@ import shutil
 
 from highway.alarms.silence.device_file import DEVICES, StoredDevices, write_devices
 from highway.alarms.silence.device_store import DeviceStore
-from highway.broker.devices import Device
+from highway.broker.devices import SAMPLES, Device
 from highway.foundations.stored_keys import DEVICE_LIST
 from tests.harness.broker_process import wait_until
 from tests.harness.http import ask, request
@@ -13,7 +13,10 @@ from tests.harness.publisher import publish_all
 
 
 def list_of(*names):
-    return StoredDevices(topics=[Device(name, 1000) for name in names])
+    devices = [Device(name, 1000) for name in names]
+    for device in devices:
+        device.intervals_ms = [60_000] * SAMPLES  # a node soon forgets an old topic that was used only once
+    return StoredDevices(topics=devices)
 
 
 def merged(store, *, of_all_nodes=True):

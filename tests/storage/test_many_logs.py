@@ -167,8 +167,8 @@ def test_a_crash_keeps_every_promise_with_many_logs(syncs, request):
 @pytest.mark.parametrize("syncs", ["always_shared", "always_crowded"])
 def test_every_failed_disk_operation_keeps_every_promise_with_many_logs(syncs, request):
     request.getfixturevalue(syncs)
-    rng = random.Random(9)
-    for seed, nth, failure in rng.sample(faulty_workload.faults(), 25):
+    faults = faulty_workload.faults()  # fewer than 25 at a low HIGHWAY_TEST_DEPTH
+    for seed, nth, failure in random.Random(9).sample(faults, min(25, len(faults))):
         label = f"seed {seed}, operation {nth}, {failure.name}"
         harness = faulty_workload.opened_with_a_fault(nth, failure)
         work = faulty_workload.Faulty(harness, seed)
