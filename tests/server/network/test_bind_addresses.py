@@ -5,6 +5,7 @@ import socket
 import pytest
 
 from highway.server.network.bind_addresses import listen_on, required_addresses
+from tests.harness.broker_process import free_port
 from tests.harness.machine import needs_ipv6
 
 
@@ -38,8 +39,8 @@ def test_an_address_is_left_out_only_because_ipv6_is_off(monkeypatch, error, of_
 def test_no_socket_stays_open_if_one_address_is_in_use(monkeypatch):
     both = resolved("::1", "127.0.0.1")
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_: both)
-    with socket.create_server(("127.0.0.1", 0)) as other:
-        port = other.getsockname()[1]
+    port = free_port()
+    with socket.create_server(("127.0.0.1", port)):
         with pytest.raises(OSError, match="already in use"):
             asyncio.run(listen_on("localhost", port, 1))
         socket.create_server(("::1", port), family=socket.AF_INET6).close()

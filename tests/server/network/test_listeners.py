@@ -24,6 +24,7 @@ from highway.server.network.connection import Connections
 from highway.server.network.listeners import Listeners, OpenListener
 from highway.storage import LogSettings, Storage, StorageSettings
 from tests.harness.authenticator import EveryoneAuthenticator
+from tests.harness.broker_process import free_port
 from tests.harness.certificates import tls_section
 from tests.harness.machine import needs_ipv6
 from tests.harness.raw_client import RawClient
@@ -248,9 +249,10 @@ def test_all_addresses_of_a_host_name_have_one_port(
     run: Callable[..., None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def two_addresses(*_: object, **__: object) -> list[tuple[object, ...]]:
+        # The system chooses the port for the first address, and other tests keep many ports of IPv4 busy.
         return [
-            (socket.AF_INET6, socket.SOCK_STREAM, 6, "", ("::1", 0, 0, 0)),
             (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", 0)),
+            (socket.AF_INET6, socket.SOCK_STREAM, 6, "", ("::1", 0, 0, 0)),
         ]
 
     async def test() -> None:
@@ -266,7 +268,8 @@ def test_all_addresses_of_a_host_name_have_one_port(
 @needs_ipv6
 def test_an_ipv6_listener_leaves_the_port_of_ipv4_free(run: Callable[..., None], tmp_path: Path) -> None:
     async def test() -> None:
-        async with serving(tmp_path, listener("six", "::", 0)) as ([six], _, _):
+        # A port that the system chooses for IPv6 may be in use for IPv4.
+        async with serving(tmp_path, listener("six", "::", free_port())) as ([six], _, _):
             assert str(six) == f"MQTT on [::]:{six.port}"
             client = RawClient(six.port, host="::1")
             await in_thread(client.login, "six")
