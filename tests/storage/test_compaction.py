@@ -236,6 +236,32 @@ def test_a_segment_that_can_not_be_compacted_displaces_no_quiet_topic(monkeypatc
         assert found(harness) == {quiet: (b"quiet", b"1")} | newest(busy)
 
 
+@pytest.mark.parametrize("fault", ["passing", "checksum"])
+def test_a_skipped_segment_takes_no_space_from_those_that_await_compaction(caplog, fault):
+    harness = opened(segment_bytes=6000, retention_bytes=1500, compression="none")
+    quiet = append(harness, b"quiet", b"1")
+    compact(harness)
+    disk, writer = harness.filesystem, harness.log("a").writer
+    while len(writer.segments) < 3:
+        fill(harness, 4, size=100)
+    bad = writer.segments[1]
+    if fault == "passing":
+        disk.make_unreadable(bad.path, SEGMENT_HEADER_BYTES, bad.length)
+    else:
+        disk.overwrite(bad.path, disk.content(bad.path)[:-4] + b"oops")
+    compact(harness)
+    disk.end_wear()
+    logged = {record.levelname for record in caplog.records if record.msg.startswith("segment not compacted")}
+    assert ("WARNING" in logged) == (fault == "passing")
+
+    skipped_and_compacted = harness.log("a").stored_bytes
+    while harness.log("a").stored_bytes < skipped_and_compacted + 11_000:
+        fill(harness, 4, size=100)
+    harness.storage.reap()
+    harness.settle()
+    assert harness.log("a").log_start_offset == quiet
+
+
 def test_a_bad_sector_causes_no_further_compaction_of_an_idle_log():
     harness = opened(segment_bytes=20_000, tombstone_ms=1000)
     append(harness, b"gone", b"")

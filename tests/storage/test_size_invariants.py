@@ -41,6 +41,12 @@ class Trial(LimitedLog):
     def limit(self):
         return self.settings.retention_bytes
 
+    @property
+    def skipped_bytes(self):
+        """How much the log may have beyond its limit, because compaction couldn't read it."""
+        lengths = [segment.length for segment in self.log.writer.segments if segment.was_skipped]
+        return min(sum(lengths), 2 * self.settings.segment_bytes)
+
     def open(self):
         self.harness.filesystem.on_operation = self._count_write
         self.harness.open([self.settings]).before_retention = self._before_retention
@@ -51,8 +57,9 @@ class Trial(LimitedLog):
             self.created_segments += operation.path.suffix == ".log" and operation.position == 0
 
     def _before_retention(self, _log, end, _reason, proceed):
-        compacted_bytes = sum(segment.length for segment in self.log.writer.segments if segment.tidy)
-        waiting_bytes = self.log.stored_bytes - compacted_bytes
+        segments = self.log.writer.segments
+        compacted_bytes = sum(segment.length for segment in segments if segment.tidy and not segment.was_skipped)
+        waiting_bytes = self.log.stored_bytes - compacted_bytes - self.skipped_bytes
         if compacted_bytes > self.limit or waiting_bytes > 2 * self.settings.segment_bytes or not self.has_space:
             self.excused_below = end
         proceed()
@@ -150,6 +157,19 @@ class Trial(LimitedLog):
         self.check()
         self.has_space = True
 
+    def fail_to_read(self):
+        """Let compaction meet a read error in a full segment. The error has passed when the next segments fill."""
+        segment_bytes, disk = self.settings.segment_bytes, self.harness.filesystem
+        segment = self.log.writer.segments[-1]
+        while segment is self.log.writer.segments[-1]:
+            self.publish(segment_bytes // 8)
+            self.write_tail()
+        if not segment.deleted and not segment.stale:
+            disk.make_unreadable(segment.path, SEGMENT_HEADER_BYTES, segment.length)
+        self.settle()
+        disk.end_wear()
+        self.publish(int(segment_bytes * self.rng.uniform(1, 2)))
+
     # Invariants.
 
     def expect(self, invariant, holds, found):
@@ -165,7 +185,8 @@ class Trial(LimitedLog):
     def ceiling(self):
         if self.is_compacted:
             last_write_bytes = self.settings.flush_bytes + self.message_bytes
-            return max(self.limit + 2 * self.settings.segment_bytes, self.settings.segment_bytes + last_write_bytes)
+            allowed_bytes = self.limit + 2 * self.settings.segment_bytes + self.skipped_bytes
+            return max(allowed_bytes, self.settings.segment_bytes + last_write_bytes)
         return max(self.limit, self.limit // 8 + self.frame_bytes)
 
     def check(self):
@@ -220,7 +241,10 @@ def test_a_size_limit_keeps_its_invariants(seed):
     trial = Trial(seed)
     trial.open()
     trial.trickle()
-    for event in trial.rng.choices(EVENTS, k=6):
+    events = trial.rng.choices(EVENTS, k=6)
+    if trial.is_compacted:
+        events.insert(trial.rng.randrange(len(events)), Trial.fail_to_read)
+    for event in events:
         trial.events.append(event.__name__)
         event(trial)
         trial.trickle()

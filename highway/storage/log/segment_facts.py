@@ -26,7 +26,8 @@ class SegmentFacts(NamedTuple):
     continues: bool = False  # True for each part of an oversized segment except the first
     part_of: Segment | None = None  # the oversized segment, if this is a part
     unfreed_bytes: int = 0  # for a first part, the size of the deleted frames that still precede it in the file
-    is_tidy: bool = False  # whether `length` is that of a compacted segment; see `Segment.tidy`
+    is_tidy: bool = False  # whether compaction has dealt with the file of this `length`; see `Segment.tidy`
+    was_skipped: bool = False  # whether compaction couldn't read that file; implies `is_tidy`
     # Why the segment can't be read now. Its records and time are then unknown, and so is its length if that is 0.
     error: OSError | None = None
 
@@ -64,7 +65,8 @@ def _own_facts(segment: Segment, following_ms: int) -> SegmentFacts:
     except OSError as error:
         facts = facts._replace(error=error)
     # Compaction may have replaced the segment since the caller listed it. The length is then that of the old file.
-    return facts._replace(is_tidy=segment.tidy and not segment.was_skipped and not segment.stale)
+    is_tidy = segment.tidy and not segment.stale
+    return facts._replace(is_tidy=is_tidy, was_skipped=is_tidy and segment.was_skipped)
 
 
 def parts_of(segment: Segment, whole: SegmentFacts, log_start: int, part_bytes: int) -> Iterator[SegmentFacts]:

@@ -90,15 +90,18 @@ class SegmentSizes(NamedTuple):
         """Return the size above which retention deletes from the log, under its own `settings` or previewed ones.
 
         Segments that await compaction don't count, or their outdated values would displace the only records of quiet
-        topics. That allowance has a cap, because after each start all segments await compaction again.
+        topics. That allowance has a cap, because after each start all segments await compaction again. Segments that
+        compaction has skipped get the same allowance once more, because new ones keep arriving beside them.
         """
         limit = settings.retention_bytes
         if limit is None or settings.cleanup != "compact" or not can_compact:
             return limit
         if _is_lowered(self.settings, settings):
             return limit  # a preview must not count on compaction, which may free nothing
+        cap_bytes = _SEGMENTS_AWAITING_COMPACTION * settings.segment_bytes
         waiting_bytes = sum(fact.length for fact in facts if not fact.is_tidy)
-        return limit + min(waiting_bytes, _SEGMENTS_AWAITING_COMPACTION * settings.segment_bytes)
+        skipped_bytes = sum(fact.length for fact in facts if fact.was_skipped)
+        return limit + min(waiting_bytes, cap_bytes) + min(skipped_bytes, cap_bytes)
 
     def _step_of(self, segment: Segment) -> float:
         return math.inf if segment is self.spared else _step_bytes(self.settings)

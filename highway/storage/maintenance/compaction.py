@@ -8,7 +8,7 @@ A record with an empty payload is a tombstone: it deletes its topic. It is remov
 all older records of its topic are durably gone. So the oldest segment is rewritten first. If a segment is damaged or
 unreadable, it can't be rewritten and may still have older records, so the tombstones are kept.
 
-Such a segment is *skipped*. Its outdated records don't count against `retention_bytes`, or they would displace the only
+Such a segment is *skipped*. It has an allowance beyond `retention_bytes`, or its outdated records would displace the only
 records of quiet topics (`SegmentSizes.allowed_bytes`). Only new data makes the next attempt due, to spare a failing disk.
 """
 
@@ -79,7 +79,9 @@ class Compactor:
         if isinstance(error, OSError) and not concerns_only(segment, error):
             raise error
         self._skipped.add(segment)
-        _logger.info("segment not compacted: path=%s error=%s", segment.path, error)
+        # Readers and the scrub report damage, and retention may delete a segment at any time.
+        level = logging.INFO if isinstance(error, CorruptionError | FileNotFoundError) else logging.WARNING
+        _logger.log(level, "segment not compacted: path=%s error=%s", segment.path, error)
 
     def _learn(self, segment: Segment) -> Iterator[int]:
         """Read a segment to find the newest offset of each topic, and the segments with older records."""
