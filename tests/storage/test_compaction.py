@@ -262,6 +262,29 @@ def test_a_skipped_segment_takes_no_space_from_those_that_await_compaction(caplo
     assert harness.log("a").log_start_offset == quiet
 
 
+def test_damage_that_only_the_rewrite_finds_displaces_no_quiet_topic(monkeypatch):
+    """Retention may run between any two steps of a compaction."""
+    harness = opened(segment_bytes=20_000, retention_bytes=3000, compression="none")
+    quiet = append(harness, b"quiet", b"1")
+    compact(harness)
+    fill(harness, 60, size=100)
+    disk, bad = harness.filesystem, harness.log("a").writer.segments[1]
+
+    def damage_and_rewrite(segment, *arguments):
+        disk.overwrite(bad.path, disk.content(bad.path)[:-4] + b"oops")
+        return rewrite(segment, *arguments)
+
+    monkeypatch.setattr(compaction, "rewrite", damage_and_rewrite)
+    compact(harness, rounds=0)
+    harness.storage.maintainer.begin_round()
+    harness.settle()
+    while harness.storage.maintainer.running:
+        harness.storage.reap()
+        harness.advance(1e-4, step=1e-4)
+    assert bad.was_skipped
+    assert harness.log("a").log_start_offset == quiet
+
+
 def test_a_bad_sector_causes_no_further_compaction_of_an_idle_log():
     harness = opened(segment_bytes=20_000, tombstone_ms=1000)
     append(harness, b"gone", b"")

@@ -155,7 +155,7 @@ class Maintainer(Background):
                 if not concerns_only(segment, error):
                     raise
                 _logger.warning("segment not rewritten: path=%s error=%s", segment.path, error)
-                segment.tidy = True  # merging only saves space, so it isn't worth another attempt
+            segment.tidy = True  # even after an error: merging only saves space, so it isn't worth another attempt
 
     def _maintain(self, work: Sequence[tuple[Log, LogSettings, Rewriting]]) -> Task:
         for log, settings, rewriting in work:

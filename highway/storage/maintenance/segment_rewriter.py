@@ -92,7 +92,6 @@ def rewrite(
     except (CorruptionError, FileNotFoundError) as error:
         _logger.info("segment not rewritten: path=%s error=%s", segment.path, error)
         is_readable = False
-    segment.tidy = True
     yield 1
     return is_readable
 
