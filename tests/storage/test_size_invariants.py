@@ -128,7 +128,8 @@ class Trial(LimitedLog):
         self.settle()
         self.expect("preview", previews[0] or self.log.log_start_offset == start, "deleted without a preview")
         if not self.is_compacted and not self.is_spared:
-            self.expect("preview", previews[0] or self.log.stored_bytes <= self.ceiling, "will delete later")
+            frames_bytes = self.log.stored_bytes - len(self.log.writer.segments) * SEGMENT_HEADER_BYTES
+            self.expect("preview", previews[0] or frames_bytes <= self.ceiling, "will delete later")
         self.check()
 
     def grow_without_limit(self):
