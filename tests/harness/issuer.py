@@ -45,6 +45,12 @@ class Key:
         return signed + b"." + to_base64(jwt.get_algorithm_by_name(self.algorithm).sign(signed, self.private))
 
 
+def token_by_pyjwt(claims, key, algorithm="HS256", header=None):
+    """Return the token that PyJWT makes with a shared secret or a private key."""
+    entry = jwt.get_algorithm_by_name(algorithm).to_jwk(key, as_dict=True)
+    return jwt.encode(claims, jwt.PyJWK(entry, algorithm), algorithm, header).encode()  # PyJWT 2.16 deprecates raw keys
+
+
 def to_base64(data):
     return base64.urlsafe_b64encode(data).rstrip(b"=")
 

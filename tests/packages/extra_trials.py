@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any
 
 import cbor2
-import jwt
 import msgpack
 import pyarrow.parquet as pq
 
 from tests.harness import sparkplug
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.databases import Postgresql
+from tests.harness.issuer import token_by_pyjwt
 from tests.harness.protobuf_types import descriptor_set
 from tests.harness.publisher import publish_all
 from tests.jetstream.processes import storage_of
@@ -91,7 +91,7 @@ def store_a_message_on_nats(highway: Installation) -> None:
 def log_in_with_amqtts_plugin(highway: Installation) -> None:
     secret = "a shared secret of thirty-two bytes"
     options = {"secret_key": secret_file(highway.folder / "key", secret), "user_claim": "sub"}
-    token = jwt.encode({"sub": "anna"}, secret).encode()
+    token = token_by_pyjwt({"sub": "anna"}, secret)
     with (
         highway.broker(auth={"plugins": {"amqtt.contrib.jwt.UserAuthJwtPlugin": options}}) as broker,
         broker.client("app", username="anna", password=token) as client,

@@ -12,7 +12,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import jwt
 import pytest
 from aiohttp import web
 
@@ -30,6 +29,7 @@ from tests.harness import packets, packets5
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.certificates import Authority
 from tests.harness.http import request
+from tests.harness.issuer import token_by_pyjwt
 from tests.harness.raw_client import CONNACK, RawClient
 from tests.harness.raw_client5 import RawClient5
 from tests.harness.timing import PATIENCE_S
@@ -383,15 +383,15 @@ def test_amqtt_jwt(tmp_path: Path) -> None:
         },
     }
     claims = {"sub": "u", "pub": ["mine/#"], "sub_to": ["mine/#"], "exp": time.time() + 3600}
-    token = jwt.encode(claims, SECRET).encode()
+    token = token_by_pyjwt(claims, SECRET)
     with broker_with(tmp_path, plugins) as broker:
         with broker.client("c", username="u", password=token) as client:
             assert client.subscribe(("mine/a", 1), ("theirs", 1)) == [1, 0x80]
             client.publish("theirs", b"x", qos=1)
             client.publish("mine/a", b"y", qos=1)
             assert client.message().payload == b"y"
-        late = jwt.encode({**claims, "exp": time.time() - 1}, SECRET).encode()
-        forged = jwt.encode(claims, "another secret of thirty-two bytes").encode()
+        late = token_by_pyjwt({**claims, "exp": time.time() - 1}, SECRET)
+        forged = token_by_pyjwt(claims, "another secret of thirty-two bytes")
         assert code(broker.port, "x", username="u", password=late) == 4
         assert code(broker.port, "x", username="u", password=forged) == 4
         assert code(broker.port, "x", username="v", password=token) == 4

@@ -5,7 +5,6 @@ import json
 import random
 from pathlib import Path
 
-import jwt
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
@@ -16,7 +15,7 @@ from highway.server.access.issuer_keys import IssuerKeys
 from highway.server.access.tokens import MAX_TOKEN_BYTES, TokenChecker, read_token
 from tests.harness.clock import ManualClock
 from tests.harness.depth import seeds
-from tests.harness.issuer import Key, key_set, to_base64
+from tests.harness.issuer import Key, key_set, to_base64, token_by_pyjwt
 
 ISSUER = "https://login.example/realms/app"
 NOW_S = 1_790_000_000
@@ -51,7 +50,7 @@ def verdict(token, checker=None):
 @pytest.mark.parametrize("algorithm", ["RS256", "RS512", "PS256", "ES256", "ES384", "ES512", "EdDSA"])
 def test_a_valid_token_gives_its_user_claims_and_expiry(algorithm):
     key, content = Key("first", algorithm), claims(roles=["admin"])
-    token = jwt.encode(content, key.private, algorithm, {"kid": "first"}).encode()
+    token = token_by_pyjwt(content, key.private, algorithm, {"kid": "first"})
     identity = verdict(token, checker_of(key_set(key)))
     assert (identity.user, identity.owner, identity.listener) == ("jwt-anna", "jwt-anna", "web")
     assert (identity.claims, identity.expires_ms, identity.by_password) == (content, (NOW_S + 600) * 1000, False)
