@@ -85,6 +85,7 @@ def leave_unacknowledged(broker):
         with session(port, name) as reader:
             reader.auto_ack = False
             assert reader.subscribe((topic_filter, 1))[0] < 0x80
+            broker.client("passer-by").close()  # `$highway/#` has no retained message, and needs a connection event
             reader.message()
             reader.ping()
     return {name: port for name, (port, _) in readers.items()}
