@@ -1,7 +1,9 @@
 """One client's connection to the site's broker."""
 
 import json
+import math
 import zlib
+from dataclasses import replace
 from typing import NamedTuple
 
 from tests.broker.model.subscriber import CONNACK, PUBACK, PUBCOMP, PUBREC, PUBREL, SUBACK
@@ -35,6 +37,9 @@ class Connection:
         self._held = set() if held is None else held  # the packet ids of QoS 2 messages without a PUBREL
         self._unread, self._unacknowledged = [], []
         self._taken = 0  # the number of PUBLISH packets
+        self._max_packet_bytes = options.get("maximum_packet_size", math.inf)
+        self._max_alias = options.get("topic_alias_maximum", 0)
+        self._aliases = {}  # the topic of each
         self._peer = site.harness.unsettled(self.codec.connect(name, **options), listener)
         self.wait_until(lambda: self.connack)
 
@@ -95,9 +100,11 @@ class Connection:
     def _take(self):
         for first, body in self._peer.take():
             self._site.checksum = zlib.crc32(body, self._site.checksum)
+            size = len(packets.packet(first, body))
+            assert size <= self._max_packet_bytes, f"too large: {self.name} got a packet of {size} bytes"
             packet_id = int.from_bytes(body[:2], "big")
             if first >> 4 == 3:
-                self._take_message(self.codec.parse_publish(first, body))
+                self._take_message(self._with_topic(self.codec.parse_publish(first, body)))
             elif first == CONNACK:
                 self.connack = bool(body[0]), body[1]
             elif first == SUBACK:
@@ -108,6 +115,16 @@ class Connection:
             elif first == PUBREL:
                 self._held.discard(packet_id)
                 self._unacknowledged.append(packets.ack(PUBCOMP, packet_id))
+
+    def _with_topic(self, packet):
+        """Check a message's topic alias, and return the message with its topic's name."""
+        for alias in packet.all("topic_alias") if self.codec is packets5 else ():
+            assert alias <= self._max_alias, f"alias too high: {self.name} got {alias}"
+            if packet.topic:
+                self._aliases[alias] = packet.topic
+            assert alias in self._aliases, f"unknown alias: {self.name} got {alias}"
+            return replace(packet, topic=self._aliases[alias])
+        return packet
 
     def _take_answer(self, ack):
         number, messages = ack.packet_id - 1, self._site.records.messages

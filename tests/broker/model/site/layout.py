@@ -20,7 +20,8 @@ COMMAND_LIFE_S = 86_400  # longer than any run
 # Nobody may publish on SECRET, and GUEST may read only GUEST_FILTER. Either the access rules or a plugin say so.
 SECRET, GUEST, GUEST_FILTER = "secret", "guest", "s/0/#"
 HELPER = "helper"  # it lacks the `replay` permission
-LARGE_BYTES, SMALL_PACKET_BYTES = 300, 200  # a large payload, and a Maximum Packet Size that all other packets fit
+LARGE_BYTES, SMALL_PACKET_BYTES = 300, 200  # a large payload, and a Maximum Packet Size that all small ones fit
+HEADER_BYTES = 13  # of a PUBLISH of that size with MQTT 5 and QoS 1 or 2, on one of TOPICS, without properties
 
 
 class Entry(NamedTuple):

@@ -83,6 +83,15 @@ class Publishers:
                 offset = connection.offsets[message.number]
                 assert offset == str(message.record.offset), f"wrong offset: {message} was acknowledged with {offset}"
 
+    def publish_near_packet_limit(self, topics, excess_bytes, qos=1):
+        """Publish messages that exceed the subscribers' Maximum Packet Size by `excess_bytes`, which may be negative."""
+        payload_bytes = layout.SMALL_PACKET_BYTES - layout.HEADER_BYTES + excess_bytes
+        connection = self._site.connect("publisher")
+        messages = [self._records.new_message(one, "publisher", qos, payload_bytes=payload_bytes) for one in topics]
+        self.send(connection, messages)
+        connection.close()
+        self._check_stored(messages)
+
     def publish_numbered(self, topics, counter_for):
         """Keep one counter for "all" topics, or one for each "topic" or "log". Only those for topics have own names."""
         for topic in topics:

@@ -74,6 +74,7 @@ WORKER = one_of(*[name for name, profile in PROFILES.items() if profile.topic_fi
 PUBLISH = step(
     "publish", TOPICS, one_of("plain", "plain", "large"), one_of(1, 1, 2), one_of(None, "durability", "ack-offsets")
 )
+NEAR_PACKET_LIMIT = step("publish_near_packet_limit", TOPICS, one_of(-4, -3, -2, -1, 0, 1), one_of(1, 1, 2))
 RETAIN = step("publish", TOPICS, one_of("retained", "retained", "large", "deletion"))
 SYNC = step("wait", one_of(1.1), one_of(1.1))
 # Until retention has emptied the logs, or also removed the single-topic logs.
@@ -149,7 +150,7 @@ AFTER_MOVES = [
 def _comes_and_goes(names):
     returns = step("subscriber_returns", names)
     leaves = step("subscriber_leaves", names, one_of("lost", "disconnect"))
-    return [returns, returns, leaves, PUBLISH, step("subscriber_publishes", names, TOPICS)]
+    return [returns, returns, leaves, PUBLISH, NEAR_PACKET_LIMIT, step("subscriber_publishes", names, TOPICS)]
 
 
 # A run takes some of these groups of rules.

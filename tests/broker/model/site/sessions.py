@@ -22,6 +22,7 @@ class Profile:
     no_local: bool = False
     retain_as_published: bool = False
     max_packet_bytes: int | None = None
+    max_alias: int = 0
     window: int = 100
 
 
@@ -30,9 +31,10 @@ PROFILES = {
     "display": Profile("s/+/a", version=4, user="plant"),
     "valve": Profile("s/1/b"),
     "sensor-node": Profile(layout.EVERYTHING, no_local=True, max_packet_bytes=layout.SMALL_PACKET_BYTES, window=2),
+    "flasher": Profile(layout.EVERYTHING, qos=2, max_packet_bytes=layout.SMALL_PACKET_BYTES, max_alias=3),
     layout.GUEST: Profile(layout.EVERYTHING, user="plant"),
     "clerk": Profile(layout.SHARE, window=2),
-    "temp": Profile(layout.SHARE, is_persistent=False, max_packet_bytes=layout.SMALL_PACKET_BYTES),
+    "temp": Profile(layout.SHARE, is_persistent=False, max_packet_bytes=layout.SMALL_PACKET_BYTES, max_alias=3),
 }
 
 
@@ -123,6 +125,7 @@ class Sessions:
             options = {"clean_start": not profile.is_persistent, "receive_maximum": profile.window}
             options |= {"session_expiry_interval": SESSION_S} if profile.is_persistent else {}
             options |= {"maximum_packet_size": profile.max_packet_bytes} if profile.max_packet_bytes else {}
+            options |= {"topic_alias_maximum": profile.max_alias} if profile.max_alias else {}
         began_ms = site.now_ms
         connection = site.connect(
             subscriber.name, profile.version, username=profile.user, held=subscriber.held, **options
@@ -253,7 +256,6 @@ class Sessions:
         what = f"{subscriber.name} got {message}"
         assert packet.topic == message.topic, f"wrong topic: {what} on {packet.topic}"
         assert self._is_for(subscriber, message), f"unexpected: {what}"
-        assert not (profile.max_packet_bytes and message.is_large), f"too large: {what}"
         if profile.version == 4 and packet.retain:
             return  # MQTT 3 has no Retain Handling
         assert packet.retain == (profile.retain_as_published and message.retain), f"wrong RETAIN: {what}"
@@ -279,7 +281,7 @@ class Sessions:
         if message.may_be_lost or self._records.may_be_compacted(message.record):
             return True  # `Simulation` checks the notices after a crash
         takers = [one for one in self._subscribers.values() if one.debts is subscriber.debts]
-        small = {one.name for one in takers if one.profile.max_packet_bytes and message.is_large}
+        small = {one.name for one in takers if not message.fits(one.profile.max_packet_bytes)}
         return bool(small) and any(line.about["client"] in small for line in self._site.lines_with(TOO_LARGE))
 
     def _is_reported(self, subscriber, record):
