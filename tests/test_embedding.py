@@ -1,7 +1,9 @@
 """`highway.Broker` inside a program."""
 
 import asyncio
+import json
 import logging
+import os
 import re
 import signal
 import subprocess
@@ -16,7 +18,7 @@ import highway
 from highway.config import Source
 from highway.config.last_run import choose_source
 from highway.errors import ConfigError, HighwayError
-from tests.harness.broker_process import wait_until
+from tests.harness.broker_process import SMALL_FILES, wait_until
 from tests.harness.http import request
 from tests.harness.raw_client import RawClient
 from tests.harness.timing import PATIENCE_S
@@ -78,6 +80,48 @@ def test_a_failed_or_cancelled_start_releases_the_directory_and_a_restart_keeps_
         _ = broker.port
     with pytest.raises(ConfigError, match="could delete its messages"):
         choose_source(Source(), tmp_path)
+
+
+@pytest.mark.parametrize("config", [{"data_dir": "data", "storage": SMALL_FILES, "topics": "topics.yaml"}, "site.yaml"])
+def test_relative_paths_stay_in_the_working_directory_of_the_start(tmp_path, monkeypatch, config):
+    at_creation, at_start, later = folders = [tmp_path / name for name in ("creation", "start", "later")]
+    for folder in folders:
+        folder.mkdir()
+    values = {"data_dir": "data", "storage": SMALL_FILES, "topics": "topics.yaml", "listeners": {"local": {"port": 0}}}
+    (tmp_path / "linked.yaml").write_text(json.dumps(values))
+    (at_start / "site.yaml").symlink_to(tmp_path / "linked.yaml")  # its paths begin at the link, not at its target
+    (at_start / "topics.yaml").write_text("[{topic: a, log: first}]")
+    monkeypatch.chdir(at_creation)
+    broker = highway.Broker(config)
+    monkeypatch.chdir(at_start)
+    with broker, RawClient.connected(broker.port, "a") as client:
+        monkeypatch.chdir(later)
+        assert broker.data_dir == at_start / "data"
+        (at_start / "topics.yaml").write_text("[{topic: a, log: first}, {topic: b, log: second}]")
+        assert request(broker.data_dir / "admin.sock", "/api/v1/reload", method="POST").status == 200
+        client.publish("b", b"kept")
+        assert request(broker.data_dir / "admin.sock", "/api/v1/logs/second").json()["records"] == 1
+    assert [*at_creation.iterdir(), *later.iterdir()] == []
+
+
+def test_a_broker_starts_in_a_deleted_working_directory(tmp_path, monkeypatch):
+    (tmp_path / "gone").mkdir()
+    monkeypatch.chdir(tmp_path / "gone")
+    (tmp_path / "gone").rmdir()
+    with highway.Broker() as broker:
+        assert broker.port
+
+
+@pytest.mark.skipif(os.geteuid() == 0, reason="root can enter every folder")
+def test_a_broker_starts_in_a_working_directory_with_a_private_parent(tmp_path, monkeypatch):
+    (tmp_path / "private" / "site").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "private" / "site")
+    (tmp_path / "private").chmod(0)
+    try:
+        with highway.Broker({"data_dir": "data", "storage": SMALL_FILES}):
+            assert Path("data/FORMAT").exists()
+    finally:
+        (tmp_path / "private").chmod(0o700)
 
 
 def test_a_wrong_configuration_names_its_key(tmp_path):
