@@ -7,11 +7,13 @@ import json
 import os
 import queue
 import random
+import signal
 import sys
 import time
 
 import paho.mqtt.client as mqtt
 
+signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C prints no traceback
 host, port, count = [*sys.argv[1:], *["127.0.0.1", "1883", "10"][len(sys.argv) - 1 :]]
 answers = queue.Queue()  # paho calls back on its own thread, which can't exit the program
 
@@ -20,7 +22,9 @@ def wait_for(expected):
     what = None
     while what != expected:
         what, reason = answers.get()
-        if reason.is_failure:
+        if what == "end":  # paho reconnects, and sends the reading again
+            print(f"the connection was lost ({reason}): trying again", file=sys.stderr)
+        elif reason.is_failure:
             sys.exit(f"the broker refused the {what}: {reason}")
 
 
@@ -28,8 +32,12 @@ def wait_for(expected):
 client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, client_id="sensor-A1", protocol=mqtt.MQTTv5)
 client.on_connect = lambda _client, _userdata, _flags, reason, _properties: answers.put(("connection", reason))
 client.on_publish = lambda _client, _userdata, _mid, reason, _properties: answers.put(("reading", reason))
+client.on_disconnect = lambda _client, _userdata, _flags, reason, _properties: answers.put(("end", reason))
 client.username_pw_set(os.getenv("MQTT_USERNAME"), os.getenv("MQTT_PASSWORD"))
-client.connect(host, int(port))
+try:
+    client.connect(host, int(port))
+except OSError as error:
+    sys.exit(f"no broker at {host}:{port}: {error}")
 client.loop_start()
 wait_for("connection")
 for number in range(int(count)):

@@ -1,6 +1,7 @@
 """A link between the gateway and the central broker that fails: each Enter cuts it, and the next one restores it."""
 
 import asyncio
+import signal
 import sys
 
 LISTEN, TARGET = 1885, 1884
@@ -45,4 +46,5 @@ async def main():
                     writer.close()
 
 
+signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C prints no traceback
 asyncio.run(main())

@@ -43,3 +43,22 @@ def test_the_sensors_notice_a_message_that_is_not_theirs(broker, fleet):
     output, _ = fleet.communicate("\n", timeout=PATIENCE_S)
     assert "FAILED for 1 of 60 sensors: sensor-7 got" in output
     assert fleet.returncode == 1
+
+
+def run_to_the_end(broker):
+    words = [sys.executable, ROOT / "examples" / "fleet.py", "127.0.0.1", str(broker.port), "10"]
+    return subprocess.run(words, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+
+
+def test_the_office_keeps_a_small_receive_maximum(broker):
+    with broker.limited(receive_maximum=2):
+        done = run_to_the_end(broker)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert not broker.lines("receive maximum")
+
+
+def test_refused_commands_are_not_called_acknowledged(tmp_path):
+    with BrokerProcess(tmp_path, auth={"anonymous": True, "acl": [{"allow": "subscribe", "topic": "#"}]}) as broker:
+        done = run_to_the_end(broker)
+    assert (done.returncode, done.stderr) == (1, "the broker refuses a message: Not authorized\n")
+    assert "acknowledged" not in done.stdout
