@@ -433,3 +433,14 @@ def test_a_failed_export_leaves_the_earlier_file(broker, tmp_path):
     assert broker.run("query", "select interval 1 day", "-o", file).code == Exit.USAGE
     assert broker.run("query", "select 1", "-o", tmp_path / "out.xlsx").code == Exit.USAGE
     assert [(one, one.read_text()) for one in tmp_path.iterdir()] == [(file, "earlier")]
+
+
+def test_the_commit_time_is_no_field_in_an_export_but_is_one_in_other_files(broker, room):
+    room.file = room.file.with_suffix(".jsonl")
+    other = {"time": "2025-01-01T01:00:00Z", "commit_ms": 5}
+    exported = other | {"offset": 0, "time_ms": FIRST_S * 1000 + 3_600_000, "topic": room.topic, "qos": 1}
+    room.file.write_text(json.dumps(other))
+    assert b"commit_ms" in room.run().out
+    room.file.write_text(json.dumps(exported | {"retain": False, "payload": '{"air": {"t": 205}}'}))
+    room.apply()
+    assert room.readings() == [(1, 20.5)]
