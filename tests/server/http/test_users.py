@@ -329,3 +329,10 @@ def test_the_command_makes_rotates_lists_and_removes(site):
     assert codes(site, *logins(run("passwd", "c3"))) == [0]
     assert run("list", "--file", "passwd").code == highway("users", "rm", "office", "--data-dir", site.data).code == 2
     assert (site.directory / "passwd").read_bytes() == before
+
+
+def test_set_accepts_a_user_called_total_but_no_line_of_totals(site):
+    table = site.run("users", "generate", "--stored", "total").out.decode()
+    assert set_secrets(site, table).code == 0
+    assert set_secrets(site, f"{table}Sum,1\n").code != 0
+    ask_users(site, "DELETE users", name="total")
