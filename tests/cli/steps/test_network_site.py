@@ -269,3 +269,12 @@ def test_a_later_file_that_undoes_the_new_settings_is_refused(text, highway, tmp
     ran = highway(*INIT)
     assert (ran.code, contents(tmp_path)) == (Exit.REFUSED, before)
     assert "nothing was changed" in ran.err
+
+
+def test_a_closed_pipe_is_answered_with_the_news_that_the_files_are_gone(highway, tmp_path, monkeypatch):
+    def closed(*_):
+        raise BrokenPipeError(errno.EPIPE, "Broken pipe")
+
+    monkeypatch.setattr(network_site, "_print_secrets", closed)
+    ran = highway(*INIT)
+    assert (ran.code, "the new files were removed" in ran.err, contents(tmp_path)) == (Exit.FAILURE, True, {})
