@@ -44,6 +44,7 @@ FAULTS = {
     "queue": "a queue is full for 2 minutes, and then empties at three times the site's rate",
     "slow": "for 5 minutes, a full queue empties at a third of the site's rate",
     "trickle": "for 2 minutes, a full queue frees one place every 10 s",
+    "filling": "a queue fills up in the middle of a backlog, and is full for 2 minutes",
     "altered": "for 2 minutes, the table has a further column that needs a value",
 }
 OUTAGES_S = {
@@ -55,6 +56,7 @@ OUTAGES_S = {
     "queue": 120,
     "slow": 300,
     "trickle": 120,
+    "filling": 120,
     "altered": 120,
 }
 RUNS = {"single": 1, "each": 1, "run": 20, "all": 10}  # the bad messages in a row on each affected topic
@@ -67,6 +69,7 @@ VARIANTS = {
 }
 SEND_INTERVAL_S = 60
 BACKLOG = 3000
+WITH_REASONS = ("postgresql", "highway", "highway3")  # the targets that say why they refuse
 
 
 class Mix(NamedTuple):
@@ -98,7 +101,7 @@ class Mix(NamedTuple):
     def is_possible(self):
         if self.traffic.topics == 1 and self.fault in ("all", "each", "topic", "third", "mixed"):
             return False  # the same as `run`, or no good message is left
-        if self.kind not in KINDS and self.fault in BY_CHANCE:
+        if self.kind in WITH_REASONS and self.fault in BY_CHANCE:
             return False
         return self.is_bridge or (self.site != "streams" and self.variant != "interval")
 
@@ -108,10 +111,9 @@ def _combined(kinds, sites, faults, variant="plain"):
     return [mix for mix in mixes if mix.is_possible]
 
 
-# `trickle` and `short` need a long backlog, and `altered` a table.
-_EVERY_FAULT = " ".join(fault for fault in FAULTS if fault not in ("trickle", "short", "altered"))
+# `trickle`, `short` and `filling` need a long backlog, and `altered` a table.
+_EVERY_FAULT = " ".join(fault for fault in FAULTS if fault not in ("trickle", "short", "filling", "altered"))
 _ALL_BUT_QUOTA = _EVERY_FAULT.replace("quota", "")
-_WITH_REASONS = [kind for kind in TARGETS if kind not in KINDS]
 # The whole product would take an hour. Apart from `quiet` and `plant`, a site gets the faults that its shape affects.
 MIXES = [
     *_combined(KINDS, "quiet", _EVERY_FAULT),
@@ -122,13 +124,15 @@ MIXES = [
     *_combined(["http", "puback", "closing"], "fleet", "all each outage"),
     *_combined(KINDS, "busy", "none single blip"),
     *_combined(["http", "puback"], "lone", "run trickle"),
-    *_combined(_WITH_REASONS, "quiet", _ALL_BUT_QUOTA),
-    *_combined(_WITH_REASONS, "plant", "none all each share outage mixed"),
+    *_combined(WITH_REASONS, "quiet", _ALL_BUT_QUOTA),
+    *_combined(WITH_REASONS, "plant", "none all each share outage mixed"),
     *_combined(TARGETS, "quiet", "each share outage mixed slow", "restart"),
     *_combined(TARGETS, "plant", "run each blip queue", "restart"),
     *_combined(TARGETS, "plant", "none single each share outage slow", "interval"),
     *_combined(TARGETS, "quiet", "run outage", "backlog"),
     *_combined(TARGETS, "one", "short", "backlog"),
+    *_combined(["puback", "syncing"], "one quiet plant", "filling", "backlog"),
+    *_combined(["syncing"], "busy", "single blip"),
     *_combined(["postgresql"], "quiet plant", "altered"),
     *_combined(["postgresql"], "quiet", "altered", "restart"),
 ]
