@@ -12,6 +12,7 @@ LONGEST = (
     "tests/server/worn/test_longest_turns.py",
     "tests/server/http/test_dashboard_clicks.py",
     "tests/broker/model/test_model.py",
+    "tests/bridge/test_third_parties.py",
     "tests/releases/test_sensors.py",
     "tests/server/http/test_dashboard.py",
     "tests/alarms/test_model.py",

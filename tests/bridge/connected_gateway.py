@@ -19,20 +19,23 @@ TURN_S = 0.002
 class ConnectedGateway(ExitStack):
     """The link is down until `connect`. The client id is `site7`."""
 
-    def __init__(self, directory, port):
+    def __init__(self, directory, port, pause_s=TURN_S):
+        """`pause_s` is the time between the pings with which the bridge finds the end of a backlog."""
         super().__init__()
         self.bridge = None
         self.stored = []  # the topic and the payload of each message
-        self.logins = 0  # since the last `connect`
+        self.logins = 0  # those that were accepted since the last `connect`
         self._port = port
+        self._quiet_s = max(TICK_S, pause_s)
         self._connection = None
         self._is_up = asyncio.Event()
         self._open_connection = handshake.connect
         self.enter_context(patch.object(handshake, "connect", self._log_in))
         self.enter_context(patch("highway.bridge.bridge.TICK_S", TICK_S))
+        self.enter_context(patch.object(handshake, "LOGIN_PAUSE_S", 0))
         loop = asyncio.get_running_loop()
         self.enter_context(
-            patch.object(RemoteQueue, "_pause", lambda queue, wait: loop.call_later(TURN_S, queue._ping, wait))
+            patch.object(RemoteQueue, "_pause", lambda queue, wait: loop.call_later(pause_s, queue._ping, wait))
         )
         self._harness = BrokerHarness(directory)
         self.callback(self._harness.dispose)
@@ -45,8 +48,8 @@ class ConnectedGateway(ExitStack):
 
     async def _log_in(self, *arguments):
         await self._is_up.wait()
-        self.logins += 1
         self._connection, connack = await self._open_connection(*arguments)
+        self.logins += 1
         return self._connection, connack
 
     async def until(self, condition):
@@ -92,8 +95,9 @@ class ConnectedGateway(ExitStack):
         self._connection.abort("the link is down")
         await self.until(lambda: self.bridge.state != "connected")
 
-    async def wait_for(self, message):
-        await self.until(lambda: message in self.stored)
+    async def wait_for(self, messages):
+        """Wait for messages. `messages` has the number of copies, by topic and payload."""
+        await self.until(lambda: all(self.stored.count(one) >= copies for one, copies in messages.items()))
         await self.settle()
 
     async def settle(self):
@@ -105,4 +109,4 @@ class ConnectedGateway(ExitStack):
             await self.until(lambda: not connection.unanswered_pings or connection is not self._connection)
             assert connection is self._connection, f"the connection has ended: {self.bridge.error}"
             for _ in range(3):
-                await self._run(asyncio.sleep(TICK_S))
+                await self._run(asyncio.sleep(self._quiet_s))

@@ -43,7 +43,7 @@ _MAKES = {"tinyproxy": _tinyproxy, "mosquitto": _mosquitto, "nats-server": _nats
 
 @contextlib.contextmanager
 def running(make, directory, port, more=""):
-    """Run a broker or proxy on a port of 127.0.0.1, with `more` lines in its configuration."""
+    """Run a broker or proxy on a port of 127.0.0.1, with `more` lines in its configuration. The end is a kill."""
     *command, text = _MAKES[make](directory, port, more)
     config, output = directory / f"{make}-{port}.conf", directory / f"{make}-{port}.log"
     config.write_text(text)

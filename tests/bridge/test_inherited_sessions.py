@@ -52,6 +52,6 @@ async def test_a_wider_filter_loses_no_command_that_waits_for_the_narrow_one(tmp
         send_commands(port, qos=1)
         await gateway.start_bridge(topics=topics, protocol="3.1.1")
         await gateway.connect()
-        await gateway.wait_for(COMMANDS[-1])
+        await gateway.wait_for({COMMANDS[-1]: 1})
         assert gateway.stored == COMMANDS
         await gateway.stop_bridge()
