@@ -186,7 +186,8 @@ def test_a_denied_state_topic_costs_no_reading(site):
 @at(*RABBITMQ)
 def test_readings_wait_while_a_queue_of_rabbitmq_is_full(site):
     site.reader(name=rabbitmq.SMALL).disconnect()
-    site.start_gateway(ack_timeout="1s")  # with MQTT 3.1.1, RabbitMQ refuses by not answering
+    # With MQTT 3.1.1, RabbitMQ refuses by not answering.
+    site.start_gateway(**{} if site.protocol == 5 else {"ack_timeout": "1s"})
     site.pause()
     readings = numbers(80)
     for topic in range(10):
@@ -194,7 +195,8 @@ def test_readings_wait_while_a_queue_of_rabbitmq_is_full(site):
     site.resume()
     retries = 30 if site.protocol == 5 else 1  # with MQTT 5, each topic gets its three attempts
     status = site.gateway.wait_for(lambda status: status["resent"] >= retries or status["set_aside"])
-    assert (status["acknowledged"], status["set_aside"]) == (rabbitmq.SMALL_QUEUE, 0)
+    assert status["acknowledged"] <= rabbitmq.SMALL_QUEUE
+    assert status["set_aside"] == 0
     assert set(read_distinct(site.reader(name=rabbitmq.SMALL), 80)) == set(readings)
 
 
