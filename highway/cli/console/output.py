@@ -1,6 +1,7 @@
 """The output of the commands: JSON, tables, numbers, times and progress."""
 
 import json
+import logging
 import re
 import sys
 import time
@@ -95,6 +96,25 @@ def span(seconds: float) -> str:
 def age(time_ms: int | None) -> str:
     """Return how long ago `time_ms` was, or "-" for None."""
     return "-" if time_ms is None else span(max(0.0, time.time() - time_ms / 1000))
+
+
+class _Warnings(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        say(f"highway: {record.getMessage()}", err=True)
+
+
+@contextmanager
+def reporting_nats_outages() -> Iterator[None]:
+    """Print why a command that writes to a cluster waits. The engine waits for its NATS servers without a time limit."""
+    handler = _Warnings(logging.WARNING)
+    loggers = [logging.getLogger(f"highway.jetstream.{name}") for name in ("connection", "engine")]
+    for logger in loggers:
+        logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        for logger in loggers:
+            logger.removeHandler(handler)
 
 
 @contextmanager
