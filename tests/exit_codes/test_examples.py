@@ -1,0 +1,11 @@
+"""The programs in `examples/`."""
+
+import pytest
+
+from tests.exit_codes.rule import check_rule, combinations
+from tests.exit_codes.table import EXAMPLES
+
+
+@pytest.mark.parametrize(("program", "trouble"), list(combinations(EXAMPLES)))
+def test_it_does_its_job_or_says_why_not(program, trouble, tmp_path):
+    check_rule(program, trouble, tmp_path)
