@@ -13,6 +13,8 @@ from highway.storage.disk.filesystem import opened, read_salvaged
 from highway.storage.disk.small_files import read_file
 from highway.storage.settings import MIB
 from tests.crash.worn_image import WornLoopDisk
+from tests.harness.broker_process import BrokerProcess, wait_until
+from tests.harness.commands import run_at
 from tests.harness.machine import needs_root
 from tests.storage.simulated_filesystem import SimulatedFileSystem
 from tests.storage.wear import BLOCK_BYTES
@@ -112,3 +114,23 @@ def test_read_ahead_does_not_spread_a_bad_sector(tmp_path):
             for position in range(0, 16 * MIB, MIB):
                 read_salvaged(DISK, fd, MIB, position, found, limit=MIB)
     assert found == [(bad, bad + BLOCK_BYTES)]
+
+
+@needs_root
+@pytest.mark.slow
+def test_a_broker_with_unreadable_last_run_and_devices_is_backed_up_and_replaces_them(tmp_path):
+    with WornLoopDisk(tmp_path, 64 * MIB) as disk:
+        topics = [{"topic": "meter/+", "log": "meter", "silent_after": "1h"}]
+        with BrokerProcess(disk.mount_point, topics=topics) as broker:
+            with broker.client("meter") as meter:
+                meter.publish("meter/1", b"1")
+            broker.stop()
+            paths = [broker.data / name for name in ("LAST_RUN", "DEVICES")]
+            for path in paths:
+                disk.make_unreadable(path, 0)
+            made = run_at(broker, "backup", "create", tmp_path / "backup")
+            assert (made.code, made.err.count("so it is left out")) == (0, 2)
+            broker.start()
+            wait_until(lambda: b"meter/1" in run_at(broker, "devices").out)
+            broker.stop()
+            assert all(b"meter" in path.read_bytes() for path in paths)
