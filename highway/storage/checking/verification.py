@@ -47,13 +47,20 @@ def verify(
     """
     started = time.monotonic()
     result = _check(directory, logs, filesystem, on_bytes)
-    if result.findings:
+    if suspected := [finding for finding in result.findings if not _is_known_hole(finding)]:
         time.sleep(_PAUSE_S)
-        first = {(finding.kind, finding.path, finding.position) for finding in result.findings}
-        second = _check(directory, {finding.log for finding in result.findings}, filesystem, lambda _: None)
-        result.findings = [found for found in second.findings if (found.kind, found.path, found.position) in first]
+        first = {(finding.kind, finding.path, finding.position) for finding in suspected}
+        second = _check(directory, {finding.log for finding in suspected}, filesystem, lambda _: None)
+        again = [found for found in second.findings if not _is_known_hole(found)]
+        confirmed = [found for found in again if (found.kind, found.path, found.position) in first]
+        result.findings = [*confirmed, *filter(_is_known_hole, result.findings)]
     result.seconds = time.monotonic() - started
     return result
+
+
+def _is_known_hole(finding: Finding) -> bool:
+    """A recorded gap needs no second check, which would read its log twice for as long as the gap is kept."""
+    return finding.kind == "hole" and finding.is_recorded
 
 
 def _check(
