@@ -1,13 +1,18 @@
-"""An operator's configuration folder, and the random edits that it gets: valid, mistyped, cut off and undone ones."""
+"""An operator's configuration folder, and the random edits that it gets: valid, mistyped, cut off and undone ones.
+
+Its files can also become unavailable for a while, which is no edit.
+"""
 
 import copy
 import hashlib
 import json
+from contextlib import contextmanager
 from typing import NamedTuple
 
-from tests.server.edits.sections import EDITED, TOKENS, Choices, first_tree
+from tests.server.edits.sections import EDITED, TOKENS, Choices, first_drop_in, first_tree
 
 MAIN = "highway.yaml"
+DROP_IN_FOLDER = "conf.d"
 DROP_INS = ("conf.d/1.yaml", "conf.d/2.yaml")
 NAMED_FILES = tuple(f"{name}.{kind}" for name in ("one", "two") for kind in ("pem", "passwd", "token", "crl"))
 _PRIVATE = 0o600
@@ -38,13 +43,20 @@ class Folder:
         # Each seed prefers a few sections, so that edits of one section meet each other.
         self._weights = [section.weight * rng.choice([1, 1, 8]) for section in EDITED.values()]
         self._trees = {MAIN: first_tree(self._choices, watch, storage)}
-        (path / "conf.d").mkdir(parents=True)
-        (path / "versions").mkdir()
+        (path / "versions").mkdir(parents=True)
+        if rng.random() < 0.75:
+            (path / "disk").mkdir()
+            (path / DROP_IN_FOLDER).symlink_to("disk")
+        else:
+            (path / DROP_IN_FOLDER).mkdir()
         (path / "ca.pem").write_text(keys.authority)
         for name in NAMED_FILES:
             if name.startswith("one") or rng.random() < 0.5:
                 self._write(name, self._content_for(name))
-        self._write(MAIN, json.dumps(self._trees[MAIN]))
+        if rng.random() < 0.5:
+            self._trees[DROP_INS[0]] = first_drop_in(self._choices)
+        for name, tree in self._trees.items():
+            self._write(name, json.dumps(tree))
 
     def edit(self, *, is_failing, is_watched):
         """Make one edit, and describe it. After an error, an operator tends to go back, or to correct the file."""
@@ -71,10 +83,38 @@ class Folder:
         self._undoable.append(_Before(name, file.read_text() if file.exists() else None, self._mode_of(name), trees))
         return f"{name}: {what} ({self._write(name, content, mode, is_watched=is_watched)})"
 
+    @contextmanager
+    def damaged(self):
+        """Make the drop-ins' folder or a file unavailable during the block. Yield its name, and what has happened."""
+        if (self.path / DROP_IN_FOLDER).is_symlink() and self._rng.random() < 0.4:
+            (self.path / "disk").rename(self.path / "unmounted")
+            yield DROP_IN_FOLDER, "a broken link"
+            (self.path / "unmounted").rename(self.path / "disk")
+            return
+        names = [MAIN, *DROP_INS, *filter(self._is_named, NAMED_FILES)]
+        name = self._rng.choice([name for name in names if (self.path / name).exists()])
+        content, mode = (self.path / name).read_text(), self._mode_of(name)
+        target = self._new_version()
+        # Permissions can't keep root from reading, so the unreadable files are links to themselves or to a folder.
+        links = {"a broken link": target, "a loop of links": self.path / name, "a folder": target.parent}
+        # A deleted drop-in would be an edit.
+        what = self._rng.choice([*links] if name in DROP_INS else [*links, "missing"])
+        if what == "missing":
+            self._write(name, None)
+        else:
+            self._link(name, links[what])
+        yield name, what
+        if what == "a broken link":
+            self._stored(content, mode).replace(target)
+        else:
+            self._write(name, content, mode)
+
     def start_with(self, *, http, listeners):
         """Replace random parts of the first configuration."""
+        self._write(DROP_INS[0], None)
         tree = self._trees[MAIN]
         tree["http"] = http
+        tree["auth"].pop("plugins", None)
         tree["listeners"] |= listeners
         self._write(MAIN, json.dumps(tree))
 
@@ -124,7 +164,7 @@ class Folder:
     def commented_out(self):
         """Return the drop-ins that have only a comment."""
         files = (self.path / name for name in DROP_INS)
-        return [file for file in files if file.exists() and file.read_text().startswith("#")]
+        return [file for file in files if file.is_file() and file.read_text().startswith("#")]
 
     def _is_named(self, name):
         return name in json.dumps(self._trees)
@@ -153,14 +193,24 @@ class Folder:
             file.write_text(content)
             file.chmod(mode)
             return way
-        self._versions += 1
-        version = self.path / "versions" / str(self._versions)
-        version.write_text(content)
-        version.chmod(mode)
+        version = self._stored(content, mode)
         if way != "swap a link":
             version.replace(file)
             return "rename"
-        link = version.with_suffix(".link")
-        link.symlink_to(version)
-        link.replace(file)
+        self._link(name, version)
         return way
+
+    def _new_version(self):
+        self._versions += 1
+        return self.path / "versions" / str(self._versions)
+
+    def _stored(self, content, mode):
+        version = self._new_version()
+        version.write_text(content)
+        version.chmod(mode)
+        return version
+
+    def _link(self, name, target):
+        link = self._new_version()
+        link.symlink_to(target)
+        link.replace(self.path / name)

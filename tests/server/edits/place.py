@@ -20,7 +20,7 @@ from tests.harness.certificates import Authority
 from tests.harness.commands import highway
 from tests.harness.raw_client5 import RawClient5
 from tests.jetstream.server import NatsServer
-from tests.server.edits.sections import PORTS, SOCKETS
+from tests.server.edits.sections import PORTS, SOCKETS, TOKENS
 
 
 class Keys(NamedTuple):
@@ -96,7 +96,7 @@ class Place:
         self._starts = 0
 
     def _environment(self):
-        variables = self.addresses | self.receivers.variables
+        variables = self.addresses | self.receivers.variables | {"SECRET": TOKENS[0]}
         if self._is_cluster:
             self._nats = self._nats or NatsServer()
             variables |= {"NATS": self._nats.url, "MONITOR": self._nats.monitor}
@@ -110,10 +110,14 @@ class Place:
         self.data = self._folder.path.parent / f"{self.name}-{self._starts}"
         return self.start()
 
-    def start(self):
-        """Start with the data of the last run. Return the error, or "" if the broker runs."""
+    @property
+    def is_running(self):
+        return self._broker is not None
+
+    def start(self, file=None):
+        """Start with the data of the last run, and by default the main file. Return the error, or "" if it runs."""
         with self._environment():
-            broker = Broker(self._folder.main, data_dir=self.data)
+            broker = Broker(file or self._folder.main, data_dir=self.data)
         try:
             self._broker = broker.__enter__()
         except HighwayError as error:

@@ -9,6 +9,10 @@ That broker is the oracle, so there is no model. A failure names its rule:
     settled   A failure doesn't outlast its cause, and `reload.watch` loads whatever `reload` would load.
     start     A failed start leaves `last-good.yaml` and `LAST_RUN` alone.
     comments  A drop-in with only comments counts as absent.
+    door      No broken link, unreadable file or missing file admits a client that the last valid configuration refused.
+    diff      After a reload, `config diff` lists only keys that need a restart.
+    listed    A reload that lists no change changes no answer.
+    last good A start from `last-good.yaml` gives the same answers, except that a hidden secret admits nobody.
 
 "Edits and reloads" in highway/server/README.md lists what is excluded.
 """
@@ -23,15 +27,17 @@ from pathlib import Path
 from unittest.mock import patch
 
 from highway.cli.console.exits import Exit
+from highway.config.access import HIDDEN
+from highway.config.files.units import is_loopback
 from highway.config.last_run import LAST_GOOD, LAST_RUN
 from highway.config.tls.certificates import certificate_end
 from highway.tasks import Tasks
 from tests.harness import raw_client
 from tests.harness.broker_process import wait_until
-from tests.server.edits.folder import Folder
+from tests.server.edits.folder import NAMED_FILES, Folder
 from tests.server.edits.place import Place, Receivers, keys
-from tests.server.edits.probes import ALICE, Probe, differences
-from tests.server.edits.sections import PORTS, WATCH
+from tests.server.edits.probes import ALICE, Probe, differences, doors_of
+from tests.server.edits.sections import NETWORK, PORTS, WATCH
 
 ROUNDS = 8
 CLUSTER_ROUNDS = 4  # each fresh node needs a new NATS server
@@ -68,6 +74,7 @@ def site(rng, *, watch="0s", is_cluster=False):
             stack.enter_context(patch(name, seconds))
         for module in ("highway.config.tls.certificates", "highway.server.network.listeners"):
             stack.enter_context(patch(f"{module}.certificate_end", _cached_certificate_end))
+        stack.enter_context(patch("highway.config.schema.is_loopback", lambda one: one != NETWORK and is_loopback(one)))
         logging.disable()
         stack.callback(logging.disable, logging.NOTSET)
         stack.callback(raw_client.close_all)
@@ -118,23 +125,91 @@ class Run(ExitStack):
         self._last = Probe(live)  # the answers after the last round, with connections that are still open
 
     def round(self):
+        if not self._is_failing and self._rng.random() < 0.25:
+            self._damage_a_file()
+        self._edit(is_watched=self._last.effective["reload"]["watch"] == WATCH)
+        is_valid, is_applied, waiting = self._load()
+        # A starting node keeps the cluster's topic entries if its own would need --allow-trim.
+        may_restart = is_valid and (is_applied or not self._is_cluster)
+        if may_restart and self._rng.random() < (0.5 if waiting or not is_applied else 0.1):
+            if is_applied and self._rng.random() < 0.6:
+                self._start_from_last_good()
+            self._restart()
+
+    def _load(self):
+        """Reload the files, and check the result. Return whether they are valid and applied, and the waiting keys."""
         watch = self._last.effective["reload"]["watch"]
-        self._edit(is_watched=watch == WATCH)
         is_valid = self._check_and_start()
         if is_valid and watch == WATCH:
             self._wait_for_watch()
         elif is_valid and self._is_failing and watch == "0s":
             self._wait_for_undo()
-        is_applied, may_end = self._reload(is_valid=is_valid, is_watched=watch == WATCH)
-        waiting = []
-        if is_applied:
-            waiting = self._compare_with_fresh(may_end)
-        else:
+        is_applied, may_end, is_silent = self._reload(is_valid=is_valid, is_watched=watch == WATCH)
+        if not is_applied:
             self._expect_no_change()
-        # A starting node keeps the cluster's topic entries if its own would need --allow-trim.
-        may_restart = is_valid and (is_applied or not self._is_cluster)
-        if may_restart and self._rng.random() < (0.5 if waiting or not is_applied else 0.05):
+            return is_valid, False, []
+        pending = [change for change in self._live.plan()["changes"] if not change["needs_restart"]]
+        expect(not pending, "diff: a change is still listed after its reload", *pending)
+        before = self._last.answers
+        waiting = self._compare_with_fresh(may_end)
+        if is_silent:
+            found = differences(before, self._last.answers, self._taken)
+            expect(not found, "listed: the reload lists nothing, but (before, after) differ", *found.items())
+        return True, True, waiting
+
+    def _damage_a_file(self):
+        """Let a file be unavailable, and then return. The files must be valid."""
+        if not self._fresh.is_running:
+            self._check_and_start()
+        of_reload = self._last.answers
+        of_start = self._fresh_answers()
+        with self._folder.damaged() as (name, what):
+            self._trace.append(f"{name} becomes {what}")
+            is_valid, _, _ = self._load()
+            self._expect_no_new_door("door: a reload admits more", of_reload, self._last.answers)
+            if is_valid:
+                self._expect_no_new_door("door: a start admits more", of_start, self._fresh_answers())
+            is_emergency = name not in NAMED_FILES and self._rng.random() < 0.5
+            if is_emergency:
+                self._start_from_last_good()
+        self._trace.append(f"{name} returns")
+        if is_emergency:
+            expect(self._check_and_start(), "agree: the files that have returned are invalid")
             self._restart()
+        else:
+            self._load()
+
+    def _fresh_answers(self, skipped=()):
+        probe = Probe(self._fresh, skipped)
+        probe.close()
+        return probe.answers
+
+    def _expect_no_new_door(self, rule, before, after):
+        opened = doors_of(after, self._taken) - doors_of(before)
+        expect(not opened, rule, *opened)
+
+    def _start_from_last_good(self):
+        """Replace the live broker with one that runs on its copy. A restart has to follow."""
+        self._trace.append(f"start from {LAST_GOOD}")
+        before = self._last.answers
+        # A section that waits for its removal is still in the copy, but its files may have been deleted or renewed.
+        has_old_files = any(
+            key.startswith("http") or key.endswith(".tls") for key in self._live.status()["needs_restart"]
+        )
+        auth = self._last.effective["auth"]
+        self._last.close()
+        self._live.stop()
+        if error := self._live.start(self._live.data / LAST_GOOD):
+            expect(has_old_files and any(name in error for name in NAMED_FILES), "last good: it doesn't start", error)
+            return
+        self._last = Probe(self._live, self._taken)
+        if has_old_files:
+            return
+        self._expect_no_new_door("door: last-good.yaml admits more", before, self._last.answers)
+        found = differences(before, self._last.answers, self._taken)
+        if HIDDEN in str(auth["plugins"]):
+            found = {key: answers for key, answers in found.items() if key[1] != "secret"}
+        expect(not found, "last good: (before, after) differ", *found.items())
 
     def _edit(self, *, is_watched):
         # A reload that failed for a busy port isn't repeated until the files change, so only an operator sees it freed.
@@ -179,7 +254,7 @@ class Run(ExitStack):
             wait_until(lambda: not self._live.status()["reload_error"], what="settled: that an undo ends the failure")
 
     def _reload(self, *, is_valid, is_watched):
-        """Return whether the reload was applied, and whether its changes may end connections."""
+        """Return whether the reload was applied, whether it may end connections, and whether it lists no change."""
         diff = self._live.command("config", "diff")
         reload = self._live.command("reload")
         if "--allow-trim" in reload.err:
@@ -198,13 +273,17 @@ class Run(ExitStack):
         else:
             expect(not diff.code, "agree: diff refuses valid files", diff)
             expect(is_watched or diff.out == reload.out, "agree: diff and reload list other changes", diff, reload)
-        return not reload.code, is_watched or b"listeners" in reload.out or b"password" in reload.out
+        may_end = is_watched or b"listeners" in reload.out or b"password" in reload.out
+        return not reload.code, may_end, not is_watched and "nothing has changed" in reload.out.decode() + reload.err
 
     def _check_refusal(self, diff, reload):
         is_busy = any(f":{self._live.addresses[slot]} " in reload.err for slot in self._taken)
         expect(is_busy or "restart" in reload.err, "agree: reload refuses files that start", reload.err)
         expect(is_busy or "restart the broker" in diff.err, "agree: diff doesn't announce the refusal", diff, reload)
-        expect(reload.code == Exit.FAILURE, "agree: the exit code for an address in use", reload)
+        is_exposed = "any client on the network" in reload.err
+        expect(
+            reload.code == (Exit.REFUSED if is_exposed else Exit.FAILURE), "agree: the exit code of a refusal", reload
+        )
 
     def _expect_no_change(self):
         before, held = self._last.answers, self._last.close()
@@ -224,9 +303,7 @@ class Run(ExitStack):
         return waiting
 
     def _expect_like_fresh(self, rule, exempt):
-        right = Probe(self._fresh, exempt)
-        right.close()
-        found = differences(self._last.answers, right.answers, exempt)
+        found = differences(self._last.answers, self._fresh_answers(exempt), exempt)
         expect(not found, rule, *found.items())
 
     def _subjects_of(self, waiting):

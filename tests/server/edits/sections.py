@@ -15,7 +15,11 @@ WATCH = "30ms"
 OPERATOR = "ops"  # a listener that no edit changes, through which the probes publish and read
 FORWARDED = ("out/1", "out/2")
 LAST_FORWARDED = "out/end"  # every bridge and sink forwards this topic
+NETWORK = "LOCALHOST"  # `runs.site` lets this spelling count as an address that other machines can reach
+PLUGIN = "tests.server.edits.plugin.SharedSecret"
+PLUGIN_USER = "erin"
 _ADDRESS_KEYS = ("bind", "port", "socket")
+_HOSTS = ("localhost", "localhost", NETWORK)
 
 
 class Choices:
@@ -41,17 +45,25 @@ def first_tree(choices, watch, storage):
     tls = {"certfile": "one.pem", **choices.some(0.5, cafile="ca.pem")}
     if "cafile" in tls:
         tls |= {"crlfile": "one.crl", "login": "either"}
+    is_insecure = choices.chance(0.4)
+    address = {"port": "${P0}", **choices.some(0.5 if is_insecure else 0, bind=NETWORK)}
     return {
+        "insecure": is_insecure,
         "storage": {"journal_file_bytes": "1MiB", "reserve_bytes": "0B", **storage},
         "reload": {"watch": watch},
         "listeners": {
             OPERATOR: {"port": "${OPERATOR}", "auth": {"anonymous": True}},
-            "a": {"port": "${P0}", **choices.some(0.6, tls=tls)},
+            "a": address | choices.some(0.6, tls=tls),
         },
-        "auth": {"anonymous": True, "password_file": "one.passwd"},
+        "auth": {"anonymous": True, "password_file": "one.passwd", **choices.some(0.4, plugins=_plugins(choices))},
         "topics": [{"topic": "out/#", "log": "out"}],
         **choices.some(0.3, http={"port": "${P3}"}),
     }
+
+
+def first_drop_in(choices):
+    """Return a drop-in without which more clients get in, or may do more."""
+    return {"auth": choices.pick([{"anonymous": False}, {"acl": _rules(choices)}])}
 
 
 # Values
@@ -71,7 +83,7 @@ def _listener(choices):
     if choices.chance(0.2):
         address = {"socket": "${S0}", **choices.some(0.3, socket_access="owner")}
     else:
-        address = {"port": f"${{{choices.pick(PORTS)}}}", **choices.some(0.3, bind="localhost")}
+        address = {"port": f"${{{choices.pick(PORTS)}}}", **choices.some(0.3, bind=choices.pick(_HOSTS))}
     rare = choices.some(
         0.2,
         websocket="/mqtt",
@@ -85,6 +97,10 @@ def _listener(choices):
 
 def _token(choices):
     return {"file": choices.file("token")}
+
+
+def _plugins(choices):
+    return {PLUGIN: {"user": PLUGIN_USER, "secret_key": choices.pick([*TOKENS, "${SECRET}", _token(choices)])}}
 
 
 def _http(choices):
@@ -179,6 +195,19 @@ def _change_auth(tree, choices):
     return _set("auth.password_file", lambda choices: choices.file("passwd"), tree, choices)
 
 
+def _change_insecure(tree, choices):
+    """Add or remove the key. The same edit may move a listener, which then waits for a restart."""
+    name = _some_listener(tree, choices)
+    listener = tree["listeners"][name] if name and choices.chance(0.6) else {}
+    if tree.pop("insecure", False):
+        listener.pop("bind", None)
+        return f"remove insecure; listeners.{name} = {json.dumps(listener)}"
+    tree["insecure"] = True
+    if "port" in listener:
+        listener["bind"] = NETWORK
+    return f"insecure = true; listeners.{name} = {json.dumps(listener)}"
+
+
 def _change_storage(tree, choices):
     size = tree.setdefault("storage", {})["cache_bytes"] = choices.pick(["8MiB", "16MiB"])
     return f"storage.cache_bytes = {size}"
@@ -209,6 +238,8 @@ EDITED = {
     "http.tls": Edited(_sets("http.tls", lambda choices: {"certfile": choices.file("pem")}), "certificate"),
     "auth": Edited(_change_auth, "login", weight=2),
     "auth.acl": Edited(_sets("auth.acl", _rules), "permissions", weight=2),
+    "auth.plugins": Edited(_sets("auth.plugins", _plugins), "secret", weight=3),
+    "insecure": Edited(_change_insecure, "setting", weight=3),
     "limits": Edited(_sets("limits", _limits), "login"),
     "reload": Edited(_sets("reload.watch", _one_of("0s", WATCH, WATCH, "1h")), "setting"),
     "memory_budget": Edited(_sets("memory_budget", _one_of("64MiB", "128MiB")), "setting"),
@@ -232,7 +263,6 @@ _FORWARDERS = _EXAMPLES + "test_an_edited_bridge_or_sink_starts_again_with_the_n
 # The test that reloads each other section, relative to tests/.
 COVERED_ELSEWHERE = {
     "data_dir": _EXAMPLES + "test_another_data_directory_waits_for_a_restart",
-    "insecure": _PROXY,
     "logging": _EXAMPLES + "test_a_reload_changes_the_format_of_the_log",
     "listeners.proxy": _PROXY,
     "listeners.psk": "server/test_preshared_keys.py::test_a_reload_ends_the_connections_whose_key_was_removed_or_changed",

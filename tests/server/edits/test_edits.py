@@ -24,6 +24,7 @@ def test_a_reloaded_broker_behaves_like_a_fresh_one(seed):
 
 def test_each_section_has_an_edit_or_names_its_test():
     inner = [f"{key}.{name}" for key, section in ConfigFile.subsections().items() for name in section.subsections()]
+    inner.append("auth.plugins")  # each plugin defines its own keys, so the schema has no section
     assert sorted([*EDITED, *COVERED_ELSEWHERE]) == sorted([*ConfigFile.model_fields, *inner])
 
 
