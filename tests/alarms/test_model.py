@@ -15,6 +15,7 @@ from highway.foundations import turns
 from highway.history.last_value_cache import LastValueCache
 from highway.storage_access.callbacks import result_of
 from tests.alarms.cold_store import WatchedSite, cold, shown
+from tests.alarms.corrections import Corrections
 from tests.alarms.fleet import FIELDS, Fleet, as_in_the_model
 from tests.alarms.model import MINUTE, NEVER, SECOND, YEAR
 from tests.alarms.nights import SETTLE_S, Gateway, after, doors
@@ -367,6 +368,15 @@ def test_alarms_and_pages_are_those_of_the_model(site, campaign, seed, monkeypat
         step()
     run.compare_alarms()
     assert sum(map(len, run.got.values())) > 5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(12))
+def test_after_corrections_the_open_alarms_are_those_of_the_last_values(site, seed):
+    run = Corrections(site, random.Random(seed))
+    for step in run.chance.choices(list(run.weights), list(run.weights.values()), k=run.STEPS):
+        step()
+    run.compare_alarms()
 
 
 def test_a_crash_soon_after_a_start_keeps_the_outage_before_it(site):
