@@ -12,6 +12,7 @@ from highway.storage.segment.segment import Segment
 from tests.storage.damaged_copies import LOG, ONE_SEGMENT, SENT, assert_whole, filled, segments, spoil
 from tests.storage.harness import DIRECTORY, SMALL, StorageHarness
 from tests.storage.simulated_filesystem import Crash, Failure
+from tests.storage.wear import Owner
 
 OTHER = replace(LOG, name="b")
 
@@ -129,3 +130,38 @@ def test_a_log_waits_for_its_unmounted_disk():
     harness.close()
     harness.reopen()
     assert harness.contents("a") == sent
+
+
+def preview(harness, *settings, **options):
+    answers = []
+    harness.storage.plan_retention(settings, answers.append, only_new=True, **options)
+    harness.settle()
+    return answers[0]
+
+
+def test_only_a_lower_limit_of_a_log_that_can_not_be_opened_has_no_preview(monkeypatch):
+    limited = replace(LOG, retention_bytes=1 << 20, retention_ms=3_600_000)
+    harness = filled(limited)
+    harness.close()
+    forbid(harness, monkeypatch)
+    harness.open([limited, OTHER])
+    for lower in replace(limited, retention_bytes=1000), replace(limited, retention_ms=1000):
+        assert "log a is stopped" in str(preview(harness, lower))
+    assert preview(harness, LOG, replace(OTHER, retention_bytes=1000)) == {}
+    assert preview(harness, limited, max_bytes=1 << 30) == {}
+
+
+def test_a_log_that_can_not_write_may_get_a_lower_limit_and_deletes_only_what_was_announced():
+    harness = filled()
+    harness.filesystem.wear_of(segments(harness)[0].parent).owner = Owner.OTHER_READABLE
+    for _ in range(2):  # the first append still goes to the open segment
+        harness.append("a", *[bytes(100)] * 10)
+        harness.settle()
+    harness.advance(1)
+    assert harness.log("a").fault is not None
+    lower = replace(LOG, retention_bytes=3000)
+    announced = preview(harness, lower)["a"].to_offset
+    harness.storage.change_logs([lower])
+    harness.filesystem.end_wear()
+    harness.advance(300, step=5)
+    assert 0 < harness.log("a").log_start_offset <= announced
