@@ -11,13 +11,14 @@ from highway.storage.backup.backup import create_backup
 from highway.storage.backup.restore import restore_backup
 from highway.storage.checking import verification
 from highway.storage.checking.offline_erasure import erase_records, erasing
+from highway.storage.segment.segment import SEGMENT_SUFFIX, segment_path
 from tests.storage.harness import DIRECTORY, ROOT
 from tests.storage.simulated_filesystem import Crash, Failure, PowerCut
 
 from . import advice
 from .faults import CABLES
 from .invariants import LIMIT_BYTES, BrokenError, check_contents, check_refusal, kept_bytes, require
-from .kinds import LAYOUT
+from .kinds import LAYOUT, LOG_DIRECTORY
 from .ledger import SHARED_TOPICS, topic_of
 from .site import LOG_A, ROUND_S, SETTINGS, Site
 
@@ -61,7 +62,7 @@ def _exceed_limit(site):
         site.wait(1)
 
 
-def reload(site):
+def reload(site, *, restarts=False):
     """Lower a limit, as `highway reload` does. Without `--allow-trim`, that must delete nothing, not even later."""
     site.start()
     site.harness.advance(2 * _HOUR_S, step=2 * _HOUR_S)
@@ -78,11 +79,29 @@ def reload(site):
     site.reload(lower)
     if site.damage.passes:
         site.fs.end_wear()
+    if restarts:
+        site.stop(clean=True)
+        announced = _end_of_missing(site, announced)
     site.wait(5)
     deleted = {payload for offset, payload in site.ledger.records["a"].items() if offset < announced}
     site.ledger.deletable |= deleted
     require(site.harness.log("a").log_start_offset <= announced, "told", "a reload deletes more than it has announced")
     site.reload(LOG_A)
+
+
+def _end_of_missing(site, offset):
+    """Skip the records of a missing segment. After a start, deleting the segment before it passes these offsets too."""
+    damage = site.damage
+    if offset and damage.fault == "missing" and damage.path == segment_path(LOG_DIRECTORY, offset):
+        later = [int(path.stem) for path in site.fs.files(LOG_DIRECTORY) if path.suffix == SEGMENT_SUFFIX]
+        return min((base for base in later if base > offset), default=offset)
+    return offset
+
+
+def stopped_reload(site):
+    """Lower the limit of a log that the fault may have stopped, and then restart, as such a log's advice says."""
+    site.publish(3)
+    reload(site, restarts=True)
 
 
 def compaction(site):
@@ -224,17 +243,18 @@ def erasure(site):
 def _erase(site):
     """Erase a topic, following the advice of each refusal. Return the damaged files."""
     for _ in range(3):
-        site.stop()
+        site.stop(mounts=False)
         try:
             with erasing(LAYOUT, site.fs) as storage:
                 site.lost_states.append(storage.report.lost_state)
                 return erase_records(storage, site.fs, _OneTopic(), list, lambda *_: nullcontext(lambda _: None))
         except StorageError as error:
             check_refusal(site.damage, error, "erasure")
-            site.stop()
+            site.stop(mounts=False)
             advice.follow(site, error)
     raise BrokenError("advice: three erasures fail, although the advice was followed")
 
 
-_ALL = (start, power_cut, retention, reload, compaction, scrub, backup, verify, slow_verify, repair, restore, erasure)
-ACTIONS = {action.__name__.replace("_", "-"): action for action in _ALL}
+_OF_BROKER = (start, power_cut, retention, reload, stopped_reload, compaction, scrub)
+_OF_COMMANDS = (backup, verify, slow_verify, repair, restore, erasure)
+ACTIONS = {action.__name__.replace("_", "-"): action for action in (*_OF_BROKER, *_OF_COMMANDS)}

@@ -14,7 +14,7 @@ from .ledger import number_of
 
 CABLES = ("loose-cable", "broken-cable", "one-error")
 OWNERS = {"closed": Owner.OTHER, "write-protected": Owner.OTHER_READABLE}
-LASTING = ("missing", "empty", "cut", "zeroed", "bad-sector", "copied")
+LASTING = ("missing", "empty", "cut", "zeroed", "bad-sector", "copied", "copied-over")
 PASSING = ("recovering-sector", *CABLES, *OWNERS, "unmounted")
 
 _TAIL_MARKS = 12  # the marks of the records that may still wait in memory
@@ -43,6 +43,8 @@ class Damage:
 def is_possible(kind, fault, moment):
     if fault == "copied":
         return (kind.name, moment) == ("data-directory", "running")
+    if fault == "copied-over":
+        return kind.name == "data-directory" and moment in ("stopped", "killed", "restored")
     if fault == "unmounted":
         return kind.name in ("log-directory", "logs-directory")
     if fault == "missing":
@@ -59,13 +61,22 @@ def spoil(site, kind, fault, path):
     if fault == "missing":
         fs.remove_tree(path)
     elif fault == "unmounted":
-        fs.unmount(path, is_link=kind.name == "log-directory")
+        # A running broker doesn't wait for a disk that is mounted at the log's own directory.
+        fs.unmount(path, is_link=kind.name == "log-directory" and (site.is_running or rng.random() < 0.5))
     elif fault == "copied":
         _replace_by_copy(site)
-    elif fault in OWNERS:
+    elif fault == "copied-over":
+        _copy_over_newer_data(site)
+    else:
+        wear_out(fs, fault, path, rng, is_directory=kind.is_directory)
+
+
+def wear_out(fs, fault, path, rng, *, is_directory):
+    """Give a path a wrong owner, a bad cable or bad bytes. `fs` is the simulated disk, or `WornFiles`."""
+    if fault in OWNERS:
         fs.wear_of(path).owner = OWNERS[fault]
     elif fault in CABLES:
-        fs.wear_of(path).cable = _cable(fault, rng, 400 if kind.is_directory else 12)
+        fs.wear_of(path).cable = _cable(fault, rng, 400 if is_directory else 12)
     else:
         _spoil_bytes(fs, fault, path, rng)
 
@@ -109,6 +120,24 @@ def _replace_by_copy(site):
     site.stop(clean=False)
     site.ledger.promise_only(promised)
     site.fs.remove_tree(DIRECTORY)
+    _write_copies(site, copies)
+
+
+def _copy_over_newer_data(site):
+    """Save the directory, let the broker work, and go back with `cp -a saved/. data/`, which leaves the newer files."""
+    promised = site.ledger.copy()
+    saved = {path: site.fs.content(path) for path in site.fs.files(DIRECTORY)}
+    for _ in range(site.rng.randint(1, 2)):
+        site.publish(site.rng.randint(1, 6))
+        # Log `a` gets new segments, which outlast the copy. Log `b` only grows its active one, which the copy replaces.
+        site.harness.storage.put([site.position_put("b")])
+        site.stop()
+    site.ledger.promise_only(promised)
+    _write_copies(site, saved)
+    site.damage.content = b""  # the copy is whole, so nothing of it may be lost
+
+
+def _write_copies(site, copies):
     for path, content in copies.items():
         for directory in reversed(path.parents):
             if ROOT in directory.parents:

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
+from highway.storage.backup.manifest import MANIFEST
 from highway.storage.checkpoint.checkpoint import parse_checkpoint
 from highway.storage.checkpoint.snapshot import COPY_SUFFIX, SNAPSHOT_SUFFIX
 from highway.storage.disk.hint_files import HINT
@@ -91,6 +92,7 @@ _ROWS = (
     Kind("index", _files(LOG_DIRECTORY, INDEX_SUFFIX)),
     Kind("hint", _files(LOG_DIRECTORY, HINT)),
     Kind("quarantined", _files(LAYOUT.quarantine, "")),
+    Kind("MANIFEST", lambda _: [DIRECTORY / MANIFEST]),  # only a backup has it
     Kind("log-directory", _only(LOG_DIRECTORY), is_directory=True, is_appended_to=True),
     Kind("logs-directory", _only(LAYOUT.logs), is_directory=True, is_appended_to=True, has_both_logs=True),
     Kind("journal-directory", _only(LAYOUT.journal), is_directory=True, **_JOURNAL),

@@ -12,7 +12,7 @@ import random
 import sys
 import traceback
 from contextlib import contextmanager
-from functools import lru_cache
+from functools import cache, lru_cache
 from logging.handlers import BufferingHandler
 from typing import NamedTuple
 from unittest.mock import patch
@@ -33,13 +33,20 @@ from .faults import LASTING, PASSING, is_possible, spoil
 from .invariants import BrokenError, check_contents, require
 from .kinds import KINDS, LAYOUT
 from .ledger import Ledger
+from .nights import NIGHTS
+from .restores import restore_worn
 from .site import SETTINGS, Site
 
 MOMENTS = ("running", "stopped", "killed", "restored")
+IN_BACKUP = "in-backup"  # stands in the place of a moment: the bad file is in a backup of the killed broker
+_BACKUP_ACTIONS = {"restore": restore_worn, **NIGHTS}
 # The storage's README states each limit. A row has words that exclude a combination together.
 EXCLUDED = (
-    ("unmounted", "stopped,killed,restored"),  # a start can't tell a disk that isn't mounted from a deleted directory
+    # A start can't tell a disk that isn't mounted from a deleted directory.
+    ("unmounted", "stopped,killed,restored", ",".join(ACTIONS.keys() - {"erasure"})),
     ("young-segment", "running", "verify"),  # a verification reads these records from the journal
+    # Rotation can't free the space of a folder that it can't list.
+    ("rotate-full", "log-directory,logs-directory,journal-directory", "closed,loose-cable,broken-cable,one-error"),
 )
 _SHOWN = 10  # failures in the report of one seed
 
@@ -52,9 +59,18 @@ class Combination(NamedTuple):
 
     @property
     def exists(self):
-        # Once it runs, a restored broker is like any other.
-        is_repeated = self.moment == "restored" and self.action not in ("start", "power-cut", "backup", "repair")
-        return is_possible(KINDS[self.kind], self.fault, self.moment) and not is_repeated
+        kind = KINDS[self.kind]
+        if not is_possible(kind, self.fault, self.moment):
+            return False
+        if self.moment == IN_BACKUP:
+            return self.action in _BACKUP_ACTIONS and self.fault != "unmounted"
+        if self.kind == "MANIFEST" or self.action not in ACTIONS:
+            return False
+        if self.moment == "restored":  # once it runs, a restored broker is like any other
+            is_unmounted_erasure = (self.fault, self.action) == ("unmounted", "erasure")
+            return self.action in ("start", "power-cut", "backup", "repair") or is_unmounted_erasure
+        can_stop_log = "segment" in self.kind or self.kind in ("index", "log-directory", "logs-directory")
+        return can_stop_log or self.action != "stopped-reload"
 
     def has(self, words):
         return all(set(word.split(",")) & set(self) for word in words)
@@ -65,11 +81,13 @@ class Combination(NamedTuple):
 
 def combinations(words=()):
     """Return the possible combinations that have all `words`, without the excluded ones."""
-    return [
-        one
-        for one in itertools.starmap(Combination, itertools.product(KINDS, LASTING + PASSING, MOMENTS, ACTIONS))
-        if one.exists and one.has(words) and not any(map(one.has, EXCLUDED))
-    ]
+    return [one for one in _all_combinations() if one.has(words)]
+
+
+@cache
+def _all_combinations():
+    rows = itertools.product(KINDS, LASTING + PASSING, (*MOMENTS, IN_BACKUP), ACTIONS | _BACKUP_ACTIONS)
+    return [one for one in itertools.starmap(Combination, rows) if one.exists and not any(map(one.has, EXCLUDED))]
 
 
 @lru_cache(2)
@@ -120,7 +138,7 @@ def site_before(seed, one):
         if one.action == "restore" or one.kind == "FORMAT":
             create_backup(DIRECTORY, OLD_BACKUP, link=False, filesystem=site.fs)
     else:
-        site = _continued(_at_rest(seed, one.moment), seed, settings)
+        site = _continued(_at_rest(seed, "killed" if one.moment == IN_BACKUP else one.moment), seed, settings)
     if one.kind == "POISON" and one.moment == "killed":
         create_poison(site.fs, LAYOUT.poison, "a sync has failed")
     site.rng = random.Random(f"{seed} {one}")
@@ -162,6 +180,23 @@ def _logged_errors():
         logger.setLevel(level)
 
 
+def _paths_for(site, one):
+    """Return the paths of the data directory that can go bad, or whose copies in the backup can."""
+    paths = KINDS[one.kind].find(site)
+    if one.moment != IN_BACKUP:
+        return paths
+    return [path for path in paths if site.fs.exists(OLD_BACKUP / path.relative_to(DIRECTORY))]
+
+
+def _act(site, one, path):
+    """Spoil a path, and run the action. Return a text that is a fault if anything is lost."""
+    kind = KINDS[one.kind]
+    if one.moment == IN_BACKUP:
+        return _BACKUP_ACTIONS[one.action](site, kind, one.fault, path.relative_to(DIRECTORY))
+    spoil(site, kind, one.fault, path)
+    return ACTIONS[one.action](site)
+
+
 def run(seed, one):
     """Run one combination. Return what is broken, "" if all invariants hold, or None if there is no such file."""
     with (
@@ -170,13 +205,13 @@ def run(seed, one):
         patch.object(directory_view, "_PAUSE_S", 0),
     ):
         site = site_before(seed, one)
-        paths = KINDS[one.kind].find(site)
+        paths = _paths_for(site, one)
         if not paths:
             return None
         try:
-            spoil(site, KINDS[one.kind], one.fault, site.rng.choice(paths))
-            if_lost = ACTIONS[one.action](site)
-            require(not (_finish(site, errors) and if_lost), "told", if_lost)
+            if_lost = _act(site, one, site.rng.choice(paths))
+            if one.action not in NIGHTS:  # these leave the site alone
+                require(not (_finish(site, errors) and if_lost), "told", if_lost)
         except BrokenError as error:
             return str(error)
         except Exception as error:  # noqa: BLE001 - a command would end with a traceback

@@ -21,7 +21,7 @@ SETTINGS = replace(SMALL, reaper_interval_ms=ROUND_S * 1000, scrub_rate=0, check
 _SMALL_LOG = {"retention_ms": None, "segment_bytes": 9000, "flush_bytes": 2000, "compression": "none"}
 LOG_A = LogSettings("a", Durability.SAFE, retention_bytes=LIMIT_BYTES, **_SMALL_LOG)
 LOG_B = LogSettings("b", Durability.BALANCED, **_SMALL_LOG)
-_POSITION = b"position"  # that of a subscriber which has read all of log `a`
+_POSITIONS = {"a": b"position", "b": b"position-b"}  # the keys of subscribers which have read all of a log
 
 
 class Site:
@@ -48,10 +48,9 @@ class Site:
         storage.exchange_hints(lambda: {"a": b"backlogs"})
         self.lost_states.append(storage.report.lost_state)
         self.is_running = True
-        position = int(storage.meta.get(_POSITION) or 0)
-        require(
-            storage.logs["a"].log_end_offset >= position, "told", "new records get offsets that a reader has passed"
-        )
+        for name, key in _POSITIONS.items():
+            is_ahead = storage.logs[name].log_end_offset >= int(storage.meta.get(key) or 0)
+            require(is_ahead, "told", "new records get offsets that a reader has passed")
 
     def start(self):
         """Start the broker unless it runs, and follow the advice of each refusal."""
@@ -66,8 +65,8 @@ class Site:
                 advice.follow(self, error)
         require(self.is_running, "advice", "three starts fail, although the advice was followed")
 
-    def stop(self, *, clean=None):
-        """Stop or kill the broker; by default, the seed chooses."""
+    def stop(self, *, clean=None, mounts=True):
+        """Stop or kill the broker; by default, the seed chooses. With `mounts`, a disk that is away returns."""
         if self.is_running and (self.rng.random() < 0.5 if clean is None else clean):
             self.harness.close()
         self.harness.kill()
@@ -75,7 +74,7 @@ class Site:
         if (damage := self.damage) is not None:
             marks = damage.later_marks
             damage.later_marks = range(marks.start, min(marks.stop, self.ledger.count + 1))
-            if damage.fault == "unmounted":  # see `EXCLUDED`
+            if mounts and damage.fault == "unmounted":  # see `EXCLUDED`
                 self.fs.end_wear()
 
     def reload(self, settings):
@@ -103,12 +102,15 @@ class Site:
                 require(may_refuse, "working", f"the other log refuses: {error}")
         key, value = b"key/%d" % (ledger.count % 7), ledger.next_mark()
         with suppress(StorageError):
-            harness.storage.put([(key, value), (_POSITION, b"%d" % harness.log("a").log_end_offset)])
+            harness.storage.put([(key, value), self.position_put("a")])
             if harness.reached(Durability.SAFE) == [None]:
                 ledger.keys[key] = value
                 for name, offset, payload in sent:
                     require(offset not in ledger.records[name], "told", f"offset {offset} of log {name} is used again")
                     ledger.records[name][offset] = payload
+
+    def position_put(self, name):
+        return _POSITIONS[name], b"%d" % self.harness.log(name).log_end_offset
 
     def wait(self, rounds):
         """Let some rounds of retention pass, each with its maintenance and scrub."""

@@ -10,7 +10,7 @@ from tests.harness.depth import seeds
 from . import matrix
 from .kinds import KINDS, LAYOUT, LOG_DIRECTORY
 
-# The seed and the combinations that show a repaired fault. `make mutations` reverts each repair.
+# The seed and the combinations that show a repaired fault. `make mutations` reverts the engine's repairs.
 REPAIRED = {
     "unreadable checkpoint": "1 newer-checkpoint bad-sector,recovering-sector start",
     "closed checkpoint": "1 newer-checkpoint closed start",
@@ -32,6 +32,15 @@ REPAIRED = {
     "compaction": "1 sealed-segment bad-sector compaction",
     "erasure": "1 active-segment,spare-journal cut,broken-cable erasure",
     "missing logs directory": "1 logs-directory missing start",
+    "copy over newer data": "1 copied-over start,backup,repair",
+    "reload of a stopped log": "1 active-segment closed stopped-reload",
+    "reload of an unwritten tail": "17990575880000 active-segment,log-directory write-protected reload",
+    "reload of an unwritten tail with a broken cable": "17990575880000 logs-directory broken-cable reload",
+    "erasure without the disk": "1 unmounted erasure",
+    "unreadable backup": "1 in-backup FORMAT,FLOORS,sealed-segment bad-sector,recovering-sector restore",
+    "rotation with a read error": "1 sealed-segment recovering-sector,closed rotate-damaged",
+    "rotation with a closed folder": "1 log-directory closed rotate",
+    "rotation on a full disk": "1 sealed-segment,newer-checkpoint bad-sector rotate-full",
 }
 
 
