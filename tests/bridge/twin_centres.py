@@ -1,21 +1,39 @@
 """The central brokers of the twin simulation, and the differences between them that the manual states."""
 
 import atexit
+import json
 import tempfile
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
+from urllib.request import ProxyHandler, build_opener
 
 from highway import Broker
 from tests.bridge import peers, rabbitmq
-from tests.harness.broker_process import SMALL_FILES, free_port
+from tests.harness.broker_process import SMALL_FILES, free_port, wait_until
 from tests.harness.mosquitto import mosquitto_listener
 
 # With its default window of 20, mosquitto 2.0.11 drops or holds back queued QoS 0 messages, also for the twin.
 QUEUES_QOS_0 = ["queue_qos0_messages true", "max_inflight_messages 1000"]
 
 _shared = ExitStack()
+
+
+class Ports(NamedTuple):
+    mqtt: int
+    monitoring: int = 0  # of nats-server
+
+    def wait_until_gone(self, client_id):
+        """Wait until nats-server has noticed the end of a connection. What it sends in vain waits for `ack_wait`."""
+
+        def is_gone():
+            url = f"http://127.0.0.1:{self.monitoring}/connz?mqtt_client={client_id}"
+            with build_opener(ProxyHandler({})).open(url) as answer:
+                return not json.load(answer)["connections"]
+
+        if self.monitoring:
+            wait_until(is_gone)
 
 
 class Centre(NamedTuple):
@@ -73,18 +91,19 @@ class Centre(NamedTuple):
 
     @contextmanager
     def running(self, folder, chance):
-        """Yield the port. RabbitMQ is shared, so it may have the sessions and retained messages of an earlier seed."""
+        """Yield its `Ports`. RabbitMQ is shared, so it may have the sessions and retained messages of an earlier seed."""
         if self.make == "highway":
             with Broker({"storage": SMALL_FILES}, data_dir=folder / "centre") as broker:
-                yield broker.port
+                yield Ports(broker.port)
         elif self.make == "mosquitto":
             with mosquitto_listener(folder, *chance.choice([QUEUES_QOS_0, []])) as port:
-                yield port
+                yield Ports(port)
         elif self.make == "nats-server":
-            with peers.running(self.make, folder, port := free_port()):
-                yield port
+            ports = Ports(free_port(), free_port())
+            with peers.running(self.make, folder, ports.mqtt, f'http: "127.0.0.1:{ports.monitoring}"'):
+                yield ports
         else:
-            yield _rabbitmq_port()
+            yield Ports(_rabbitmq_port())
 
 
 CENTRES = [
