@@ -94,6 +94,14 @@ def skip_gaps(gaps: Sequence[Gap], offset: int) -> int:
     return offset
 
 
+def last_outside_gaps(gaps: Sequence[Gap], end: int) -> int:
+    """Return the last offset below `end` that isn't in a gap, or -1."""
+    offset = end - 1
+    while (gap := find_gap(gaps, offset)) is not None:
+        offset = gap.from_offset - 1
+    return offset
+
+
 def pass_gaps(gaps: Sequence[Gap], start: int) -> list[Gap]:
     """Return the gaps of a log whose start has moved to `start`.
 

@@ -1,8 +1,11 @@
 """A site as its operator handles it, on a single broker or on a cluster of two nodes."""
 
 from contextlib import ExitStack
+from functools import partial
 from itertools import count
+from unittest import mock
 
+from highway.cli.console.terminal import say
 from tests.harness.access import SiteBroker
 from tests.harness.commands import highway
 from tests.jetstream.processes import storage_of
@@ -16,6 +19,12 @@ def succeed(*words):
     ran = highway(*words)
     assert ran.code == 0, ran.err
     return ran.out.decode().splitlines()
+
+
+def export_with_remarks(node, file, source, *options):
+    """Export with --json, in the format of the file's suffix. Also print the remarks that --json leaves out."""
+    with mock.patch("highway.cli.commands.export.remark", partial(say, err=True)):
+        return highway("export", file.suffix[1:], source, *options, "-o", file, "--json", "-c", node.config)
 
 
 class Site(ExitStack):
@@ -49,7 +58,7 @@ class Site(ExitStack):
 
     def stop(self):
         for node in self.nodes:
-            assert node.stop() == 0
+            assert node.process is None or node.stop() == 0
 
     def run(self, *words):
         return succeed(*words, "-c", self.nodes[0].config)
@@ -64,9 +73,15 @@ class Site(ExitStack):
         if self.is_cluster:
             self.nodes = [self._new_node() for _ in self.nodes]
 
-    def back_up_and_restore(self):
+    def back_up(self):
         backup = next(self._directories)
         self.run("backup", "create", backup)
+        return backup
+
+    def back_up_and_restore(self):
+        self.restore(self.back_up())
+
+    def restore(self, backup):
         self.stop()
         self._use_new_machines(is_cluster=self.is_cluster)
         self.run("backup", "restore", backup)

@@ -7,9 +7,11 @@ import pytest
 
 from highway.broker.logs.feed import gaps_between
 from highway.cli.console.output import progress
+from highway.errors import OffsetGapError
 from highway.importing.migration.logs import copy_logs
 from highway.jetstream.link import Link
-from highway.storage import RETENTION, SKIPPED, UNCLEAN_STOP
+from highway.storage import CORRUPTION, RETENTION, SKIPPED, UNCLEAN_STOP, Gap
+from highway.storage.gaps import UnusedOffsets
 from highway.storage_access.callbacks import result_of
 from tests.jetstream.harness import JetStreamHarness
 
@@ -111,3 +113,44 @@ def test_a_read_decodes_a_bounded_number_of_records(new_node, monkeypatch):
         node.store("a", *[b"1"] * 10)
     assert node.load("a", 0).count == 30
     assert [offset for offset, *_ in node.records("a")] == list(range(90))
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "reason", "copied_reason"),
+    [
+        (Gap, UNCLEAN_STOP, UNCLEAN_STOP),
+        (Gap, RETENTION, RETENTION),
+        (Gap, SKIPPED, SKIPPED),
+        (UnusedOffsets, UNCLEAN_STOP, SKIPPED),  # the checkpoint would turn it into a possible loss
+        (Gap, CORRUPTION, SKIPPED),  # no command could repair it
+    ],
+)
+def test_a_copy_keeps_the_reason_of_a_gap_unless_a_cluster_would_misreport_it(
+    new_node, kind, reason, copied_reason, is_last
+):
+    old, new = new_node(), new_node()
+    old.store("a", b"0")
+    old.log("a").skip_to(500)
+    old.settle()
+    old.log("a").adopt_gap(kind(1, 500, reason, 1))
+    if not is_last:
+        old.store("a", b"500")
+    copying = new.loop.create_task(copy_logs(old.storage, new.storage, progress, {}))
+    new.run_until(lambda: old.run(0.001) or copying.done())  # the source's event loop answers the reads
+    copying.result()
+    assert_gaps_also_after_a_restart(new, [(1, 500, copied_reason)])
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+def test_a_fetch_in_a_gap_names_the_reason_and_is_no_failed_read(new_node, is_last):
+    node = new_node()
+    node.store("a", b"0")
+    node.log("a").skip_to(500)
+    node.settle()
+    if not is_last:
+        node.store("a", b"500")
+    refusal = node.fetch("a", 7)
+    assert isinstance(refusal, OffsetGapError)
+    assert "nothing was lost" in refusal.meaning
+    assert node.log("a").read_error is None

@@ -21,7 +21,7 @@ from highway.storage import Engine
 from .checks import check_settings, check_target, check_topic_logs
 from .engines import in_directory, open_cluster, open_to_read, open_to_write, put
 from .identity import was_clock_set
-from .logs import Show, copy_logs, has_holes
+from .logs import Show, copy_logs, floor_before, has_holes
 from .state import copy_state, site_state
 from .verification import Moved, compare
 
@@ -80,8 +80,8 @@ async def _warn_of_changes(old: Engine, warn: Callable[[str], None]) -> None:
 async def snapshot(cluster: Settings, directory: Path, show: Show, starts: Mapping[str, int] | None = None) -> None:
     """Copy a cluster, whose nodes may be running, to a new data directory. Raises StorageError.
 
-    `starts` maps log names to start offsets. If it is given, only those parts of those logs are copied, along with the
-    payload descriptions but no other state.
+    `starts` maps log names to start offsets. If it is given, only those logs are copied, each from its last message
+    before that offset, along with the payload descriptions but no other state.
     """
     target = in_directory(cluster, directory)
     async with (
@@ -92,9 +92,11 @@ async def snapshot(cluster: Settings, directory: Path, show: Show, starts: Mappi
             await copy_logs(old, new, show, {})
             await copy_state(site_state(cluster, old, name_of(target, new)), new)
         else:
-            await copy_logs(
-                old, new, show, {name: starts.get(name, log.high_watermark) for name, log in old.logs.items()}
-            )
+            floors = {
+                name: floor_before(log, starts[name]) if name in starts else log.high_watermark
+                for name, log in old.logs.items()
+            }
+            await copy_logs(old, new, show, floors)
             await put(new, list(old.meta.items(DESCRIPTION)))
 
 
