@@ -132,6 +132,7 @@ class Corrections:
             self.compare_alarms: 25,
         }
         site.kill(self.keys.entry())
+        self._publish(WILLS, {})  # a new rule doesn't search a topic that has had only wills
 
     def _publish(self, topic, values, *, is_will=False):
         self.site.harness.advance(1)

@@ -251,3 +251,22 @@ def test_a_search_that_stops_in_a_backlog_is_incomplete_until_a_live_reading_com
     assert not is_complete()
     report(site, 0, "cold/1", temp=36)
     assert is_complete()
+
+
+def test_a_door_whose_clock_has_stopped_at_an_old_date_needs_no_ten_minutes(site):
+    site.reload(doors({"for": "0s"}, time_field="at"))
+    stopped_ms = site.now_ms() - YEAR
+    for time_ms, value in (site.now_ms(), "closed"), (stopped_ms, "closed"), (stopped_ms, "open"):
+        site.send("door/1", {"at": time_ms, "value": value})
+        site.harness.advance(2)
+    assert site.changes() == OPEN
+
+
+def test_older_readings_of_two_uploaded_lists_show_no_clock_reset(site):
+    site.reload(cold(above=5) | {"readings": "all"})
+    site.send("cold/1", {"at": site.now_ms(), "temp": 1})
+    for age_ms in 120 * MINUTE, 180 * MINUTE:
+        time_ms = site.now_ms() - age_ms
+        site.send("cold/1", {"all": [{"at": time_ms, "temp": 9}, {"at": time_ms + MINUTE, "battery": 3}]})
+        site.harness.advance(900)
+    assert site.changes() == []

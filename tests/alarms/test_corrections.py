@@ -65,13 +65,16 @@ def test_a_corrected_path_finds_its_value_in_another_message(site, order):
     assert changes_after(site, 1) == [("ok", 50)]
 
 
-def test_a_path_that_is_corrected_at_once_misses_no_change(site):
-    site.reload(tanks())
+@pytest.mark.parametrize(
+    ("wrong", "alarm"), [({"path": "levle"}, {}), ({"valid": [0, 15]}, {"missing_after": "never"})]
+)
+def test_an_edit_that_is_taken_back_at_once_misses_no_change(site, wrong, alarm):
+    site.reload(tanks(alarm=alarm))
     report(site, {"level": 120})
     assert changes_after(site, 1) == [("above", 120)]
-    site.reload(tanks({"path": "levle"}))
+    site.reload(tanks(wrong, alarm))
     report(site, {"level": 50})
-    site.reload(tanks())
+    site.reload(tanks(alarm=alarm))
     assert changes_after(site, 1) == [("ok", 50)]
 
 
@@ -130,6 +133,14 @@ def test_an_edit_of_readings_ends_the_missing_of_a_field_that_took_the_list_for_
     report(site, {"level": [{"level": 50}]})
     assert changes_after(site, 70) == MISSING
     site.reload(tanks(readings="level"))
+    assert changes_after(site, 1) == [("ok", 50)]
+
+
+def test_an_edit_of_readings_finds_the_first_value_after_an_invalid_one(site):
+    site.reload(tanks())
+    report(site, {"level": None}, {"all": [{"level": 50}]})
+    assert changes_after(site, 70) == MISSING
+    site.reload(tanks(readings="all"))
     assert changes_after(site, 1) == [("ok", 50)]
 
 
