@@ -86,8 +86,9 @@ def _backup_disk(site):
         yield disk
 
 
-def _damage_segment(directory):
-    path = sorted(directory.glob("logs/a-*/*.log"))[-2]
+def _damage_segment(directory, backup):
+    """Damage the oldest segment that `backup` has too. The journal may still have the records of a newer one."""
+    path = directory / min(backup.glob("logs/a-*/*.log")).relative_to(backup)
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 0xFF
     path.write_bytes(data)
@@ -115,7 +116,7 @@ def rotate_damaged(site, kind, fault, name):
     """The broker's data is damaged, so only the bad backup has some records. It outlasts a passing fault."""
     with _backup_disk(site) as disk:
         intact = disk.night(keep=1).made
-        _damage_segment(disk.data)
+        _damage_segment(disk.data, intact)
         disk.night(keep=1)
         disk.spoil(intact / name, fault)
         if is_full := site.rng.random() < 0.5:
@@ -139,7 +140,7 @@ def rotate_full(site, kind, fault, name):
         is_certain = fault not in (*CABLES, "zeroed", "write-protected") and kind.name != "index"
         other_fault = site.rng.choice(["none", "same", "damaged"]) if is_certain else "none"
         if other_fault == "damaged":
-            _damage_segment(newer)
+            _damage_segment(newer, newer)
         elif other_fault == "same":
             disk.spoil(newer / name, fault)  # as if both shared the file
         disk.spoil(older / name, fault)
