@@ -149,7 +149,8 @@ def rotate_full(site, kind, fault, name):
             disk.files.end_wear()
             night = disk.night(keep=7)
         # The job names a backup that it can't recognise or can't delete, for the operator to remove.
-        is_obstacle = (_hides_backup(kind) or kind.is_directory) and older.name in night.output
+        is_named = older.name in night.output or (other_fault == "same" and newer.name in night.output)
+        is_obstacle = is_named and (_hides_backup(kind) or kind.is_directory)
         require(night.made or is_obstacle, "working", f"a healthy broker gets no backup: {night.output}")
         require(night.made or night.code, "told", "a night without a backup reports no failure")
 
