@@ -7,7 +7,7 @@ import shutil
 import threading
 import time
 from contextlib import ExitStack, suppress
-from itertools import chain, pairwise
+from itertools import chain, count, pairwise
 
 import pytest
 
@@ -15,7 +15,7 @@ from highway import __version__
 from tests.harness import packets
 from tests.harness.access import serving
 from tests.harness.broker_process import PROGRAM, ROOT, BrokerProcess, free_port, wait_until
-from tests.harness.http import request
+from tests.harness.http import ask, request
 from tests.harness.raw_client import PUBACK, RawClient
 from tests.harness.timing import PATIENCE_S
 from tests.jetstream.processes import storage_of
@@ -28,9 +28,10 @@ MAX_OUTAGE_S = 15  # also the time after which a sensor counts as silent, and it
 COMMANDS = "plant/commands"
 TOPICS = [
     {"topic": "plant/readings/+", "log": "readings", "durability": "SAFE", "silent_after": f"{MAX_OUTAGE_S}s"},
-    {"topic": "plant/#", "log": "plant", "durability": "SAFE"},
+    {"topic": "plant/#", "log": "plant", "durability": "SAFE", "retention": "7d"},
     {"topic": "freezer", "log": "freezer", "fields": {"temp": {"alarm": {"above": -15}}}},
 ]
+_days = count(8)
 
 
 class BalancedCluster:
@@ -175,6 +176,19 @@ def restart(node, program, plant):
     plant.wait_for_service()
 
 
+def reload_at(node, cluster, plant):
+    """Raise a retention in all files, reload one node, and wait until all nodes follow."""
+    retention = f"{next(_days)}d"
+    for one in cluster.nodes:
+        settings = json.loads(one.config.read_text())
+        settings["topics"][1]["retention"] = retention
+        one.write_config(settings)
+    answer = request(node.data / "admin.sock", "/api/v1/reload", method="POST")
+    assert answer.status == 200, answer.body
+    wait_until(lambda: all(ask(one, "logs/plant")["retention"] == retention for one in cluster.nodes), every=0.1)
+    plant.wait_for_service()
+
+
 def event_in(message):
     if message.topic == "plant/wills":
         return message.payload.decode(), "will"
@@ -204,6 +218,9 @@ def test_a_rolling_upgrade_and_its_rollback_lose_nothing_and_raise_no_false_alar
             for node in cluster.nodes:
                 restart(node, program, plant)
                 assert release_of(node) == release
+                if node is cluster.nodes[0] and release == __version__:  # the nodes now have different releases
+                    reload_at(node, cluster, plant)
+                    reload_at(cluster.nodes[1], cluster, plant)
 
         # One sensor really fails. When it counts as silent, every false will or alarm would have come too.
         failing, readings = plant.sensors[0], plant.readings()
