@@ -90,6 +90,29 @@ def test_pages_and_a_new_rule_find_a_held_value_in_the_history(tmp_path, log):
         wait_until(lambda: [alarm["field"] for alarm in get(broker, "alarms")["alarms"]] == ["fuse"])
 
 
+@pytest.mark.slow
+def test_a_null_in_the_history_keeps_missing_open_after_an_edit(tmp_path):
+    def tanks(**field):
+        level = field | {"alarm": {"above": 110, "missing_after": "1s"}}
+        return [KEPT | {"only_changes": True, "fields": {"level": level}}]
+
+    def alarms():
+        return {alarm["topic"]: alarm["state"] for alarm in get(broker, "alarms")["alarms"]}
+
+    def store_in_a_block(topic, level):
+        publish_all(broker.port, topic, [json.dumps({"level": level}).encode()])
+        wait_until(lambda: not get(broker, "history", topic=topic, time_field="$commit_ms"))
+
+    with SiteBroker(tmp_path, topics=tanks(valid=[0, 100]), storage={"reaper_interval": "100ms"}) as broker:
+        store_in_a_block("meter/2", 120)  # the search reads backwards, so it reaches this value last
+        store_in_a_block("meter/1", 50)
+        store_in_a_block("meter/1", None)
+        wait_until(lambda: alarms() == {"meter/1": "missing", "meter/2": "missing"})
+        broker.reload(topics=tanks(valid=[0, 150]))
+        wait_until(lambda: alarms()["meter/2"] == "above")
+        assert alarms() == {"meter/1": "missing", "meter/2": "above"}
+
+
 def with_site(test):
     """Run a coroutine with a simulated site, whose first span has the days of three meters."""
 
