@@ -7,6 +7,7 @@ import signal
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
@@ -57,10 +58,22 @@ def job(broker, name, *words):
 def test_runs_with_a_count_print_each_waiting_message_once(highway, broker, name):
     leave_waiting(broker, name, 15)
     for first in 0, 5, 10:
-        ran = highway(*job(broker, name, "-C", "5", "-W", "5"))
+        ran = highway(*job(broker, name, "-C", "5"))
         assert (ran.code, ran.out.encode().split(), ran.err) == (0, numbers(15)[first : first + 5], "")
     with broker.client(name, clean=False) as client:
         assert client.waiting_messages() == []
+
+
+def test_a_backlog_that_precedes_the_suback_may_take_longer_than_the_time_out(broker, name, monkeypatch):
+    """Otherwise, no run on a slow link would ever print a message."""
+    leave_waiting(broker, name, 100)
+    options = ConnectOptions("127.0.0.1", broker.port, None, None, name)
+    with CommandClient(options, clean_session=False) as client:
+        ten_seconds_each = SimpleNamespace(monotonic=lambda: 10 * len(client._messages))
+        with monkeypatch.context() as patches:
+            patches.setattr(mqtt_client, "time", ten_seconds_each)
+            client.request(name, qos=1)
+        assert [message.payload for message in client.messages(PATIENCE_S, 100)] == numbers(100)
 
 
 @pytest.mark.parametrize("error", [OSError("no space"), KeyboardInterrupt()], ids=["full", "ctrl-c"])
