@@ -13,6 +13,7 @@ from tests.exit_codes.table import EXCLUDED, PROGRAMS, SAMPLE, TROUBLES
 from tests.harness.depth import DEPTH, FIRST_SEED
 
 _TRACEBACK = re.compile(r"^Traceback |^\s+at .+:\d+:\d+\)?$", re.MULTILINE)  # of Python, and of Node.js
+_WARNING_AT_START = re.compile(r"^highway: with QoS \d, .*", re.MULTILINE)  # it explains no failure
 
 
 def troubles_of(name):
@@ -52,7 +53,7 @@ def _check_words(stage, copy, why):
     assert not _TRACEBACK.search(said), "it has printed a traceback"
     if copy.has_succeeded or (copy.is_interrupted and copy.code == -signal.SIGINT):
         return  # a process that Ctrl-C kills has no exit code, and its shell reports the signal
-    assert copy.is_closed or re.search(why, said), "it has failed without saying why"
+    assert copy.is_closed or re.search(why, _WARNING_AT_START.sub("", said)), "it has failed without saying why"
     assert copy.code > 0, "it has crashed"
     assert not stage.program.command.startswith("highway") or copy.code in list(Exit), "the help lacks this exit code"
 
