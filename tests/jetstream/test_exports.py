@@ -10,7 +10,7 @@ from highway.jetstream.link import Link
 from highway.storage import RETENTION, SKIPPED, UNCLEAN_STOP, Gap
 from highway.storage.checking.directory_view import look_at
 from tests.harness.broker_process import BrokerProcess
-from tests.harness.commands import output_of
+from tests.harness.commands import highway, output_of
 from tests.harness.publisher import publish_all
 from tests.jetstream.harness import JetStreamHarness
 from tests.jetstream.processes import storage_of
@@ -150,7 +150,14 @@ def test_an_export_names_the_offsets_that_retention_deletes_during_the_copy(
     offsets, result, remarks = export(node, "--from", 0, *options)
     assert (offsets, result["lost"]) == (rows, [])
     assert [(one["from_offset"], one["to_offset"]) for one in result["trimmed"]] == trimmed
-    assert ("deleted by retention during the export" in remarks) == bool(trimmed)
+    assert ("deleted by retention" in remarks) == bool(trimmed)
+
+
+def test_an_export_does_not_date_a_retention_gap_that_a_backup_has_brought(node, overtake, tmp_path):
+    overtake(25)
+    output_of("backup", "create", tmp_path / "backup", "-c", node.config)
+    ran = highway("export", "csv", "a", "--data-dir", tmp_path / "backup")
+    assert (ran.code, ran.err) == (0, "highway: offsets 16..24 were deleted by retention\n")
 
 
 @pytest.mark.parametrize("before", [25, 30])
