@@ -63,6 +63,10 @@ class History(ExitStack):
     def _stored_at(self, site, log):
         return [row["offset"] for row in answers.records(site.nodes[0], self.offsets[site], log, "earliest")["rows"]]
 
+    def _is_empty(self, site, log):
+        """A request that a deletion interrupts gets an error, which counts as a row."""
+        return not answers.records(site.nodes[0], self.offsets[site], log, "earliest")["rows"]
+
     def _note(self, step):
         """Wait until each node knows of a step, and note what the logs now hold."""
         self.steps.append(step)
@@ -133,7 +137,7 @@ class History(ExitStack):
         log = self.rng.choice(LOGS)
         self._reload(log, "1s", "--allow-trim")
         for site in self.sites:
-            wait_until(lambda site=site: not self._stored_at(site, log), every=0.2)
+            wait_until(lambda site=site: self._is_empty(site, log), every=0.2)
         self.reload(log)
         self.steps[-1] = f"all messages of {log} expired"
 
