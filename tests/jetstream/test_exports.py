@@ -85,6 +85,21 @@ def test_an_export_of_an_emptied_log_keeps_its_place(cluster, node):
         assert "older messages of log a are deleted" in remarks
 
 
+def test_an_export_calls_no_message_deleted_if_the_log_was_empty_at_a_restore(server, node):
+    cluster = JetStreamHarness(server)
+    try:
+        cluster.open(["a", "_history-a"])
+        skip(cluster, RESTORED, UNCLEAN_STOP)
+        cluster.store("a", b"1", topic=b"a/1")
+        cluster.close()
+        for start in "earliest", 0, RESTORED:
+            offsets, _, remarks = export(node, "--from", start)
+            assert offsets == [RESTORED]
+            assert "older messages" not in remarks
+    finally:
+        cluster.end()
+
+
 def test_an_export_copies_only_one_message_before_its_start(cluster, node, monkeypatch):
     cluster.close()
     copied, batches = [], copied_logs._batches
