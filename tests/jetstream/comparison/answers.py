@@ -13,6 +13,7 @@ from tests.harness.http import ask, request
 from tests.harness.raw_client5 import RawClient5
 from tests.jetstream.sites import export_with_remarks
 
+CALLS_DELETED = "calls older messages deleted"
 _RESTORED = 10**10  # where the comparison's offsets continue after a restore
 _NEAR = 10_000
 _files = count()
@@ -60,7 +61,7 @@ def export(node, offsets, form, source, start, until=None):
     return {
         "code": ran.code,
         "rows": _rows_without_commit_times(form, _short(offsets.in_text(file.read_text())).splitlines()),
-        "calls older messages deleted": "older messages" in ran.err,
+        CALLS_DELETED: "older messages" in ran.err,
         **{key: result[key] for key in ("records", "from_offset", "until_offset", "lost", "trimmed")},
     }
 

@@ -1,6 +1,6 @@
 """Ask both sites of a `History` the same questions, and note each node's answers that differ from the single broker's.
 
-`_allowed` has the only differences that pass. Each is in the limits of docs/cluster.md.
+The `_allowed` methods have the only differences that pass. Each is in the limits of docs/cluster.md.
 """
 
 from bisect import bisect_left
@@ -36,6 +36,8 @@ class Comparison:
         expected = question(single.nodes[0], offsets[single], *arguments)
         for number, node in enumerate(moving.nodes, 1):
             found = question(node, offsets[moving], *arguments)
+            if question is answers.export:
+                found = self._allowed_remark(log, arguments[2], expected, found)
             allowed = [self._allowed(log, question, arguments, answer) for answer in (expected, found)]
             self._check(f"{question.__name__}{arguments} at node {number}", *allowed)
 
@@ -54,7 +56,21 @@ class Comparison:
             answer["notices"] = _joined(answer["notices"], without=[*unmoved, *before_start])
         if question is answers.fetch and answer["status"] != HTTPStatus.OK:
             answer["body"] = self._allowed_in_refusal(log, arguments[1], answer["body"])
+        if question is answers.records and answer["status"] == HTTPStatus.NOT_FOUND:
+            answer["rows"] = [self._allowed_in_range(log, body) for body in answer["rows"]]
         return answer
+
+    def _allowed_remark(self, log, start, expected, found):
+        """Return the export `found` without its remark on deleted messages, if only a leading gap causes it.
+
+        Messages before the gap must really be deleted, and the export must begin in the gap or just after it.
+        """
+        log_start, end = self._history.bounds[self._history.sites[0], log]
+        oldest = min(self._history.stored[log], default=end)
+        first = start if isinstance(start, int) else expected.get("from_offset", 0)
+        if 0 < log_start < first <= oldest and found.get(answers.CALLS_DELETED):
+            return found | {answers.CALLS_DELETED: expected.get(answers.CALLS_DELETED)}
+        return found
 
     def _between_starts(self, log):
         """Return the offsets between the starts of a log at both sites. A log may start before or after a gap."""
@@ -64,6 +80,11 @@ class Comparison:
         low, high = self._between_starts(log)
         if find_gap(self._history.unmoved_gaps[log], offset) or low <= offset < high:
             return None
+        return self._allowed_in_range(log, body)
+
+    def _allowed_in_range(self, log, body):
+        """Return an error without its description of the log's range, if the sites' logs start at different offsets."""
+        low, high = self._between_starts(log)
         if low == high:
             return body
         start = self._messages_below(log, body["log_start_offset"])
@@ -106,12 +127,14 @@ class Comparison:
     def export_new_messages(self):
         """Run a nightly job, which continues at the offset that its last run has named."""
         log, node_number, found = self._rng.choice(LOGS), self._rng.randrange(2), []
-        for site in self._history.sites:
-            node, start = site.nodes[node_number % len(site.nodes)], self._next_exports[site, log]
-            answer = answers.export(node, self._history.offsets[site], "csv", log, start)
-            self._next_exports[site, log] = answer["until_offset"]
-            found.append(self._allowed(log, answers.export, (), answer))
-        self._check(f"the nightly export of {log} from {start}", *found)
+        starts = [self._next_exports[site, log] for site in self._history.sites]
+        for site, start in zip(self._history.sites, starts, strict=True):
+            node = site.nodes[node_number % len(site.nodes)]
+            found.append(answers.export(node, self._history.offsets[site], "csv", log, start))
+            self._next_exports[site, log] = found[-1]["until_offset"]
+        found[1] = self._allowed_remark(log, starts[0], *found)
+        allowed = [self._allowed(log, answers.export, (), answer) for answer in found]
+        self._check(f"the nightly export of {log} from {starts[1]}", *allowed)
 
     def wake_session(self):
         log, node_number, found = self._rng.choice(LOGS), self._rng.randrange(2), []

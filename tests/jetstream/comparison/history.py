@@ -6,10 +6,12 @@ import time
 from contextlib import ExitStack
 
 from highway.storage import CORRUPTION
+from highway.storage.checking.directory_view import look_at
 from highway.storage.gaps import UnusedOffsets
 from tests.harness.broker_process import wait_until
 from tests.harness.http import ask
 from tests.harness.raw_client import RawClient
+from tests.harness.raw_client5 import RawClient5
 from tests.jetstream.comparison import answers
 from tests.jetstream.comparison.past import reading, store_past
 from tests.jetstream.sites import Site
@@ -140,6 +142,21 @@ class History(ExitStack):
             wait_until(lambda site=site: self._is_empty(site, log), every=0.2)
         self.reload(log)
         self.steps[-1] = f"all messages of {log} expired"
+        for site in self.sites:
+            if not site.is_cluster:
+                self._wait_for_checkpoint(site.nodes[0], log)
+
+    def _wait_for_checkpoint(self, node, log):
+        """Wait until commands that read the data directory see the log's start, which expiry moves in memory first."""
+        start = ask(node, f"logs/{log}")["log_start_offset"]
+        # Only a write starts the timer for a checkpoint. A new session is a write that changes no log.
+        with RawClient5.connected(node.port, f"writer-{len(self.steps)}", session_expiry_interval=86_400) as client:
+            client.leave()
+        wait_until(
+            lambda: look_at(node.data).logs[log].state.log_start >= start,
+            every=0.1,
+            what=f"a checkpoint with the start of log {log}",
+        )
 
     def reload(self, log=None):
         log = log or self.rng.choice(LOGS)
