@@ -284,8 +284,8 @@ def test_the_settings_in_the_guide_to_bridges_are_valid(tmp_path):
     settings.remove(to)
     settings += quoted(BRIDGES, "start: ")
     assert len(settings) > 5
-    (entry,) = quoted(BRIDGES, "'#")
+    entries = ", ".join(quoted(BRIDGES, "'#"))
     for setting in settings:
-        bridge = f"{{addresses: ['127.0.0.1:{free_port()}'], topics: [{{from: a/#, {to}}}, {entry}], {setting}}}"
+        bridge = f"{{addresses: ['127.0.0.1:{free_port()}'], topics: [{{from: a/#, {to}}}, {entries}], {setting}}}"
         (tmp_path / "gateway.yaml").write_text(f"bridges: {{central: {bridge}}}")
         run("highway config check gateway.yaml")
