@@ -17,7 +17,7 @@ from tests.harness.broker_process import free_port, wait_until
 PROGRAMS = Path(os.environ.get("RABBITMQ_BIN", "/opt/rabbitmq-server/bin"))
 IS_INSTALLED = (PROGRAMS / "rabbitmq-server").exists()
 NOT_INSTALLED = "RabbitMQ is not installed (conda-forge: rabbitmq-server; see RABBITMQ_BIN)"
-START_S = 240  # on a crowded machine, a start has taken over 90 s
+START_S = 480  # on a crowded machine, a start has taken 100 s
 
 # Anonymous clients are the user `guest`, who may do everything. USER may use no topic that has the level `denied`.
 USER, PASSWORD = "gateway", "secret"
