@@ -1,4 +1,4 @@
-"""A cluster gives a single broker's exports, query results, fetches and gap notices, also after a restore and a move."""
+"""A cluster gives a single broker's exports, query results, fetches and gap notices, even after a restore and a move."""
 
 import pytest
 
