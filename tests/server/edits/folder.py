@@ -51,7 +51,7 @@ class Folder:
             (path / DROP_IN_FOLDER).mkdir()
         (path / "ca.pem").write_text(keys.authority)
         for name in NAMED_FILES:
-            if name.startswith("one") or rng.random() < 0.5:
+            if name.startswith("one") or rng.random() < 0.5 or self._is_named(name):
                 self._write(name, self._content_for(name))
         if rng.random() < 0.5:
             self._trees[DROP_INS[0]] = first_drop_in(self._choices)
