@@ -91,6 +91,13 @@ class HeldField:
             self.value = value
             self.was_valid |= value != BAD
 
+    def is_found_again(self, keys):
+        """Return whether the stored messages still give the value. After an edit of `readings`, they may not."""
+        again = HeldField()
+        for payload, is_will in self.messages:
+            again.receive(keys, payload, is_will=is_will)
+        return again.value == self.value
+
     def edit(self, old, new):
         if old.decoding != new.decoding or (old.readings != new.readings and not self.was_valid):
             messages = self.messages
@@ -156,9 +163,13 @@ class Corrections:
 
     def _edit(self, **changes):
         old, self.keys = self.keys, replace(self.keys, **changes)
+        is_reversible = all(field.is_found_again(old) for field in self.fields.values())
         for field in self.fields.values():
             field.edit(old, self.keys)
         self._apply(self.keys.entry())
+        if not is_reversible:
+            # Apply the edit now. If it were taken back before the next check, the broker would keep the value.
+            self._open_alarms()
 
     def edit_the_field(self):
         names = self.chance.sample(list(_FIELD_KEYS), self.chance.choice([1, 1, 1, 2]))
