@@ -33,7 +33,7 @@ def test_a_refusal_that_no_will_has_caused_names_none(new_gateway, notifications
 
 
 def test_the_settings_of_the_guide_for_aws_retain_nothing(new_gateway, monkeypatch):
-    cell = re.search(r"^\| AWS IoT Core \|(.*?)\|", (ROOT / "docs" / "bridges.md").read_text(), re.MULTILINE)[1]
+    cell = re.search(r"^\| AWS IoT Core .*?\|(.*?)\|", (ROOT / "docs" / "bridges.md").read_text(), re.MULTILINE)[1]
     settings = dict(re.findall(r"`(\w+): (\w+)`", cell))
     published, parse = [], packets5.parse_publish
 

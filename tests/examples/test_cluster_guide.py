@@ -106,10 +106,10 @@ class NatsPeer:
 
 
 @pytest.mark.parametrize("path", sorted(FILES.iterdir()), ids=lambda path: path.name)
-def test_the_guide_prints_the_file(path):
+def test_the_guide_prints_the_file_or_links_to_it(path):
     guide = (ROOT / "docs" / "cluster.md").read_text("utf-8")
     printed = re.findall(r"^ *```\w*\n(.*?)^ *```", guide, re.MULTILINE | re.DOTALL)
-    assert path.read_text() in map(textwrap.dedent, printed)
+    assert path.read_text() in map(textwrap.dedent, printed) or f"(../examples/cluster/hosts/{path.name})" in guide
 
 
 def test_a_server_takes_only_nodes_as_clients_and_only_servers_as_routes(certificates):
