@@ -1,12 +1,17 @@
 """A corrected rule evaluates the value that an `only_changes` sensor holds, and an edit of the time keys doesn't."""
 
 import asyncio
+import json
+import time
 
 import pytest
 
 from highway.broker.operations import broker_uptime
 from tests.alarms.cold_store import MINUTE_MS, WatchedSite
 from tests.alarms.nights import SETTLE_S, Gateway, after, doors
+from tests.harness.broker_process import BrokerProcess, wait_until
+from tests.harness.http import request
+from tests.harness.log_reader import log_range
 
 MISSING = [("missing", None)]
 NARROW, WIDE = {"valid": [0, 100]}, {"valid": [0, 150]}
@@ -164,3 +169,37 @@ def test_a_correction_with_a_new_time_field_takes_no_value_from_backfill(site, f
     assert changes_after(site, 70) == MISSING
     site.reload(tanks(field, time_field="ts"))
     assert changes_after(site, 70) == []
+
+
+@by_reload_and_restart
+def test_an_older_value_of_a_former_log_ends_no_missing_whose_message_has_expired(site, apply):
+    site.reload(tanks(NARROW, log="former"))
+    report(site, {"level": 50})
+    site.reload(tanks(NARROW, retention="10m"))
+    report(site, {"level": -127})
+    assert changes_after(site, 70) == MISSING
+    site.harness.advance(3600)
+    log = site.harness.storage.logs["tanks"]
+    assert log.log_start_offset == log.log_end_offset
+    site.run(site.watch.store())
+    apply(site, tanks(WIDE, retention="10m"))
+    assert changes_after(site, SETTLE_S) == []
+
+
+@pytest.mark.slow
+def test_a_correction_finds_a_dated_reading_that_only_the_history_has(tmp_path):
+    def entries(field):
+        return [tanks(field, {"missing_after": "1s"}, time_field="at", retention="1s", history="30d")]
+
+    storage = {"reaper_interval": "1s"}
+    with BrokerProcess(tmp_path, topics=entries(NARROW), storage=storage) as broker, broker.client("pager") as pager:
+        pager.subscribe(("$highway/alarms/#", 1))
+        with broker.client("tank") as tank:
+            for age_s, level in (20, 50), (10, 104):
+                tank.publish("tank/1", json.dumps({"at": int(time.time()) - age_s, "level": level}).encode())
+        assert json.loads(pager.message().payload)["state"] == "missing"
+        wait_until(lambda: log_range(broker.port, "tank/1")["log_start_offset"] == 2)
+        broker.write_config({"topics": entries(WIDE), "storage": storage})
+        assert request(broker.data / "admin.sock", "/api/v1/reload", method="POST").status == 200
+        alarm = json.loads(pager.message().payload)
+        assert (alarm["state"], alarm["value"]) == ("ok", 104)
