@@ -85,6 +85,11 @@ def test_a_named_pipe_is_not_replaced(highway, command):
     assert (ran.code, "leave out -o" in ran.err, OUT.is_fifo()) == (Exit.REFUSED, True, True)
 
 
+def test_an_empty_name_from_an_unset_variable_is_refused(highway):
+    ran = highway(*EXPORT, "")
+    assert (ran.code, "name a file" in ran.err) == (Exit.USAGE, True)
+
+
 @both_commands
 def test_links_to_a_redirected_file_descriptor_are_not_replaced(highway, command):
     with Path("redirected").open("w") as file:
