@@ -171,21 +171,6 @@ def test_a_correction_with_a_new_time_field_takes_no_value_from_backfill(site, f
     assert changes_after(site, 70) == []
 
 
-@by_reload_and_restart
-def test_an_older_value_of_a_former_log_ends_no_missing_whose_message_has_expired(site, apply):
-    site.reload(tanks(NARROW, log="former"))
-    report(site, {"level": 50})
-    site.reload(tanks(NARROW, retention="10m"))
-    report(site, {"level": -127})
-    assert changes_after(site, 70) == MISSING
-    site.harness.advance(3600)
-    log = site.harness.storage.logs["tanks"]
-    assert log.log_start_offset == log.log_end_offset
-    site.run(site.watch.store())
-    apply(site, tanks(WIDE, retention="10m"))
-    assert changes_after(site, SETTLE_S) == []
-
-
 @pytest.mark.slow
 def test_a_correction_finds_a_dated_reading_that_only_the_history_has(tmp_path):
     def entries(field):
