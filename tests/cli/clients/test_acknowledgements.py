@@ -91,20 +91,16 @@ def test_a_message_that_was_not_printed_still_waits(broker, name, error):
         assert [message.payload for message in client.waiting_messages()] == numbers(5)[2:]
 
 
-def test_a_lost_connection_ends_a_backlog_that_the_next_run_would_repeat(broker, name):
+@pytest.mark.parametrize(("limit_s", "count"), [(PATIENCE_S, 10), (PATIENCE_S, 11), (0, 11)])
+def test_a_backlog_that_outlasts_its_connection_is_printed_and_ends_with_an_error(broker, name, limit_s, count):
     leave_waiting(broker, name, 10)
-    with broker.client(f"{name}-office") as office:
-        office.publish(name, b"only once", qos=0)
-        office.publish(name, b"10", qos=1)
     printed = []
     with CommandClient(ConnectOptions("127.0.0.1", broker.port, None, None, name), clean_session=False) as client:
         client.request(name, qos=1)
         client._client.socket().shutdown(socket.SHUT_RDWR)
         with pytest.raises(CommandError, match="lost the connection"):
-            printed.extend(message.payload for message in client.messages(limit_s=0, count=12))
-    assert printed == [b"0", b"only once"]
-    with broker.client(name, clean=False) as client:
-        assert [message.payload for message in client.waiting_messages() if message.qos] == numbers(11)
+            printed.extend(message.payload for message in client.messages(limit_s, count))
+    assert printed == numbers(10)
 
 
 def test_runs_with_a_count_repeat_no_job_of_a_group(highway, broker):
