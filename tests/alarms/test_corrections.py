@@ -171,6 +171,18 @@ def test_a_correction_with_a_new_time_field_takes_no_value_from_backfill(site, f
     assert changes_after(site, 70) == []
 
 
+@by_reload_and_restart
+def test_an_edited_threshold_keeps_the_first_bad_value_of_a_new_path(site, apply):
+    site.reload(tanks())
+    report(site, {"level": 50})
+    site.reload(tanks({"path": "depth"}))
+    assert changes_after(site, 1) == []
+    report(site, {"depth": None})
+    assert changes_after(site, 1) == []
+    apply(site, tanks({"path": "depth"}, {"above": 120}))
+    assert changes_after(site, 70) == MISSING
+
+
 @pytest.mark.slow
 def test_a_correction_finds_a_dated_reading_that_only_the_history_has(tmp_path):
     def entries(field):
