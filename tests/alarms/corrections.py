@@ -99,11 +99,14 @@ class HeldField:
         return again.value == self.value
 
     def edit(self, old, new):
-        if old.decoding != new.decoding or (old.readings != new.readings and not self.was_valid):
-            messages = self.messages
+        has_no_value = self.value == OMITTED or not self.was_valid
+        if old.decoding != new.decoding or (old.readings != new.readings and has_no_value):
+            messages, was_valid = self.messages, self.was_valid
             self.messages, self.value, self.was_valid = [], OMITTED, False
             for payload, is_will in messages:
                 self.receive(new, payload, is_will=is_will)
+            if self.value == OMITTED:  # for all that the broker knows, the good value has only expired
+                self.was_valid = was_valid
 
     def alarms(self, keys, before):
         """Return the open alarms after a long wait that began with the alarms `before`."""
