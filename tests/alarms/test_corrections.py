@@ -183,6 +183,16 @@ def test_an_edited_threshold_keeps_the_first_bad_value_of_a_new_path(site, apply
     assert changes_after(site, 70) == MISSING
 
 
+def test_a_field_has_had_a_value_once_a_correction_makes_an_earlier_one_valid(site):
+    site.reload(tanks(NARROW))
+    report(site, {"level": 104}, {"level": None}, {"all": [{"level": 50}]})
+    assert changes_after(site, 70) == MISSING
+    site.reload(tanks(WIDE))
+    assert changes_after(site, 70) == []
+    site.reload(tanks(WIDE, readings="all"))
+    assert changes_after(site, 70) == []
+
+
 @pytest.mark.slow
 def test_a_correction_finds_a_dated_reading_that_only_the_history_has(tmp_path):
     def entries(field):
