@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.harness import packets
-from tests.harness.broker_process import BrokerProcess
+from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.publisher import publish_all
 
 pytestmark = pytest.mark.smoke
@@ -72,6 +72,8 @@ def test_repeated_kills_add_no_files(own_broker: BrokerProcess) -> None:
     own_broker.start()
     publish_all(own_broker.port, "safe/x", [b"%d" % number for number in range(100)])
     own_broker.restart()
+    # This start writes the first segment and the first snapshot while it already serves.
+    wait_until(lambda: any(own_broker.data.glob("meta/*.snap")), what="a snapshot")
     before = files_of(own_broker)
     for _ in range(10):
         own_broker.restart()
