@@ -101,12 +101,14 @@ class HeldField:
     def edit(self, old, new):
         has_no_value = self.value == OMITTED or not self.was_valid
         if old.decoding != new.decoding or (old.readings != new.readings and has_no_value):
-            messages, was_valid = self.messages, self.was_valid
+            messages, was_valid, was_bad = self.messages, self.was_valid, self.value == BAD
             self.messages, self.value, self.was_valid = [], OMITTED, False
             for payload, is_will in messages:
                 self.receive(new, payload, is_will=is_will)
             if self.value == OMITTED:  # for all that the broker knows, the good value has only expired
                 self.was_valid = was_valid
+            if was_bad and not was_valid and self.value == BAD and new.missing_after and old.path == new.path:
+                self.was_valid = False  # a stated limit: an earlier value that the edit makes valid doesn't count
 
     def alarms(self, keys, before):
         """Return the open alarms after a long wait that began with the alarms `before`."""

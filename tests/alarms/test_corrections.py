@@ -183,14 +183,15 @@ def test_an_edited_threshold_keeps_the_first_bad_value_of_a_new_path(site, apply
     assert changes_after(site, 70) == MISSING
 
 
-def test_a_field_has_had_a_value_once_a_correction_makes_an_earlier_one_valid(site):
+@by_reload_and_restart
+@pytest.mark.parametrize("field", [WIDE, NARROW | {"scale": 2}, NARROW | {"type": "integer"}])
+def test_an_edit_that_leaves_the_only_value_invalid_does_not_delay_missing(site, apply, field):
     site.reload(tanks(NARROW))
-    report(site, {"level": 104}, {"level": None}, {"all": [{"level": 50}]})
-    assert changes_after(site, 70) == MISSING
-    site.reload(tanks(WIDE))
-    assert changes_after(site, 70) == []
-    site.reload(tanks(WIDE, readings="all"))
-    assert changes_after(site, 70) == []
+    report(site, {"level": None})
+    assert changes_after(site, 50) == []
+    site.run(site.watch.store())
+    apply(site, tanks(field))
+    assert changes_after(site, 20) == MISSING
 
 
 @pytest.mark.slow
