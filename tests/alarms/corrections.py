@@ -157,6 +157,9 @@ class Corrections:
     def send(self):
         topic = self.chance.choice(TOPICS)
         values = {path: self.chance.choice(_SENT) for path in self.chance.choice(["a", "b", "ab"])}
+        field = self.fields[topic]
+        if field.value == OMITTED and field.was_valid and self.keys.value_in(values) == BAD:
+            self._open_alarms()  # apply the last edit first; the manual leaves the outcome of the other order open
         self._publish(topic, values, is_will=topic == WILLS and self.chance.random() < 0.3)
 
     def _apply(self, entry):

@@ -194,6 +194,16 @@ def test_an_edit_that_leaves_the_only_value_invalid_does_not_delay_missing(site,
     assert changes_after(site, 20) == MISSING
 
 
+def test_a_field_has_had_a_value_once_a_correction_makes_an_earlier_one_valid(site):
+    by_default = {"missing_after": None}
+    site.reload(tanks(WIDE, by_default))
+    report(site, {"level": 104}, {"level": None}, {"all": [{"level": 50}]})
+    assert changes_after(site, 1200) == MISSING
+    for entry in tanks(NARROW, by_default), tanks(WIDE, by_default), tanks(WIDE, by_default, readings="all"):
+        site.reload(entry)
+        assert changes_after(site, 1200) == []
+
+
 @pytest.mark.slow
 def test_a_correction_finds_a_dated_reading_that_only_the_history_has(tmp_path):
     def entries(field):
