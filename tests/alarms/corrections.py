@@ -82,6 +82,7 @@ class HeldField:
         self.messages = []
         self.value = OMITTED
         self.was_valid = False
+        self.only_by_former_rule = False  # it was valid only before an edit that found no value
 
     def receive(self, keys, payload, *, is_will):
         self.messages.append((payload, is_will))
@@ -90,6 +91,7 @@ class HeldField:
         if value != OMITTED and not is_ignored:
             self.value = value
             self.was_valid |= value != BAD
+            self.only_by_former_rule &= value == BAD
 
     def is_found_again(self, keys):
         """Return whether the stored messages still give the value. After an edit of `readings`, they may not."""
@@ -105,10 +107,16 @@ class HeldField:
             self.messages, self.value, self.was_valid = [], OMITTED, False
             for payload, is_will in messages:
                 self.receive(new, payload, is_will=is_will)
+            self.only_by_former_rule = self.value == OMITTED
             if self.value == OMITTED:  # for all that the broker knows, the good value has only expired
                 self.was_valid = was_valid
             if was_bad and not was_valid and self.value == BAD and new.missing_after and old.path == new.path:
                 self.was_valid = False  # a stated limit: an earlier value that the edit makes valid doesn't count
+
+    def follow_broker(self, keys, found):
+        """The manual leaves open whether a field stays expected after an edit that found no value."""
+        if self.only_by_former_rule and self.value == BAD and not keys.missing_after and "missing" not in found:
+            self.was_valid = False
 
     def alarms(self, keys, before):
         """Return the open alarms after a long wait that began with the alarms `before`."""
@@ -157,9 +165,6 @@ class Corrections:
     def send(self):
         topic = self.chance.choice(TOPICS)
         values = {path: self.chance.choice(_SENT) for path in self.chance.choice(["a", "b", "ab"])}
-        field = self.fields[topic]
-        if field.value == OMITTED and field.was_valid and self.keys.value_in(values) == BAD:
-            self._open_alarms()  # apply the last edit first; the manual leaves the outcome of the other order open
         self._publish(topic, values, is_will=topic == WILLS and self.chance.random() < 0.3)
 
     def _apply(self, entry):
@@ -222,8 +227,10 @@ class Corrections:
         before = self._open_alarms()
         self.story.append(("a long wait", before))
         self.site.harness.advance(SETTLE_S)
-        expected = {topic: field.alarms(self.keys, before[topic]) for topic, field in self.fields.items()}
         found = self._open_alarms()
+        for topic, field in self.fields.items():
+            field.follow_broker(self.keys, found[topic])
+        expected = {topic: field.alarms(self.keys, before[topic]) for topic, field in self.fields.items()}
         self.story.append(("expected", expected, "found", found))
         assert found == expected, self._report()
         self.story.pop()
