@@ -253,6 +253,8 @@ def log_in(url, *clients, headers=None, **keys):
             return [await backend.accepts(CLIENT | client) for client in clients or [{}]]
         finally:
             await backend.close()
+            if url.startswith("https:"):  # aiohttp 3.11 returns before TLS has shut down, which needs this loop
+                await asyncio.sleep(0.25)
 
     return asyncio.run(ask())
 
