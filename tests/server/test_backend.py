@@ -6,8 +6,9 @@ import subprocess
 import sys
 import threading
 from contextlib import ExitStack
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, urlsplit
 
+import psutil
 import pytest
 import yaml
 
@@ -243,6 +244,10 @@ for auth in ({"anonymous": True}, {"backend": backend}):
 # Requests.
 
 
+def is_connected_to(url):
+    return any(one.raddr and one.raddr.port == urlsplit(url).port for one in psutil.Process().net_connections("tcp"))
+
+
 def log_in(url, *clients, headers=None, **keys):
     """Return whether the service accepts each client."""
     login = {"url": url, "fields": {"username": "%u", "password": "%P", "clientid": "%c"}, "headers": headers or {}}
@@ -254,7 +259,7 @@ def log_in(url, *clients, headers=None, **keys):
         finally:
             await backend.close()
             if url.startswith("https:"):  # aiohttp 3.11 returns before TLS has shut down, which needs this loop
-                await asyncio.sleep(0.25)
+                await asyncio.to_thread(wait_until, lambda: not is_connected_to(url), what="the end of the connection")
 
     return asyncio.run(ask())
 
