@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from highway.embedding import Broker
 
 __all__ = ["Broker", "__version__", "errors"]
-__version__ = "0.17.0"
+__version__ = "0.18.0"
 
 
 def __getattr__(name: str) -> object:
