@@ -6,7 +6,6 @@ problem. It is an event of the session, and only the first hint of each kind in 
 
 import logging
 
-from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.groups.member import Member
 from highway.broker.sessions.reader import SessionReader
 from highway.broker.sessions.recipient import Recipient
@@ -15,7 +14,6 @@ from highway.broker.sessions.session import Session
 _MAY_BE_LOST = "the connection ended without DISCONNECT, so messages sent with QoS 0 may be lost: "
 _PUBLISHED_WITH_QOS_0 = _MAY_BE_LOST + "publish with QoS 1, or set `min_qos: 1` in their topic entry"
 _SUBSCRIBED_WITH_QOS_0 = _MAY_BE_LOST + "subscribe with QoS 1, and set `min_qos: 1` for topics published with QoS 0"
-_QOS_0_MEMBER = "a member with QoS 0 loses its unfinished messages when it stops: subscribe with QoS 1 to %s"
 _NO_EXPIRY = (
     "Clean Start is off, but the session still ends with its connection: to get missed messages, also set a Session "
     "Expiry Interval"
@@ -39,8 +37,7 @@ def hint_at_lost_qos_0(recipient: Recipient) -> None:
             return
     for member in session.subscriptions.groups.values():
         assert isinstance(member, Member)
-        is_kept = session.persistent or member.group.is_named
-        if is_kept and member.online is not None and member.online.has_sent_qos_0:
+        if session.persistent and member.online is not None and member.online.has_sent_qos_0:
             _name_remedy(recipient, member)
             return
 
@@ -51,11 +48,6 @@ def _name_remedy(recipient: Recipient, reader: SessionReader) -> None:
     has_asked_for_more = all(subscription.qos for subscription in reader.subscriptions.values())
     text = _PUBLISHED_WITH_QOS_0 if has_asked_for_more else _SUBSCRIBED_WITH_QOS_0
     recipient.session.note(_level(recipient.session, _MAY_BE_LOST), text)
-
-
-def hint_at_qos_0_member(session: Session, group: Group) -> None:
-    """Give the hint for a client that subscribes to a named group with QoS 0."""
-    session.note(_level(session, _QOS_0_MEMBER), _QOS_0_MEMBER, group.name)
 
 
 def hint_at_missing_expiry(session: Session) -> None:

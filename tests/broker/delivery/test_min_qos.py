@@ -7,7 +7,7 @@ import pytest
 from highway.broker import TopicEntry
 from highway.storage import Durability, LogSettings
 from tests.broker.harness import BrokerHarness
-from tests.broker.workers import NAMED, publish, work, worker
+from tests.broker.workers import publish, work, worker
 
 PERSISTENT = {"clean_start": False, "session_expiry_interval": 600}
 ENTRIES = (b"jobs/#", "jobs", Durability.BALANCED), (b"#", "other", Durability.BALANCED)
@@ -15,8 +15,9 @@ ENTRIES = (b"jobs/#", "jobs", Durability.BALANCED), (b"#", "other", Durability.B
 
 @pytest.fixture(params=[{}, {"jobs": 10}], ids=["one log", "per_topic"])
 def harness(tmp_path, request):
-    harness = BrokerHarness(tmp_path, ENTRIES, per_topic=request.param, named_groups=NAMED)
+    harness = BrokerHarness(tmp_path, ENTRIES, per_topic=request.param)
     harness.change_entries("jobs", min_qos=1)
+    worker(harness, "absent", **PERSISTENT).drop()  # keeps the group; a named one would use QoS 1 anyway
     return harness
 
 

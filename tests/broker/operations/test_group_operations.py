@@ -213,6 +213,7 @@ def test_skip_refuses_what_the_group_does_not_wait_for(harness):
 
 
 def test_a_qos_2_job_is_left_to_its_session(harness):
+    configure(harness, named_groups={})
     worker(harness, qos=2)
     publish(harness, [0], qos=2)
     with pytest.raises(NothingToSkipError, match="sessions skip"):
@@ -250,6 +251,7 @@ def test_a_share_name_is_enough_unless_it_has_several_filters(harness):
 
 @pytest.mark.parametrize(("qos", "answer"), [(1, 0x40), (2, 0x50)])
 def test_messages_that_a_client_refuses_are_counted(harness, qos, answer):
+    configure(harness, named_groups={})
     client = worker(harness, qos=qos)
     publish(harness, range(2), qos=qos)
     first, second = client.messages()

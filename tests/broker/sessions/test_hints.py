@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from tests.broker.harness import BrokerHarness
-from tests.broker.workers import GROUP, NAMED, leave, publish, worker
+from tests.broker.workers import NAMED, configure, leave, publish, worker
 from tests.harness import packets5
 
 PERSISTENT = {"clean_start": False, "session_expiry_interval": 600}
@@ -36,11 +36,11 @@ def test_a_lost_connection_after_qos_0_names_the_remedy(harness, caplog, qos, re
     assert [record.levelname for record in caplog.records if remedy in record.getMessage()] == ["INFO"]
 
 
-@pytest.mark.parametrize(("group", "how"), [("$replay/earliest/jobs/#", PERSISTENT), (GROUP, {})])
-def test_a_takeover_after_a_backlog_with_qos_0_is_a_lost_connection(harness, group, how):
+@pytest.mark.parametrize("group", ["$replay/earliest/jobs/#", "$share/unnamed/$replay/earliest/jobs/#"])
+def test_a_takeover_after_a_backlog_with_qos_0_is_a_lost_connection(harness, group):
     publish(harness, range(40), qos=0)
-    worker(harness, group=group, **how)
-    harness.connect5("pod", **how)
+    worker(harness, group=group, **PERSISTENT)
+    harness.connect5("pod", **PERSISTENT)
     (hint,) = hints(harness)
     assert "min_qos: 1" in hint
 
@@ -66,12 +66,10 @@ def test_an_orderly_end_or_the_remedy_gives_no_hint(harness, how):
     assert not hints(harness)
 
 
-def test_a_member_of_a_named_group_is_advised_against_qos_0(harness):
-    worker(harness, qos=0)
-    worker(harness, "careful")
-    (hint,) = hints(harness)
-    assert GROUP in hint
-    assert not hints(harness, "careful")
+def test_a_member_of_a_named_group_needs_no_hint(harness):
+    publish(harness, range(3), qos=0)
+    worker(harness, qos=0, **PERSISTENT).drop()
+    assert not hints(harness)
 
 
 def test_a_missing_session_expiry_interval_is_named(harness):
@@ -109,8 +107,10 @@ def test_a_similar_topic_gives_no_hint(harness, topic_filter):
 
 
 def test_qos_2_jobs_that_await_pubcomp_count_as_dropped_when_the_session_ends(harness, caplog):
+    configure(harness, named_groups={})
     pod = worker(harness, qos=2)
     publish(harness, range(3), qos=2)
+    configure(harness, named_groups=NAMED)
     done, received, _ = (message.packet_id for message in pod.messages())
     pod.send(packets5.ack(0x50, done) + packets5.ack(0x50, received)).send(packets5.ack(0x70, done)).drop()
     assert harness.broker.core.counters.dropped_member_left == 2

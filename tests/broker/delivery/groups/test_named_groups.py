@@ -251,3 +251,26 @@ def test_a_crash_loop_gives_one_line_a_minute_and_a_sum(unnamed, caplog):
     assert len(ends(unnamed, caplog)) == 1
     unnamed.advance(60)
     assert "4 times more since the last such line, with up to 8 messages" in caplog.text
+
+
+@pytest.mark.parametrize("is_persistent", [False, True])
+@pytest.mark.parametrize(("subscribed", "granted"), [(0, 0), (1, 1), (2, 1)])
+@pytest.mark.parametrize("published", [0, 1, 2])
+def test_a_workers_crash_loses_no_job_with_any_qos(harness, published, subscribed, granted, is_persistent):
+    crashing = harness.connect5("pod-1", clean_start=not is_persistent, session_expiry_interval=600 * is_persistent)
+    assert crashing.subscribe((GROUP, subscribed)) == [granted]
+    publish(harness, range(5), qos=published)
+    jobs = crashing.messages()
+    assert [job.qos for job in jobs] == [1] * 5
+    crashing.send(packets5.ack(0x40, jobs[0].packet_id)).drop()
+    assert work(worker(harness, "pod-2", qos=0)) == [1, 2, 3, 4]
+
+
+def test_a_reload_changes_the_qos_of_a_running_group(unnamed):
+    member = worker(unnamed, qos=0)
+    levels = []
+    for named_groups in {}, NAMED, {}:
+        configure(unnamed, named_groups=named_groups)
+        publish(unnamed, [0])
+        levels += [job.qos for job in member.drain()]
+    assert levels == [0, 1, 0]

@@ -157,15 +157,10 @@ def test_at_the_limit_the_group_moves_at_the_pace_of_the_busy_topic(harness, mon
     assert one_by_one(holder) == list(range(1, 10))
 
 
-def test_qos_0_is_refused_and_an_earlier_member_with_it_gets_nothing(harness, caplog):
-    assert harness.connect5("new").subscribe((GROUP, 0))[0] >= 0x80
-    assert "subscribe with QoS 1" in caplog.text
-    configure(harness, ordered_groups=frozenset())
-    earlier = worker(harness, "earlier", qos=0)
-    publish(harness, [0])
-    configure(harness, ordered_groups=ORDERED)
-    publish(harness, [1, 2])
-    assert (earlier.numbers(), one_by_one(worker(harness))) == ([0], [1, 2])
+def test_a_member_with_qos_0_gets_one_message_of_a_topic_at_a_time(harness):
+    member = worker(harness, qos=0)
+    publish(harness, range(3), qos=0)
+    assert one_by_one(member) == [0, 1, 2]
 
 
 def test_a_topic_waits_for_its_last_attempt_and_goes_on_after_the_skip(harness):
