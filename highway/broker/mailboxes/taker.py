@@ -14,7 +14,6 @@ Commands and the session's other messages go oldest first:
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -40,10 +39,6 @@ if TYPE_CHECKING:
     from .takers import Takers
 
 _AT_ONCE = 64  # commands for one connection
-_QOS_0_HINT = (
-    "a command is sent with QoS 0, so the broker can't know whether the device has read it: subscribe with QoS 1, or "
-    "set `mailbox_qos: 1` in the topic entry"
-)
 
 
 class Taker:
@@ -222,10 +217,7 @@ class Taker:
 
     def _raises_qos(self, command: Command) -> bool:
         """Return whether a QoS 0 subscription gets a command with QoS 1, which departs from 5.0 [MQTT-3.8.4-8]."""
-        session = self.recipient.session
-        entry = session.subscriptions.router.logs.expiring_entry(command.message.topic_name)
-        if entry is not None and not entry.mailbox_qos and session.core.is_first((_QOS_0_HINT, entry.log)):
-            session.note(logging.INFO, _QOS_0_HINT, log=entry.log)
+        entry = self.recipient.session.subscriptions.router.logs.expiring_entry(command.message.topic_name)
         return entry is not None and bool(entry.mailbox_qos)
 
     def _message_of(self, command: Command) -> Message:

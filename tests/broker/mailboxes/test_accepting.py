@@ -104,11 +104,12 @@ def test_one_mailbox_gets_at_most_half_and_the_last_tenth_is_for_connected_devic
 def test_a_full_mailbox_acknowledges_the_resend_of_a_command_that_it_has(tmp_path):
     site = Site(tmp_path, max_mailbox_bytes=2000)
     codes = [
-        site.send("cmd/d1/x", "x", user_property=[("producer", "p"), ("sequence", sequence)]) for sequence in "121"
+        site.send("cmd/d1/x", "x", user_property=[("highway-producer", "p"), ("highway-sequence", sequence)])
+        for sequence in "121"
     ]
     assert codes == [[0], [FULL], [0]]
     assert got(site.wake("d1")) == ["x"]
-    assert site.send("cmd/d1/x", "y", user_property=[("producer", "p"), ("sequence", "2")]) == [0]
+    assert site.send("cmd/d1/x", "y", user_property=[("highway-producer", "p"), ("highway-sequence", "2")]) == [0]
     assert site.waiting() == ["y"]
 
 

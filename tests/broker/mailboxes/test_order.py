@@ -116,6 +116,7 @@ def test_a_replay_does_not_starve_a_command(site):
 
 
 def test_a_command_with_qos_0_does_not_wait_for_the_packet_id_of_a_later_message(site):
+    site.use(mailbox_qos=0)
     device = pump(site, 2, persistent=True)
     device.subscribe(("cmd/d1/#", 0))
     device.drop()

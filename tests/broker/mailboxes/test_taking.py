@@ -1,7 +1,5 @@
 """Who gets a command, in which order, and when it counts as received."""
 
-import logging
-
 import pytest
 
 from highway.broker.access.authorisation import AclRule, Permission
@@ -96,6 +94,7 @@ def test_the_last_connection_to_subscribe_gets_what_an_older_one_has_in_flight(t
 
 
 def test_a_denied_topic_waits_and_holds_up_no_other(site):
+    site.use(mailbox_qos=0)
     site.reload(acl=(AclRule(False, frozenset({Permission.SUBSCRIBE}), b"cmd/d1/fw"), EVERYTHING))
     site.send("cmd/d1/fw", "update")
     site.send("cmd/d1/vent", "open")
@@ -106,6 +105,7 @@ def test_a_denied_topic_waits_and_holds_up_no_other(site):
 
 
 def test_a_live_command_with_qos_0_ends_only_once_the_device_is_heard(site):
+    site.use(mailbox_qos=0)
     sleeper, lamp = site.wake("sleeper", qos=0), site.wake("lamp", qos=0)
     site.send("cmd/sleeper/vent", "open")
     site.send("cmd/lamp/power", "toggle")
@@ -144,8 +144,7 @@ def test_an_error_code_and_a_maximum_packet_size_refuse_a_command(site):
 
 
 @pytest.mark.parametrize("persistent", [False, True])
-def test_mailbox_qos_keeps_a_command_until_it_is_acknowledged_but_not_for_ever(site, persistent):
-    site.use(mailbox_qos=1)
+def test_a_command_for_qos_0_firmware_waits_until_it_is_acknowledged_but_not_for_ever(site, persistent):
     site.send("cmd/d1/do", "restart", "open")
     for _ in range(3):
         device = site.wake("d1", qos=0, persistent=persistent)
@@ -155,20 +154,11 @@ def test_mailbox_qos_keeps_a_command_until_it_is_acknowledged_but_not_for_ever(s
     assert site.outcomes() == [("restart", "unacknowledged"), ("open", "acknowledged")]
 
 
-def test_mailbox_qos_raises_no_other_message(site):
-    site.use(mailbox_qos=1)
+def test_a_mailbox_raises_the_qos_of_no_other_message(site):
     device, watcher = site.wake("d1", qos=0), site.wake("watcher", "cmd/#", qos=0)
     site.send("cmd/d1/mode", "eco", retain=True)
     site.send("cmd/d1/vent", "open")
     assert [[message.qos for message in one.messages()] for one in (device, watcher)] == [[0, 1], [0, 0]]
-
-
-def test_the_first_command_with_qos_0_logs_a_hint(site, caplog):
-    caplog.set_level(logging.INFO)
-    for name, qos, hints in (("d1", 1, 0), ("d2", 0, 1), ("d3", 0, 1)):
-        site.send(f"cmd/{name}/vent", "open")
-        assert got(site.wake(name, qos=qos)) == ["open"]
-        assert caplog.text.count("`mailbox_qos: 1`") == hints
 
 
 def test_dead_connections_do_not_use_up_a_command(tmp_path):

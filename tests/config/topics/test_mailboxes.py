@@ -89,13 +89,13 @@ def test_only_an_entry_with_the_key_stores_it_so_that_an_older_node_reads_the_ot
 @pytest.mark.parametrize(
     ("keys", "qos", "drops", "stored"),
     [
-        ("", 0, False, {}),
-        (", mailbox_qos: 0, mailbox_full: close", 0, False, {}),
+        ("", 1, False, {}),
+        (", mailbox_qos: 0, mailbox_full: close", 0, False, {"mailbox_qos": 0}),
         (", mailbox_qos: 1", 1, False, {"mailbox_qos": 1}),
-        (", mailbox_full: drop", 0, True, {"mailbox_full": "drop"}),
+        (", mailbox_full: drop", 1, True, {"mailbox_full": "drop"}),
     ],
 )
-def test_the_options_reach_the_broker_and_are_stored_without_their_defaults(load, keys, qos, drops, stored):
+def test_the_options_reach_the_broker_and_are_stored_as_the_last_release_reads_them(load, keys, qos, drops, stored):
     settings = load(site(keys="expires_after: 1d" + keys))
     entry, tree = settings.broker.entries[0], to_tree(settings)["topics"][0]
     assert (entry.mailbox_qos, entry.mailbox_drops) == (qos, drops)
