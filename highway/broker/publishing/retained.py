@@ -145,7 +145,9 @@ class Retained:
         growth = size_of(message) - size_of(before)
         if before is None and len(retained) - self._sys_count >= settings.max_retained:
             return StoreLimit.RETAINED
-        if growth > 0 and self._table.size_bytes + growth > settings.max_retained_bytes:
+        # A topic that has a value may exceed the limit by an eighth, or one more digit would delete that value.
+        reserve = 0 if before is None else settings.max_retained_bytes // 8
+        if growth > 0 and self._table.size_bytes + growth > settings.max_retained_bytes + reserve:
             return StoreLimit.RETAINED_BYTES
         return None
 
