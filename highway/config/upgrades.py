@@ -7,17 +7,20 @@ LAST_RUN file.
 
 from typing import Any
 
-from highway.config.files.units import UNLIMITED, parse_duration, parse_size
+from highway.config.files.units import UNLIMITED, format_duration, parse_duration, parse_size
 from highway.config.files.yaml_loader import load_yaml
 from highway.config.files.yaml_output import to_tree
 from highway.config.settings import Settings
 from highway.config.topics.topic_entries import OTHER_LOG
+from highway.storage.settings import DEFAULT_RETENTION_MS
 
 
 def convert_last_good(text: str, file_name: str) -> dict[str, Any]:
     """Return the content of LAST_RUN for the text of last-good.yaml."""
     # Don't validate last-good.yaml, because the files that it names may no longer exist.
     tree = load_yaml(text, file_name).plain()
+    # A current last-good.yaml, which stands in for a damaged LAST_RUN, omits a default retention time.
+    tree["topics"] = [{"retention": format_duration(DEFAULT_RETENTION_MS), **entry} for entry in tree["topics"]]
     logs = {entry["log"]: _kept_by(entry) for entry in tree["topics"]}
     return {"file": None, "max_bytes": _size(tree["storage"]["max_bytes"]), "logs": logs, "outline": _outline(tree)}
 

@@ -23,7 +23,7 @@ from tests.generated_files import generated
 ROOT = Path(__file__).parents[2]
 DAY_MS = 24 * 60 * 60 * 1000
 
-OTHER = LogSettings("other", retention_ms=DAY_MS, retention_bytes=256 * 2**20, retention_is_built_in=True)
+OTHER = LogSettings("other", retention_ms=90 * DAY_MS, retention_bytes=256 * 2**20, retention_is_built_in=True)
 OTHER_ENTRY = TopicEntry(b"#", "other", retention_is_built_in=True)
 
 
@@ -179,7 +179,7 @@ def test_topic_entries_have_defaults(load):
 def test_an_entry_for_all_topics_replaces_the_built_in_one(load):
     settings = load('topics: [{topic: a, log: x}, {topic: "#", log: rest, durability: SAFE}]\n')
     assert [(entry.topic_filter, entry.log) for entry in settings.broker.entries] == [(b"a", "x"), (b"#", "rest")]
-    assert settings.logs[1] == LogSettings("rest", Durability.SAFE)
+    assert settings.logs[1] == LogSettings("rest", Durability.SAFE, retention_is_built_in=True)
 
 
 def test_topics_can_be_read_from_a_separate_file(load, tmp_path):

@@ -1,4 +1,4 @@
-"""Search a range of a log for the QoS 1 and 2 messages of many topic filters, in one read.
+"""Search a range of a log for the messages of many topic filters, in one read.
 
 The messages are handed on as they are found, so a search needs no memory for its results. Only a lookup (see `turns`)
 may await these functions.
@@ -48,16 +48,18 @@ class Wanted:
     end: int
     # Gets each message. Returns 0 if it has kept the message, and otherwise the offset from which it wants more.
     keep: Callable[[Record], Awaitable[int]]
+    with_qos_0: bool = False  # whether it gets the QoS 0 messages too
 
 
 class SharedSearch:
     """One read of a log for several filters, each of which may be given only once."""
 
     def __init__(self, feed: Feed, all_wanted: Sequence[Wanted]) -> None:
-        # For each filter, the range in which it has kept all its messages. A matching QoS 0 message ends the range too.
+        # For each filter, the range in which it has kept all its messages. An unwanted QoS 0 message ends the range too.
         self.complete = {wanted.topic_filter: range(wanted.start, wanted.end) for wanted in all_wanted}
         self._without_loss = set(all_wanted)
-        self.left_out = 0  # an upper bound of the QoS 1 and 2 messages that a filter has not kept
+        self._wants_qos_0 = any(wanted.with_qos_0 for wanted in all_wanted)
+        self.left_out = 0  # an upper bound of the wanted messages that a filter has not kept
         self._feed = feed
         self._log = feed.log
         starts = (wanted.start for wanted in all_wanted)
@@ -107,17 +109,32 @@ class SharedSearch:
     async def _examine(self, columns: Columns, start: int, end: int) -> None:
         indexes = range(bisect_left(columns.offsets, start), bisect_left(columns.offsets, end))
         levels = bytes(columns.flags[indexes.start : indexes.stop]).translate(_QOS_OF_FLAGS)
+        topics = columns.topics[indexes.start : indexes.stop]
+        chosen: Sequence[int] = levels
         # A flood often has only QoS 0 messages. They are examined by topic, and only while that can tell something new.
-        if self._without_loss:
-            for topic_name in set(compress(columns.topics[indexes.start : indexes.stop], map(not_, levels))):
-                for wanted in await self._matching_filters(topic_name):
-                    self._note_loss(wanted, start)
-        if any(levels):
-            for index in compress(indexes, levels):
+        if self._without_loss or self._wants_qos_0:
+            wanted_topics = await self._sort_out_qos_0(set(compress(topics, map(not_, levels))), start)
+            if wanted_topics:
+                chosen = [level or name in wanted_topics for level, name in zip(levels, topics, strict=True)]
+        if any(chosen):
+            for index in compress(indexes, chosen):
+                has_qos = columns.flags[index] & FLAG_QOS_MASK
                 for wanted in await self._matching_filters(columns.topics[index]):
-                    if self._next_offsets[wanted] <= columns.offsets[index] < wanted.end:
+                    is_due = self._next_offsets[wanted] <= columns.offsets[index] < wanted.end
+                    if is_due and (has_qos or wanted.with_qos_0):
                         await self._hand_on(wanted, columns, index)
         await let_others_run()
+
+    async def _sort_out_qos_0(self, topic_names: set[bytes], start: int) -> set[bytes]:
+        """Return the topics whose QoS 0 messages a filter still wants. The other matching filters lose them."""
+        wanted_topics = set()
+        for topic_name in topic_names:
+            for wanted in await self._matching_filters(topic_name):
+                if not wanted.with_qos_0:
+                    self._note_loss(wanted, start)
+                elif self._next_offsets[wanted] < wanted.end:
+                    wanted_topics.add(topic_name)
+        return wanted_topics
 
     def _note_loss(self, wanted: Wanted, offset: int) -> None:
         if wanted in self._without_loss:

@@ -13,6 +13,7 @@ from highway.config.schema import LogKeys
 from highway.config.settings import Settings
 from highway.config.topics.other_log import keys_from_defaults
 from highway.foundations.log_lines import hide_credentials
+from highway.storage.settings import DEFAULT_RETENTION_MS
 
 # Prefer libyaml, which is five times faster, because a reload writes YAML while clients publish.
 _DUMPER: Any = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
@@ -20,7 +21,16 @@ _DUMPER: Any = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
 
 def to_yaml(settings: Settings) -> str:
     """Return a configuration file with these settings."""
-    return dump_yaml(to_tree(settings))
+    return dump_yaml(without_default_retention(to_tree(settings), settings))
+
+
+def without_default_retention(tree: dict[str, Any], settings: Settings) -> dict[str, Any]:
+    """Return a tree of `settings` that loads with the same meaning: a written time would delete awaited messages."""
+    entries = [dict(entry) for entry in tree["topics"]]
+    for entry, section in zip(entries, settings.file.topics, strict=True):
+        if section.has_built_in_retention and section.retention == DEFAULT_RETENTION_MS:
+            del entry["retention"]
+    return {**tree, "topics": entries}
 
 
 def dump_yaml(tree: Any) -> str:

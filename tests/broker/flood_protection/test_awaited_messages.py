@@ -1,4 +1,4 @@
-"""A size limit, or the built-in retention of `other`, doesn't delete the few messages that a session waits for."""
+"""A size limit, or a built-in retention time, doesn't delete the few messages that a session waits for."""
 
 import random
 import tracemalloc
@@ -15,6 +15,7 @@ from highway.broker.sessions.inflight import Inflight
 from highway.storage import SIZE, Durability
 from tests.broker.flood_protection.awaited_messages import STOPS, command, flood, sleep, start, wait, wake
 from tests.broker.harness import BrokerHarness
+from tests.broker.workers import configure, work, worker
 from tests.harness import packets
 
 HOUR_S = 3600
@@ -182,6 +183,35 @@ def test_only_a_retention_time_that_the_operator_wrote_deletes_a_command(tmp_pat
         wait(harness, HOUR_S)
     assert harness.storage.logs["other"].log_start_offset > 0
     assert wake(harness) == expected
+
+
+def test_a_built_in_retention_time_spares_a_command_in_the_log_of_a_single_topic(tmp_path):
+    harness = BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),), per_topic={"other": 10})
+    harness.logs = [replace(harness.logs[0], retention_ms=HOUR_S * 1000, retention_is_built_in=True)]
+    harness.change_entries("other", retention_is_built_in=True)
+    harness.restart()
+    sleep(harness)
+    command(harness, b"1")
+    for _ in range(4):
+        wait(harness, HOUR_S)
+    assert all(log.log_start_offset > 0 for name, log in harness.storage.logs.items() if "door" in name)
+    assert wake(harness) == ([b"1"], False)
+
+
+@pytest.mark.parametrize("stop", STOPS)
+@pytest.mark.parametrize("is_in_flight", [False, True])
+def test_a_named_group_keeps_jobs_that_were_published_with_qos_0(harness, stop, is_in_flight):
+    configure(harness, named_groups={b"$share/g/door/#": None})
+    sleep(harness, "session", "door/+")
+    command(harness, b"1", b"2", qos=0)
+    command(harness, b"3")
+    getattr(harness, stop)()  # after a kill, the jobs must be searched in the log
+    if is_in_flight:
+        assert len(worker(harness, "slow", group="$share/g/door/#").messages()) == 3
+    flood(harness)
+    harness.kill()
+    assert work(worker(harness, group="$share/g/door/#", qos=0)) == [1, 2, 3]
+    assert wake(harness, "session") == ([b"3"], True)
 
 
 def test_a_kept_command_is_neither_stored_again_nor_reported_as_deleted(harness, monkeypatch, caplog):

@@ -65,8 +65,16 @@ def test_conflicting_keys_are_refused_with_a_remedy(load, items, keys, expected)
         ([ALL | {"qos": 0}], {}, "use QoS 1"),
         ([ALL], {"entries": [PLANT | {"retention": "9m"}]}, "`retention: 10m` or more"),
         ([ALL], {"entries": [{"topic": "#"}], "defaults": {"retention": "9m"}}, "`retention: 10m` or more"),
-        ([ALL], {"entries": [], "send_interval": "13h"}, "the `retention` of log other"),
-        ([ALL | {"from": "$vendor/#"}], {"send_interval": "13h"}, "the `retention` of log other"),
+        (
+            [ALL],
+            {"entries": [], "defaults": {"retention": "1d"}, "send_interval": "13h"},
+            "the `retention` of log other",
+        ),
+        (
+            [ALL | {"from": "$vendor/#"}],
+            {"defaults": {"retention": "1d"}, "send_interval": "13h"},
+            "the `retention` of log other",
+        ),
         ([ALL], {"entries": [PLANT | {"expires_after": "9m"}]}, "are never collected"),
         ([LATEST], {"entries": [PLANT | {"expires_after": "9m"}]}, "could expire while they wait"),
         ([FETCHED_DOORS], {}, "has no effect on the topics that come from the other broker"),

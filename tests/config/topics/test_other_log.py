@@ -20,11 +20,11 @@ def load(tmp_path, text):
 @pytest.mark.parametrize(
     ("text", "retention_ms", "retention_bytes", "is_built_in"),
     [
-        ("defaults: {}", DAY_MS, 256 * MIB, True),
+        ("defaults: {}", 90 * DAY_MS, 256 * MIB, True),
         ("defaults: {retention: 365d}", 365 * DAY_MS, None, False),
         ("defaults: {retention: 1d}", DAY_MS, None, False),
         ("defaults: {retention: unlimited, retention_bytes: 1GiB}", None, 1024 * MIB, False),
-        ("defaults: {retention_bytes: 1GiB}", DAY_MS, 1024 * MIB, True),
+        ("defaults: {retention_bytes: 1GiB}", 90 * DAY_MS, 1024 * MIB, True),
         ("defaults: {retention: 1h, retention_bytes: 64MiB, cleanup: compact}", DAY_MS, 256 * MIB, True),
         ("topics: [{topic: '#', log: other, retention: 1d}]", DAY_MS, None, False),
         ("defaults: {retention: 1h}\ntopics: [{topic: '#', log: other}]", 3_600_000, None, False),
@@ -57,7 +57,7 @@ defaults: {durability: BALANCED, delay: 0s, retention: 7d, retention_bytes: unli
 """
 
 
-@pytest.mark.parametrize(("retention", "expected"), [("7d", (DAY_MS, 256 * MIB)), ("30d", (30 * DAY_MS, None))])
+@pytest.mark.parametrize(("retention", "expected"), [("7d", (90 * DAY_MS, 256 * MIB)), ("30d", (30 * DAY_MS, None))])
 def test_the_limits_of_an_earlier_file_apply_once_the_operator_changes_one(tmp_path, retention, expected):
     settings, _ = load(tmp_path, EARLIER_DEFAULTS.replace("retention: 7d", f"retention: {retention}"))
     assert (settings.logs[-1].retention_ms, settings.logs[-1].retention_bytes) == expected
