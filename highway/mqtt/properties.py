@@ -7,7 +7,7 @@ to `Properties` only where it needs a value.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from functools import lru_cache
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
@@ -299,6 +299,18 @@ def find_property(raw: bytes, identifier: PropertyId) -> int:
                 return block.position
             found.kind.read(block)
     return -1
+
+
+def without_user_properties(raw: bytes, names: Container[str]) -> bytes:
+    """Return a valid raw block without the user properties that have one of these names."""
+    block, kept = FieldReader(raw, 0, len(raw)), []
+    while not block.at_end():
+        start = block.position
+        identifier = _IDENTIFIERS[block.u8()]
+        value = identifier.kind.read(block)
+        if identifier is not PropertyId.USER_PROPERTY or value[0] not in names:
+            kept.append(raw[start : block.position])
+    return b"".join(kept)
 
 
 def encode_properties(properties: Properties, packet: int) -> bytes:

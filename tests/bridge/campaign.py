@@ -184,7 +184,7 @@ def publish_readings(
     numbers = [number for number in range(readings) if part in (None, number % devices % PUBLISHERS)]
 
     def packet(index: int) -> bytes:
-        identity = [("producer", name), ("sequence", str(index))]
+        identity = [("highway-producer", name), ("highway-sequence", str(index))]
         topic, payload = f"{prefix}/{numbers[index] % devices}", form % numbers[index]
         return packets5.publish(topic, payload, qos=1, packet_id=index % CHUNK + 1, user_property=identity)
 

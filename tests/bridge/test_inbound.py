@@ -54,7 +54,8 @@ def test_a_command_that_is_resent_after_an_upgrade_is_stored_once(tmp_path: Path
     harness = BrokerHarness(tmp_path)
     other: Any = SimpleNamespace(version=V5, write=lambda _: None)
     section = BridgeSection(addresses=["central:1883"], topics=["t in 1"])
-    earlier = [("producer", "first/" + blake2b(b"t", digest_size=8).hexdigest()), ("sequence", "700")]
+    producer = "first/" + blake2b(b"t", digest_size=8).hexdigest()
+    earlier = [("highway-producer", producer), ("highway-sequence", "700")]
     harness.connect5("earlier release").send(packets5.publish("t", b"", qos=1, packet_id=1, user_property=earlier))
     ends = []
     for is_current, origin in (

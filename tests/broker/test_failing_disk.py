@@ -139,7 +139,7 @@ def test_a_qos_2_message_that_was_not_appended_is_stored_when_the_client_resends
 
 def test_a_sequence_that_was_not_appended_is_stored_when_the_producer_resends_it(harness: BrokerHarness) -> None:
     def publish(sequence: int) -> bytes:
-        of = [("producer", "gateway"), ("sequence", str(sequence))]
+        of = [("highway-producer", "gateway"), ("highway-sequence", str(sequence))]
         return packets5.publish("t", b"%d" % sequence, qos=1, packet_id=7, user_property=of)
 
     harness.connect5("gateway").send(publish(1))
@@ -170,7 +170,7 @@ def test_no_message_is_stored_after_one_of_the_same_read_that_was_not(
     harness: BrokerHarness, qos: int, *, asks_for_offsets: bool
 ) -> None:
     def publish(sequence: int) -> bytes:
-        of = [("producer", "gateway"), ("sequence", str(sequence))]
+        of = [("highway-producer", "gateway"), ("highway-sequence", str(sequence))]
         return packets5.publish("t", b"%d" % sequence * 25_000, qos=qos, packet_id=sequence, user_property=of)
 
     options = {"user_property": [("ack-offsets", "1")]} if asks_for_offsets else {}

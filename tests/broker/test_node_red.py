@@ -1,8 +1,7 @@
-"""What Node-RED needs: a listener without Subscription Identifiers, and a warning of copied sequence numbers."""
+"""What Node-RED needs: a listener without Subscription Identifiers."""
 
 import pytest
 
-from highway.broker.publishing import copied_sequences
 from highway.mqtt import ReasonCode
 from tests.broker.harness import BrokerHarness
 from tests.broker.workers import configure, publish
@@ -66,40 +65,3 @@ def test_the_key_is_logged_once_if_node_red_gets_two_identifiers(harness, caplog
         flow.subscribe((second_filter, 1), subscription_identifier=[2])
         publish(harness, range(2))
     assert caplog.text.count("subscription_identifiers: false") == lines
-
-
-def send_numbered(client, topic, sequence):
-    numbers = [("producer", "hall"), ("sequence", str(sequence))]
-    client.send(packets5.publish(topic, b"x", qos=1, packet_id=1, user_property=numbers))
-
-
-def copiers(harness):
-    return {name: one[:2] for name, one in harness.broker.dispatcher.copied_sequences.recent().items()}
-
-
-def test_a_duplicate_on_another_topic_names_its_client_for_an_hour(harness):
-    sensor, relay = harness.connect5("sensor"), harness.connect5("relay")
-    for sequence in (0, 1, 0):
-        send_numbered(sensor, "site/hall", sequence)
-    assert copiers(harness) == {}
-    for sequence in (0, 1):
-        send_numbered(relay, "commands/vent", sequence)
-    assert copiers(harness) == {"relay": (2, "commands/vent")}
-    harness.advance(3601)
-    assert copiers(harness) == {}
-
-
-def test_a_bridge_may_resend_a_message_on_another_topic(harness):
-    send_numbered(harness.connect5("sensor"), "site/hall", 0)
-    send_numbered(harness.connect5("gateway", user_property=[("bridge", "2")]), "renamed/hall", 0)
-    assert (harness.broker.core.counters.repeated, copiers(harness)) == (1, {})
-
-
-def test_only_the_latest_topics_are_remembered(harness, monkeypatch):
-    monkeypatch.setattr(copied_sequences, "_GENERATION", 4)
-    sensor, relay = harness.connect5("sensor"), harness.connect5("relay")
-    for sequence in range(12):
-        send_numbered(sensor, "site/hall", sequence)
-    for sequence in range(12):
-        send_numbered(relay, "commands/vent", sequence)
-    assert copiers(harness) == {"relay": (8, "commands/vent")}

@@ -109,7 +109,7 @@ def test_an_earlier_server_is_refused():
 
 
 def produce(client, producer, sequence=1, payload=b"1", **options):
-    properties = [("producer", producer), ("sequence", str(sequence))]
+    properties = [("highway-producer", producer), ("highway-sequence", str(sequence))]
     client.send(packets5.publish(f"plant/{producer}", payload, user_property=properties, **options))
 
 

@@ -201,7 +201,7 @@ def test_a_qos_2_message_is_delivered_once_although_the_old_node_stores_its_pack
 def test_a_message_that_a_producer_sends_again_to_another_node_is_stored_once(node, other):
     for one in (node, other, node):
         producer = one.connect5("gateway")
-        properties = [("producer", "gateway"), ("sequence", "1")]
+        properties = [("highway-producer", "gateway"), ("highway-sequence", "1")]
         producer.send(packets5.publish("plant/1", b"1", qos=1, packet_id=1, user_property=properties))
         assert [ack.packet_id for ack in producer.acks()] == [1]
     assert node.engine.contents("all") == {0: b"1"}
@@ -510,7 +510,9 @@ def test_a_node_without_a_lease_closes_its_connections_and_refuses_new_ones(node
     assert refused.take() == [(0x20, b"\x00\x03")]
 
 
-@pytest.mark.parametrize("options", [{"qos": 2}, {"qos": 1, "user_property": [("producer", "p"), ("sequence", "1")]}])
+@pytest.mark.parametrize(
+    "options", [{"qos": 2}, {"qos": 1, "user_property": [("highway-producer", "p"), ("highway-sequence", "1")]}]
+)
 def test_a_repetition_is_not_acknowledged_while_the_servers_refuse_the_original(node, monkeypatch, options):
     monkeypatch.setattr("highway.jetstream.servers.Servers.room_bytes", 0)
     node.storage.room_bytes = 0

@@ -54,7 +54,9 @@ def test_a_node_does_not_delete_the_kept_command_of_a_session_at_another_one(pai
 def test_a_producer_without_a_session_is_stored_once_although_its_old_node_returns(pair, monkeypatch):
     monkeypatch.setattr("highway.jetstream.clients.HAND_OVER_S", 0.1)
     node, other = pair
-    message = packets5.publish("a", b"1", qos=1, packet_id=1, user_property=[("producer", "p"), ("sequence", "1")])
+    message = packets5.publish(
+        "a", b"1", qos=1, packet_id=1, user_property=[("highway-producer", "p"), ("highway-sequence", "1")]
+    )
     producer = node.connect5("p")
     producer.feed(message)
     node.engine.is_frozen = True

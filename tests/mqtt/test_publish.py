@@ -62,7 +62,7 @@ def plain_events(data: bytes, version: int = 4) -> int:
         (encode_publish(4, b"t", b"x")[:-1], 4),
         (b"\x32\x03\0\1t", 4),  # without space for a packet id
         (encode_publish(5, b"t", b"x", properties=b"\x23\0\1"), 5),  # a topic alias
-        (encode_publish(5, b"t", b"x", properties=b"\x26\0\x08producer\0\1p"), 5),
+        (encode_publish(5, b"t", b"x", properties=b"\x26\0\x10highway-producer\0\1p"), 5),
         (encode_publish(5, b"t", b"x", properties=b"\x26\0\1k\0\1\xff"), 5),  # invalid UTF-8
         (encode_publish(5, b"t", b"x", properties=b"\x26\0\1k\0\1\0"), 5),
         (

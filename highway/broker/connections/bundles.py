@@ -9,7 +9,7 @@ from highway.broker.extensions.bundle import Bundle, BundleTooLargeError, decode
 from highway.broker.logs.router import Router
 from highway.broker.publishing.denials import note_refused_in_bundle
 from highway.broker.publishing.dispatcher import Dispatcher
-from highway.broker.publishing.requests import requests_of
+from highway.broker.publishing.requests import may_be_numbered, requests_of_bridge, without_numbering
 from highway.broker.special_topics import BUNDLE_TOPIC
 from highway.errors import ProtocolError, StorageError
 from highway.foundations.coroutines import wait_for
@@ -33,6 +33,13 @@ def _with_prefix(prefix: bytes, bundle: Bundle) -> Bundle:
         topic_names=[name and prefix + name for name in bundle.topic_names],
         properties=list(map(blocks.__getitem__, bundle.properties)),
     )
+
+
+def _without_numbering(bundle: Bundle) -> Bundle:
+    """Return a bundle without its publishers' numbering, which a gateway of release 0.17.0 passes on."""
+    if not may_be_numbered(b"".join(set(bundle.properties))):
+        return bundle
+    return bundle._replace(properties=list(map(without_numbering, bundle.properties)))
 
 
 class IncomingBundle:
@@ -81,8 +88,8 @@ class IncomingBundle:
         """
         packet, publisher = self._packet, self._publisher
         try:
-            whole = decode_bundle(packet.payload)
-            requests = requests_of(packet.properties)
+            whole = _without_numbering(decode_bundle(packet.payload))
+            requests = requests_of_bridge(packet.properties)
             if prefix := self._client.topic_prefix:
                 whole, requests = _with_prefix(prefix, whole), requests.by(prefix.decode())
             requests = requests.by(self._recipient.session.owner)

@@ -239,7 +239,14 @@ def test_a_sequence_is_stored_once_across_crashes(harness: BrokerHarness, caplog
     for start in range(3):
         publisher = connect(harness, "p")
         for number in range(5):
-            puback = send(publisher, number + 1, b"%d" % number, topic=b"safe", producer="gw", sequence=str(number))
+            puback = send(
+                publisher,
+                number + 1,
+                b"%d" % number,
+                topic=b"safe",
+                highway_producer="gw",
+                highway_sequence=str(number),
+            )
             assert puback.reason_code < 0x80
         assert harness.broker.core.counters.repeated == (5 if start else 0)
         harness.kill()
@@ -251,10 +258,10 @@ def test_a_sequence_is_stored_once_across_crashes(harness: BrokerHarness, caplog
 
 def test_sequences_are_separate_for_each_producer_and_log(harness: BrokerHarness) -> None:
     publisher = connect(harness, "p")
-    send(publisher, 1, b"a", producer="one", sequence="5")
-    send(publisher, 2, b"b", producer="two", sequence="5")
-    send(publisher, 3, b"c", topic=b"safe", producer="one", sequence="5")
-    send(publisher, 4, b"d", producer="one", sequence="4")
+    send(publisher, 1, b"a", highway_producer="one", highway_sequence="5")
+    send(publisher, 2, b"b", highway_producer="two", highway_sequence="5")
+    send(publisher, 3, b"c", topic=b"safe", highway_producer="one", highway_sequence="5")
+    send(publisher, 4, b"d", highway_producer="one", highway_sequence="4")
     assert harness.storage.logs["other"].log_end_offset == 3
     assert harness.storage.logs["safe"].log_end_offset == 1
 
@@ -263,8 +270,8 @@ def test_a_producer_of_another_user_has_its_own_sequences(harness: BrokerHarness
     evil, gateway = connect(harness, "evil"), connect(harness, "gateway")
     for _ in range(2):
         harness.broker.sessions["evil"].owner, harness.broker.sessions["gateway"].owner = "mallory", "gw"
-        send(evil, 1, b"evil", producer="gw", sequence="9" * 17)
-        send(gateway, 1, b"good", producer="gw", sequence="1")
+        send(evil, 1, b"evil", highway_producer="gw", highway_sequence="9" * 17)
+        send(gateway, 1, b"good", highway_producer="gw", highway_sequence="1")
         harness.restart()
         evil, gateway = connect(harness, "evil"), connect(harness, "gateway")
     assert harness.storage.logs["other"].log_end_offset == 2
@@ -276,7 +283,9 @@ def test_sequences_out_of_order_and_with_gaps_are_stored_once_each(harness: Brok
     for _ in range(3):
         publisher = connect(harness, "p")
         for number in [*order, *reversed(order)]:
-            puback = send(publisher, 1, b"%d" % number, topic=b"safe", producer="gw", sequence=str(number))
+            puback = send(
+                publisher, 1, b"%d" % number, topic=b"safe", highway_producer="gw", highway_sequence=str(number)
+            )
             assert puback.reason_code < 0x80
         harness.kill()
         reader = harness.connect("r").send(packets.subscribe(1, ("$replay/earliest/safe", 0)))
@@ -285,14 +294,14 @@ def test_sequences_out_of_order_and_with_gaps_are_stored_once_each(harness: Brok
 
 def test_a_refused_message_is_stored_when_it_is_resent_after_later_ones(harness: BrokerHarness) -> None:
     publisher = connect(harness, "p")
-    send(publisher, 1, b"1", producer="gw", sequence="1")
+    send(publisher, 1, b"1", highway_producer="gw", highway_sequence="1")
     harness.storage._committer.fault = DiskFullError("no space")
-    refused = encode_properties(user(producer="gw", sequence="2"), PacketType.PUBLISH)
+    refused = encode_properties(user(highway_producer="gw", highway_sequence="2"), PacketType.PUBLISH)
     publisher.send(encode_publish(V5, T, b"2", qos=1, packet_id=2, properties=refused))
     harness.storage._committer.fault = None
     publisher = connect(harness, "p")
     for sequence in (3, 2, 3, 2, 1):
-        send(publisher, 1, b"%d" % sequence, producer="gw", sequence=str(sequence))
+        send(publisher, 1, b"%d" % sequence, highway_producer="gw", highway_sequence=str(sequence))
     reader = harness.connect("r").send(packets.subscribe(1, ("$replay/earliest/#", 0)))
     assert [message.payload for message in reader.messages()] == [b"1", b"3", b"2"]
 
@@ -300,7 +309,7 @@ def test_a_refused_message_is_stored_when_it_is_resent_after_later_ones(harness:
 def test_a_gateway_that_sends_its_backlog_after_live_messages_loses_nothing(harness: BrokerHarness) -> None:
     publisher = connect(harness, "p")
     for number in (*range(5000, 5010), *range(1, 200), *range(1, 200)):
-        puback = send(publisher, 1, b"%d" % number, topic=b"safe", producer="gw", sequence=str(number))
+        puback = send(publisher, 1, b"%d" % number, topic=b"safe", highway_producer="gw", highway_sequence=str(number))
         assert puback.reason_code < 0x80
         if number == 100:
             harness.kill()
@@ -311,12 +320,17 @@ def test_a_gateway_that_sends_its_backlog_after_live_messages_loses_nothing(harn
 def test_a_sequence_too_old_to_be_known_is_refused(harness: BrokerHarness) -> None:
     publisher = connect(harness, "p")
     for number in (1, 3, *range(4000, 4000 + WINDOW + 40, 2)):  # more gaps than the broker remembers
-        assert send(publisher, 1, b"x", topic=b"safe", producer="gw", sequence=str(number)).reason_code < 0x80
+        assert (
+            send(publisher, 1, b"x", topic=b"safe", highway_producer="gw", highway_sequence=str(number)).reason_code
+            < 0x80
+        )
     end = harness.storage.logs["safe"].log_end_offset
-    assert [send(publisher, 1, b"x", topic=b"safe", producer="gw", sequence=n).reason_code for n in "123"] == [0x83] * 3
+    assert [
+        send(publisher, 1, b"x", topic=b"safe", highway_producer="gw", highway_sequence=n).reason_code for n in "123"
+    ] == [0x83] * 3
     assert harness.storage.logs["safe"].log_end_offset == end
     assert not publisher.link.closed
-    assert send(publisher, 1, b"x", topic=b"safe", producer="gw", sequence="9000").reason_code < 0x80
+    assert send(publisher, 1, b"x", topic=b"safe", highway_producer="gw", highway_sequence="9000").reason_code < 0x80
 
 
 def test_sequences_stored_by_an_earlier_version_are_recognised(harness: BrokerHarness) -> None:
@@ -328,7 +342,7 @@ def test_sequences_stored_by_an_earlier_version_are_recognised(harness: BrokerHa
         start()
         publisher = connect(harness, "p")
         codes = [
-            send(publisher, 1, b"%d" % n, topic=b"safe", producer="gw", sequence=str(n)).reason_code
+            send(publisher, 1, b"%d" % n, topic=b"safe", highway_producer="gw", highway_sequence=str(n)).reason_code
             for n in (5000, 4998, 5000 - 1024, 4999, 4997, 5000 - 1024 - 1, 5001)
         ]
         assert [code < 0x80 for code in codes] == [True] * 5 + [False, True]
@@ -375,7 +389,14 @@ def test_known_sequences_agree_with_a_set(sequences: list[tuple[int, int, int]])
 
 
 @pytest.mark.parametrize(
-    "bad", [{"producer": "x", "sequence": "-1"}, {"producer": "", "sequence": "1"}, {"durability": "MAYBE"}]
+    "bad",
+    [
+        {"highway-producer": "x", "highway-sequence": "-1"},
+        {"highway-producer": "", "highway-sequence": "1"},
+        {"highway-producer": "x"},
+        {"highway-sequence": "1"},
+        {"durability": "MAYBE"},
+    ],
 )
 def test_invalid_requests_end_the_connection(harness: BrokerHarness, bad: dict[str, str]) -> None:
     publisher = connect(harness, "p")
@@ -383,14 +404,6 @@ def test_invalid_requests_end_the_connection(harness: BrokerHarness, bad: dict[s
     publisher.send(encode_publish(V5, T, b"c", qos=1, packet_id=3, properties=raw))
     assert publisher.take() == [(0xE0, b"\x83")]
     assert harness.storage.logs["other"].log_end_offset == 0
-
-
-def test_a_producer_without_a_sequence_is_an_ordinary_property(harness: BrokerHarness) -> None:
-    publisher = connect(harness, "p")
-    raw = encode_properties(user(producer="plant 7"), PacketType.PUBLISH)
-    publisher.send(encode_publish(V5, T, b"c", qos=1, packet_id=3, properties=raw) * 2)
-    assert [packet[0] for packet in publisher.take()] == [0x40, 0x40]
-    assert harness.storage.logs["other"].log_end_offset == 2
 
 
 def test_a_request_by_publish_fetches_a_message(harness: BrokerHarness) -> None:

@@ -208,7 +208,7 @@ def test_a_sequence_is_stored_once_although_its_entry_was_renamed(harness: Broke
         reload(harness, [("a/#", log, 0), REST], MODES)
         gateway = harness.connect5("gateway")
         for number in range(3):
-            properties = [("producer", "gateway"), ("sequence", str(number))]
+            properties = [("highway-producer", "gateway"), ("highway-sequence", str(number))]
             gateway.send(packets5.publish("a/1", b"%d" % number, qos=1, packet_id=1, user_property=properties))
         assert [ack.reason_code < 0x80 for ack in gateway.acks()] == [True] * 3
     reader = harness.connect("r").send(packets.subscribe(1, ("$replay/earliest/a/1", 0)))

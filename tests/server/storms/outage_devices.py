@@ -175,7 +175,7 @@ class Publisher(Device):
         sending = Sending(message, self._connection, self._now())
         fields = {"qos": message.qos, "packet_id": message.number, "dup": bool(message.sendings)}
         if message.is_numbered:
-            fields["user_property"] = [("producer", self.client_id), ("sequence", str(message.number))]
+            fields["user_property"] = [("highway-producer", self.client_id), ("highway-sequence", str(message.number))]
         message.sendings.append(sending)
         self._connection.sent.append(sending)
         kind = "numbered " if message.is_numbered else ""

@@ -53,7 +53,7 @@ class Message:
     number: int  # counts the messages of a device
     qos: int
     size: int
-    is_numbered: bool  # whether it has `producer` and `sequence`
+    is_numbered: bool  # whether it has `highway-producer` and `highway-sequence`
     sendings: list = field(default_factory=list)
     answered_at: float = NEVER  # by PUBACK or PUBREC
     is_refused: bool = False

@@ -337,7 +337,7 @@ def test_mqtt5_refuses_what_would_fill_the_window_of_working_topics(site, has_ot
 
 def test_mqtt5_refuses_a_numbered_message_and_stores_its_repetition(site):
     backend, sensor = sensor_with_waiting_topic(site, packets5)
-    numbered = {"user_property": [("producer", "sensor"), ("sequence", "1")]}
+    numbered = {"user_property": [("highway-producer", "sensor"), ("highway-sequence", "1")]}
     publish(site, sensor, b"1", "sensor/new", packets5, **numbered)
     assert reason_codes(sensor)[-1] == NOT_AUTHORIZED_5
     recover(backend)
@@ -348,7 +348,7 @@ def test_mqtt5_refuses_a_numbered_message_and_stores_its_repetition(site):
 
 @pytest.mark.parametrize("is_bundle", [False, True], ids=["numbered", "bundle"])
 def test_only_the_first_refused_message_of_a_topic_holds_up_its_connection(site, is_bundle):
-    numbered = [("producer", "sensor"), ("sequence", "1")]
+    numbered = [("highway-producer", "sensor"), ("highway-sequence", "1")]
     message = packets5.publish("sensor/new", b"", qos=1, packet_id=1, user_property=numbered)
     site.start(topics=Backend(HANGS_S))
     sensor = site.dial(connect("sensor", packets5, will=None) + (bundle_of([b""]) if is_bundle else message) * 5)

@@ -225,7 +225,7 @@ async def refusals(site, size):
 @store(FLEET)
 async def producers(site, size):
     await site.start()
-    stamps = ([("producer", name), ("sequence", "1")] for name in names("run", size))
+    stamps = ([("highway-producer", name), ("highway-sequence", "1")] for name in names("run", size))
     await site.publish(message("meter/total", user_property=stamp) for stamp in stamps)
     return Report(set(), {"status.publish_received": size})
 
