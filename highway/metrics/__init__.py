@@ -1,4 +1,4 @@
 """The table of all metrics, and the histogram that the broker and storage use."""
 
 from .histogram import Histogram
-from .table import METRICS, Metric
+from .table import METRICS

@@ -12,28 +12,24 @@ from highway.mqtt.acks import (
     ack_bytes,
 )
 from highway.mqtt.connect import ConnackPacket, ConnectPacket, Will
-from highway.mqtt.packets import PINGREQ, PINGRESP, Packet, PingreqPacket, PingrespPacket, decode_packet, encode_within
+from highway.mqtt.packets import PINGREQ, PINGRESP, Packet, PingreqPacket, encode_within
 from highway.mqtt.properties import (
     Properties,
     PropertyId,
-    decode_properties,
     encode_properties,
     find_property,
     property_block,
 )
-from highway.mqtt.protocol import MAX_CONNECT_BYTES, MAX_PACKET_BYTES, ServerProtocol
+from highway.mqtt.protocol import MAX_PACKET_BYTES, ServerProtocol
 from highway.mqtt.publish import PublishColumns, PublishPacket, check_stored_properties, publish_properties
-from highway.mqtt.publish_encoder import FIXED_HEADERS, VARINTS, encode_publish, publish_first_byte
-from highway.mqtt.reason_codes import V5, V31, V311, PacketType, ReasonCode
+from highway.mqtt.publish_encoder import FIXED_HEADERS, encode_publish, publish_first_byte
+from highway.mqtt.reason_codes import V5, V311, PacketType, ReasonCode
 from highway.mqtt.subscribe import SubackPacket, SubscribePacket, Subscription, UnsubackPacket, UnsubscribePacket
 from highway.mqtt.topics import (
     MAX_LEVELS,
     SharedFilter,
-    concrete_names,
-    has_wildcard,
     matches,
     parse_shared,
-    split_levels,
     validate_topic_filter,
     validate_topic_name,
 )

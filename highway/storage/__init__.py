@@ -3,9 +3,7 @@
 README.md describes its promises and parts, and FORMAT.md the files.
 """
 
-from highway.foundations.stored_keys import COMPARED
-from highway.storage.checkpoint.meta import Meta
-from highway.storage.disk.filesystem import DISK, FileSystem
+from highway.storage.disk.filesystem import DISK
 from highway.storage.disk.small_files import replace_file
 from highway.storage.engine import Storage
 from highway.storage.gaps import CORRUPTION, RETENTION, SKIPPED, UNCLEAN_STOP, Gap, add_gap, skip_gaps
@@ -24,7 +22,7 @@ from highway.storage.interface import (
 from highway.storage.log.deletions import AGE, ORDER, SIZE, BeforeRetention
 from highway.storage.log.retention import Deletion
 from highway.storage.log.totals import LogTotals
-from highway.storage.recovery.report import LostState, RecoveryReport
+from highway.storage.recovery.report import LostState
 from highway.storage.segment.records import (
     FLAG_QOS_MASK,
     FLAG_RETAIN,
@@ -32,8 +30,6 @@ from highway.storage.segment.records import (
     Columns,
     Record,
     RecordBatch,
-    join_columns,
     pick,
 )
-from highway.storage.settings import BALANCED, FAST, SAFE, Durability, LogSettings, StorageSettings, unconfigured
-from highway.storage.upgrades import content_of, following_put
+from highway.storage.settings import BALANCED, FAST, SAFE, Durability, LogSettings, unconfigured

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
-from highway.storage import StorageSettings
+from highway.storage.settings import StorageSettings
 from tests.benchmarks.history_load import DAY_S, END_S, Site
 from tests.benchmarks.replay import say
 from tests.benchmarks.running import cpu_seconds_of

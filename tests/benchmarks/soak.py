@@ -15,7 +15,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
-from highway.storage import StorageSettings
+from highway.storage.settings import StorageSettings
 from tests.benchmarks.replay import cpu_seconds, say
 from tests.benchmarks.soak_load import Fleet
 from tests.harness.broker_process import BrokerProcess

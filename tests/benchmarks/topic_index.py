@@ -12,7 +12,8 @@ import time
 from pathlib import Path
 
 from highway.errors import OffsetNotFoundError
-from highway.storage import DISK, StorageSettings
+from highway.storage import DISK
+from highway.storage.settings import StorageSettings
 from tests.benchmarks.replay import say
 from tests.storage.harness import StorageHarness
 

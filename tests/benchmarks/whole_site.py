@@ -31,7 +31,7 @@ from typing import Any, NamedTuple
 import psutil
 import yaml
 
-from highway.storage import StorageSettings
+from highway.storage.settings import StorageSettings
 from tests.benchmarks.fleet_clients import PHASE_S, Clients
 from tests.benchmarks.replay import say
 from tests.crash.loop_disk import LoopDisk, loop_disk_missing, run

@@ -8,7 +8,8 @@ import threading
 import time
 
 from highway.clock import SystemClock
-from highway.storage import Durability, LogSettings, Storage, StorageSettings
+from highway.storage import Durability, LogSettings, Storage
+from highway.storage.settings import StorageSettings
 from tests.harness.timing import PATIENCE_S
 
 SETTINGS = StorageSettings(

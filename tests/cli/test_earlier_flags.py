@@ -2,7 +2,8 @@
 
 import json
 
-from highway.storage import FileSystem, LogSettings
+from highway.storage import LogSettings
+from highway.storage.disk.filesystem import FileSystem
 from tests.storage.harness import StorageHarness
 
 

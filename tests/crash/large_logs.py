@@ -14,13 +14,14 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from highway.clock import SystemClock
-from highway.storage import Durability, LogSettings, Storage, StorageSettings
+from highway.storage import Durability, LogSettings, Storage
 from highway.storage.checkpoint.checkpoint import CheckpointSlots, LogState, encode_log_state
 from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.layout import Layout
 from highway.storage.segment.format import CODEC_NONE, SegmentHeader
 from highway.storage.segment.records import RecordBatch
 from highway.storage.segment.segment import Segment
+from highway.storage.settings import StorageSettings
 from tests.harness.records import encode_records
 
 __all__ = ["APPENDED", "PAYLOAD_BYTES", "add_stored_logs"]

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from highway.errors import DiskFailedError
-from highway.storage import Durability, FileSystem, LogSettings
+from highway.storage import Durability, LogSettings
+from highway.storage.disk.filesystem import FileSystem
 from tests.crash.loop_disk import LoopDisk, loop_disk_missing, run
 from tests.storage.harness import StorageHarness
 

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker import BrokerSettings
 from highway.broker.access.authorisation import AclRule, Right
+from highway.broker.settings import BrokerSettings
 from tests.releases.recorded import COMMITS, RELEASES, added_by
 from tests.releases.signatures import differences, parse, problems, signatures
 

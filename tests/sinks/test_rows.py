@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from highway.broker import BrokerSettings
+from highway.broker.settings import BrokerSettings
 from highway.config.forwarders.sinks import ColumnSection, InfluxdbSection, ParquetSection, SinkSection
 from highway.descriptions import Description
 from highway.sinks.influxdb import encode_lines

@@ -5,7 +5,8 @@ from __future__ import annotations
 import ctypes
 from dataclasses import astuple
 
-from highway.mqtt import ConnectPacket, SubscribePacket, decode_packet
+from highway.mqtt import ConnectPacket, SubscribePacket
+from highway.mqtt.packets import decode_packet
 from highway.mqtt.reason_codes import PacketType
 from highway.mqtt.wire import packet_bytes
 from highway.speedups import PYTHON_VERSIONS

@@ -16,8 +16,8 @@ from pathlib import Path
 
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.foundations.stored_keys import COMPARED, TIME_KEYS
-from highway.storage import Durability, LogSettings, RecordBatch, Storage, StorageSettings
-from highway.storage.settings import MIB
+from highway.storage import Durability, LogSettings, RecordBatch, Storage
+from highway.storage.settings import MIB, StorageSettings
 from tests.harness.clock import ManualClock
 from tests.harness.scheduler import ManualScheduler
 from tests.storage.simulated_filesystem import Crash, SimulatedFileSystem

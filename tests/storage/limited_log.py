@@ -9,8 +9,8 @@ import pickle
 import random
 import sys
 
-from highway.storage import Durability, LogSettings, StorageSettings
-from highway.storage.settings import KIB, MIB
+from highway.storage import Durability, LogSettings
+from highway.storage.settings import KIB, MIB, StorageSettings
 from tests.storage.harness import ROOT, StorageHarness
 
 LIMITS = [512 * KIB, 900 * KIB, MIB, 2 * MIB]

@@ -10,12 +10,12 @@ import pytest
 
 from highway import __version__
 from highway.errors import DataDirectoryError, DirectoryInUseError, TargetNotEmptyError
-from highway.storage import FileSystem
 from highway.storage.backup.backup import create_backup
 from highway.storage.backup.restore import restore_backup, verify_backup
 from highway.storage.checking.offline_repair import repair
 from highway.storage.checking.verification import verify
 from highway.storage.disk import layout
+from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.layout import DATA_FORMAT
 from tests.storage.harness import DIRECTORY, ROOT, StorageHarness
 

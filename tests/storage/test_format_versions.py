@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from highway.storage import Durability, FileSystem, LogSettings
+from highway.storage import Durability, LogSettings
+from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.layout import DATA_FORMAT
 from highway.storage.log.writer import SETTLING_CHECKPOINTS
 from highway.storage.segment.segment import INDEX_SUFFIX

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from highway.errors import CorruptionError, OffsetNotFoundError
-from highway.storage import Durability, LogSettings, StorageSettings
+from highway.storage import Durability, LogSettings
 from highway.storage.segment.format import CODEC_NONE, SEGMENT_HEADER_BYTES, SegmentHeader
 from highway.storage.segment.index import SparseIndex
 from highway.storage.segment.postings import StoredPostings, TopicPostings
 from highway.storage.segment.records import RecordBatch
 from highway.storage.segment.segment import INDEX_SUFFIX, Segment
-from highway.storage.settings import MIB
+from highway.storage.settings import MIB, StorageSettings
 from tests.harness.records import encode_records, entries_with
 from tests.storage.harness import StorageHarness
 from tests.storage.simulated_filesystem import Failure

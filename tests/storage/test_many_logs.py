@@ -7,10 +7,10 @@ import random
 import pytest
 
 from highway.errors import DiskFailedError
-from highway.storage import Durability, LogSettings, StorageSettings
+from highway.storage import Durability, LogSettings
 from highway.storage.checkpoint import checkpointer
 from highway.storage.checkpoint.checkpoint import NO_SEGMENT
-from highway.storage.settings import KIB, MIB
+from highway.storage.settings import KIB, MIB, StorageSettings
 from tests.storage import crash_workload, faulty_workload
 from tests.storage.harness import DIRECTORY, StorageHarness
 from tests.storage.simulated_filesystem import Failure, SimulatedFileSystem

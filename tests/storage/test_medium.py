@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from highway.errors import DataDirectoryError
-from highway.storage import FileSystem, StorageSettings
+from highway.storage.disk.filesystem import FileSystem
 from highway.storage.disk.medium import fit_to_machine
-from highway.storage.settings import MIB
+from highway.storage.settings import MIB, StorageSettings
 from tests.storage.harness import DIRECTORY, StorageHarness
 
 

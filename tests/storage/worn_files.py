@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
-from highway.storage import FileSystem
+from highway.storage.disk.filesystem import FileSystem
 from tests.storage.wear import BLOCK_BYTES, Wear
 
 

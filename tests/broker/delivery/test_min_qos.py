@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker import TopicEntry
+from highway.broker.settings import TopicEntry
 from highway.storage import Durability, LogSettings
 from tests.broker.harness import BrokerHarness
 from tests.broker.workers import publish, work, worker

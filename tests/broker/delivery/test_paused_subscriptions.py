@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from highway.broker import TopicEntry
 from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.operations.administration import reset_session, session_detail
+from highway.broker.settings import TopicEntry
 from highway.broker.turns import MAX_READS
 from highway.storage import Durability, LogSettings
 from tests.broker.harness import BrokerHarness, FakeClient

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker import TopicEntry
 from highway.broker.flood_protection import awaited_messages, copy_costs
 from highway.broker.logs import backlog
 from highway.broker.logs.message_copies import MessageCopies
 from highway.broker.operations import administration
 from highway.broker.sessions.inflight import Inflight
+from highway.broker.settings import TopicEntry
 from highway.storage import SIZE, Durability
 from tests.broker.flood_protection.awaited_messages import STOPS, command, flood, sleep, start, wait, wake
 from tests.broker.harness import BrokerHarness

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from highway.storage import Durability, FileSystem
+from highway.storage import Durability
 from highway.storage.checking.directory_view import look_at
 from highway.storage.checking.stored_records import iterate_records
+from highway.storage.disk.filesystem import FileSystem
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker import TopicEntry
 from highway.broker.logs import routing_epochs
+from highway.broker.settings import TopicEntry
 from highway.storage import Durability
 from tests.broker.door_log import start
 from tests.broker.flood_protection.awaited_messages import command, flood, sleep, wait, wake

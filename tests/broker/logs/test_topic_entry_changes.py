@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from highway.broker import TopicEntry
+from highway.broker.settings import TopicEntry
 from highway.mqtt.topics import matches
 from highway.storage import Durability, LogSettings
 from tests.broker.harness import BrokerHarness, FakeClient

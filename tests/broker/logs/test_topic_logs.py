@@ -9,9 +9,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from highway.broker import TopicEntry
 from highway.broker.operations import administration
 from highway.broker.operations.topic_entry_reload import remove_empty_logs
+from highway.broker.settings import TopicEntry
 from highway.foundations.coroutines import run
 from highway.storage import Durability, LogSettings, LogTotals
 from tests.broker.harness import DELETED_BY_RETENTION, BrokerHarness, FakeClient

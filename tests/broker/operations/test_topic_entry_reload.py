@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from highway.broker import TopicEntry
 from highway.broker.access.authorisation import AclRule, Permission
+from highway.broker.settings import TopicEntry
 from highway.storage import Durability, LogSettings
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets

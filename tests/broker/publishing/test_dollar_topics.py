@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from highway.broker import TopicEntry
 from highway.broker.access.authorisation import AclRule, Permission
+from highway.broker.settings import TopicEntry
 from highway.mqtt import PublishPacket, publish_first_byte
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness

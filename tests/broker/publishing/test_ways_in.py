@@ -9,11 +9,10 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from highway.broker import TopicEntry
 from highway.broker.connections.publish import Publisher
 from highway.broker.publishing.append_buffer import AppendBuffer
 from highway.broker.publishing.dispatcher import Dispatcher
-from highway.broker.settings import KEYS_OF_LOGS, MailboxPattern
+from highway.broker.settings import KEYS_OF_LOGS, MailboxPattern, TopicEntry
 from highway.mqtt import PublishPacket
 from highway.storage import Durability
 from tests.broker.bundles import encode

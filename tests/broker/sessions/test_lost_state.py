@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from highway.storage import Durability, FileSystem
+from highway.storage import Durability
 from highway.storage.checkpoint.checkpoint import Checkpoint
+from highway.storage.disk.filesystem import FileSystem
 from highway.storage.journal.format import FRAME_HEADER_BYTES, PutEntry, decode_entries, split_position
 from highway.storage.journal.reader import scan_journal
 from tests.broker.harness import BrokerHarness

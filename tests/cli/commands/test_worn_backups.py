@@ -10,9 +10,9 @@ import pytest
 from highway.cli.commands import backup as backup_command
 from highway.cli.console.exits import Exit
 from highway.config.last_run import write_if_changed
-from highway.storage import FileSystem
 from highway.storage.backup import space
 from highway.storage.checking import log_check, verification
+from highway.storage.disk.filesystem import FileSystem
 from tests.cli.data_directory import flip, open_storage, stopped
 from tests.storage.wear import Owner
 from tests.storage.worn_files import WornFiles, bytes_in

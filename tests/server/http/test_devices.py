@@ -7,7 +7,8 @@ import pytest
 
 from highway import Broker
 from highway.alarms.silence import watch as watching
-from highway.storage import DISK, LogSettings, StorageSettings
+from highway.storage import DISK, LogSettings
+from highway.storage.settings import StorageSettings
 from tests.harness import packets
 from tests.harness.access import SiteBroker, add_users
 from tests.harness.broker_process import SMALL_FILES, BrokerProcess, free_port, wait_until

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import uvloop
 
-from highway.broker import Broker, BrokerSettings
+from highway.broker import Broker
 from highway.broker.access.token_bucket import Rate
+from highway.broker.settings import BrokerSettings
 from highway.clock import SystemClock
 from highway.config.files.units import format_address
 from highway.config.schema import ListenerSection, TlsSection
@@ -22,7 +23,8 @@ from highway.errors import CertificateError, HighwayError
 from highway.server.network import connection, handshakes, poller, read_intervals, transport
 from highway.server.network.connection import Connections
 from highway.server.network.listeners import Listeners, OpenListener
-from highway.storage import LogSettings, Storage, StorageSettings
+from highway.storage import LogSettings, Storage
+from highway.storage.settings import StorageSettings
 from tests.harness.authenticator import EveryoneAuthenticator
 from tests.harness.broker_process import free_port
 from tests.harness.certificates import tls_section

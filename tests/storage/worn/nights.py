@@ -10,10 +10,10 @@ from unittest.mock import patch
 
 from highway.cli.console.exits import Exit
 from highway.cli.main import run
-from highway.storage import FileSystem
 from highway.storage.backup import space
 from highway.storage.backup.manifest import MANIFEST
 from highway.storage.backup.restore import verify_backup
+from highway.storage.disk.filesystem import FileSystem
 from tests.storage.harness import DIRECTORY
 from tests.storage.worn_files import WornFiles, bytes_in
 

@@ -3,11 +3,10 @@
 from dataclasses import replace
 from functools import partial
 
-from highway.broker import BrokerSettings
 from highway.broker.access.authentication import Identity
 from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.access.token_bucket import Rate
-from highway.broker.settings import MailboxPattern, TopicEntry
+from highway.broker.settings import BrokerSettings, MailboxPattern, TopicEntry
 from highway.storage import Durability, LogSettings
 from tests.broker.model import fleet
 from tests.broker.model.site import layout

@@ -14,7 +14,8 @@ import pytest
 from highway.broker.extensions.bridge_properties import Trail
 from highway.cli.console.exits import Exit
 from highway.exporting import export
-from highway.storage import DISK, LogSettings, StorageSettings
+from highway.storage import DISK, LogSettings
+from highway.storage.settings import StorageSettings
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.clock import ManualClock
 from tests.harness.commands import highway, run_at
