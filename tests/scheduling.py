@@ -34,7 +34,6 @@ LONGEST = (
     "tests/sinks/test_topic_survey.py",
     "tests/releases/test_stored.py",
     "tests/releases/test_details.py",
-    "tests/releases/test_ordered_group_upgrade.py",
     "tests/jetstream/test_twins.py",
     "tests/jetstream/test_erasure.py",
 )

@@ -1,14 +1,14 @@
 """Record what a release offers and stores: `python -m tests.releases.record TAG`.
 
-It installs a tag or commit of this repository in a temporary folder, writes `tests/releases/VERSION/`, and adds a line to
-`commits.txt`. Commit both, and never change the folder. The lists get only the lines that no earlier release has.
-PostgreSQL must be installed.
+It installs a tag or commit of this repository in a temporary folder, writes `tests/releases/VERSION/`, replaces
+`listing.txt`, and adds a line to `commits.txt`. Commit all three, and never change the folder. PostgreSQL must be installed.
 
 Wait 20 minutes before you test the new folder. The tests continue pending alarms with readings that are dated up to nine
 minutes later, and only after a longer outage do these count as buffered readings.
 """
 
 import re
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -18,8 +18,7 @@ from pathlib import Path
 from tests.harness.broker_process import ROOT
 from tests.jetstream.server import NatsServer
 from tests.releases import details, operations, partners, sensors, stored
-from tests.releases.recorded import COMMITS, COMMITS_FILE, RELEASES, released
-from tests.releases.served import served
+from tests.releases.recorded import COMMITS, COMMITS_FILE, LISTING, RELEASES
 
 
 def output(*command):
@@ -46,10 +45,14 @@ def pack(target, *folders):
             archive.add(folder, folder.name, filter=clean)
 
 
-def write_additions(path, lines):
-    """Write the lines that no recorded release has in its list of the same name."""
-    additions = set(lines) - released(path.name)
-    path.write_text("".join(f"{line}\n" for line in sorted(additions)), encoding="utf-8")
+def write_listing(commit, folder):
+    """Replace the listing by that of the release, which its own `listing.py` prints."""
+    archive, source = folder / "source.zip", folder / "source"
+    output("git", "archive", "--output", archive, commit)
+    shutil.unpack_archive(archive, source)
+    command = [sys.executable, "-m", "tests.releases.listing"]
+    lines = subprocess.run(command, cwd=source, check=True, stdout=subprocess.PIPE, text=True).stdout
+    LISTING.write_text(f"# What release {version_of(commit)} documents. record.py writes this file.\n{lines}", "utf-8")
 
 
 def write_details(directory, program, nats=None):
@@ -94,14 +97,8 @@ def main(tag):
         sys.exit(f"{tag} has the version {release}, which is already recorded from the commit {COMMITS[release]}")
     with tempfile.TemporaryDirectory() as name:
         folder, target = Path(name), RELEASES / release
-        python = install(commit, folder)
-        program = [*python, "-m", "highway"]
-        for path in (target, folder / "served"):
-            path.mkdir(exist_ok=True)
-        listing = set(output(*python, RELEASES / "declared.py").decode().splitlines())
-        listing |= served(folder / "served", program, lambda *words: output(*program, *words))
-        write_additions(target / "listing.txt", listing)
-        write_additions(target / "signatures.txt", output(*python, RELEASES / "signatures.py").decode().splitlines())
+        program = [*install(commit, folder), "-m", "highway"]
+        write_listing(commit, folder)
         record_data(stored.write, program, target)
         record_data(write_details, program, target / "details")
         record_data(partners.write, program, target / "partners")

@@ -87,7 +87,10 @@ def new_broker(directory, nats, **settings):
 def publish_numbered(broker, sequences):
     with RawClient5.connected(broker.port, "numbering") as client:
         for sequence in sequences:
-            client.publish("a/numbered", sequence.encode(), user_property=[("producer", "p"), ("sequence", sequence)])
+            numbering = [("highway-producer", "p"), ("highway-sequence", sequence)]
+            # Releases up to 0.17.0 know only these names.
+            numbering += [("producer", "p"), ("sequence", sequence)]
+            client.publish("a/numbered", sequence.encode(), user_property=numbering)
 
 
 def leave_session(broker, publisher, name):

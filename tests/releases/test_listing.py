@@ -1,52 +1,103 @@
-"""The configuration keys, flags, routes, fields, metrics and exported names of each release still exist."""
-
-import re
-from collections import Counter
+"""What the last release documented still exists, unless the upgrade guide announces its removal."""
 
 import pytest
 
-from tests.harness.broker_process import PROGRAM, ROOT
-from tests.harness.commands import output_of
-from tests.releases.declared import declared, exported_names
-from tests.releases.record import write_additions
-from tests.releases.recorded import COMMITS, RELEASES, added_by, lines_of, released
-from tests.releases.served import served
+from tests.harness.broker_process import ROOT
+from tests.releases.listing import documented, offered
+from tests.releases.recorded import LISTING, lines_of
+from tests.releases.removals import unannounced
 
 pytestmark = pytest.mark.smoke
 
-LISTS = ("listing.txt", "signatures.txt")
+GUIDE = ROOT / "docs" / "upgrading.md"
+RELEASED = [
+    "command highway log",
+    "command highway log list",
+    "flag highway log list --json: optional",
+    "output highway log list --json .bytes: number",
+    "command highway log listen",
+    "key limits.max_packet",
+    "key limits.max_packet_rate",
+    "key logging.format: json",
+    "key logging.format: text",
+    "route GET /api/v1/bans: parameter kind",
+]
 
 
-def test_everything_that_a_release_offered_is_still_offered(tmp_path):
-    today = declared() | served(tmp_path, PROGRAM, output_of)
-    lines = [f"{release}: {line}" for release in COMMITS for line in sorted(added_by(release, "listing.txt") - today)]
-    assert not lines, "\n".join(lines)
+@pytest.fixture(scope="module")
+def today(tmp_path_factory):
+    return offered(tmp_path_factory.mktemp("listing"))
 
 
-def test_the_core_exports_no_new_name_that_no_guide_uses():
-    new = set(exported_names()) - released("listing.txt", until="0.4.0")
-    names = re.findall(r"^name highway\.(?:broker|storage|jetstream)\.(\w+)$", "\n".join(new), re.MULTILINE)
-    guides = "\n".join(page.read_text(encoding="utf-8") for page in (ROOT / "README.md", *ROOT.glob("docs/*.md")))
-    assert set(names) - set(re.findall(r"\w+", guides)) == set()
+def guide_with(*names):
+    rows = "".join(f"| `{name}` | Do without. |\n" for name in names)
+    return f"# Upgrading\n\n## Removed\n\n| removed | instead |\n|---|---|\n{rows}\n## Rollback\n"
 
 
-def test_each_release_has_a_commit_and_a_listing():
-    assert {path.parent.name for path in RELEASES.glob("*/listing.txt")} == set(COMMITS)
+def unannounced_without(text, guide):
+    """Return the result for a version that has lost the lines of `RELEASED` that contain `text`."""
+    return unannounced(RELEASED, {line for line in RELEASED if text not in line}, guide)
 
 
-@pytest.mark.parametrize("name", LISTS)
-def test_no_release_repeats_a_line_of_another(name):
-    counts = Counter(line for release in COMMITS for line in added_by(release, name))
-    assert [line for line, count in counts.items() if count > 1] == []
+def test_everything_that_the_last_release_documented_is_offered_or_announced_as_removed(today):
+    lines = unannounced(lines_of(LISTING), today, GUIDE.read_text("utf-8"))
+    assert not lines, 'restore these, or add them to a section "Removed" of the upgrade guide:\n' + "\n".join(lines)
 
 
-@pytest.mark.parametrize("name", LISTS)
-def test_a_new_release_records_only_its_additions(tmp_path, name):
-    earlier = [*lines_of(RELEASES / "0.2.0" / name), *lines_of(RELEASES / "0.9.0" / name)]
-    write_additions(tmp_path / name, ["new too", *earlier, "new"])
-    assert (tmp_path / name).read_text() == "new\nnew too\n"
+@pytest.mark.parametrize("kind", ["command", "flag", "key", "route", "field", "output", "metric", "python"])
+def test_the_removal_of_a_real_item_fails_until_the_guide_names_it(today, kind):
+    released = [line for line in lines_of(LISTING) if line in today]
+    line = next(line for line in reversed(released) if line.startswith(f"{kind} "))
+    name = line.removeprefix(f"{kind} ")
+    rest = {other for other in today if name not in other}
+    assert line in unannounced(released, rest, guide_with())
+    assert line not in unannounced(released, rest, guide_with(name))
 
 
-def test_a_withdrawn_name_is_recorded_if_a_new_release_exports_it_again(tmp_path):
-    write_additions(tmp_path / "listing.txt", ["name highway.mqtt.AuthPacket"])
-    assert lines_of(tmp_path / "listing.txt") == ["name highway.mqtt.AuthPacket"]
+@pytest.mark.parametrize(
+    ("removed", "name"),
+    [
+        ("highway log", "highway log"),
+        ("--json", "highway log list --json"),
+        (".bytes", "highway log list --json .bytes"),
+        ("format: text", "logging.format: text"),
+        ("logging.format", "logging.format"),
+        ("bans", "GET /api/v1/bans"),
+    ],
+)
+def test_a_removed_item_covers_its_parts(removed, name):
+    assert unannounced_without(removed, guide_with()) != []
+    assert unannounced_without(removed, guide_with(name)) == []
+
+
+@pytest.mark.parametrize(
+    ("removed", "name", "line"),
+    [
+        ("listen", "highway log", "command highway log listen"),
+        ("format: text", "logging.format", "key logging.format: text"),
+        ("max_packet", "limits.max_packet", "key limits.max_packet_rate"),
+        ("bans", "GET", "route GET /api/v1/bans: parameter kind"),
+    ],
+    ids=["a command that remains", "a key that remains", "a similar key", "part of a name"],
+)
+def test_the_name_of_something_else_announces_no_removal(removed, name, line):
+    assert unannounced_without(removed, guide_with(name)) == [line]
+
+
+@pytest.mark.parametrize(
+    "guide",
+    [
+        "# Upgrading\n\n| `highway log listen` | It is useful. |\n",
+        guide_with() + "\n| `highway log listen` | It is useful. |\n",
+        "# Upgrading\n\n## Removed\n\n| `highway listen` | Use `highway log listen`. |\n",
+    ],
+    ids=["without the section", "in a later section", "as a replacement"],
+)
+def test_a_mention_elsewhere_in_the_guide_announces_no_removal(guide):
+    assert unannounced_without("listen", guide) == ["command highway log listen"]
+
+
+def test_a_release_promises_only_the_output_that_its_manual_shows():
+    shown, hidden = "output highway tail --json .offset", "output highway tail --json .internal"
+    lines = {shown, f"{shown}: number", hidden, "key data_dir"}
+    assert documented(lines, "Each line has an `offset`. The rest is internal.") == ["key data_dir", f"{shown}: number"]
