@@ -18,6 +18,7 @@ from time import monotonic, time
 from unittest.mock import patch
 
 from tests.bridge import gateway_outages, twin_subscriber
+from tests.bridge.topologies import runs as topologies
 from tests.broker.model import runs as delivery
 from tests.server.edits import runs as edits
 from tests.sinks.unpack import random_node
@@ -32,6 +33,7 @@ KINDS = {
     "edits": edits.failure_of,
     "gateway": gateway_outages.failure_of,
     "sparkplug": random_node.failure_of,
+    "topologies": topologies.failure_of,
     "twin": twin_subscriber.failure_of,
 }
 DEFAULT_KINDS = ["simulation", "site"]  # each seed gives one run of each

@@ -1,0 +1,96 @@
+"""Every exception to the oracle's rule, that a message is stored exactly once wherever its filters lead."""
+
+from typing import NamedTuple
+
+from tests.bridge.topologies.graph import MOSQUITTO, RELEASE, Bridge, Topology
+
+
+class Setting(NamedTuple):
+    """The circumstances of a message."""
+
+    topology: Topology
+    is_retained: bool
+    late: tuple[Bridge, ...]  # the bridges that had never connected when it was published
+    faults: int  # the outages and restarts while it was under way or retained
+
+    def has_on(self, way, kind):
+        return any(self.topology.kinds[broker] == kind for broker in way.brokers)
+
+    def counted_hops(self, arcs):
+        """Return the most hops that a message can have after some arcs. Only Highway's bridges count."""
+        return sum(not self.topology.is_third_party(arc.bridge.owner) for arc in arcs)
+
+
+# Where a message may end early. Each function gets the arcs that the message has crossed, and the next arc.
+
+
+def _limit(before, arc, limit):
+    """Return a bridge's hop limit. A fetching bridge inherits the limit of one that has just fetched the message."""
+    if arc.is_fetched and before and before[-1].is_fetched:
+        return max(limit, before[-1].bridge.max_hops or 1)
+    return limit
+
+
+def written_max_hops(setting, before, arc):
+    limit = arc.bridge.max_hops
+    return limit is not None and setting.counted_hops(before) >= _limit(before, arc, limit)
+
+
+def one_hop_of_the_release(setting, before, arc):
+    has_default = setting.topology.kinds[arc.bridge.owner] == RELEASE and arc.bridge.max_hops is None
+    return has_default and setting.counted_hops(before) >= _limit(before, arc, 1)
+
+
+def third_party_to_third_party(setting, before, arc):
+    """That still needs `max_hops: 2` if it takes two of Highway's bridges."""
+    is_third_party = setting.topology.is_third_party
+    if not is_third_party(arc.target) or not any(is_third_party(one.source) for one in before):
+        return False
+    if not is_third_party(arc.bridge.owner):
+        return arc.bridge.max_hops is None and setting.counted_hops(before) > 0
+    # A third party's MQTT 3 bridge would hide a loop, so it isn't sent what has crossed a further bridge since.
+    is_between_highways = not is_third_party(before[-1].source) and not is_third_party(arc.source)
+    return arc.bridge.is_mqtt_3 and is_between_highways
+
+
+def before_the_first_subscription(setting, _before, arc):
+    """An incoming filter starts when the other broker accepts it. Only retained messages are fetched from before."""
+    return arc.is_fetched and arc.bridge in setting.late and not setting.is_retained
+
+
+MAY_END = [written_max_hops, one_hop_of_the_release, third_party_to_third_party, before_the_first_subscription]
+
+
+# Where ways that meet may each bring copies. Each function gets one of these ways.
+
+
+def ring_with_the_release(setting, way):
+    return setting.has_on(way, RELEASE)
+
+
+def ring_before_all_links_had_connected(setting, _way):
+    return bool(setting.late)
+
+
+def ring_with_mosquitto(setting, way):
+    """mosquitto passes on whatever it gets, and tells nobody where to."""
+    return setting.has_on(way, MOSQUITTO)
+
+
+MAY_REPEAT = [ring_with_the_release, ring_before_all_links_had_connected, ring_with_mosquitto]
+
+
+# How many copies there may be otherwise. Each function gets all ways to one broker.
+
+
+def equally_short_ways(ways):
+    """Each of them may bring a copy."""
+    shortest = min(len(way.arcs) for way in ways)
+    return [way for way in ways if len(way.arcs) == shortest]
+
+
+def resent_by_or_to_mosquitto(setting, ways):
+    """Return the factor for links that deliver at least once: each fault can repeat a message on each of them."""
+    links = {arc.bridge for way in ways for arc in way.arcs}
+    is_third_party = setting.topology.is_third_party
+    return 1 + setting.faults * sum(is_third_party(one.owner) or is_third_party(one.remote) for one in links)
