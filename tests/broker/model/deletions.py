@@ -25,8 +25,10 @@ class Deletions:
         self._harness = ledger.harness
         self._stored = defaultdict(deque)  # by log, oldest first
         self._trimmed_below = defaultdict(int)  # an offset, by log
-        self._pushed_out = set()  # the QoS 1 and 2 messages that have left their log, and may have a copy
+        self._pushed_out = set()  # the messages that have left their log, and may have a copy
         self._unprotected = set()  # those of them that need not have one
+        self._has_been_named = False  # only a named group gets copies of QoS 0 messages
+        self._named_from = 0  # the number of the first message since the group last got its name
         self._delivered_below = 0  # the messages below this number use up nobody's allowance
 
     def stored(self, message):
@@ -34,6 +36,10 @@ class Deletions:
 
     def trimmed(self, log, offset):
         self._trimmed_below[log] = max(offset, self._trimmed_below[log])
+
+    def group_named(self):
+        self._has_been_named = True
+        self._named_from = len(self._ledger.published)
 
     def all_delivered(self):
         self._delivered_below = len(self._ledger.published)
@@ -59,11 +65,18 @@ class Deletions:
         is_built_in = harness.built_in_retention and message.log == fleet.OTHER and self._is_old(message)
         may_be_pushed_out = harness.size_limit or is_built_in
         assert may_be_pushed_out or self._is_given_up(message), f"deleted without a cause: {message}"
-        if may_be_pushed_out and message.qos and not message.is_lost:
+        if may_be_pushed_out and self._may_be_copied(message) and not message.is_lost:
             self._pushed_out.add(message)
             # The README of the broker names the first exception: a message whose delay hasn't passed isn't copied.
             if not self._ledger.schedule.is_due(message) or harness.failed_reads > RETRIED_READS:
                 self._unprotected.add(message)
+
+    def _may_be_copied(self, message):
+        return message.qos or (self._has_been_named and fleet.matches(fleet.SHARE, message.topic))
+
+    def _is_job_of_named_group(self, claim):
+        ledger, number = self._ledger, claim.message.number
+        return ledger.is_named and number >= self._named_from and ledger.group.get(number) is claim
 
     def _is_old(self, message):
         return self._harness.clock.now_ms() >= message.sent_ms + fleet.RETENTION_S * 1000
@@ -81,7 +94,8 @@ class Deletions:
         message = claim.message
         if message not in self._pushed_out or message in self._unprotected or self._is_given_up(message):
             return False
-        return claim.is_awaited and 0 not in claim.levels and self._is_within_allowance(claim)
+        has_qos = (message.qos and 0 not in claim.levels) or self._is_job_of_named_group(claim)
+        return claim.is_awaited and has_qos and self._is_within_allowance(claim)
 
     def _is_within_allowance(self, claim):
         """Count all that may be charged to a subscription, because the model doesn't know its stored position."""
@@ -90,6 +104,6 @@ class Deletions:
             return False
         message = claim.message
         earlier = self._ledger.published[self._delivered_below : message.number]
-        topics = [one.topic for one in earlier if one.qos and one.log == message.log]
+        topics = [one.topic for one in earlier if self._may_be_copied(one) and one.log == message.log]
         charged = sum(any(fleet.matches(name, topic) for name in claim.reader_filters) for topic in topics)
         return charged < bounds.get("MAX_WAITING", MAX_WAITING)

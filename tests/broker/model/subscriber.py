@@ -118,17 +118,9 @@ class Subscriber:
         """Return the subscriptions that match a topic and aren't paused."""
         return {name: one for name, one in self.matching(topic).items() if not self.is_denied(one.permission, name)}
 
-    @property
-    def is_unfit_for_order(self):
-        """Whether the client may be a member with QoS 0 from before the group became ordered, which gets nothing."""
-        variants = self.subscriptions.get(fleet.SHARE), self.unconfirmed.get(fleet.SHARE)
-        return self.ledger.jobs.is_ordered and any(one and not one.qos for one in variants)
-
     def may_get(self, claim):
         topic = claim.message.topic
         if any(self.is_denied(permission, topic) for permission in claim.permissions):
-            return False
-        if self.is_unfit_for_order and self.claims_for(topic) is not self.claims:
             return False
         return any(map(self.is_sure_of, self.allowed(topic)))
 

@@ -10,6 +10,7 @@ import pytest
 
 from highway.broker import special_topics
 from highway.broker.extensions.replay_requests import _OPTION_NAMES
+from highway.broker.publishing.requests import _NUMBERING
 from highway.config import schema
 from tests.broker.model import rules
 from tests.broker.model.site import rules as site_rules
@@ -43,6 +44,7 @@ def user_properties():
     manual = (ROOT / "docs/special-topics.md").read_text(encoding="utf-8")
     rows = re.findall(r"(?m)^\| [A-Z]+ \| (`.*?) \|", manual)
     names = {*_OPTION_NAMES, *quoted(" ".join(rows)), *re.findall(r"`(highway-[a-z-]+)`", manual)}
+    names.update(_NUMBERING)
     for path in (ROOT / "highway/broker").rglob("*.py"):
         if "user_property(" in (source := path.read_text(encoding="utf-8")):
             constants = vars(import_module(".".join(path.relative_to(ROOT).with_suffix("").parts)))

@@ -15,6 +15,7 @@ BOXES, RECEIPT_PREFIX = "box/#", "$highway/receipts/"
 BOX_DEVICES = ("heater", "vent")
 BOX_TOPICS = ("box/heater/set", "box/heater/firmware", "box/vent/set")
 BOX_LOGS = ("commands", "orders")
+NUMBERING = ("highway-producer", "highway-sequence")  # the user properties that no subscriber may see
 COMMAND_LIFE_S = 86_400  # longer than any run
 
 # Nobody may publish on SECRET, and GUEST may read only GUEST_FILTER. Either the access rules or a plugin say so.

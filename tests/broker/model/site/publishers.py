@@ -112,7 +112,8 @@ class Publishers:
         before = list(message.records)
         connection = self._site.connect("numbered")
         was_acknowledged, message.is_acknowledged = message.is_acknowledged, False
-        self.send(connection, [message], user_property=[("producer", producer), ("sequence", str(sequence))])
+        numbering = list(zip(layout.NUMBERING, (producer, str(sequence)), strict=True))
+        self.send(connection, [message], user_property=numbering)
         connection.close()
         if message.records != before:
             message.moment = message.record.moment

@@ -55,11 +55,15 @@ class Retained:
             assert value in possible, (
                 f"wrong retained: {topic} has {value.strip()}, not {sorted(map(bytes.strip, possible))}"
             )
+        # A topic that has a value may exceed the limit by an eighth, so that a growing value isn't deleted.
+        has_replaced = any(self._has_replaced_a_value(topic) for topic in values)
+        max_bytes = settings.max_retained_bytes + has_replaced * (settings.max_retained_bytes // 8)
+        is_within = len(values) <= settings.max_retained and sum(map(len, values.values())) <= max_bytes
         # A crash may come between storing a value and deleting it for lack of room.
-        is_within = (
-            len(values) <= settings.max_retained and sum(map(len, values.values())) <= settings.max_retained_bytes
-        )
         assert is_within or self._site.crashed_at, f"limit exceeded: {sorted(values)} are retained"
+
+    def _has_replaced_a_value(self, topic):
+        return sum(one.retain and one.topic == topic and bool(one.payload) for one in self._records.messages) > 1
 
     def on_balance(self):
         self.look_at_retained()
