@@ -1,8 +1,11 @@
 """Every exception to the oracle's rule, that a message is stored exactly once wherever its filters lead."""
 
+from collections import Counter
+from math import prod
 from typing import NamedTuple
 
 from tests.bridge.topologies.graph import MOSQUITTO, RELEASE, Bridge, Topology
+from tests.bridge.topologies.ways import ways_from
 
 
 class Setting(NamedTuple):
@@ -11,7 +14,7 @@ class Setting(NamedTuple):
     topology: Topology
     is_retained: bool
     late: tuple[Bridge, ...]  # the bridges that had never connected when it was published
-    faults: int  # the outages and restarts while it was under way or retained
+    interruptions: dict[Bridge, int]  # the outages and restarts while it was under way or retained
 
     def has_on(self, way, kind):
         return any(self.topology.kinds[broker] == kind for broker in way.brokers)
@@ -58,7 +61,20 @@ def before_the_first_subscription(setting, _before, arc):
     return arc.is_fetched and arc.bridge in setting.late and not setting.is_retained
 
 
-MAY_END = [written_max_hops, one_hop_of_the_release, third_party_to_third_party, before_the_first_subscription]
+def outage_of_mosquittos_mqtt_5_bridge(setting, _before, arc):
+    """That bridge asks for no Session Expiry Interval, so no broker queues messages for it."""
+    bridge = arc.bridge
+    has_no_session = setting.topology.is_third_party(bridge.owner) and not bridge.is_mqtt_3
+    return has_no_session and arc.is_fetched and setting.interruptions[bridge] > 0 and not setting.is_retained
+
+
+MAY_END = [
+    written_max_hops,
+    one_hop_of_the_release,
+    third_party_to_third_party,
+    before_the_first_subscription,
+    outage_of_mosquittos_mqtt_5_bridge,
+]
 
 
 # Where ways that meet may each bring copies. Each function gets one of these ways.
@@ -80,17 +96,33 @@ def ring_with_mosquitto(setting, way):
 MAY_REPEAT = [ring_with_the_release, ring_before_all_links_had_connected, ring_with_mosquitto]
 
 
-# How many copies there may be otherwise. Each function gets all ways to one broker.
+# How many copies there may be otherwise.
 
 
 def equally_short_ways(ways):
-    """Each of them may bring a copy."""
+    """Of all ways to one broker, return those that may each bring a copy."""
     shortest = min(len(way.arcs) for way in ways)
     return [way for way in ways if len(way.arcs) == shortest]
 
 
 def resent_by_or_to_mosquitto(setting, ways):
-    """Return the factor for links that deliver at least once: each fault can repeat a message on each of them."""
+    """Return the factor for ways with links that deliver at least once: each interruption can repeat a message."""
     links = {arc.bridge for way in ways for arc in way.arcs}
     is_third_party = setting.topology.is_third_party
-    return 1 + setting.faults * sum(is_third_party(one.owner) or is_third_party(one.remote) for one in links)
+    unsure = [one for one in links if is_third_party(one.owner) or is_third_party(one.remote)]
+    return prod(1 + setting.interruptions[one] for one in unsure)
+
+
+def retained_again_from_mosquitto(setting, ways):
+    """Return a factor by broker. `ways` has all ways of a message, by broker.
+
+    At each connection, mosquitto's bridge sends every retained message twice, even back to where it came from.
+    """
+    topology, factors = setting.topology, Counter()
+    holders = {(way.end, way.topic) for name in ways if topology.is_third_party(name) for way in ways[name]}
+    for holder, topic in holders if setting.is_retained else ():
+        for arc, renamed in topology.leaving(holder, topic):
+            if not arc.is_fetched and setting.interruptions[arc.bridge]:
+                onward = ways_from(topology, arc.target, renamed, came_by=arc.bridge)
+                factors.update({name: 2 * setting.interruptions[arc.bridge] * len(onward[name]) for name in onward})
+    return {name: 1 + factors[name] for name in ways}

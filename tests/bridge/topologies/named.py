@@ -25,6 +25,7 @@ def _tiers(max_hops=None):
     return [Bridge("g", "r", READINGS, COMMANDS), Bridge("r", "c", READINGS, COMMANDS, max_hops=max_hops)]
 
 
+_FETCHING_PAIR = [Bridge("a", "b", fetches=SHARED), Bridge("b", "a", fetches=SHARED)]
 _MOSQUITTO_SENDS = Bridge("m", "a", sends=SHARED, is_mqtt_3=True)
 _MOSQUITTO_FETCHES = Bridge("m", "c", fetches=SHARED, is_mqtt_3=True)
 
@@ -32,7 +33,8 @@ _ALL = [
     _of("three tiers", *_tiers()),
     _of("three tiers with an old gateway", *_tiers(max_hops=2), g=RELEASE),
     _of("pair that sends", *_sending("aba")),
-    _of("pair that fetches", Bridge("a", "b", fetches=SHARED), Bridge("b", "a", fetches=SHARED)),
+    _of("pair that fetches", *_FETCHING_PAIR),
+    _of("pair with an old member that fetches", *_FETCHING_PAIR, b=RELEASE),
     _of("one-way ring of three", *_sending("abca")),
     _of("two-way ring of four", *_two_way(pairwise("abcda"))),
     _of("full mesh of four", *_two_way(combinations("abcd", 2))),

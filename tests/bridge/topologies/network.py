@@ -17,8 +17,8 @@ from tests.harness.timing import PATIENCE_S
 POLL_S = 0.003
 FIRST_RESEND_S, LONGEST_RESEND_S = 0.05, 0.3
 # Each set of marks moves every message at least one arc further, and no permitted way is nearly so long.
-MOST_MARKS = 40
-ENDLESS_COPIES = 200
+MOST_MARKS = 24
+ENDLESS_COPIES = 120  # a full mesh of six has 65 ways from one broker to another
 # The second set of marks follows the retained messages that a new connection sends after its backlog.
 QUIET_MARKS = 2
 

@@ -13,6 +13,7 @@ import pytest
 from highway.bridge import handshake
 from tests.bridge.seeded import without_warnings
 from tests.bridge.topologies.exceptions import Setting
+from tests.bridge.topologies.graph import RELEASE
 from tests.bridge.topologies.network import Network, NoRestError
 from tests.bridge.topologies.oracle import expectations, faults_of
 from tests.bridge.topologies.script import Publish, draw_rounds
@@ -77,10 +78,18 @@ async def _run(topology, rounds, folder, begun):
 def _faults(topology, rounds, stored):
     for index, one in enumerate(rounds):
         for batch in one.batches:
-            # mosquitto's bridges exchange the retained messages again at each connection.
-            exposed = rounds[index:] if batch.is_retained else [one]
-            setting = Setting(topology, batch.is_retained, one.late, sum(each.faults for each in exposed))
+            interruptions = {
+                bridge: _interruptions(topology, bridge, batch, rounds[index:]) for bridge in topology.bridges
+            }
+            setting = Setting(topology, batch.is_retained, one.late, interruptions)
             yield from faults_of(batch, expectations(setting, batch), stored)
+
+
+def _interruptions(topology, bridge, batch, rounds):
+    """Count the interruptions of a bridge that can affect a batch of the first round."""
+    # Retained messages are exchanged again at each connection, and a killed broker resumes at its stored position.
+    is_exposed_later = batch.is_retained or topology.kinds[bridge.owner] == RELEASE
+    return sum(one.interruptions(bridge) for one in (rounds if is_exposed_later else rounds[:1]))
 
 
 def _shown(one):

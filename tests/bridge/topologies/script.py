@@ -52,9 +52,11 @@ class Round:
     def batches(self):
         return [step for step in self.steps if isinstance(step, Publish)]
 
-    @property
-    def faults(self):
-        return len(self.late) + sum(isinstance(step, Cut | Stop) for step in self.steps)
+    def interruptions(self, bridge):
+        """Return how often a bridge has to connect in this round."""
+        cuts = sum(isinstance(step, Cut) and step.bridge == bridge.name for step in self.steps)
+        stops = sum(isinstance(step, Stop) and step.broker in (bridge.owner, bridge.remote) for step in self.steps)
+        return cuts + stops + (bridge in self.late)
 
 
 def draw_rounds(chance, topology):

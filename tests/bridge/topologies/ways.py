@@ -21,7 +21,7 @@ class Way(NamedTuple):
         return self.end in self.brokers[:-1]
 
 
-def ways_from(topology, broker, topic):
+def ways_from(topology, broker, topic, came_by=None):
     """Return all ways of a message, by the broker at their end. The first broker has a way without arcs."""
     ways = {name: [] for name in topology.kinds}
     waiting = [Way((broker,), (), topic)]
@@ -31,9 +31,19 @@ def ways_from(topology, broker, topic):
         if way.is_loop:
             continue
         for arc, renamed in topology.leaving(way.end, way.topic):
-            if not _turns_back(topology, way, arc):
+            is_echo = not way.arcs and arc.bridge == came_by
+            if not is_echo and not _turns_back(topology, way, arc):
                 waiting.append(Way((*way.brokers, arc.target), (*way.arcs, arc), renamed))
     return ways
+
+
+def has_shortcut(topology, way):
+    """Return whether a broker on a way also passes the message directly to a later one than the next."""
+    return way.is_loop or any(
+        arc.target in way.brokers[index + 2 :]
+        for index, broker in enumerate(way.brokers)
+        for arc, _ in topology.leaving(broker, way.topic)
+    )
 
 
 def _turns_back(topology, way, arc):
