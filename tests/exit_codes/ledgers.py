@@ -313,8 +313,9 @@ class Taken(Ledger):
 
     topic = TOPIC
 
-    def __init__(self, count, qos=1):
-        self.count, self.qos = count, qos
+    def __init__(self, count, qos=1, published_qos=1):
+        """`qos` is that of the subscription, which an earlier run has left in the session."""
+        self.count, self.qos, self.published_qos = count, qos, published_qos
         self.free_bytes = BYTES_UNTIL_LAST if count == len(ALL) else 100  # inside the third message
 
     def prepare(self, stage):
@@ -325,7 +326,7 @@ class Taken(Ledger):
         self.give(stage, MORE)
 
     def give(self, stage, numbers):
-        stage.broker.store(self.topic, map(payload, numbers), qos=max(1, self.qos))
+        stage.broker.store(self.topic, map(payload, numbers), qos=self.published_qos)
         stage.given += numbers
 
     def next_reader(self, port):
@@ -333,7 +334,7 @@ class Taken(Ledger):
 
     def waiting(self, stage):
         """Return the numbers that the next reader gets before a new message."""
-        stage.broker.store(self.topic, [b"barrier"], qos=max(1, self.qos))
+        stage.broker.store(self.topic, [b"barrier"], qos=self.published_qos)
         with self.next_reader(stage.broker.port) as reader:
             return numbers_in(b"".join(iter(lambda: reader.message().payload, b"barrier")))
 

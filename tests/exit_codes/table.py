@@ -105,12 +105,12 @@ CLIENTS = {
         f"{_SUB} --from earliest -q 1 -C 12", "mqtt5 subscribes prints", ledgers.Printed(follows=True)),
     "sub -c -q 0": Program(
         f"{_SUB} -c -i job -q 0 -C 12", "mqtt5 subscribes prints", ledgers.Taken(12, qos=0)),
-    "sub -c -q 1": Program(
-        f"{_SUB} -c -i job -q 1 -C 5", "mqtt5 subscribes prints", ledgers.Taken(5)),
+    "sub -c": Program(
+        f"{_SUB} -c -i job -C 5", "mqtt5 subscribes prints", ledgers.Taken(5)),
     "sub -c -q 2": Program(
-        f"{_SUB} -c -i job -q 2 -C 12", "mqtt5 subscribes prints", ledgers.Taken(12, qos=2)),
+        f"{_SUB} -c -i job -q 2 -C 5", "mqtt5 subscribes prints", ledgers.Taken(5, published_qos=2)),
     "sub $share": Program(
-        "highway sub -p {port} -t $share/workers/jobs/# -q 1 -C 5", "mqtt5 subscribes prints", ledgers.Shared(5)),
+        "highway sub -p {port} -t $share/workers/jobs/# -C 5", "mqtt5 subscribes prints", ledgers.Shared(5)),
     "fetch": Program(
         f"highway fetch -p {{port}} -W 60 {TOPIC} 11", "mqtt5 subscribes prints", ledgers.Printed([11]), _FIRST),
     "bench publish": Program(
@@ -189,22 +189,16 @@ _OUTPUT = ["full output", "full unbuffered output", "closed output", "closed unb
 
 EXCLUDED = [
     Limit(
-        ["sub -c -q 0", "sub -c -q 2"],
+        ["sub -c -q 0"],
         ["restart", "kill", *_OUTPUT, "Ctrl-C", "second copy"],
         "highway sub",
-        "With QoS 0 or 2, messages that were sent but not printed are lost.",
-    ),
-    Limit(
-        ["pub -l -q 0", "pub -l -q 2"],
-        ["refused message"],
-        "highway pub",
-        "With QoS 0 or 2, a refused message may go unnoticed",
+        "Messages that arrive with QoS 0 are lost if they aren't printed.",
     ),
     Limit(
         ["pub -l -q 0"],
-        ["restart", "kill"],
+        ["refused message", "restart", "kill"],
         "highway pub",
-        "With QoS 0, messages may also be lost unnoticed if the connection ends.",
+        "With QoS 0, a message can be refused or lost unnoticed.",
     ),
     Limit(
         ["transform.py"],
@@ -229,7 +223,7 @@ EXCLUDED = [
 # The combinations of `make test`.
 SAMPLE = [
     ("pub -l", "small Receive Maximum"),
-    ("sub -c -q 1", "closed output"),
+    ("sub -c", "closed output"),
     ("sub $share", "kill"),
     ("export", "full unbuffered output"),
     ("gateway.py", "refused message"),

@@ -3,6 +3,7 @@
 import contextlib
 import io
 import itertools
+import json
 import signal
 import socket
 import time
@@ -131,21 +132,46 @@ def test_the_pubrels_of_an_earlier_connection_are_answered(highway, broker, name
         assert client.read_packet() == (0xD0, b""), "a PUBREL would precede the PINGRESP"
 
 
-def test_qos_2_is_not_lowered(highway, broker, name):
-    leave_waiting(broker, name, 1, qos=2)
-    for _ in range(2):  # the second message follows the first run's SUBSCRIBE
-        assert '"qos": 2' in highway(*job(broker, name, "-q", "2", "-C", "1", "--json")).out
-        highway("pub", "-p", broker.port, "-t", name, "-q", 2, "-m", "next")
+@pytest.mark.parametrize("qos", [[], ["-q", 2]], ids=["default", "qos-2"])
+def test_a_session_keeps_what_a_run_has_not_printed(highway, broker, name, qos):
+    words = ["sub", "-p", broker.port, "-c", "-i", name, "-t", name, *qos]
+    assert highway("pub", "-p", broker.port, "-t", name, "-r", "-m", "first").code == 0
+    assert highway(*words, "-C", 1, "-W", PATIENCE_S).out == "first\n"  # creates the session
+    with broker.client(f"{name}-office") as office:
+        for payload in numbers(10):
+            office.publish(name, payload, qos=2)
+    ran = highway(*words, "-C", 3, "-W", PATIENCE_S)
+    assert (ran.code, ran.out.encode().split(), ran.err) == (0, numbers(3), "")
+    with broker.client(name, clean=False) as client:
+        assert [message.payload for message in client.waiting_messages() if not message.retain] == numbers(10)[3:]
+
+
+@pytest.mark.parametrize(
+    ("words", "qos"),
+    [
+        ("-t {name}", 0),
+        ("-t {name} -q 2", 2),
+        ("-t {name} -c -i {name} -q 0", 0),
+        ("-t $share/other/{name}", 1),
+        ("-t $share/other/{name} -q 2", 1),
+    ],
+)
+def test_only_a_session_or_a_group_changes_the_qos(highway, broker, name, words, qos):
+    assert highway("pub", "-p", broker.port, "-t", name, "-q", 2, "-m", "job").code == 0
+    options = ["-p", broker.port, "--from", "earliest", "-C", 1, "-W", PATIENCE_S, "--json"]
+    ran = highway("sub", *options, *words.format(name=name).split())
+    assert json.loads(ran.out)["qos"] == qos
 
 
 @pytest.mark.parametrize(
     ("words", "warns"),
     [
-        ("-c -i gone -t none -C 1", True),
-        ("-t $share/other/none -q 2 -C 1", True),
-        ("-c -i gone -t none -q 1 -C 1", False),
-        ("-c -i gone -t none", False),
-        ("-t none -C 1", False),
+        ("-c -i gone -t none -q 0 -C 1", True),
+        ("-t $share/other/none -q 0 -C 1", True),
+        ("-c -i gone -t none -C 1", False),
+        ("-t $share/other/none -q 2 -C 1", False),
+        ("-c -i gone -t none -q 0", False),
+        ("-t none -q 0 -C 1", False),
     ],
 )
 def test_a_count_that_loses_waiting_messages_gets_a_warning(highway, broker, words, warns):

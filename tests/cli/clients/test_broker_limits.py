@@ -1,5 +1,6 @@
 """`pub` and `sub` obey the limits that a broker announces, and report its refusals."""
 
+import json
 import time
 from importlib.metadata import version
 
@@ -57,6 +58,22 @@ def test_a_refused_line_is_reported_once_before_the_input_ends_and_the_others_ar
         ran = highway("pub", "-p", broker.port, "-t", "a", "-l", stdin=b"no\nno\n1\n2\n3\n")
     assert (ran.code, broker.received) == (Exit.REFUSED, [b"no", b"no", b"1", b"2", b"3"])
     assert ran.err.count("refused a line: Not authorized") == 1
+
+
+def test_a_refusal_at_qos_2_is_reported_and_frees_its_place_in_the_window(tmp_path):
+    """This fails if paho changes the private methods that `PahoClient` relies on."""
+    auth = {"anonymous": True, "acl": [{"allow": "publish", "topic": "open"}]}
+    with BrokerProcess(tmp_path, auth=auth, limits={"receive_maximum": 2}) as broker:
+        ran = highway("pub", "-p", broker.port, "-t", "valve", "-q", 2, "-m", "close")
+        assert (ran.code, "refused to publish to valve: Not authorized" in ran.err) == (Exit.REFUSED, True)
+        with CommandClient(at(broker)) as client:
+            for _ in range(150):  # more than paho's own window
+                client.publish("valve", b"refused", 2, retain=False)
+            client.publish("open", b"stored", 2, retain=False)
+            client.settle()
+        assert client.refusal == "Not authorized"
+    exported = highway("export", "jsonl", "other", "--data-dir", broker.data).out
+    assert [json.loads(line)["payload"] for line in exported.splitlines()] == ["stored"]
 
 
 def test_a_listener_with_port_0_needs_the_option_for_the_port(tmp_path):
