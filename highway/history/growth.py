@@ -87,7 +87,7 @@ def bytes_per_ms(log: RecoveredLog, description: Description, wait_ms: int) -> f
     """
     last_ms = log.calendar.wall_ms(log.state.last_ms)
     recent = max(offset_at(log, last_ms - 2 * DAY_MS), log.state.log_start)
-    start = max(recent, offset_of_last(log, _MAX_MESSAGES))
+    start = max(recent, offset_of_last(log, _MAX_MESSAGES, log.end))
     counts = Counter(chain.from_iterable(messages.topics for messages in _messages_from(log, start)))
     shares = _chosen_topics(counts)
     samples = _samples(log, start, {topic: counts[topic] for topic in shares}, description)

@@ -72,13 +72,15 @@ def offset_at(log: RecoveredLog, timestamp_ms: int) -> int:
     return log.end if found is None else found
 
 
-def offset_of_last(log: RecoveredLog, count: int) -> int:
-    """Return the offset of the first of the last `count` records; the start of the log if it has fewer."""
+def offset_of_last(log: RecoveredLog, count: int, until: int) -> int:
+    """Return the offset of the first of the last `count` records below `until`; the start of the log if it has fewer."""
     for _, batch in reversed(log.tail):
-        if batch.count >= count:
-            return batch.end_offset - count
-        count -= batch.count
-    offset = log.segment_end
+        end = min(batch.end_offset, until)
+        below = max(0, end - batch.base_offset)
+        if below >= count:
+            return end - count
+        count -= below
+    offset = min(log.segment_end, until)
     while count:
         found = load_before(log.segments, offset, log.segment_end).batch
         if found is None or found.end_offset <= log.state.log_start:

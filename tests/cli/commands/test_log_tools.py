@@ -253,6 +253,12 @@ def test_dump_prints_every_record_in_order(make, highway, tmp_path):
         (["--from", "1h", "--limit", "2"], [0, 1]),
         (["--topic", "highway/A0/#", "--limit", "6"], [0, 1, 2, 3, 4, 15]),
         (["--topic", "highway/A0/#", "--from", "-6"], [79, 90, 91, 92, 93, 94]),
+        (["--from", "-5", "--until", "20"], range(15, 20)),
+        (["--from", "-50", "--until", "20"], range(20)),
+        (["--from", "-5", "--until", "0"], []),
+        (["--from", "-10", "--until", "-5"], range(90, 95)),
+        (["--topic", "highway/A0/#", "--from", "-3", "--until", "17"], [4, 15, 16]),
+        (["--topic", "highway/A0/#", "--from", "-6", "--until", "-3"], [79, 90, 91]),
     ],
 )
 def test_dump_can_be_limited_to_a_range(words, expected, highway, data):

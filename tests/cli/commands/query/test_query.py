@@ -61,6 +61,19 @@ def get(broker, path, **query):
     return request(broker.data / "admin.sock", f"/api/v1/{path}?{urlencode(query)}")
 
 
+@pytest.mark.parametrize("topic", [[], ["--topic", "road/A2"]], ids=["log", "topic"])
+@pytest.mark.parametrize("until", ["1002", f"@{BEGIN_MS + HOUR_MS}"], ids=["offset", "time"])
+def test_a_count_runs_back_from_until(broker, topic, until):
+    words = ["--from", "-3", "--until", until, *topic]
+    assert rows(broker, "select log_offset from readings order by 1", "--log", "road", *words) == [
+        (999,),
+        (1000,),
+        (1001,),
+    ]
+    exported = run_at(broker, "export", "jsonl", "road", *words).out.splitlines()
+    assert [json.loads(line)["offset"] for line in exported] == [999, 1000, 1001]
+
+
 def test_the_hourly_mean_equals_that_of_an_export_and_of_the_history(broker, tmp_path):
     hourly = "select topic, epoch_ms(time) // 3600000, avg(speed) from {} where speed > 0 group by all order by all"
     found = rows(broker, hourly.format("readings"), "--topic", "road/+")
