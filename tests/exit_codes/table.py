@@ -114,7 +114,8 @@ CLIENTS = {
     "fetch": Program(
         f"highway fetch -p {{port}} -W 60 {TOPIC} 11", "mqtt5 subscribes prints", ledgers.Printed([11]), _FIRST),
     "bench publish": Program(
-        f"highway bench publish {_LOAD} --seconds 600", "mqtt3 publishes prints", ledgers.Counted(report=_RATE)),
+        f"highway bench publish {_LOAD} --seconds 600", "mqtt5 mqtt3 publishes prints",
+        ledgers.Counted(report=_RATE)),
     "bench fanout": Program(
         f"highway bench fanout {_LOAD} --subscribers 2", "mqtt3 publishes subscribes prints",
         ledgers.Counted(report=_RATE)),
@@ -211,12 +212,6 @@ EXCLUDED = [
         ["second copy"],
         "examples/README.md",
         "Run only one `reader_with_offset.*` for each file",
-    ),
-    Limit(
-        ["bench publish"],
-        ["refused message"],
-        "highway bench publish",
-        "The rate is wrong if the access rules deny these topics",
     ),
 ]
 
