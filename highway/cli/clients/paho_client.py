@@ -16,6 +16,10 @@ _FIRST_FAILURE = 0x80  # reason codes from here on are refusals
 class PahoClient(Client):
     """Passes a PUBREC's refusal to `on_publish`, and ends that exchange without a PUBREL: 5.0 [MQTT-4.3.3-4]."""
 
+    def close(self) -> None:
+        """Close the connection, and the socket pair of `loop`, which paho leaves to the garbage collector."""
+        self._reset_sockets()
+
     def _handle_pubrec(self) -> MQTTErrorCode:
         body = self._in_packet["packet"]
         packet_id = int.from_bytes(body[:2], "big")
