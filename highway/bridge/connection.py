@@ -90,6 +90,7 @@ class BridgeConnection:
         # Each callback runs when `answered_pings` reaches its key.
         self._after_pings: dict[int, Callable[[], None]] = {}
         self.packets = self._receive()
+        self._protocol = ClientProtocol(version)
         self._reader = reader
         self._writer = writer
         self._websocket = websocket
@@ -100,7 +101,7 @@ class BridgeConnection:
 
     async def _receive(self) -> AsyncIterator[Packet]:
         """Yield the packets of the other broker. Raises ConnectionFailedError when the connection ends."""
-        protocol, websocket = ClientProtocol(self.version), self._websocket
+        protocol, websocket = self._protocol, self._websocket
         try:
             while data := await self._read():
                 if websocket is not None:
@@ -129,6 +130,19 @@ class BridgeConnection:
         if websocket is not None and (refusal := websocket.refusal_at_end()) is not None:
             raise ConnectionFailedError(f"the other broker refused the connection: {refusal}")
         raise ConnectionFailedError("connection lost: closed by the other broker", by_peer=True)
+
+    async def next_packet(self) -> Packet:
+        """Return the next of `packets`. After a cancellation, `packets` continues without a loss."""
+        try:
+            return await anext(self.packets)
+        except asyncio.CancelledError:
+            self.packets = self._receive()  # the cancellation has ended the generator, which was between two reads
+            raise
+
+    @property
+    def stream(self) -> asyncio.StreamWriter:
+        """Identifies the connection to a `Meter`."""
+        return self._writer
 
     async def _read(self) -> bytes:
         await self._readable.wait()
@@ -258,7 +272,7 @@ async def _open(
     context = None if section.tls is None else await asyncio.to_thread(section.tls.context, host)
     reader, writer = await open_tcp(address, section, timeout_s)
     if meter is not None:
-        meter.attach(writer.transport)
+        meter.attach(writer)
     if context is not None:
         _limit_unsent(writer)  # the transport below TLS has a buffer of its own
         try:

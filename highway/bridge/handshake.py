@@ -1,4 +1,9 @@
-"""Log in to the other broker, retry without optional features if they are refused, and learn the broker's limits."""
+"""Log in to the other broker, retry without optional features if they are refused, and learn the broker's limits.
+
+A broker that refuses a bridge's CONNECT by disconnecting looks like a link that has cut the login. So after such a
+failure, the bridge logs in as a plain client, and then *probes*: it tries the bridge's CONNECT again on a second
+socket. The plain connection stays open meanwhile, because it has received the session's queued QoS 0 messages.
+"""
 
 import asyncio
 import logging
@@ -11,6 +16,7 @@ from highway.mqtt import MAX_PACKET_BYTES, V5, ConnackPacket, ConnectPacket, Pro
 
 from .connection import BridgeConnection, ConnectionFailedError, InvalidAnswerError, NoAnswerError, connect
 from .meter import Meter
+from .read_ahead import ReadAhead
 
 logger = logging.getLogger("highway.bridge")
 
@@ -95,6 +101,17 @@ def _is_unexplained(error: ConnectionFailedError, *, was_highway: bool) -> bool:
     return is_vague or _may_be_silent_refusal(error, was_highway=was_highway)
 
 
+def _proves_refusal(error: ConnectionFailedError, packet: ConnectPacket, *, was_highway: bool) -> bool:
+    """Return whether the repeated failure of a bridge's CONNECT shows that the other broker accepts only plain ones.
+
+    With MQTT 5, that needs a reason code. Otherwise this may be a Highway behind a bad link, which can't deduplicate a
+    plain client's messages.
+    """
+    if packet.is_bridge and error.reason_code == ReasonCode.UNSUPPORTED_PROTOCOL_VERSION:
+        return True
+    return _is_unexplained(error, was_highway=was_highway) and (packet.is_bridge or bool(error.reason_code))
+
+
 def _may_be_silent_refusal(error: ConnectionFailedError, *, was_highway: bool) -> bool:
     """Return whether the other broker may have refused a CONNECT by disconnecting. A Highway always gives a reason."""
     return error.by_peer and not error.reason_code and not was_highway
@@ -133,6 +150,10 @@ class BridgeHandshake:
         self._plain: set[str] = set()  # addresses that refuse the bridge bit, or user properties
         self._accepting: set[str] = set()  # addresses that have accepted a CONNECT with them
         self._without_session: set[str] = set()  # addresses whose missing session `connect` has yet to report
+        self._ended_by_probe: set[str] = (
+            set()
+        )  # addresses whose last attempt lost its plain connection during the probe
+        self._held: BridgeConnection | None = None  # stays open while a probe closes other sockets
 
     async def connect(
         self,
@@ -176,6 +197,8 @@ class BridgeHandshake:
         plain = _plain(packet)
         if address in self._plain:
             return await self._log_in(address, plain)
+        was_probed = address in self._ended_by_probe
+        self._ended_by_probe.discard(address)
         try:
             return await self._log_in_as_bridge(address, packet)
         except ConnectionFailedError as error:
@@ -183,31 +206,82 @@ class BridgeHandshake:
             if not is_refused and not _is_unexplained(error, was_highway=was_highway):
                 raise
             is_silent = error.by_peer and not error.reason_code
-        # A link that is down may return during a pause. The plain login would then succeed and be closed, which loses
-        # the QoS 0 messages that the session had queued.
+            is_refused = is_refused or (was_probed and _proves_refusal(error, packet, was_highway=was_highway))
+        # A link that is down may return during a pause, and the bridge would then log in as a plain client needlessly.
         if not (is_silent and address in self._accepting):
             await self._pause()
         connection, peer = await self._log_in(address, plain)
         if is_silent and is_known and peer.has_session and not was_highway and not packet.is_bridge:
             return connection, peer  # only a Highway reads the user properties, and the next connection has them again
-        if not is_refused:
-            # The first failure may have been temporary. Now that the broker responds, try the bridge's CONNECT again.
-            connection.close()
-            await self._pause()
-            try:
-                connection, again = await self._log_in_as_bridge(address, packet)
-            except ConnectionFailedError as error:
-                if not packet.is_bridge and not _is_unexplained(error, was_highway=was_highway):
-                    raise
-                await self._pause()
-                connection, _ = await self._log_in(address, plain)
-                if not packet.is_bridge and not error.reason_code:
-                    # Don't add the address to `_plain`, so that the next connection tries the bridge's CONNECT again.
-                    # This may be a Highway behind a bad link, which can't deduplicate a plain client's messages.
-                    return connection, peer
-            else:
-                # Only the first answer tells whether the session was lost.
-                return connection, replace(again, has_session=peer.has_session and again.has_session)
+        if is_refused:
+            self._stay_plain(address, packet)
+        # Another probe could fail in the same way for ever, if the other broker allows a client only one socket.
+        if is_refused or was_probed:
+            return connection, peer
+        if not peer.has_session:
+            self._without_session.add(address)  # the probe will find the session that this login has created
+        reader = ReadAhead(connection)
+        self._held = connection
+        try:
+            return await self._probe(address, packet, reader, peer, was_highway=was_highway)
+        except BaseException:
+            reader.close()
+            raise
+        finally:
+            self._held = None
+
+    async def _probe(
+        self, address: str, packet: ConnectPacket, plain: ReadAhead, peer: Peer, *, was_highway: bool
+    ) -> tuple[BridgeConnection, Peer]:
+        """Try the bridge's CONNECT again, now that the broker responds. Return the connection that has the session."""
+        await self._pause()
+        # A takeover would discard the messages that the other broker has yet to send on the plain connection.
+        if not await plain.catch_up(self.timeout_s) or not plain.has_space:
+            return await self._carry_on(address, plain, peer)
+        try:
+            connection, again = await self._log_in_as_bridge(address, packet)
+        except ConnectionFailedError as error:
+            self._release_sockets()
+            is_refused = _proves_refusal(error, packet, was_highway=was_highway)
+            if not (peer.has_session or is_refused or _is_unexplained(error, was_highway=was_highway)):
+                self._ended_by_probe.add(address)
+                raise  # a new session has no messages to lose
+            # The probe may have taken the session over before the link cut it. A ping to a closed socket causes a
+            # reset, which discards the messages in transit, so give the other broker time to close the connection.
+            await plain.wait_for_silence(LOGIN_PAUSE_S + plain.connection.round_trip_s, self.timeout_s)
+            if await plain.catch_up(self.timeout_s) and is_refused:
+                self._stay_plain(address, packet)
+            if plain.has_ended:
+                self._ended_by_probe.add(address)
+            return await self._carry_on(address, plain, peer)
+        keep_alive_s = again.keep_alive_s or packet.keep_alive or self.timeout_s
+        await self._take_over(connection, plain, min(self.timeout_s, keep_alive_s / 2))
+        return connection, again
+
+    async def _carry_on(self, address: str, plain: ReadAhead, peer: Peer) -> tuple[BridgeConnection, Peer]:
+        """Return the plain connection. If it has ended, the bridge stores its messages and connects again."""
+        await plain.hand_over()
+        if address not in self._plain and not plain.has_ended:
+            logger.warning(
+                "%s: a login as a bridge failed: continuing as a plain client until the next connection", address
+            )
+        return plain.connection, peer
+
+    async def _take_over(self, connection: BridgeConnection, plain: ReadAhead, timeout_s: float) -> None:
+        """Wait until the other broker has closed the plain connection, and pass its messages on to `connection`."""
+        reader = ReadAhead(connection)
+        try:
+            await plain.wait_for_end(timeout_s)
+            await reader.hand_over(plain)
+        except BaseException:
+            reader.close()
+            raise
+        plain.close()
+        self._held = connection
+        self._release_sockets()
+
+    def _stay_plain(self, address: str, packet: ConnectPacket) -> None:
+        """Remember that a broker refuses the bridge's CONNECT."""
         self._plain.add(address)
         if packet.is_bridge:
             logger.warning(
@@ -215,7 +289,6 @@ class BridgeHandshake:
             )
         else:
             logger.info("%s refuses user properties in CONNECT: connecting without them", address)
-        return connection, peer
 
     def explains_takeover(self) -> bool:
         """Return whether the late CONNECT of a timed-out attempt may have caused a session takeover.
@@ -228,9 +301,13 @@ class BridgeHandshake:
 
     async def _pause(self) -> None:
         """Wait until a broker that limits the login rate allows the next login of this attempt."""
-        if self._meter is not None:
-            self._meter.detach()  # lets the previous connection close
+        self._release_sockets()
         await asyncio.sleep(LOGIN_PAUSE_S)
+
+    def _release_sockets(self) -> None:
+        """Let the sockets of the finished logins close. The meter keeps them open until then."""
+        if self._meter is not None:
+            self._meter.detach(keep=None if self._held is None else self._held.stream)
 
     async def _log_in_as_bridge(self, address: str, packet: ConnectPacket) -> tuple[BridgeConnection, Peer]:
         accepted = await self._log_in(address, packet)
@@ -240,8 +317,7 @@ class BridgeHandshake:
     async def _log_in(self, address: str, packet: ConnectPacket) -> tuple[BridgeConnection, Peer]:
         """Connect, with a will that the other broker supports: 5.0 [MQTT-3.2.2-12], [MQTT-3.2.2-13]."""
         while True:
-            if self._meter is not None:
-                self._meter.detach()  # the other broker must see the previous attempt end before the next begins
+            self._release_sockets()  # the other broker must see the previous attempt end before the next begins
             try:
                 connection, connack = await connect(address, self._section, packet, self.timeout_s, self._meter)
             except NoAnswerError:

@@ -12,6 +12,7 @@ import struct
 import sys
 import time
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import NamedTuple
 
 _TCP_INFO = struct.Struct("5xB122xQII56xQ")  # the fields of `_Counts` in `struct tcp_info`, since Linux 4.19
@@ -29,6 +30,12 @@ class _Counts(NamedTuple):
     bytes_sent: int = 0
 
 
+@dataclass(slots=True)
+class _Attached:
+    tcp: socket.socket  # a duplicate
+    counted: _Counts  # the part of the connection that the meter's totals include
+
+
 class Usage(NamedTuple):
     """The bytes of all connections since the bridge has started, and the time since then."""
 
@@ -38,48 +45,47 @@ class Usage(NamedTuple):
 
 
 class Meter:
-    """Adds up the bytes of one bridge's connections, of which one is open at a time."""
+    """Adds up the bytes of one bridge's connections. Two can be open during a handshake."""
 
     def __init__(self) -> None:
         self._can_count = sys.platform == "linux"
         self._started_at = time.monotonic()
         self._sent = self._received = 0
-        self._socket: socket.socket | None = None
-        self._counted = _Counts()  # the part of the open connection that `_sent` and `_received` include
+        self._attached: dict[asyncio.StreamWriter, _Attached] = {}
 
-    def attach(self, transport: asyncio.BaseTransport) -> None:
+    def attach(self, stream: asyncio.StreamWriter) -> None:
         """Count a new TCP connection, from its first packet. The connection stays open until `detach` is called."""
-        self.detach()
-        tcp = transport.get_extra_info("socket")
+        tcp = stream.get_extra_info("socket")
         if self._can_count and tcp is not None:
             with suppress(OSError, ValueError):  # uvloop raises ValueError for a closed socket
-                self._socket = socket.fromfd(tcp.fileno(), tcp.family, socket.SOCK_STREAM)
-                self._counted = _Counts()
+                duplicate = socket.fromfd(tcp.fileno(), tcp.family, socket.SOCK_STREAM)
+                self._attached[stream] = _Attached(duplicate, _Counts())
 
-    def detach(self) -> None:
-        """Count the last bytes of the connection, if there is one, and let it close."""
-        if self._socket is not None:
-            self.update()
-            self._socket.close()
-            self._socket = None
+    def detach(self, keep: asyncio.StreamWriter | None = None) -> None:
+        """Count the last bytes of all connections except `keep`, and let them close."""
+        self.update()
+        for stream in [one for one in self._attached if one is not keep]:
+            self._attached.pop(stream).tcp.close()
 
     def update(self) -> None:
         """Count the bytes since the last call. Call this regularly, because the kernel's packet counters wrap."""
-        if self._socket is None:
-            return
-        counts = _read_counts(self._socket)
+        for attached in self._attached.values():
+            self._count(attached)
+
+    def _count(self, attached: _Attached) -> None:
+        counts = _read_counts(attached.tcp)
         if not (counts.segs_out or counts.bytes_sent):  # an old kernel, or a sandbox that leaves the counters at 0
             self._can_count = False
             return
-        header_bytes = _HEADER_BYTES[self._socket.family]
+        header_bytes = _HEADER_BYTES[attached.tcp.family]
         if counts.options & _TCPI_OPT_TIMESTAMPS:
             header_bytes += _TIMESTAMP_BYTES
-        before = self._counted
+        before = attached.counted
         packets_sent = (counts.segs_out - before.segs_out) % _SEGMENTS_WRAP
         packets_received = (counts.segs_in - before.segs_in) % _SEGMENTS_WRAP
         self._sent += counts.bytes_sent - before.bytes_sent + packets_sent * header_bytes
         self._received += counts.bytes_received - before.bytes_received + packets_received * header_bytes
-        self._counted = counts
+        attached.counted = counts
 
     def usage(self) -> Usage | None:
         """Return the totals; None if this system can't count them."""

@@ -11,26 +11,18 @@ import pytest
 from highway.bridge import meter
 from tests.bridge.commands import in_loop
 from tests.bridge.in_process import new_bridge
+from tests.bridge.tcp_counters import needs_counters
 from tests.harness import http
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.certificates import Authority
 from tests.harness.publisher import publish_all
 
 
-def kernel_counts():
-    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as tcp:
-        info = tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 208) if sys.platform == "linux" else b""
-    return len(info) == 208 and any(info[136:140])  # tcpi_segs_out
-
-
-needs_counters = pytest.mark.skipif(not kernel_counts(), reason="needs the TCP counters of Linux 4.19")
-
-
 async def send_and_reset(counter):
     """Send 1,000 bytes on a connection that the other side resets."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         reader, writer = await asyncio.open_connection(*server.getsockname())
-        counter.attach(writer.transport)
+        counter.attach(writer)
         writer.write(bytes(1000))
         with server.accept()[0] as far:
             far.recv(1000, socket.MSG_WAITALL)

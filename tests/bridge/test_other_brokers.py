@@ -71,11 +71,13 @@ def test_a_passing_refusal_does_not_take_the_user_properties_away(new_gateway, r
 
 @pytest.mark.parametrize("is_lasting", [True, False])
 def test_an_undefined_connack_code_takes_the_bridge_bit_away_if_it_is_repeated(new_gateway, is_lasting):
-    bridge_bits = []
+    bridge_bits, accepted = [], []
 
     def greet(connect):
         bridge_bits.append(bool(connect[6] & 0x80))
         is_refused = bridge_bits[-1] if is_lasting else len(bridge_bits) == 1
+        if not is_refused:
+            accepted.append(bridge_bits[-1])
         return 0x82 if is_refused else 0
 
     with FakeBroker() as other:
@@ -84,7 +86,7 @@ def test_an_undefined_connack_code_takes_the_bridge_bit_away_if_it_is_repeated(n
         publish(gateway, *numbers(3))
         assert gateway.wait_until_sent()["error"] is None
         assert other.received == numbers(3)
-        assert bridge_bits[-1] is not is_lasting
+        assert accepted == ([False] if is_lasting else [False, True])
 
 
 def test_a_retry_uses_a_packet_limit_that_was_raised_meanwhile(new_gateway, tmp_path):

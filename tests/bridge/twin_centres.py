@@ -52,14 +52,7 @@ class Centre(NamedTuple):
         return self.make != "nats-server"
 
     @property
-    def first_logins(self):
-        """How often a new bridge logs in, to learn whether the centre refuses the bridge bit."""
-        return 2 if self == ("rabbitmq", "3.1.1") else 1
-
-    @property
     def qos_levels(self):
-        if self.first_logins > 1:
-            return [1]  # the first login takes the queued QoS 0 messages with it
         return [0, 1] if self.make == "rabbitmq" else [0, 1, 2]
 
     @property

@@ -18,7 +18,7 @@ _REASONS: dict[object, int] = {"taken over": 0x8E, "not authorized": 0x87}  # of
 
 
 class FakeBroker:
-    """Accepts one connection at a time, and keeps the payloads of all messages in `received`.
+    """Serves one client, whose accepted login ends its earlier connection. `received` has the payloads of all messages.
 
     `answer` gets the payload of each QoS 1 message. It returns the reason code of the acknowledgement, None for no
     acknowledgement, or "close", "taken over" or "not authorized" to close the connection. `greet` gets the body of each
@@ -35,7 +35,8 @@ class FakeBroker:
         self._connack = connack
         self._socket = socket.create_server(("127.0.0.1", 0))
         self.port = self._socket.getsockname()[1]
-        self._open: socket.socket | None = None
+        self._serving: dict[socket.socket, threading.Thread] = {}
+        self._accepted: socket.socket | None = None
         self._thread = threading.Thread(target=self._run, daemon=True)
 
     def __enter__(self) -> Self:
@@ -48,18 +49,31 @@ class FakeBroker:
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
-        if self._open is not None:
-            with contextlib.suppress(OSError):
-                self._open.shutdown(socket.SHUT_RDWR)
         self._thread.join(PATIENCE_S)
+        for client in list(self._serving):
+            self._end(client, socket.SHUT_RDWR)
+
+    def _end(self, client: socket.socket, how: int) -> None:
+        with contextlib.suppress(OSError):  # it may be closed already
+            client.shutdown(how)
+        self._serving[client].join(PATIENCE_S)
 
     def _run(self) -> None:
         with contextlib.suppress(OSError):
             while True:
-                self._open, _ = self._socket.accept()
+                client, _ = self._socket.accept()
                 self.connections += 1
-                with self._open, contextlib.suppress(ConnectionError):
-                    self._serve(self._open)
+                self._serving[client] = threading.Thread(target=self._serve_and_close, args=[client], daemon=True)
+                self._serving[client].start()
+
+    def _serve_and_close(self, client: socket.socket) -> None:
+        with client, contextlib.suppress(OSError):
+            self._serve(client)
+
+    def _take_over(self, client: socket.socket) -> None:
+        earlier, self._accepted = self._accepted, client
+        if earlier is not None:
+            self._end(earlier, socket.SHUT_RD)  # its thread still handles the packets that have arrived
 
     def _serve(self, client: socket.socket) -> None:
         splitter = packets.PacketSplitter()
@@ -69,7 +83,10 @@ class FakeBroker:
                 if first_byte >> 4 == 1:
                     version = body[6] & 0x7F
                     options = packets5.properties(**self._connack) if version == 5 else b""
-                    if (code := self.greet(body)) != "close":
+                    code = self.greet(body)
+                    if not code:
+                        self._take_over(client)
+                    if code != "close":
                         client.sendall(packets.packet(0x20, bytes([self.has_session(), int(code)]) + options))
                     if code:
                         return
