@@ -25,6 +25,7 @@ bridges:
       # - {from: "plant/solar/#", to: "site7/%t", send: latest} # only each topic's last value of an interval
       - {from: "plant/#", to: "site7/%t"} # plant/press/temperature becomes site7/plant/press/temperature
       - 'commands/# in 1 "" site7/' # site7/commands/press becomes commands/press here
+      - {from: "$highway/receipts/#", to: "site7/%t"} # the outcome of each command in a mailbox
       # - {from: "$highway/alarms/$SYS/health", to: "site7/%t"} # a full disk or a loss raises an alarm at the centre
     # rate_limit: 64KiB/s # leave bandwidth for others on a slow link
     # On a metered link, collect the readings and send them together. Read docs/metered-links.md first.
@@ -44,6 +45,12 @@ topics:
     sync_interval: 10s
     retention: 30d
     segment_bytes: 8MiB
+  # A command on commands/mailbox/sign/... waits for the client id `sign`, even if that device sleeps with a clean session.
+  - {topic: "commands/mailbox/#", log: mailboxes, durability: SAFE, retention: 30d, expires_after: 30d, mailbox: "commands/mailbox/%c/#"}
+  # Other commands go to every subscriber, and wait for persistent sessions.
+  - {topic: "commands/#", log: commands, durability: SAFE, retention: 30d, min_qos: 1}
+  # This entry turns on the receipts of the mailboxes, and keeps them while the link is down.
+  - {topic: "$highway/receipts/#", log: receipts, durability: SAFE, retention: 30d}
 
 storage:
   # The most that all logs take. Beyond it, the oldest messages are deleted, and the bridge reports how many it could not

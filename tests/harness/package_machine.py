@@ -126,6 +126,12 @@ class PackageMachine:
             _end(self._service)
             self._service = None
 
+    def kill(self) -> None:
+        """End the service with SIGKILL."""
+        assert self._service is not None
+        self._service.kill()
+        self.stop()
+
     def restart(self) -> None:
         self.stop()
         self.start()

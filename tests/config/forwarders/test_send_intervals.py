@@ -128,4 +128,4 @@ def test_the_comments_of_the_shipped_gateway_work_when_switched_on(tmp_path):
     assert settings.warnings == ()
     health, *others = settings.file.bridges["central"].rules()
     assert health.sends_health
-    assert [rule.send for rule in others] == ["immediately", "latest", "all", "all"]
+    assert [rule.send for rule in others] == ["immediately", "latest", "all", "all", "all"]
