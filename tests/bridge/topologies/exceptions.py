@@ -113,16 +113,17 @@ def resent_by_or_to_mosquitto(setting, ways):
     return prod(1 + setting.interruptions[one] for one in unsure)
 
 
-def retained_again_from_mosquitto(setting, ways):
+def retained_again_by_mosquitto(setting, ways):
     """Return a factor by broker. `ways` has all ways of a message, by broker.
 
-    At each connection, mosquitto's bridge sends every retained message twice, even back to where it came from.
+    At each connection, mosquitto's bridge fetches every retained message, and sends every one twice, even back to
+    where it came from.
     """
     topology, factors = setting.topology, Counter()
-    holders = {(way.end, way.topic) for name in ways if topology.is_third_party(name) for way in ways[name]}
+    holders = {(way.end, way.topic) for arriving in ways.values() for way in arriving}
     for holder, topic in holders if setting.is_retained else ():
         for arc, renamed in topology.leaving(holder, topic):
-            if not arc.is_fetched and setting.interruptions[arc.bridge]:
+            if topology.is_third_party(arc.bridge.owner) and setting.interruptions[arc.bridge]:
                 onward = ways_from(topology, arc.target, renamed, came_by=arc.bridge)
                 factors.update({name: 2 * setting.interruptions[arc.bridge] * len(onward[name]) for name in onward})
     return {name: 1 + factors[name] for name in ways}

@@ -48,6 +48,12 @@ _ALL = [
         Bridge("a", "m", fetches=SHARED),
         m=MOSQUITTO,
     ),
+    _of(
+        "pair with mosquitto that fetches",
+        Bridge("a", "m", fetches=SHARED),
+        Bridge("m", "a", fetches=SHARED),
+        m=MOSQUITTO,
+    ),
     # With only two Highways, this loop is endless with 0.17.0 too.
     _of("loop with two bridges of mosquitto", *_sending("abc"), _MOSQUITTO_FETCHES, _MOSQUITTO_SENDS, m=MOSQUITTO),
 ]

@@ -19,7 +19,7 @@ def expectations(setting, batch):
     """Return what each broker must store of each message of a batch."""
     ways = ways_from(setting.topology, batch.broker, batch.topic)
     repeating = _brokers_with_repeats(setting, ways)
-    resent = exceptions.retained_again_from_mosquitto(setting, ways)
+    resent = exceptions.retained_again_by_mosquitto(setting, ways)
     expected = {}
     for broker, all_ways in ways.items():
         possible = [way for way in all_ways if resent[broker] > 1 or not _must_end(setting, way)]
