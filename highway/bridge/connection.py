@@ -90,6 +90,7 @@ class BridgeConnection:
         # Each callback runs when `answered_pings` reaches its key.
         self._after_pings: dict[int, Callable[[], None]] = {}
         self.packets = self._receive()
+        self.has_only_held_packets = False  # True if the connection ended while `read_ahead` was reading it
         self._protocol = ClientProtocol(version)
         self._reader = reader
         self._writer = writer

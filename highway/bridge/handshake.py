@@ -185,7 +185,7 @@ class BridgeHandshake:
             if hint := _hint(error, packet, was_highway=was_highway):
                 error.hint = hint
             raise
-        if address in self._without_session:
+        if address in self._without_session and not connection.has_only_held_packets:
             self._without_session.remove(address)
             peer = replace(peer, has_session=False)
         return connection, peer

@@ -84,6 +84,7 @@ class ReadAhead:
             packets += replaced.unrepeated()
         if self.has_ended:
             packets += self.unrepeated()  # the others can't be acknowledged, and would be stored twice
+            self.connection.has_only_held_packets = True
         else:
             packets += self._held
         self.connection.packets = _joined(packets, self._failure, self.connection.packets)

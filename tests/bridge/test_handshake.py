@@ -255,6 +255,21 @@ def test_a_replaced_connection_that_stays_open_delays_the_bridge_by_one_timeout(
     assert_each_command_is_stored_once(site)
 
 
+def test_no_reading_is_written_to_a_replaced_connection(site, monkeypatch):
+    readings, handle = [], site.target._handle
+
+    def note_and_handle(link, first_byte, body):
+        readings.append(b"a/1" in body and link is site.target._link)
+        handle(link, first_byte, body)
+
+    monkeypatch.setattr(site.target, "_handle", note_and_handle)
+    site.target.answers = deque([REFUSE, TAKE_OVER_AND_CUT, ACCEPT])
+    queue_commands(site.target)
+    site.publish("a/1")
+    site.run(30)
+    assert sum(readings) == 1
+
+
 @pytest.mark.parametrize("after_s", [1.5, 2.5, 6], ids=["pause", "second login", "takeover"])
 def test_a_stop_during_the_logins_leaves_no_socket_or_task(site, after_s):
     site.target.answers = deque([REFUSE, ACCEPT if after_s > 5 else IGNORE])
