@@ -32,7 +32,7 @@ def test_without_a_file_the_defaults_apply(highway, served, tmp_path):
     assert (ran.code, ran.out) == (7, "")
     assert (
         ran.err == "highway: every client on this machine may connect, publish and read without a password\n"
-        "highway: topics without an entry go to the log other, which keeps messages for 1d, up to 256MiB\n"
+        "highway: topics without an entry go to the log other, which keeps messages for 90d, up to 256MiB\n"
     )
     assert served[0].file.listeners == {"local": ListenerSection()}
     assert served[0].file.http is None

@@ -1,6 +1,6 @@
 """Firmware libraries run each command once and in order, and the receipts match their ledgers.
 
-Both libraries default to a clean session and to QoS 0, so they need `mailbox_qos: 1`.
+Both libraries default to a clean session and to QoS 0.
 """
 
 import os
@@ -23,7 +23,7 @@ BROADCAST = "broadcasts"
 
 @pytest.fixture(scope="module")
 def broker(tmp_path_factory):
-    with BrokerProcess(tmp_path_factory.mktemp("broker"), topics=[COMMANDS | {"mailbox_qos": 1}, RECEIPTS]) as running:
+    with BrokerProcess(tmp_path_factory.mktemp("broker"), topics=[COMMANDS, RECEIPTS]) as running:
         yield running
 
 

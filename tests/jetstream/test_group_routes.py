@@ -81,14 +81,18 @@ def test_an_ordinary_group_of_another_node_is_shown_skipped_and_moved(two):
 
 def test_a_job_in_flight_at_another_node_is_skipped_unless_it_has_qos_2(two):
     here, there = two
-    with worker(there, qos=2) as client, there.client("app") as app:
+    # Only an unnamed group sends with QoS 2. The idle member keeps the group alive.
+    with here.client("idle", clean=False) as idle:
+        idle.subscribe((ORDINARY, 1))
+        idle.disconnect()
+    with worker(there, group=ORDINARY, qos=2) as client, there.client("app") as app:
         app.publish("jobs/a", b"once", qos=2)
         app.publish("jobs/a", b"poison")
         app.publish("jobs/a", b"fine")
         client.messages(3)
-        assert "highway sessions skip" in change(here, "skip").json()["detail"]
-        assert change(here, "skip?offset=1").json()["client"] == "pod"
-    with worker(here) as client:
+        assert "highway sessions skip" in change(here, "skip", "audit").json()["detail"]
+        assert change(here, "skip?offset=1", "audit").json()["client"] == "pod"
+    with worker(here, group=ORDINARY) as client:
         assert client.message().payload == b"fine"
 
 

@@ -20,19 +20,25 @@ def take_unacknowledged(client):
 
 
 def test_a_session_and_a_group_get_unacknowledged_qos_0_messages_again_at_another_node(new_node):
-    settings = {"topics": [ENTRY], "groups": {"workers": {"topic": "plant/#"}}}
+    settings = {"topics": [ENTRY]}
     one = new_node(**settings).start()
     with one.client("archive", clean=False) as archive:
         archive.subscribe(("plant/#", 1))
         archive.disconnect()
+    with one.client("worker", clean=False) as worker:  # a named group would send with QoS 1 without the key
+        worker.subscribe((GROUP, 1))
+        worker.disconnect()
     publish(one, b"waiting")
     wait_until(lambda: ask(one, "sessions/archive")["lag"] == 1)
     one.edit(topics=[ENTRY | {"min_qos": 1}])
     assert one.run("reload").code == 0
     two = new_node(**settings).start()  # it learns the key from the cluster
 
-    with one.client("archive", clean=False) as archive, one.client("worker") as worker, one.client("page") as page:
-        worker.subscribe((GROUP, 1))
+    with (
+        one.client("archive", clean=False) as archive,
+        one.client("worker", clean=False) as worker,
+        one.client("page") as page,
+    ):
         page.subscribe(("plant/#", 1))
         assert [take_unacknowledged(client) for client in (archive, worker)] == [(b"waiting", 1)] * 2
         publish(two, b"live")

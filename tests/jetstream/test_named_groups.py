@@ -7,7 +7,7 @@ from highway.broker.operations import groups
 from highway.broker.operations.lag import lag_in
 from highway.storage import LogSettings
 from tests.broker.workers import GROUP, NAMED, configure, finish, group, leave, numbers, publish, shown, worker
-from tests.jetstream.nodes import add_log, claims_at, run_until, take_over
+from tests.jetstream.nodes import SESSION, add_log, claims_at, run_until, take_over
 from tests.jetstream.services import Nodes
 
 
@@ -63,6 +63,39 @@ def test_jobs_in_flight_at_a_clean_session_return_after_all_nodes_were_killed(no
     nodes.save()
     nodes.restart("kill")
     assert nodes.work(worker(other, "pod-2")) == [[*range(6)]]
+
+
+@pytest.mark.parametrize("is_ordered", [False, True])
+@pytest.mark.parametrize("published", [0, 2])
+@pytest.mark.parametrize("victim", ["worker", "node"])
+def test_a_crash_loses_no_job_of_workers_with_qos_0(nodes, victim, published, is_ordered):
+    node, other = nodes.add(2, ordered_groups=frozenset(NAMED if is_ordered else ()))
+    crashing = worker(node, "pod-1", qos=0)
+    publish(node, range(3), qos=published)
+    nodes.follow()
+    publish(other, range(3, 6), qos=published)
+    nodes.save()
+    jobs = crashing.messages()
+    assert [job.qos for job in jobs] == [1] * (1 if is_ordered else 6)
+    finish(crashing, jobs[0])
+    nodes.save()
+    if victim == "worker":
+        crash(nodes, crashing)
+    else:
+        nodes.stop(node)
+        take_over(other, node)
+    assert nodes.work(worker(other, "pod-2", qos=0)) == [[1, 2, 3, 4, 5]]
+
+
+def test_a_qos_2_job_does_not_wait_for_the_session_of_a_crashed_worker(nodes):
+    node, other = nodes.add(2)
+    crashing = node.connect5("pod-1", **SESSION)
+    assert crashing.subscribe((GROUP, 2)) == [1]
+    publish(other, range(3), qos=2)
+    nodes.save()
+    assert numbers(crashing.messages()) == [0, 1, 2]
+    crash(nodes, crashing)
+    assert nodes.work(worker(other, "pod-2", qos=0)) == [[0, 1, 2]]
 
 
 def test_a_name_from_the_reload_of_one_node_outlasts_that_node(nodes):

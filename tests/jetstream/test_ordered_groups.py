@@ -131,15 +131,17 @@ def test_setting_the_key_while_both_nodes_have_jobs_loses_none(nodes):
     assert one_by_one(nodes, *pods) == [0, 1, 2, 3]
 
 
-def test_a_node_whose_only_member_has_qos_0_leaves_the_jobs_to_others(nodes):
+def test_a_member_with_qos_0_keeps_working_when_its_group_becomes_ordered(nodes):
     node, other = nodes.add(2)
-    worker(node, "old", qos=0)
+    old = worker(node, "old", qos=0)
     for one in nodes:
         configure(one, ordered_groups=ORDERED)
     holder = worker(node, "holder")
     publish(node, range(3))
     leave(holder)
-    assert one_by_one(nodes, worker(other, "spare")) == [0, 1, 2]
+    spare = worker(other, "spare")
+    assert one_by_one(nodes, old) == [0, 1, 2]
+    assert spare.messages() == []
 
 
 @pytest.mark.parametrize("limit", [2, 100])

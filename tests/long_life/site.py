@@ -38,7 +38,7 @@ topics:
     fields: {kwh: {}, temp: {alarm: {above: 30}}}
   - {topic: sleeper/+, log: sleeper, time_field: time, history: 60d}
   - {topic: "commands/#", log: commands, durability: SAFE, retention: 30d}
-  - {topic: "jobs/#", log: jobs, durability: SAFE, min_qos: 1}
+  - {topic: "jobs/#", log: jobs, durability: SAFE}
   - {topic: "state/#", log: state, cleanup: compact}
   - {topic: "site7/commands/#", log: site7-commands, retention: 30d}
   - {topic: "site7/#", log: site7, retention: 30d, time_field: time, history: 10y}

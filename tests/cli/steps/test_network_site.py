@@ -69,7 +69,7 @@ def test_a_new_site_is_private_and_gives_no_warning(highway, tmp_path):
 @pytest.mark.parametrize(
     ("settings", "fate"),
     [
-        (None, "keeps messages for 1d"),
+        (None, "keeps messages for 90d"),
         ("defaults: {retention: 30d}", "keeps messages for 30d"),
         ("unmatched: reject\ntopics: [{topic: plant/#}]", "are refused"),
         ("topics: [{topic: greenhouse/+}]", None),

@@ -123,17 +123,19 @@ def test_the_command_says_that_a_sent_command_may_have_arrived(broker, ids):
 
 def test_the_metrics_count_waiting_commands_and_outcomes(broker, get, ids):
     def outcomes():
-        return [metric(get, f'mailbox_outcomes_total{{status="{one}"}}') for one in ("sent", "withdrawn", "expired")]
+        statuses = "acknowledged", "withdrawn", "expired"
+        return [metric(get, f'mailbox_outcomes_total{{status="{one}"}}') for one in statuses]
 
-    sent, withdrawn, expired = outcomes()
+    acknowledged, withdrawn, expired = outcomes()
     assert metric(get, "mailbox_commands") == 4
     assert 4 * 600 < metric(get, "mailbox_bytes") < 4 * 700
     with broker.client("north") as device:
         device.subscribe(("valves/north/#", 0))
         device.messages(2)
+        device.ping()
     get("/api/v1/mailbox?topic=pumps/%23", method="DELETE")
     assert metric(get, "mailbox_commands") == 1
-    assert outcomes() == [sent + 2, withdrawn + 1, expired]
+    assert outcomes() == [acknowledged + 2, withdrawn + 1, expired]
 
 
 def test_each_sender_notices_a_full_mailbox_and_the_refusals_are_counted(broker, get):
@@ -178,10 +180,10 @@ def test_following_the_advice_of_a_full_mailbox_keeps_the_sender_connected(tmp_p
 
 def test_a_diff_names_the_changed_options_but_no_default(broker):
     draft = broker.directory / "draft.yaml"
-    topics = [VALVES | {"mailbox_qos": 1, "mailbox_full": "drop"}, PUMPS | {"mailbox_qos": 0, "mailbox_full": "close"}]
+    topics = [VALVES | {"mailbox_qos": 0, "mailbox_full": "drop"}, PUMPS | {"mailbox_full": "close"}]
     draft.write_text(json.dumps(json.loads(broker.config.read_text()) | {"topics": topics}))
     changes = re.findall(r"topics\..+", broker.run("config", "diff", draft).out.decode())
-    assert changes == ["topics.valves.mailbox_qos: nothing -> 1", "topics.valves.mailbox_full: nothing -> drop"]
+    assert changes == ["topics.valves.mailbox_qos: nothing -> 0", "topics.valves.mailbox_full: nothing -> drop"]
 
 
 @pytest.mark.parametrize(
