@@ -10,9 +10,10 @@
 #   topic            MQTT topic filter. Put it in quotes if it begins with # or +.
 #   log              name of the log. The data is kept under this name, so you can change the filter later.
 #   durability       when a message is acknowledged: FAST (in memory), BALANCED (written) or SAFE (synced).
-#   retention        messages older than this are deleted: 36h, 7d (the default), or unlimited.
+#   retention        messages older than this are deleted: 36h, 7d, or unlimited. Without this key, the log keeps 7d,
+#                    and sessions keep up to 1,000 older messages that they wait for.
 #   retention_bytes  the oldest messages of a log larger than this are deleted: 10GiB, or unlimited (the default).
-#   min_qos          with 1, QoS 0 messages reach persistent sessions and workers with QoS 1, so a broken link loses none.
+#   min_qos          with 1, QoS 0 messages reach persistent sessions with QoS 1, so a broken link loses none.
 #   expires_after    a command older than this is no longer delivered, but stays in the log: 10m.
 #   fields           the values in the payloads, and their alarms: {speed: {unit: km/h, alarm: {above: 130}}}.
 #   silent_after     a topic without a message for this long raises an alarm: 15m.
