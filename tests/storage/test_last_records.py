@@ -1,8 +1,9 @@
 """Counting records back from an offset, across the journal and the segments."""
 
-from highway.storage import DISK, LogSettings, StorageSettings
+from highway.storage import DISK, LogSettings
 from highway.storage.checking.directory_view import look_at
 from highway.storage.checking.stored_records import iterate_records, offset_of_last
+from highway.storage.settings import StorageSettings
 from tests.harness.clock import ManualClock
 from tests.storage.harness import StorageHarness
 
