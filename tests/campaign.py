@@ -29,6 +29,8 @@ KINDS = {
     "simulation": partial(delivery.failure_of, "simulation"),
     "site": partial(delivery.failure_of, "site"),
     "cluster": partial(delivery.failure_of, "cluster"),
+    "untuned": partial(delivery.failure_of, "untuned"),
+    "untuned-cluster": partial(delivery.failure_of, "untuned-cluster"),
     "disk": worn_disk.failure_of,
     "edits": edits.failure_of,
     "gateway": gateway_outages.failure_of,
@@ -36,7 +38,8 @@ KINDS = {
     "topologies": topologies.failure_of,
     "twin": twin_subscriber.failure_of,
 }
-DEFAULT_KINDS = ["simulation", "site"]  # each seed gives one run of each
+# With these values of `--kind`, each seed gives one run of several kinds.
+COMBINED = {None: ["simulation", "site", "untuned"], "cluster": ["cluster", "untuned-cluster"]}
 DEFAULT_DURATION_S = 600
 MAX_CPU_S = 900  # for one seed, which may be a whole matrix; only an endless loop takes so long
 
@@ -109,7 +112,7 @@ def _say(text):
 def main(arguments):
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=int(time()) * 10_000, help="the first seed; default: a new one")
-    parser.add_argument("--kind", choices=KINDS, help="the kind of run; default: simulation and site")
+    parser.add_argument("--kind", choices=KINDS, help="the kind of run; default: simulation, site and untuned")
     parser.add_argument("--runs", type=_positive, help="the number of seeds")
     parser.add_argument("--duration", type=_positive, help=f"in seconds; default without --runs: {DEFAULT_DURATION_S}")
     parser.add_argument("--jobs", type=_positive, default=os.cpu_count(), help="processes; default: one for each core")
@@ -117,7 +120,7 @@ def main(arguments):
 
     _say(f"The first seed is {options.seed}.")
     seeds = _seeds(options.seed, options.runs, options.duration)
-    kinds, failed = [options.kind] if options.kind else DEFAULT_KINDS, []
+    kinds, failed = COMBINED.get(options.kind, [options.kind]), []
     for count, (seed, report) in enumerate(_results(kinds, seeds, options.jobs), 1):
         if report:
             failed.append(seed)

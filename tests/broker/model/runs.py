@@ -2,9 +2,16 @@
 
 from tests.broker.model import rules, trace
 from tests.broker.model.site import rules as site_rules
-from tests.jetstream.model import rules as cluster_rules
+from tests.broker.model.untuned import rules as untuned_rules
+from tests.jetstream.model import rules as cluster_rules, untuned as untuned_cluster
 
-KINDS = {"simulation": rules, "site": site_rules, "cluster": cluster_rules}
+KINDS = {
+    "simulation": rules,
+    "site": site_rules,
+    "untuned": untuned_rules,
+    "cluster": cluster_rules,
+    "untuned-cluster": untuned_cluster,
+}
 
 
 def failure_of(kind, seed, *, shortens=True):

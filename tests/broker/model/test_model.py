@@ -35,6 +35,18 @@ def test_a_site_keeps_the_promises_of_the_manual(process, seed):
     check(process, "site", seed)
 
 
+@pytest.mark.parametrize("seed", seeds(60))
+def test_an_untuned_site_loses_no_job_command_or_reading(process, seed):
+    check(process, "untuned", seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(30))
+def test_an_untuned_cluster_loses_none_either(process, seed):
+    if report := process.submit(campaign.failure_of, "untuned-cluster", seed, shortens=False).result():
+        pytest.fail(report, pytrace=False)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(4))
 def test_a_cluster_keeps_them_too(process, seed):

@@ -9,7 +9,7 @@ from itertools import count
 from random import Random
 from types import SimpleNamespace
 
-from highway.jetstream import connection, monitors
+from highway.jetstream import connection, monitors, nodes
 from tests.jetstream.model.client import Client
 from tests.jetstream.model.streams import Streams
 
@@ -71,6 +71,7 @@ class World:
         self.seems_full = False  # at the monitoring endpoint, so that the nodes keep the rest for their sessions
         self._now, self._travelling, self._last_due = 1000.0, [], defaultdict(float)
         self._middle = 0, 0
+        self._epoch_ms = 1_790_000_000_000
         patches.setattr(connection, "_Client", lambda: Client(self))
         patches.setattr(monitors.MonitorClient, "reload_files", lambda _: None)
         patches.setattr(monitors.MonitorClient, "ask", lambda *_: self._usage())
@@ -103,7 +104,7 @@ class World:
         return self._now
 
     def now_ms(self):
-        return 1_790_000_000_000 + int(self._now * 1000)
+        return self._epoch_ms + int(self._now * 1000)
 
     def synchronised_ms(self):
         return None
@@ -182,6 +183,15 @@ class World:
         while self.due <= end:
             self.step()
         self._now = end
+
+    def leap(self, seconds):
+        """Let days pass without their polls: only the wall clocks move, and the nodes' leases count as renewed.
+
+        A cluster takes all ages from the wall clock. Its timers and timeouts don't notice the leap.
+        """
+        leap_ms, leases = round(seconds * 1000), self.streams.current(f"KV_{nodes.LEASES}")
+        self._epoch_ms += leap_ms
+        leases.messages = {key: one._replace(ms=one.ms + leap_ms) for key, one in leases.messages.items()}
 
     @property
     def is_in_long_pause(self):
