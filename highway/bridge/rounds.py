@@ -39,6 +39,7 @@ from highway.foundations.record_fields import COMMIT_MS, OFFSET, PAYLOAD
 from highway.storage import FLAG_RETAIN, Durability, Engine, Record
 from highway.storage_access.callbacks import result_of
 
+from .hops import Hops
 from .send_modes import SendModes
 
 logger = logging.getLogger("highway.bridge")
@@ -53,9 +54,9 @@ TURN_RECORDS = 16 * SCAN_RECORDS
 class Rounds:
     """What the logs of one bridge share: the intervals, the early ends of rounds, and the count of thinned messages."""
 
-    def __init__(self, storage: Engine, name: str, section: BridgeSection, client_id: str) -> None:
+    def __init__(self, storage: Engine, name: str, section: BridgeSection, client_id: str, hops: Hops) -> None:
         assert section.send_interval
-        self.modes = SendModes(name, section)
+        self.modes = SendModes(name, section, hops)
         self.thinned = 0
         self._storage = storage
         self._time = storage.time

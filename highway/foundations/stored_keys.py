@@ -77,10 +77,11 @@ FORMER_LOG = _add(b"f/", "note of older topics in log {}")  # see `broker.logs.f
 MESSAGE_COPY = _add(b"k/", "kept message of log {}")  # see `broker.logs.message_copies`
 HARMLESS_GAP = _add(b"K/", "note of harmless deletions in log {}")  # see `broker.logs.harmless_gaps`
 
-# Keys of Highway's MQTT extensions; see `generations` and `bookmarks` in `broker.extensions`.
+# Keys of Highway's MQTT extensions; see `generations`, `bookmarks` and `links` in `broker.extensions`.
 GENERATIONS = _add(b"G/", "generation of the logs", Trait.OF_NEW_BROKER)
 INHERITED = _add(b"2/", "name and generations of migrated data")
 BOOKMARK_SECRET = _add(b"T/", "secret of bookmarks")
+BRIDGE_LINK = _add(b"5/", "link to another broker {}")
 
 # Keys of access control; see `bans` and `stored_users` in `broker.access`.
 BAN = _add(b"x/", "ban of {} {}")

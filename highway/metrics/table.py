@@ -198,7 +198,7 @@ bridge_expects_rejections{bridge}: gauge, 0 or 1
     as `lost` when retention deletes them.
 bridge_messages_total{bridge, result}: counter, messages
     Messages of a bridge or sink, by result: `acknowledged`, `resent`, `received`, `expired`, `looped` (stopped by
-    `max_hops`), `skipped` (dead letters) or `lost` (deleted before forwarding). `unconverted` counts conversion
+    loop prevention), `skipped` (dead letters) or `lost` (deleted before forwarding). `unconverted` counts conversion
     failures: wrongly typed values, messages containing none of the sink's fields, and invalid `unpack` items.
     `sequence_gaps` is the number of gaps in Sparkplug sequence numbers. `thinned` counts the messages that
     `send: latest` has left out, which are no data loss.

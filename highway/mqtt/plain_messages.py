@@ -20,7 +20,7 @@ from highway.mqtt.wire import encode_binary
 from highway.speedups import prefer_c
 
 # User properties that ask the broker for special handling. A message with any of them can't use the fast path.
-REQUESTS = (b"durability", b"highway-producer", b"highway-sequence", b"original-time")
+REQUESTS = (b"durability", b"highway-producer", b"highway-sequence", b"highway-via", b"original-time")
 MAX_REMAINING = 0x3FFF  # the largest Remaining Length that can be encoded in two bytes
 SHORTEST_BYTES = 5  # the size of the smallest PUBLISH: a one-byte topic name and no payload
 

@@ -12,6 +12,7 @@ from typing import Any
 from highway.bridge.bridge import Bridge
 from highway.bridge.dead_letters import DeadLetters
 from highway.bridge.handshake import Peer, _peer_of
+from highway.bridge.hops import Hops
 from highway.bridge.inbound import Inbound
 from highway.config.forwarders.bridges import BridgeSection
 from highway.forwarding.forwarder import ForwarderCounters
@@ -56,10 +57,10 @@ def remove_topic_logs(harness: BrokerHarness) -> None:
     assert not list(harness.broker.logs.of_topics())
 
 
-async def new_bridge(gateway: BrokerHarness, **settings: Any) -> Bridge:
+async def new_bridge(gateway: BrokerHarness, name: str = "up", **settings: Any) -> Bridge:
     """Return a bridge that doesn't connect by itself."""
     settings = {"addresses": ["centre:1"], "topics": ["# out 1"], "start": "earliest", **settings}
-    bridge = Bridge(gateway.broker, "up", BridgeSection(notifications="off", **settings), "up-data")
+    bridge = Bridge(gateway.broker, name, BridgeSection(notifications="off", **settings), f"{name}-data")
     bridge._task.cancel()
     bridge.address = settings["addresses"][0]
     await settled(gateway, bridge.tick())
@@ -97,6 +98,12 @@ async def forward(gateway: BrokerHarness, bridge: Bridge, centre: Centre, peer: 
     positions.rewind()
 
 
+def new_hops(gateway: BrokerHarness, name: str, section: BridgeSection, peer: Peer) -> Hops:
+    hops = Hops(gateway.broker.core, name, section)
+    hops.meet(section.addresses[0], peer.highway)
+    return hops
+
+
 def new_inbound(
     gateway: BrokerHarness,
     name: str,
@@ -108,7 +115,8 @@ def new_inbound(
 ) -> Inbound:
     positions = Positions(gateway.broker, name, [], from_earliest=False)
     dead_letters = DeadLetters(gateway.broker, name, positions, counters)
-    return Inbound(gateway.broker, name, section, link, counters, peer, dead_letters, *more)
+    hops = new_hops(gateway, name, section, peer)
+    return Inbound(gateway.broker, name, section, link, counters, peer, dead_letters, hops, *more)
 
 
 class Fetching:

@@ -15,7 +15,7 @@ from highway.forwarding.filter_periods import Selector
 from highway.forwarding.forwarder import ForwarderCounters
 from highway.forwarding.positions import Positions
 from highway.mqtt import V5, PubackPacket, PublishPacket, publish_first_byte
-from tests.bridge.in_process import new_inbound
+from tests.bridge.in_process import new_hops, new_inbound
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5
 from tests.harness.timing import PATIENCE_S
@@ -31,7 +31,7 @@ def test_two_bridges_store_the_same_command_under_each_of_their_names(tmp_path):
     origin = user_property("highway-origin", "first 7 1 0")
     for name, prefix in (("a", "east/"), ("b", "west/"), ("c", "west/")):
         section = BridgeSection(addresses=["central:1883"], topics=[f'stop in 1 {prefix} ""'])
-        inbound = new_inbound(harness, name, section, other, ForwarderCounters(), CENTRE, lambda _: False)
+        inbound = new_inbound(harness, name, section, other, ForwarderCounters(), CENTRE)
         inbound.publish(PublishPacket(b"stop", publish_first_byte(1), b"", packet_id=1, properties=origin))
         harness.settle()
     assert [message.topic for message in device.messages()] == ["east/stop", "west/stop"]
@@ -40,7 +40,7 @@ def test_two_bridges_store_the_same_command_under_each_of_their_names(tmp_path):
 async def forward(gateway, positions, link):
     """Send all that the gateway has to send through `link`, a client of the centre."""
     section = BridgeSection(addresses=["central:1"], topics=["# out 1"])
-    encoder = Encoder(gateway.broker.core, section, CENTRE, "bridge up ")
+    encoder = Encoder(gateway.broker.core, section, CENTRE, "bridge up ", new_hops(gateway, "up", section, CENTRE))
     identities = Identities(Generations(gateway.storage, "old"), "up", positions)
 
     async def answer():

@@ -40,7 +40,7 @@ def test_a_message_that_this_broker_can_not_take_stops_no_others(
     written: list[bytes] = []
     other: Any = SimpleNamespace(version=V5, write=written.append)
     section, counters = BridgeSection(addresses=["central:1883"], topics=['# in 1 plant/ ""']), ForwarderCounters()
-    client = new_inbound(harness, "up", section, other, counters, Peer(), lambda _: False)
+    client = new_inbound(harness, "up", section, other, counters, Peer())
     harness.settle()
     client.publish(PublishPacket(topic_name, publish_first_byte(1), payload, packet_id=1, properties=properties))
     client.publish(PublishPacket(b"t", publish_first_byte(1), b"2", packet_id=2))
@@ -64,7 +64,7 @@ def test_a_command_that_is_resent_after_an_upgrade_is_stored_once(tmp_path: Path
         (True, user_property("highway-origin", "second 701 1 0")),
     ):
         peer = Peer(highway="first", is_current=is_current)
-        client = new_inbound(harness, "up", section, other, ForwarderCounters(), peer, lambda _: False)
+        client = new_inbound(harness, "up", section, other, ForwarderCounters(), peer)
         client.publish(PublishPacket(b"t", publish_first_byte(1), b"", packet_id=1, properties=origin))
         harness.settle()
         ends.append(harness.storage.logs["other"].log_end_offset)
@@ -76,7 +76,7 @@ def test_the_acknowledgement_of_an_unwanted_message_overtakes_no_other(tmp_path:
     written: list[bytes] = []
     other: Any = SimpleNamespace(version=V5, write=written.append)
     section = BridgeSection(addresses=["central:1883"], topics=["t in 1"])
-    client = new_inbound(harness, "up", section, other, ForwarderCounters(), Peer(), lambda _: False)
+    client = new_inbound(harness, "up", section, other, ForwarderCounters(), Peer())
     for packet_id, topic_name in enumerate([b"t", b"unwanted", b"t"], 1):
         client.publish(PublishPacket(topic_name, publish_first_byte(1), b"", packet_id=packet_id))
     assert written == []
@@ -91,7 +91,7 @@ def test_a_message_is_acknowledged_once_it_is_stored_and_resent_after_the_disk_w
     aborted: list[str] = []
     other: Any = SimpleNamespace(version=V5, write=written.append, abort=aborted.append)
     section = BridgeSection(addresses=["central:1883"], topics=["t in 1"])
-    client = new_inbound(harness, "up", section, other, ForwarderCounters(), Peer(), lambda _: False)
+    client = new_inbound(harness, "up", section, other, ForwarderCounters(), Peer())
     harness.settle()
     client.publish(PublishPacket(b"t", publish_first_byte(1), b"1", packet_id=1))
     assert written == []
@@ -118,9 +118,7 @@ def test_a_command_is_stored_once_if_a_lost_suback_also_brings_its_retained_copy
     other: Any = SimpleNamespace(version=V5, write=written.append)
     section = BridgeSection(addresses=["central:1883"], topics=["t both 1"])
     peer = Peer(highway="first", is_current=True)
-    client = new_inbound(
-        harness, "up", section, other, ForwarderCounters(), peer, lambda _: True, lambda _: is_overtaken
-    )
+    client = new_inbound(harness, "up", section, other, ForwarderCounters(), peer, lambda _: is_overtaken)
     for packet_id, origin in enumerate([user_property("highway-origin", "first 700 1 0"), b""], 1):
         first_byte = publish_first_byte(1, retain=True)
         client.publish(PublishPacket(b"t", first_byte, b"open", packet_id=packet_id, properties=origin))

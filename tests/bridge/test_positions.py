@@ -27,6 +27,7 @@ from highway.forwarding.readers import NO_END, RangeReader, SourceReader, Source
 from highway.forwarding.sources import LogSource
 from highway.mqtt import V5
 from highway.storage import Durability
+from tests.bridge.in_process import new_hops
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
 from tests.harness.timing import PATIENCE_S
@@ -135,7 +136,7 @@ async def new_outbound(harness: BrokerHarness, connection: Any) -> Outbound:
     positions = Positions(harness.broker, "up", [Selector(b"#")], from_earliest=True)
     await positions.look_for_logs()
     section = BridgeSection(addresses=["central:1"], topics=["# out 1"])
-    encoder = Encoder(harness.broker.core, section, Peer(), "bridge up ")
+    encoder = Encoder(harness.broker.core, section, Peer(), "bridge up ", new_hops(harness, "up", section, Peer()))
     identities = Identities(Generations(harness.storage, "0"), "up", positions)
     return Outbound(
         harness.storage,

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from highway.bridge import bridge, rounds
+from highway.bridge.handshake import Peer
 from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.extensions.bridge_properties import Trail
 from highway.broker.message import Message
@@ -13,7 +14,7 @@ from highway.config.forwarders.bridges import BridgeSection
 from highway.storage import Gap
 from tests.bridge import moved_topics
 from tests.bridge.commands import in_loop, losses
-from tests.bridge.in_process import publish, settled
+from tests.bridge.in_process import new_hops, publish, settled
 from tests.bridge.metered_site import INTERVAL_S, ITEMS, Site, read
 from tests.storage.simulated_filesystem import Crash
 
@@ -52,7 +53,8 @@ async def test_nothing_waits_with_an_interval_of_zero(site):
 
 def test_the_gateways_of_a_fleet_send_at_different_times(site):
     section = BridgeSection(**site.keys)
-    fleet = [rounds.Rounds(site.gateway.storage, "up", section, f"site{number}") for number in range(20)]
+    hops = new_hops(site.gateway, "up", section, Peer())
+    fleet = [rounds.Rounds(site.gateway.storage, "up", section, f"site{number}", hops) for number in range(20)]
     seconds = {sum(one.interval_at(1000 * second) for second in range(INTERVAL_S)) for one in fleet}
     assert len(seconds) > 15
 
@@ -98,9 +100,10 @@ async def test_fetched_and_unforwarded_messages_neither_wait_nor_end_a_round(sit
     assert (site.arrived(), thinned(site)) == ([1], 0)
 
 
-@pytest.mark.parametrize(("max_hops", "mode"), [(1, None), (2, "latest")])
+@pytest.mark.parametrize(("max_hops", "mode"), [(1, None), (2, "latest"), (None, "latest")])
 def test_a_message_that_max_hops_stops_replaces_no_other(site, max_hops, mode):
-    modes = rounds.SendModes("up", BridgeSection(**site.keys, max_hops=max_hops))
+    section = BridgeSection(**site.keys, max_hops=max_hops)
+    modes = rounds.SendModes("up", section, new_hops(site.gateway, "up", section, Peer()))
     assert modes.of_record((0, 0, 0, b"a/latest/t", Trail(1, 1_800_000_000_000).encode(), b""), 0) == mode
 
 

@@ -31,7 +31,7 @@ def fetch_from_third_party(harness, payload=b"1", properties=b"", qos=1, max_hop
         ForwarderCounters(),
     )
     link = SimpleNamespace(version=V5, write=lambda _: None)
-    inbound = new_inbound(harness, "up", section, link, counters, Peer(), lambda _: False)
+    inbound = new_inbound(harness, "up", section, link, counters, Peer())
     harness.settle()
     inbound.publish(PublishPacket(b"t", publish_first_byte(qos), payload, packet_id=qos, properties=properties))
     harness.advance(2)

@@ -85,6 +85,8 @@ class ClaimedBridges(Bridges):
             else:  # this node's lease has expired, so another node is about to take over its bridges and sinks
                 self._claimed.clear()
             await self._start_and_stop()
+            # Other nodes change the descriptions of the bridges that they run.
+            self._broker.core.links.load(name for name, one in self._sections.items() if isinstance(one, BridgeSection))
             await self._resign()
 
     async def _start_and_stop(self) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from highway.broker.extensions.bridge_properties import FLAG_COPIED_TRAIL, ORIGIN, Trail, has_copied_trail
+from highway.broker.extensions.bridge_properties import FLAG_COPIED_TRAIL, ORIGIN, Trail, as_published
 from highway.broker.logs.feed import FormerLog
 from highway.errors import StorageError
 from highway.sinks.unpack.origins import origin_of
@@ -48,7 +48,7 @@ def test_only_a_fresh_local_message_gets_no_trail_while_the_clock_is_doubted(har
     commit_ms = core.time.now_ms()
     own = Trail(0, core.time.original_ms(commit_ms)).encode()
     assert origin_of(core, FLAG_COPIED_TRAIL, commit_ms, forwarded).properties == own
-    assert has_copied_trail(own)
+    assert as_published(own, "tag", b"t", b"") == (own, True)
     monkeypatch.setattr(type(core.time), "doubt", "it is not set")
     assert [origin_of(core, 0, commit_ms, block).properties for block in (b"", forwarded)] == [b"", forwarded]
     harness.advance(60)

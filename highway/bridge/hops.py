@@ -1,0 +1,193 @@
+"""Decide whether a message that has crossed a bridge crosses this one too, and extend its trail.
+
+A written `max_hops` only counts. Without it, the rule of `highway.broker.extensions.via` applies.
+
+Owner: the event loop.
+"""
+
+import logging
+import socket
+from dataclasses import dataclass
+from functools import lru_cache
+
+from highway.broker.core import Core
+from highway.broker.extensions.bridge_properties import Trail
+from highway.broker.extensions.links import Carrier, Link, Selection, promises
+from highway.broker.extensions.via import NO_VIA, ThirdParty, Via, tag_of
+from highway.config.files.units import is_loopback, parse_address
+from highway.config.forwarders.bridges import BridgeSection, TopicRule
+from highway.forwarding.positions import Positions
+from highway.foundations.log_lines import about
+
+from .echoes import Echoes
+
+logger = logging.getLogger("highway.bridge")
+
+# Ends a loop that the tags don't show, for example because a broker on the way has garbled them.
+MOST_HOPS = 100
+
+_TOO_MANY_HOPS = "message not taken: it has crossed %d bridges; raise or remove max_hops if this is no loop"
+_BETWEEN_THIRD_PARTIES = (
+    "bridge %s: messages from one third-party broker are not sent to another, because those could hide a loop; "
+    "if there is none, set max_hops on each bridge of their way"
+)
+
+
+def _peer_tag(address: str, highway: str) -> str:
+    """Return the tag of the broker at an address. `highway` is its name, or "" for a third party."""
+    if highway:
+        return tag_of(highway)
+    host, _ = parse_address(address)
+    # Each machine has its own broker at a loopback address.
+    return tag_of(f"{socket.gethostname()} {address}" if is_loopback(host) else address)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Departure:
+    """What the trail of an outgoing message depends on, besides its record. Equal ones are mostly one object."""
+
+    is_plain: bool
+    is_renamed: bool
+    other_senders: tuple[Carrier, ...]
+
+
+_departure = lru_cache(256)(Departure)
+
+
+class Hops:
+    """The hop rule of one bridge, in both directions."""
+
+    def __init__(self, core: Core, name: str, section: BridgeSection) -> None:
+        self.echoes = Echoes()
+        self._links = core.links
+        self._clock = core.clock
+        self._name = name
+        self._max_hops = section.max_hops
+        self._inbound_rules = [rule for rule in section.rules() if rule.inbound]
+        self._peer_tag = (self._links.stored(name) or Link()).peer
+        self._is_third_party = False
+        self._has_warned_of_hops = self._has_warned_of_third_parties = False
+
+    @property
+    def revision(self) -> int:
+        """A number that changes whenever earlier results of `departure` become outdated."""
+        return self._links.revision
+
+    def meet(self, address: str, highway: str) -> None:
+        """Note the broker of a new connection. `highway` is its name, or "" for a third party."""
+        self._peer_tag = _peer_tag(address, highway)
+        self._is_third_party = not highway
+
+    # What this bridge carries.
+
+    def describe(self, positions: Positions) -> None:
+        """Tell the broker what this bridge carries. Call this whenever its peer or its subscriptions have changed."""
+        memory, stored = positions.memory, self._links.stored(self._name)
+        if not self._peer_tag and len(memory.peers) == 1:  # release 0.17.0 has run the bridge so far
+            self.meet(*next(iter(memory.peers.items())))
+        sends = tuple(
+            _selection(max(from_ms, memory.created_ms), *selector)
+            for selector, from_ms, until_ms in positions.filters.periods
+            if until_ms is None
+        )
+        granted = [rule for rule in self._inbound_rules if rule.topic_filter.decode() in memory.subscriptions]
+        fetches = tuple(self._fetched_by(rule, stored) for rule in granted)
+        brings = tuple(_selection(0, rule.rename(rule.topic_filter)) for rule in self._inbound_rules)
+        self._links.describe(self._name, Link(self._peer_tag, self._max_hops, sends, fetches, brings))
+
+    def _fetched_by(self, rule: TopicRule, stored: Link | None) -> Selection:
+        """Return what a granted subscription fetches, and since when."""
+        selection = _selection(0, rule.topic_filter, rule.exclude)
+        if stored is None:
+            return selection
+        earlier = stored.fetches if stored.peer == self._peer_tag else ()
+        times_ms = [one.since_ms for one in earlier if one._replace(since_ms=0) == selection]
+        return selection._replace(since_ms=min([*times_ms, self._clock.now_ms()]))
+
+    # Outgoing messages.
+
+    def departure(self, local_name: bytes, remote_name: bytes) -> Departure:
+        """Return how the messages of a topic leave this broker."""
+        others = tuple(one for one in self._links.senders[local_name] if one.bridge != self._name)
+        return _departure(self._links.is_plain_gateway(self._name, local_name), local_name != remote_name, others)
+
+    def stops(self, trail: Trail) -> bool:
+        """Return whether a message with this stored trail must not be sent."""
+        via = trail.via
+        if self._max_hops is None:
+            is_stopped = trail.hops >= MOST_HOPS or via.reaches(self._peer_tag)
+            via = via.relayed() if trail.hops else via
+        else:
+            is_stopped = trail.hops >= self._max_hops
+        if is_stopped or not self._is_third_party or via.third_party is not ThirdParty.RELAYED:
+            return is_stopped
+        if not self._has_warned_of_third_parties:
+            self._has_warned_of_third_parties = True
+            logger.warning(_BETWEEN_THIRD_PARTIES, self._name)
+        return True
+
+    def via_when_sent(self, trail: Trail, commit_ms: int, departure: Departure) -> Via:
+        """Return the way that a stored message has behind it once this bridge has sent it."""
+        via, own_tag = trail.via, self._links.own_tag
+        if departure.is_plain and not trail.hops and via == NO_VIA:
+            return via
+        via = via.after(own_tag, promises(departure.other_senders, commit_ms, trail.hops))
+        if trail.hops and self._max_hops is None:
+            via = via.relayed()
+        if self._peer_tag == own_tag:  # a bridge to this broker itself makes new topics from old ones
+            return via.derived()
+        return via.under_new_name() if departure.is_renamed else via
+
+    # Incoming messages.
+
+    def arrived(
+        self, trail: Trail, promised: tuple[str, ...], remote_name: bytes, local_name: bytes, payload: bytes
+    ) -> Trail | None:
+        """Return the trail of a message that has crossed this bridge; None if it must not be taken.
+
+        `trail` is the one that the other broker has stored. That broker's own bridges send the message to `promised`.
+        """
+        via = trail.via
+        allowed_hops = max(self._max_hops or 0, trail.max_hops)
+        is_counted_out = trail.hops >= max(1, allowed_hops)
+        is_stopped = self._is_known(trail, remote_name, payload) if self._max_hops is None else is_counted_out
+        # A third party's client may have copied the trail into a new message. That is certain enough if this broker
+        # never sends the topic, because the message then can't be looping through this broker's bridges.
+        if trail.is_reversed and self._is_third_party and not self._links.senders[local_name]:
+            via = NO_VIA if is_stopped else via
+            is_stopped = is_counted_out = False
+        if is_stopped:
+            self._warn_of_hops(trail, remote_name)
+            return None
+
+        is_plain = via == NO_VIA and self._links.is_plain_gateway(self._name, local_name)
+        via = via.from_third_party() if self._is_third_party else via
+        via = via.relayed() if is_counted_out else via
+        if is_plain and via.third_party is not ThirdParty.RELAYED:
+            via = NO_VIA
+        elif self._peer_tag == self._links.own_tag:
+            via = via.after(self._peer_tag, ()).derived()
+        else:
+            via = via.after(self._peer_tag, promised)
+            via = via if local_name == remote_name else via.under_new_name()
+        return Trail(trail.hops + 1, trail.original_ms, allowed_hops, via=via)
+
+    def _is_known(self, trail: Trail, remote_name: bytes, payload: bytes) -> bool:
+        """Return whether this broker has had a message, or gets it on a shorter way."""
+        if not trail.hops and trail.via == NO_VIA:
+            return False
+        if trail.hops >= MOST_HOPS or trail.via.reaches(self._links.own_tag):
+            return True
+        if self._is_third_party and self.echoes.has(remote_name, trail.original_ms, payload):
+            return True
+        earlier = {*trail.via.passed} - {self._peer_tag}
+        return bool(earlier) and self._links.fetches_directly(earlier, remote_name, trail)
+
+    def _warn_of_hops(self, trail: Trail, remote_name: bytes) -> None:
+        if self._max_hops is not None and not self._has_warned_of_hops:
+            self._has_warned_of_hops = True
+            logger.warning(_TOO_MANY_HOPS, trail.hops, extra=about(topic=remote_name))
+
+
+def _selection(since_ms: int, topic_filter: bytes, exclude: tuple[bytes, ...] = ()) -> Selection:
+    return Selection(since_ms, topic_filter.decode(), tuple(one.decode() for one in exclude))

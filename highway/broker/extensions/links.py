@@ -1,0 +1,155 @@
+"""What this broker's bridges send and fetch, which shows whether a message reaches a broker directly; see `via`.
+
+Each bridge describes itself here. The descriptions are stored, because they must hold while a link is down after a
+restart, and at the nodes of a cluster that don't run the bridge.
+
+    5/<bridge>    JSON: `Link`
+    5/            exists once another Highway's bridge has connected to this broker
+
+Owner: the event loop.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Iterable
+from typing import NamedTuple
+
+from highway.broker.topic_tables import TopicCache
+from highway.foundations.stored_keys import BRIDGE_LINK
+from highway.mqtt.topics import matches
+from highway.storage import KeyValues
+
+from .bridge_properties import Trail
+from .via import tag_of
+
+_CACHED_TOPICS = 65_536
+
+
+class Selection(NamedTuple):
+    """Topics that a bridge has carried since a certain time."""
+
+    since_ms: int
+    topic_filter: str
+    exclude: tuple[str, ...] = ()
+
+    def selects(self, topic_name: bytes) -> bool:
+        is_excluded = any(matches(one.encode(), topic_name) for one in self.exclude)
+        return matches(self.topic_filter.encode(), topic_name) and not is_excluded
+
+
+class Link(NamedTuple):
+    """One of this broker's bridges."""
+
+    peer: str = ""  # the tag of the other broker at the last connection; "" before the first
+    max_hops: int | None = None
+    sends: tuple[Selection, ...] = ()  # with commit times
+    fetches: tuple[Selection, ...] = ()  # the granted subscriptions, with the other broker's topics and Unix times
+    brings: tuple[Selection, ...] = ()  # the local topics of all incoming filters
+
+    @classmethod
+    def load(cls, value: bytes) -> Link:
+        peer, max_hops, *lists = json.loads(value)
+        sends, fetches, brings = (
+            tuple(Selection(since_ms, topic_filter, tuple(exclude)) for since_ms, topic_filter, exclude in rows)
+            for rows in lists
+        )
+        return cls(peer, max_hops, sends, fetches, brings)
+
+
+class Carrier(NamedTuple):
+    """A bridge that carries one topic to or from another broker."""
+
+    bridge: str
+    peer: str
+    since_ms: int
+    max_hops: int | None
+
+    def takes(self, time_ms: int, hops: int) -> bool:
+        """Return whether it carries a message of a certain time, which has crossed `hops` bridges before."""
+        return bool(self.peer) and time_ms >= self.since_ms and (self.max_hops is None or hops < self.max_hops)
+
+
+def promises(senders: Iterable[Carrier], commit_ms: int, hops: int) -> tuple[str, ...]:
+    """Return the tags of the brokers to which these bridges send a stored message."""
+    return tuple(sender.peer for sender in senders if sender.takes(commit_ms, hops))
+
+
+class Links:
+    """The links between this broker and others."""
+
+    def __init__(self, name: str, state: KeyValues, store: Callable[[list[tuple[bytes, bytes | None]]], None]) -> None:
+        self.own_tag = tag_of(name)
+        self.by_bridge: dict[str, Link] = {}
+        self.revision = 0  # counts the changes, for the caches of callers
+        self.senders = TopicCache(_CACHED_TOPICS, lambda topic_name: self._carriers(topic_name, is_outgoing=True))
+        self._fetchers = TopicCache(_CACHED_TOPICS, lambda topic_name: self._carriers(topic_name, is_outgoing=False))
+        self._state = state
+        self._store = store
+        self._has_visitors = state.get(BRIDGE_LINK) is not None
+
+    # Changes.
+
+    def stored(self, bridge: str) -> Link | None:
+        value = self._state.get(BRIDGE_LINK + bridge.encode())
+        return None if value is None else Link.load(value)
+
+    def describe(self, bridge: str, link: Link) -> None:
+        """Set the description of a bridge that runs here."""
+        if link != self.stored(bridge):
+            self._store([(BRIDGE_LINK + bridge.encode(), json.dumps(link).encode())])
+        self._use({**self.by_bridge, bridge: link})
+
+    def load(self, bridges: Iterable[str]) -> None:
+        """Use the stored descriptions of the configured bridges, and no others. A cluster's node repeats this."""
+        self._use({bridge: link for bridge in bridges if (link := self.stored(bridge)) is not None})
+        if self._state.get(BRIDGE_LINK) is not None:
+            self.assume_visitors()
+
+    def note_visitor(self) -> None:
+        """Record that another Highway's bridge has connected, through which messages may return to this broker."""
+        if self._state.get(BRIDGE_LINK) is None:
+            self._store([(BRIDGE_LINK, b"1")])
+        self.assume_visitors()
+
+    def assume_visitors(self) -> None:
+        """Like `note_visitor`, but without storing anything."""
+        if not self._has_visitors:
+            self._has_visitors = True
+            self.revision += 1
+
+    def _use(self, by_bridge: dict[str, Link]) -> None:
+        if by_bridge != self.by_bridge:
+            self.by_bridge = by_bridge
+            self.senders.clear()
+            self._fetchers.clear()
+            self.revision += 1
+
+    # Questions.
+
+    def _carriers(self, topic_name: bytes, *, is_outgoing: bool) -> tuple[Carrier, ...]:
+        found = []
+        for bridge, link in self.by_bridge.items():
+            selections = link.sends if is_outgoing else link.fetches
+            if times_ms := [one.since_ms for one in selections if one.selects(topic_name)]:
+                found.append(Carrier(bridge, link.peer, min(times_ms), link.max_hops))
+        return tuple(found)
+
+    def is_plain_gateway(self, bridge: str, topic_name: bytes) -> bool:
+        """Return whether a bridge is the only link between a local topic and other Highways."""
+        others = (link for name, link in self.by_bridge.items() if name != bridge)
+        selections = (one for link in others for one in (*link.sends, *link.brings))
+        return not self._has_visitors and not any(one.selects(topic_name) for one in selections)
+
+    def fetches_directly(self, earlier: Collection[str], topic_name: bytes, trail: Trail) -> bool:
+        """Return whether a bridge fetches a message from one of the brokers that had it before its sender.
+
+        `trail` is the one that the sender has stored. A subscription misses the messages from before it was granted.
+        """
+        fetchers = (one for one in self._fetchers[topic_name] if one.peer in earlier)
+        return any(one.takes(trail.original_ms, trail.hops - 1) for one in fetchers)
+
+    def is_second_copy(self, topic_name: bytes, trail: Trail) -> bool:
+        """Return whether this broker itself fetches a message that another Highway's bridge has passed on to it."""
+        earlier = trail.via.passed[:-1]
+        return bool(earlier) and self.fetches_directly(earlier, topic_name, trail._replace(hops=trail.hops - 1))

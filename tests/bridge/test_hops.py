@@ -1,0 +1,284 @@
+"""Which messages cross a further bridge, in the situations that `topologies` doesn't generate."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from highway.bridge.handshake import Peer
+from highway.bridge.messages import Producer
+from highway.broker.extensions.bridge_properties import Trail
+from highway.broker.extensions.via import NO_VIA, ThirdParty, Via
+from highway.mqtt import V5, PublishPacket, encode_publish, publish_first_byte
+from highway.mqtt.client import ClientProtocol
+from tests.bridge.commands import in_loop
+from tests.bridge.in_process import Fetching, forward, new_bridge, publish, settled
+from tests.broker.bridged_messages import pairs_of
+from tests.broker.harness import BrokerHarness
+from tests.harness import packets5
+
+LIKE_A_BRIDGE = packets5.option(1, no_local=True, retain_as_published=True)
+
+
+class Site(BrokerHarness):
+    """A broker with a name of its own."""
+
+    def __init__(self, folder, name):
+        super().__init__(folder / name, name=name)
+
+    async def link(self, other, *topics, **settings):
+        """Return a new bridge to another site, or to a third party if `other` is an address."""
+        address = other if isinstance(other, str) else f"{other.name}:1883"
+        name = settings.pop("name", address.partition(":")[0])
+        return await new_bridge(self, name, addresses=[address], topics=list(topics), start="stored", **settings)
+
+    async def send(self, bridge, other):
+        await forward(self, bridge, other, Peer(highway=other.name, is_current=True))
+
+    async def fetch(self, bridge, other):
+        connection = Fetching(self, bridge, other)
+        await connection.begin()
+        connection.end()
+
+    async def send_to_third_party(self, bridge):
+        """Return the packets that a bridge sends to a third party."""
+        written = []
+        link = SimpleNamespace(version=V5, write=written.append)
+        await settled(self, bridge._begin(link, Peer()))
+        outbound = bridge._new_outbound(link, Peer())
+        (track,) = bridge.positions.logs.values()
+        (reader,), records = track.ranges, list(self.storage.logs["other"].read(0).records())
+        encoded, _ = outbound._encode(reader, records, Producer())
+        connack = packets5.packet(0x20, bytes(3))
+        return list(ClientProtocol(V5).receive_data(connack + b"".join(encoded)))[1:]
+
+    def take_from_third_party(self, bridge, *messages):
+        inbound = bridge._new_inbound(SimpleNamespace(version=V5, write=lambda _: None), Peer())
+        for message in messages:
+            inbound.publish(message)
+        self.settle()
+
+    def messages(self):
+        reader = self.connect5("reader")
+        reader.subscribe(("$replay/earliest/#", 0))
+        return reader.messages()
+
+    def payloads(self):
+        return [message.payload for message in self.messages()]
+
+
+@pytest.fixture
+def sites(tmp_path):
+    return [Site(tmp_path, name) for name in "abc"]
+
+
+def pass_time(sites):
+    for site in sites:
+        site.advance(1)
+
+
+def say(site, topic, payload, **settings):
+    publish(site, topic, payload, qos=1, packet_id=1, **settings)
+
+
+@in_loop
+async def test_a_chain_passes_on_what_a_plain_gateway_sends_without_a_tag(sites):
+    gateway, regional, centre = sites
+    first, second = await gateway.link(regional, "t out 1"), await regional.link(centre, "t out 1")
+    await gateway.link("cloud:1883", "u both 1")  # a bridge for other topics leaves the gateway plain
+    say(gateway, "t", b"1")
+    await gateway.send(first, regional)
+    await regional.send(second, centre)
+    assert [name for name, _ in pairs_of(*regional.messages())] == ["hops", "original-time"]
+    assert centre.payloads() == [b"1"]
+
+
+@pytest.mark.parametrize("direction", ["out", "in"])
+@in_loop
+async def test_a_new_direct_link_does_not_swallow_the_backlog_of_the_old_way(sites, direction):
+    a, b, c = sites
+    await b.fetch(await b.link(a, "unused in 1", name="visit"), a)
+    first, second = await a.link(b, "t out 1"), await b.link(c, "t out 1")
+    say(a, "t", b"backlog")
+    pass_time(sites)
+    if direction == "out":
+        direct = await a.link(c, "t out 1")
+        use_direct_link = lambda: a.send(direct, c)  # noqa: E731
+    else:
+        direct = await c.link(a, "t in 1")
+        use_direct_link = lambda: c.fetch(direct, a)  # noqa: E731
+    await use_direct_link()
+    pass_time(sites)
+    say(a, "t", b"new")
+    await a.send(first, b)
+    await b.send(second, c)
+    await use_direct_link()
+    assert c.payloads() == [b"backlog", b"new"]
+
+
+@in_loop
+async def test_a_bridge_that_its_max_hops_stops_promises_nothing(tmp_path, sites):
+    a, b, c = sites
+    gateway = Site(tmp_path, "gateway")
+    up, direct = await gateway.link(a, "t out 1"), await a.link(c, "t out 1", max_hops=1)
+    first, second = await a.link(b, "t out 1"), await b.link(c, "t out 1")
+    await a.send(direct, c)
+    say(gateway, "t", b"of the gateway")
+    say(a, "t", b"own")
+    await gateway.send(up, a)
+    for site, bridge, other in (a, direct, c), (a, first, b), (b, second, c):
+        await site.send(bridge, other)
+    assert c.payloads() == [b"own", b"of the gateway"]
+
+
+@in_loop
+async def test_a_removed_bridge_promises_nothing(sites):
+    a, b, c = sites
+    first, second = await a.link(b, "t out 1"), await b.link(c, "t out 1")
+    await a.send(await a.link(c, "t out 1"), c)
+    a.broker.core.links.load(["b"])
+    say(a, "t", b"1")
+    await a.send(first, b)
+    await b.send(second, c)
+    assert c.payloads() == [b"1"]
+
+
+@in_loop
+async def test_promises_and_visitors_outlast_a_restart(sites):
+    a, b, c = sites
+    onward, back = await b.link(c, "t out 1"), await b.link(a, "u out 1")
+    await b.send(back, a)
+    await a.send(await a.link(c, "t out 1"), c)
+    a.restart()
+    first, _ = await a.link(b, "t out 1", "u out 1"), await a.link(c, "t out 1")
+    say(a, "t", b"direct")
+    say(a, "u", b"own")
+    await a.send(first, b)
+    await b.send(onward, c)
+    await b.send(back, a)
+    assert (a.payloads(), b.payloads(), c.payloads()) == ([b"direct", b"own"], [b"direct", b"own"], [])
+
+
+@in_loop
+async def test_a_fetch_from_an_earlier_broker_does_not_cover_a_renamed_topic(sites):
+    a, b, c = sites
+    await c.fetch(await c.link(a, "a/# in 1"), a)
+    from_b = await c.link(b, "a/# in 1")
+    await c.fetch(from_b, b)
+    first = await a.link(b, {"from": "t", "to": "a/%t"})
+    pass_time(sites)
+    say(a, "t", b"1")
+    await a.send(first, b)
+    await c.fetch(from_b, b)
+    assert c.payloads() == [b"1"]
+
+
+@in_loop
+async def test_what_a_bridge_to_the_broker_itself_makes_goes_upstream_too(sites):
+    a, _, c = sites
+    up, routing = await a.link(c, "# out 1"), await a.link(a, {"from": "t", "to": "slow/%t"})
+    await a.send(up, c)
+    say(a, "t", b"1")
+    for bridge, other in (routing, a), (up, c):
+        await a.send(bridge, other)
+    assert [message.topic for message in c.messages()] == ["$replay/earliest/t", "$replay/earliest/slow/t"]
+
+
+@pytest.mark.parametrize("copied", [slice(None), slice(1)], ids=["all properties", "only the tags"])
+@in_loop
+async def test_a_command_with_the_properties_of_a_reading_goes_back_down_its_way(sites, copied):
+    gateway, regional, centre = sites
+    first = await gateway.link(regional, "reading out 1", "command in 1")
+    second = await regional.link(centre, "reading out 1", "command in 1")
+    await gateway.fetch(first, regional)
+    await regional.fetch(second, centre)
+    properties = []
+    for number in range(3):  # the device copies the properties too
+        say(gateway, "reading", b"%d" % number, user_property=properties)
+        await gateway.send(first, regional)
+        await regional.send(second, centre)
+        reading = centre.messages()[-1]
+        say(centre, "command", reading.payload, user_property=pairs_of(reading)[copied])
+        await regional.fetch(second, centre)
+        await gateway.fetch(first, regional)
+        properties = pairs_of(gateway.messages()[-1])
+    assert len(gateway.payloads()) == len(centre.payloads()) == 6
+
+
+@in_loop
+async def test_a_loop_through_a_client_that_republishes_unchanged_messages_ends(sites):
+    a, b, c = sites
+    first, second = await a.link(b, "t out 1"), await b.link(c, "t out 1")
+    say(a, "t", b"1")
+    for lap in range(5):
+        await a.send(first, b)
+        await b.send(second, c)
+        for message in c.messages()[lap:]:
+            say(a, "t", message.payload, user_property=pairs_of(message))
+    assert (len(a.payloads()), len(c.payloads())) == (3, 2)
+
+
+def of_third_party(payload, properties=b"", topic=b"t"):
+    return PublishPacket(topic, publish_first_byte(1), payload, packet_id=1, properties=properties)
+
+
+@in_loop
+async def test_a_two_way_gateway_takes_what_another_has_sent_to_a_third_party_but_not_its_own_echo(sites):
+    a, b, _ = sites
+    bridges = [await site.link("cloud:1883", "t both 1") for site in (a, b)]
+    for site in a, b:
+        say(site, "t", site.name.encode())
+    sent = [*await a.send_to_third_party(bridges[0]), *await b.send_to_third_party(bridges[1])]
+    assert not any(b"highway-via" in packet.properties for packet in sent)
+    a.take_from_third_party(bridges[0], *sent)
+    assert a.payloads() == [b"a", b"b"]
+
+
+@pytest.mark.parametrize(("max_hops", "count"), [(None, 0), (2, 1)])
+@in_loop
+async def test_only_max_hops_lets_a_message_pass_from_one_third_party_to_another(sites, caplog, max_hops, count):
+    a, *_ = sites
+    down, up = await a.link("site:1883", "t in 1"), await a.link("cloud:1883", "t out 1", max_hops=max_hops)
+    down._hops.meet("site:1883", "")
+    a.take_from_third_party(down, of_third_party(b"1"))
+    assert len(await a.send_to_third_party(up)) == count
+    assert ("set max_hops on each bridge" in caplog.text) == (not count)
+
+
+@in_loop
+async def test_third_parties_at_the_loopback_addresses_of_two_machines_are_two_brokers(sites, monkeypatch):
+    a, b, _ = sites
+    first, local = await a.link(b, "t out 1"), {}
+    for site in a, b:
+        monkeypatch.setattr("socket.gethostname", lambda name=site.name: name)
+        local[site] = await site.link("localhost:1884", "t out 1")
+        await settled(site, local[site]._begin(SimpleNamespace(version=V5, write=lambda _: None), Peer()))
+    say(a, "t", b"1")
+    await a.send(first, b)
+    assert len(await b.send_to_third_party(local[b])) == 1
+
+
+@pytest.mark.parametrize("count", [1, 40])
+@pytest.mark.parametrize("is_live", [False, True])
+@pytest.mark.parametrize("third_party", ThirdParty)
+def test_only_a_third_partys_bridge_misses_what_was_relayed_from_a_third_party(sites, third_party, is_live, count):
+    a, *_ = sites
+    options = {"bridge": LIKE_A_BRIDGE, "no local": packets5.option(1, no_local=True), "plain": 1}
+    session = {"clean_start": False, "session_expiry_interval": 600}
+    clients = {name: a.connect5(name, **session) for name in options}
+    for name, client in clients.items():
+        client.subscribe(("t", options[name]))
+        if not is_live:
+            client.drop()
+    trail = Trail(2, 1_800_000_000_000, via=Via(("0123abcd",), third_party=third_party))
+    packet = encode_publish(V5, b"t", b"x", qos=1, packet_id=1, properties=trail.encode())
+    gateway = a.connect5("gateway", user_property=[("bridge", "2")]).send(packet * count)
+    assert len(gateway.acks()) == count
+    if not is_live:
+        clients = {name: a.connect5(name, **session) for name in options}
+    got = {name: len(client.drain()) for name, client in clients.items()}
+    assert got == {"bridge": 0 if third_party is ThirdParty.RELAYED else count, "no local": count, "plain": count}
+
+
+@pytest.mark.parametrize("via", [NO_VIA, Via(("0a",), ("0b",), ("0c", "0d"), ("0e",), ThirdParty.RELAYED)])
+def test_a_way_survives_its_encoding(via):
+    assert Via.parse(via.text) == via
