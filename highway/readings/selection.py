@@ -66,7 +66,7 @@ class Period(NamedTuple):
 
 def searched(start: From, end: From, time_field: str | None, lead_ms: int = MAX_LEAD_MS) -> tuple[From, From]:
     """Return the log positions to scan for the readings between `start` and `end`, allowing for early and late arrivals."""
-    if time_field == COMMIT_TIME:
+    if time_field == COMMIT_TIME or start.kind is FromKind.LAST:  # a count selects its records itself
         return start, end
     if start.kind is FromKind.TIME:
         start = From(FromKind.TIME, max(0, start.value - lead_ms))

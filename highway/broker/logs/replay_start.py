@@ -26,14 +26,20 @@ MIN_BUFFERED_MATCHES = 64
 
 
 async def find_starts(
-    start: From, topic_filters: Sequence[bytes], feeds: Iterable[Feed], *, taking: Iterable[Feed] = ()
+    start: From,
+    topic_filters: Sequence[bytes],
+    feeds: Iterable[Feed],
+    *,
+    taking: Iterable[Feed] = (),
+    ends: Mapping[Feed, int] | None = None,
 ) -> Starts:
     """Return the start offset of a replay in each feed. Run this with `turns.Lookups`.
 
     `topic_filters` select the messages that a start of the form `-n` counts; with no filters, it counts all. `taking`
     has the feeds that get the topics' new messages. A start offset refers to these feeds, because the other feeds hold
     older messages of the same topics, at lower offsets. Raises ProtocolError if there is no such start, and
-    StorageError if a log can't be read now.
+    StorageError if a log can't be read now. A start of the form `-n` counts back from a feed's offset in `ends`, if it
+    has one, and otherwise from the feed's end.
     """
     reachable = list(feeds)
     await wait_until_known(reachable)
@@ -48,9 +54,10 @@ async def find_starts(
         return starts
     if start.kind is not FromKind.LAST:
         return _known_starts(start, topic_filters, reachable, list(taking) or reachable)
-    if start.value >= sum(feed.visible_end - feed.log.log_start_offset for feed in reachable):
+    before = {feed: min(feed.visible_end, (ends or {}).get(feed, feed.visible_end)) for feed in reachable}
+    if start.value >= sum(max(0, end - feed.log.log_start_offset) for feed, end in before.items()):
         return {feed: feed.log.log_start_offset for feed in reachable}
-    return await _last_matching(start.value, topic_filters, reachable)
+    return await _last_matching(start.value, topic_filters, before)
 
 
 async def wait_until_known(feeds: Iterable[Feed]) -> None:
@@ -93,14 +100,14 @@ def _entry_name(feed: Feed) -> str:
     return feed.log.name.partition("/")[0]
 
 
-async def _last_matching(count: int, topic_filters: Sequence[bytes], feeds: list[Feed]) -> Starts:
-    """Return the start of the last `count` matching messages of all logs together, by commit time.
+async def _last_matching(count: int, topic_filters: Sequence[bytes], ends: Starts) -> Starts:
+    """Return the start of the last `count` matching messages below `ends`, of all logs together, by commit time.
 
     The search always continues in the log with the newest match that is not counted yet. So it holds only the next few
     matches of each log in memory, whatever `count` is.
     """
     await let_others_run()
-    starts: Starts = {feed: feed.visible_end for feed in feeds}
+    feeds, starts = list(ends), dict(ends)
     selects: TopicCache[bool] = TopicCache(
         10_000, lambda name: not topic_filters or any(matches(one, name) for one in topic_filters)
     )
@@ -108,7 +115,7 @@ async def _last_matching(count: int, topic_filters: Sequence[bytes], feeds: list
     find = partial(_matches_before, selects, frozenset(topic_filters), most)
     newest: list[tuple[int, int, list[Match]]] = []  # (negative time of the last match, index of the log, next matches)
     for index, feed in enumerate(feeds):
-        if found := await find(feed.log, feed.visible_end):
+        if found := await find(feed.log, ends[feed]):
             heappush(newest, (-found[-1][0], index, found))
     while newest and count:
         await let_others_run()

@@ -146,6 +146,16 @@ def test_replay_until_ends_the_subscription_and_notifies_subscribers_of_end_topi
     assert received(reader) == []
 
 
+@pytest.mark.parametrize(
+    ("until", "payloads"), [("5", [b"2", b"3", b"4"]), ("-1", [b"7", b"8"]), ("99", [b"7", b"8", b"9"])]
+)
+def test_a_count_runs_back_from_replay_until(harness: BrokerHarness, until: str, payloads: list[bytes]) -> None:
+    publish(harness, 0, 10)
+    reader = connect(harness, "r")
+    subscribe(reader, replay_from="-3", replay_until=until)
+    assert [payload for _, payload, _ in received(reader)] == payloads
+
+
 def test_replay_rate_limits_the_rate_of_messages(harness: BrokerHarness) -> None:
     publish(harness, 0, 100)
     reader = connect(harness, "r")

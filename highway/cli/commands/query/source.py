@@ -19,7 +19,6 @@ from highway.cli.commands.query.logs import (
     QueriedLog,
     QueriedLogs,
     offsets_between,
-    searched_positions,
 )
 from highway.cli.console.exits import CommandError, Exit
 from highway.cli.installation.cluster_copy import cluster_of
@@ -34,7 +33,7 @@ from highway.readings.decoding import Decoder, parse_payload
 from highway.readings.marks import MARK_TOPIC, Mark
 from highway.readings.rare_fields import with_rare_fields
 from highway.readings.runs import BlockPart, Run
-from highway.readings.selection import Part, Period, Selection, may_use_history
+from highway.readings.selection import Part, Period, Selection, may_use_history, searched
 from highway.storage.gaps import join_ranges
 
 Sample: TypeAlias = Iterator[tuple[Description, Any]]  # parsed payloads, each with the payload description of its log
@@ -72,7 +71,7 @@ class _Log:
         self._log, self._history, self._faults = log, history, faults
         self._topic = request.topic
         self._period = Period.between(request.start, request.until)
-        start, until = searched_positions(request.start, request.until, self.description.time_field)
+        start, until = searched(request.start, request.until, self.description.time_field)
         self._offsets = offsets_between(log, start, until, request.topic)
         self._coverage, self._first_block = Coverage(), 0
         # Offset ranges to skip because they have no reading in the period: in the message log, and in the history log.

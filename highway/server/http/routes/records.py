@@ -11,6 +11,7 @@ from typing import Any
 
 from aiohttp import web
 
+from highway.broker.extensions.replay_requests import parse_from
 from highway.errors import OffsetError, OffsetNotFoundError, StorageError
 from highway.exporting.rows import payload_members
 from highway.foundations.record_fields import PAYLOAD
@@ -63,10 +64,11 @@ async def records(api: Api, request: web.Request) -> web.StreamResponse:
     feed = api.feed(request.match_info["log"])
     topic_filter = log_filter_in(request)
     left = min(parse_number(request.query.get("limit", str(MAX_RECORDS)), "limit"), MAX_RECORDS)
-    start = await api.offset(request, feed, request.query.get("from", "earliest"), topic_filter)
-    end = feed.visible_end
-    if "until" in request.query:
-        end = min(end, await api.offset(request, feed, request.query["until"], topic_filter))
+    now_ms = api.broker.core.clock.now_ms()
+    first = parse_from(request.query.get("from", "earliest").encode(), now_ms)
+    until = parse_from(request.query.get("until", "latest").encode(), now_ms)
+    starts, ends = await api.between(request, [feed], first, until, topic_filter)
+    start, end = starts[feed], ends[feed]
     if start < end:  # read the first batch before sending the headers, so that an error gets a proper status
         await batch_at(feed.log, start, frozenset([topic_filter] if topic_filter else []))
     response = web.StreamResponse(headers={"Content-Type": "application/jsonl"})

@@ -74,6 +74,12 @@ def test_a_count_runs_back_from_until(broker, topic, until):
     assert [json.loads(line)["offset"] for line in exported] == [999, 1000, 1001]
 
 
+@pytest.mark.parametrize("until", ["2004", f"@{BEGIN_MS + 2 * HOUR_MS}"], ids=["offset", "time"])
+def test_a_count_in_the_history_runs_back_from_until(broker, until):
+    points = get(broker, "history", topic="road/A1", field="speed", until=until, **{"from": "-3"}).json()
+    assert [point["value"] for point in points] == [3, 11, 13]
+
+
 def test_the_hourly_mean_equals_that_of_an_export_and_of_the_history(broker, tmp_path):
     hourly = "select topic, epoch_ms(time) // 3600000, avg(speed) from {} where speed > 0 group by all order by all"
     found = rows(broker, hourly.format("readings"), "--topic", "road/+")
