@@ -184,8 +184,8 @@ limits:
   # Maximum number of retained messages. At the limit, a message on a new topic is delivered, but not retained.
   max_retained: 250000
   # Maximum total size of retained messages, including topics and properties. The messages take twice their size in
-  # memory. A message that doesn't fit is delivered, but not retained. The topic's previous retained message is then
-  # deleted, because it is out of date.
+  # memory. Topics that already have a retained message may exceed the limit by an eighth. A message that doesn't fit
+  # is delivered, but not retained. The topic's previous retained message is then deleted, because it is out of date.
   max_retained_bytes: 128MiB
   # Maximum total size of the commands that wait in mailboxes; each counts 600 bytes more than its content. A command
   # is refused if its mailbox would become larger than the free space. The last tenth is for connected devices.
