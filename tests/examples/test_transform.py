@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import time
+from hashlib import sha256
 
 import pytest
 from argon2 import PasswordHasher
@@ -111,6 +112,13 @@ def test_each_result_is_stored_once_although_the_program_is_killed_behind_a_back
     assert stored_numbers(broker) == [*wanted, 1000]
 
 
+def publish_as_program(client, source_topic, sequence):
+    """Publish a result with the numbering that the program gives it; return the PUBACK's reason code."""
+    producer = f"speeding/0/{sha256(source_topic.encode()).hexdigest()[:32]}"
+    numbering = [("highway-producer", producer), ("highway-sequence", str(sequence))]
+    return client.publish("speeding/A1", reading(0), user_property=numbering)
+
+
 def test_a_result_has_the_brokers_time_and_none_of_the_publishers_properties(broker, start):
     station = "A" * 300  # longer than a producer's name may be
     watcher, sensor = watch_results(broker), RawClient5.connected(broker.port, "sensor")
@@ -124,8 +132,10 @@ def test_a_result_has_the_brokers_time_and_none_of_the_publishers_properties(bro
         content = json.loads(result.payload)
         assert (result.topic, content["number"]) == (f"speeding/{station}", number)
         assert content["time"] == pytest.approx(began_ms, abs=PATIENCE_S * 1000)
-        (_, (_, producer)), (_, sequence) = result.properties
-        assert (producer.startswith("speeding/0/"), sequence) == (True, ("sequence", str(number)))
+        assert not result.properties
+    # The results are numbered with the broker's offsets, so these two are duplicates.
+    assert [publish_as_program(sensor, f"highway/{station}/telemetry", offset) for offset in (1, 2)] == [0, 0]
+    assert stored_numbers(broker) == [1, 2]
 
 
 @pytest.mark.parametrize("original_time", ["soon", "", "-5", "9" * 5000], ids=["text", "empty", "negative", "long"])
@@ -197,18 +207,18 @@ def test_a_repeat_that_the_broker_has_forgotten_does_not_stop_the_program(broker
     subscribed(start())
     watcher, client = watch_results(broker), RawClient5.connected(broker.port, "client")
     client.publish(TOPIC, reading(0))
-    (_, producer), _ = watcher.message().properties
-
-    def publish_as_program(sequence):
-        return client.publish("speeding/A1", reading(0), user_property=[producer, ("sequence", str(sequence))])
+    watcher.message()
+    publish_as_program(client, TOPIC, 0)
+    client.publish(TOPIC, reading(1))
+    assert json.loads(watcher.message().payload)["number"] == 1, "the test must use the program's producer name"
 
     for sequence in range(10_000, 130_000, 10_000):
-        publish_as_program(sequence)
-    assert publish_as_program(1) == 0x83
+        publish_as_program(client, TOPIC, sequence)
+    assert publish_as_program(client, TOPIC, 2) == 0x83
     # More sources than fit in flight, so the last one arrives only if the others are acknowledged.
     publish_all(broker.port, TOPIC, [reading(0)] * 30)
-    client.publish("highway/A2/telemetry", reading(1))
-    wait_for_result(watcher, 1)
+    client.publish("highway/A2/telemetry", reading(2))
+    wait_for_result(watcher, 2)
 
 
 def test_the_program_logs_in_or_exits_with_the_reason(broker, start, tmp_path, monkeypatch):
