@@ -21,7 +21,7 @@ from highway.mqtt.topics import matches
 from highway.storage import KeyValues
 
 from .bridge_properties import Trail
-from .via import tag_of
+from .via import NO_VIA, Via, tag_of
 
 _CACHED_TOPICS = 65_536
 
@@ -84,6 +84,7 @@ class Links:
         self.revision = 0  # counts the changes, for the caches of callers
         self.senders = TopicCache(_CACHED_TOPICS, lambda topic_name: self._carriers(topic_name, is_outgoing=True))
         self._fetchers = TopicCache(_CACHED_TOPICS, lambda topic_name: self._carriers(topic_name, is_outgoing=False))
+        self._is_brought = TopicCache(_CACHED_TOPICS, self._brings)
         self._state = state
         self._store = store
         self._has_visitors = state.get(BRIDGE_LINK) is not None
@@ -123,6 +124,7 @@ class Links:
             self.by_bridge = by_bridge
             self.senders.clear()
             self._fetchers.clear()
+            self._is_brought.clear()
             self.revision += 1
 
     # Questions.
@@ -134,6 +136,21 @@ class Links:
             if times_ms := [one.since_ms for one in selections if one.selects(topic_name)]:
                 found.append(Carrier(bridge, link.peer, min(times_ms), link.max_hops))
         return tuple(found)
+
+    def _brings(self, topic_name: bytes) -> bool:
+        return any(one.selects(topic_name) for link in self.by_bridge.values() for one in link.brings)
+
+    def added_when_fetched(self, topic_name: bytes, commit_ms: int, trail: Trail) -> Via:
+        """Return what this broker adds to the way of a stored message that another Highway's bridge fetches.
+
+        That bridge needs only the promises. But one of release 0.17.0 stores the property as the start of its trail, so a
+        message that has crossed no bridge also says where it comes from, if it could return.
+        """
+        promised = promises(self.senders[topic_name], commit_ms, trail.hops)
+        if trail.hops:
+            return Via(promised=promised)
+        may_return = trail.via != NO_VIA or self._is_brought[topic_name]
+        return trail.via.after(self.own_tag, promised) if promised or may_return else NO_VIA
 
     def is_plain_gateway(self, bridge: str, topic_name: bytes) -> bool:
         """Return whether a bridge is the only link between a local topic and other Highways."""

@@ -1,11 +1,12 @@
 """Every exception to the oracle's rule, that a message is stored exactly once wherever its filters lead."""
 
 from collections import Counter
+from itertools import product
 from math import prod
 from typing import NamedTuple
 
 from tests.bridge.topologies.graph import MOSQUITTO, RELEASE, Bridge, Topology
-from tests.bridge.topologies.ways import ways_from
+from tests.bridge.topologies.ways import has_shortcut, ways_from
 
 
 class Setting(NamedTuple):
@@ -22,6 +23,29 @@ class Setting(NamedTuple):
     def counted_hops(self, arcs):
         """Return the most hops that a message can have after some arcs. Only Highway's bridges count."""
         return sum(not self.topology.is_third_party(arc.bridge.owner) for arc in arcs)
+
+
+def has_hidden_loop(topology, topics):
+    """Return whether a message can circulate where no broker of the current code can tell; seeds leave that out.
+
+    MQTT 3 drops the trail on the loop, and the message then returns in one of two ways that look like a new message:
+    at a broker of 0.17.0, or from a third party's MQTT 5 bridge that only publishes, like any other client. A broker
+    that ended such a loop would also end a chain, whose messages look the same.
+    """
+
+    def is_hidden_entry(arc, topic):
+        if not topology.is_third_party(arc.source) or topology.is_third_party(arc.target):
+            return False
+        bridge = arc.bridge
+        only_publishes = not arc.is_fetched and topic.partition("/")[0] not in bridge.fetches
+        return topology.kinds[arc.target] == RELEASE or (only_publishes and not bridge.is_mqtt_3)
+
+    for broker, topic in product(topology.kinds, topics):
+        for way in ways_from(topology, broker, topic)[broker]:
+            drops_trail = any(arc.bridge.is_mqtt_3 for arc in way.arcs)
+            if drops_trail and any(is_hidden_entry(arc, topic) for arc in way.arcs):
+                return True
+    return False
 
 
 # Where a message may end early. Each function gets the arcs that the message has crossed, and the next arc.
@@ -51,9 +75,8 @@ def third_party_to_third_party(setting, before, arc):
         return False
     if not is_third_party(arc.bridge.owner):
         return arc.bridge.max_hops is None and setting.counted_hops(before) > 0
-    # A third party's MQTT 3 bridge would hide a loop, so it isn't sent what has crossed a further bridge since.
-    is_between_highways = not is_third_party(before[-1].source) and not is_third_party(arc.source)
-    return arc.bridge.is_mqtt_3 and is_between_highways
+    # A third party's own bridge could hide a loop too, so it isn't sent what has crossed two of Highway's bridges.
+    return not is_third_party(arc.source) and setting.counted_hops(before) > 1
 
 
 def before_the_first_subscription(setting, _before, arc):
@@ -88,6 +111,12 @@ def ring_before_all_links_had_connected(setting, _way):
     return bool(setting.late)
 
 
+def may_return_over_a_second_bridge(setting, arc, back):
+    """Two brokers with a bridge each are a mesh of two, so the first two exceptions above apply to them too."""
+    has_release = RELEASE in (setting.topology.kinds[arc.source], setting.topology.kinds[arc.target])
+    return has_release or arc.bridge in setting.late or back.bridge in setting.late
+
+
 def ring_with_mosquitto(setting, way):
     """mosquitto passes on whatever it gets, and tells nobody where to."""
     return setting.has_on(way, MOSQUITTO)
@@ -99,10 +128,12 @@ MAY_REPEAT = [ring_with_the_release, ring_before_all_links_had_connected, ring_w
 # How many copies there may be otherwise.
 
 
-def equally_short_ways(ways):
-    """Of all ways to one broker, return those that may each bring a copy."""
-    shortest = min(len(way.arcs) for way in ways)
-    return [way for way in ways if len(way.arcs) == shortest]
+def separate_ways(setting, ways):
+    """Of all ways to one broker, return those that may each bring a copy, such as both halves of a two-way ring.
+
+    No broker on such a way has a direct link to a later one, so none can know that the message takes another way too.
+    """
+    return [way for way in ways if not has_shortcut(setting.topology, way)]
 
 
 def resent_by_or_to_mosquitto(setting, ways):

@@ -1,10 +1,11 @@
 """Compute from the graph and the filters how often each broker must store a message, and compare."""
 
+from functools import partial
 from typing import NamedTuple
 
 from tests.bridge.topologies import exceptions
 from tests.bridge.topologies.graph import MOSQUITTO
-from tests.bridge.topologies.ways import has_shortcut, ways_from
+from tests.bridge.topologies.ways import ways_from
 
 
 class Expected(NamedTuple):
@@ -12,12 +13,12 @@ class Expected(NamedTuple):
     fewest: int
     most: int
     ways: list
-    separate_ways: int = 0  # those without a shortcut; only the report uses this
 
 
 def expectations(setting, batch):
     """Return what each broker must store of each message of a batch."""
-    ways = ways_from(setting.topology, batch.broker, batch.topic)
+    may_return = partial(exceptions.may_return_over_a_second_bridge, setting)
+    ways = ways_from(setting.topology, batch.broker, batch.topic, may_return=may_return)
     repeating = _brokers_with_repeats(setting, ways)
     resent = exceptions.retained_again_by_mosquitto(setting, ways)
     expected = {}
@@ -28,10 +29,11 @@ def expectations(setting, batch):
             continue
         certain = [way for way in possible if not way.is_loop and not _may_end(setting, way)]
         # Even where repeats are allowed, a message may go round a loop only once more.
-        most = 2 * len(possible) + 2 if broker in repeating else len(exceptions.equally_short_ways(possible))
+        most = (
+            2 * len(possible) + 2 if broker in repeating else max(1, len(exceptions.separate_ways(setting, possible)))
+        )
         most *= exceptions.resent_by_or_to_mosquitto(setting, possible) * resent[broker]
-        separate = sum(not has_shortcut(setting.topology, way) for way in possible)
-        expected[broker] = Expected(possible[0].topic, int(bool(certain)), most, certain or possible, separate)
+        expected[broker] = Expected(possible[0].topic, int(bool(certain)), most, certain or possible)
     return expected
 
 
@@ -62,7 +64,7 @@ def _brokers_with_repeats(setting, ways):
 
 def faults_of(batch, expected, stored):
     """Yield a line for each broker that has a batch wrong. `stored` counts copies by broker, payload and topic."""
-    for broker, (topic, fewest, most, ways, separate_ways) in expected.items():
+    for broker, (topic, fewest, most, ways) in expected.items():
         for payload in batch.payloads:
             by_topic = stored[broker].get(payload, {})
             copies = by_topic.get(topic, 0)
@@ -73,8 +75,7 @@ def faults_of(batch, expected, stored):
             elif copies < fewest:
                 yield f"missing: {broker} lacks {message}; {_shown(ways)}"
             elif copies > most:
-                kind = "detour" if copies <= separate_ways else "repeated"
-                yield f"{kind}: {broker} has {copies} copies, not at most {most}, of {message}; {_shown(ways)}"
+                yield f"repeated: {broker} has {copies} copies, not at most {most}, of {message}; {_shown(ways)}"
             else:
                 continue
             break

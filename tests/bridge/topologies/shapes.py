@@ -3,6 +3,7 @@
 from dataclasses import replace
 from itertools import combinations, pairwise
 
+from tests.bridge.topologies.exceptions import has_hidden_loop
 from tests.bridge.topologies.graph import CURRENT, MOSQUITTO, RELEASE, Bridge, Topology
 from tests.bridge.topologies.old_loops import is_endless_with_release
 
@@ -26,7 +27,8 @@ def draw_topology(chance):
     shape, guests = chance.choice(SHAPES), chance.choice(GUESTS)
     while True:
         topology = _closed_chain(chance) if shape == "closed chain" else _draw(chance, shape, guests)
-        if not is_endless_with_release(topology, topics_of(topology)):
+        topics = topics_of(topology)
+        if not is_endless_with_release(topology, topics) and not has_hidden_loop(topology, topics):
             return topology
 
 

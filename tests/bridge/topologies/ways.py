@@ -21,7 +21,7 @@ class Way(NamedTuple):
         return self.end in self.brokers[:-1]
 
 
-def ways_from(topology, broker, topic, came_by=None):
+def ways_from(topology, broker, topic, came_by=None, may_return=lambda _arc, _back: False):
     """Return all ways of a message, by the broker at their end. The first broker has a way without arcs."""
     ways = {name: [] for name in topology.kinds}
     waiting = [Way((broker,), (), topic)]
@@ -32,7 +32,7 @@ def ways_from(topology, broker, topic, came_by=None):
             continue
         for arc, renamed in topology.leaving(way.end, way.topic):
             is_echo = not way.arcs and arc.bridge == came_by
-            if not is_echo and not _turns_back(topology, way, arc):
+            if not is_echo and not _turns_back(topology, way, arc, may_return):
                 waiting.append(Way((*way.brokers, arc.target), (*way.arcs, arc), renamed))
     return ways
 
@@ -46,9 +46,9 @@ def has_shortcut(topology, way):
     )
 
 
-def _turns_back(topology, way, arc):
-    """A link is no loop, even if it has two bridges, unless a third party can't tell that they belong together."""
+def _turns_back(topology, way, arc, may_return):
+    """A link is no loop, even if it has two bridges, unless its brokers can't tell that they belong together."""
     if not way.arcs or arc.target != way.arcs[-1].source:
         return False
     has_third_party = topology.is_third_party(arc.source) or topology.is_third_party(arc.target)
-    return arc.bridge == way.arcs[-1].bridge or not has_third_party
+    return arc.bridge == way.arcs[-1].bridge or not (has_third_party or may_return(way.arcs[-1], arc))

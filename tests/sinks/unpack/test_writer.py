@@ -48,7 +48,7 @@ def test_only_a_fresh_local_message_gets_no_trail_while_the_clock_is_doubted(har
     commit_ms = core.time.now_ms()
     own = Trail(0, core.time.original_ms(commit_ms)).encode()
     assert origin_of(core, FLAG_COPIED_TRAIL, commit_ms, forwarded).properties == own
-    assert as_published(own, "tag", b"t", b"") == (own, True)
+    assert as_published(own, "tag", b"t", b"", is_bridge=False) == (own, True)
     monkeypatch.setattr(type(core.time), "doubt", "it is not set")
     assert [origin_of(core, 0, commit_ms, block).properties for block in (b"", forwarded)] == [b"", forwarded]
     harness.advance(60)
