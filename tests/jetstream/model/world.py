@@ -46,6 +46,8 @@ class Loop(asyncio.BaseEventLoop):
         return 0 if self._ready else self._scheduled[0]._when if self._scheduled else math.inf
 
     def turn(self):
+        # asyncio runs the timers before `time() + _clock_resolution`. After 194 days, a nanosecond is lost in rounding.
+        self._clock_resolution = max(self._clock_resolution, math.ulp(self.time()))
         asyncio._set_running_loop(self)
         try:
             self._run_once()

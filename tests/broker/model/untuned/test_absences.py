@@ -18,3 +18,12 @@ def test_an_absence_empties_the_logs_whose_retention_has_passed(site_type, absen
         logs = site.harness.storage.logs
         assert {name for name in ("jobs", "other") if logs[name].log_start_offset >= 5} == emptied
         site.do("balance")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site_type", [UntunedSite, UntunedClusterSite])
+def test_timers_still_fire_after_years(site_type):
+    with closing(site_type(is_named=True)) as site:
+        site.do("stay_down", "kill", 1000)
+        site.do("publish", ["jobs/mail", "box/vent/set"])
+        site.do("balance")
