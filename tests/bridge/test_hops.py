@@ -262,11 +262,11 @@ async def test_third_parties_at_the_loopback_addresses_of_two_machines_are_two_b
 @pytest.mark.parametrize("third_party", ThirdParty)
 def test_only_a_third_partys_bridge_misses_what_was_relayed_from_a_third_party(sites, third_party, is_live, count):
     a, *_ = sites
-    options = {"bridge": LIKE_A_BRIDGE, "no local": packets5.option(1, no_local=True), "plain": 1}
+    wills = {"bridge": ("$SYS/broker/connection/bridge/state", b"0", 1, True), "app": None}
     session = {"clean_start": False, "session_expiry_interval": 600}
-    clients = {name: a.connect5(name, **session) for name in options}
-    for name, client in clients.items():
-        client.subscribe(("t", options[name]))
+    clients = {name: a.connect5(name, will=will, **session) for name, will in wills.items()}
+    for client in clients.values():
+        client.subscribe(("t", LIKE_A_BRIDGE))
         if not is_live:
             client.drop()
     trail = Trail(2, 1_800_000_000_000, via=Via(("0123abcd",), third_party=third_party))
@@ -274,9 +274,9 @@ def test_only_a_third_partys_bridge_misses_what_was_relayed_from_a_third_party(s
     gateway = a.connect5("gateway", user_property=[("bridge", "2")]).send(packet * count)
     assert len(gateway.acks()) == count
     if not is_live:
-        clients = {name: a.connect5(name, **session) for name in options}
+        clients = {name: a.connect5(name, will=will, **session) for name, will in wills.items()}
     got = {name: len(client.drain()) for name, client in clients.items()}
-    assert got == {"bridge": 0 if third_party is ThirdParty.RELAYED else count, "no local": count, "plain": count}
+    assert got == {"bridge": 0 if third_party is ThirdParty.RELAYED else count, "app": count}
 
 
 @pytest.mark.parametrize("via", [NO_VIA, Via(("0a",), ("0b",), ("0c", "0d"), ("0e",), ThirdParty.RELAYED)])

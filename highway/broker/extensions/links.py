@@ -129,6 +129,11 @@ class Links:
 
     # Questions.
 
+    @property
+    def exist(self) -> bool:
+        """Whether this broker has a bridge, or another Highway has one to this broker."""
+        return bool(self.by_bridge) or self._has_visitors
+
     def _carriers(self, topic_name: bytes, *, is_outgoing: bool) -> tuple[Carrier, ...]:
         found = []
         for bridge, link in self.by_bridge.items():

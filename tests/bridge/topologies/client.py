@@ -21,6 +21,7 @@ class Client:
         self.most_copies = 0
         self.marks = {}  # the highest number by topic
         self._has_log = has_log
+        self._received = set()
         self._unanswered = 0
         self._answered = asyncio.Event()
         self._writer = self._reading = None
@@ -74,6 +75,11 @@ class Client:
             message = packets.parse_publish(first_byte, body)
             if message.qos and not self._writer.is_closing():
                 self._writer.write(packets.ack(PUBACK, message.packet_id))
+            # mosquitto resends to this client what a stop has left unacknowledged, which is no second copy.
+            delivery = message.packet_id, message.topic, message.payload
+            if message.dup and delivery in self._received:
+                return
+            self._received.add(delivery)
             self._count(message.topic.removeprefix(REPLAY), message.payload.decode())
 
     def _count(self, topic, payload):

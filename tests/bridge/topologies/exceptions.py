@@ -28,22 +28,14 @@ class Setting(NamedTuple):
 def has_hidden_loop(topology, topics):
     """Return whether a message can circulate where no broker of the current code can tell; seeds leave that out.
 
-    MQTT 3 drops the trail on the loop, and the message then returns in one of two ways that look like a new message:
-    at a broker of 0.17.0, or from a third party's MQTT 5 bridge that only publishes, like any other client. A broker
-    that ended such a loop would also end a chain, whose messages look the same.
+    MQTT 3 drops the trail on the loop, and a third party then returns the message to a broker of 0.17.0. That broker
+    passes it on exactly as a plain gateway passes on a new reading. To end the loop would therefore also end a chain.
     """
-
-    def is_hidden_entry(arc, topic):
-        if not topology.is_third_party(arc.source) or topology.is_third_party(arc.target):
-            return False
-        bridge = arc.bridge
-        only_publishes = not arc.is_fetched and topic.partition("/")[0] not in bridge.fetches
-        return topology.kinds[arc.target] == RELEASE or (only_publishes and not bridge.is_mqtt_3)
-
     for broker, topic in product(topology.kinds, topics):
         for way in ways_from(topology, broker, topic)[broker]:
             drops_trail = any(arc.bridge.is_mqtt_3 for arc in way.arcs)
-            if drops_trail and any(is_hidden_entry(arc, topic) for arc in way.arcs):
+            returns = [arc for arc in way.arcs if topology.is_third_party(arc.source)]
+            if drops_trail and any(topology.kinds[arc.target] == RELEASE for arc in returns):
                 return True
     return False
 

@@ -127,7 +127,7 @@ class Mosquitto(Member):
             f"persistence_location {self._config.parent}/",
         ]
         for bridge, port in ports.items():
-            lines += [f"connection {bridge.name}", f"address {HOST}:{port}", "notifications false"]
+            lines += [f"connection {bridge.name}", f"address {HOST}:{port}"]
             lines.append("restart_timeout 1 1")  # with only one number, 2.0.11 waits for five seconds or more
             lines.append(f"bridge_protocol_version {'mqttv311' if bridge.is_mqtt_3 else 'mqttv50'}")
             lines += [f"topic {line}" for line in _topic_lines(bridge)]

@@ -54,6 +54,14 @@ _ALL = [
         Bridge("m", "a", fetches=SHARED),
         m=MOSQUITTO,
     ),
+    _of(
+        "loop with MQTT 5 bridges of mosquitto",
+        *_sending("abc"),
+        Bridge("m", "c", fetches=SHARED),
+        Bridge("m", "a", sends=SHARED),
+        m=MOSQUITTO,
+    ),
+    _of("loop with both protocols", *_sending("abc"), _MOSQUITTO_FETCHES, Bridge("m", "a", sends=SHARED), m=MOSQUITTO),
     # With only two Highways, this loop is endless with 0.17.0 too.
     _of("loop with two bridges of mosquitto", *_sending("abc"), _MOSQUITTO_FETCHES, _MOSQUITTO_SENDS, m=MOSQUITTO),
 ]
