@@ -247,7 +247,7 @@ bridges: {}
 #     ack_timeout: 30s # if an answer is due and no bytes move for this long, connect again and resend
 #     on_refused: skip # keep a permanently rejected message as a dead letter; or stop
 #     retain: keep # or drop: send retained messages as ordinary ones
-#     max_hops: 1 # bridges that a message may cross
+#     max_hops: 1 # bridges that a message may cross; without this key, it goes on to every broker that lacks it
 #     notifications: both # or local, off: state 1 or 0 on $SYS/broker/connection/site7/state
 #     state_topic: site7/state # instead of that topic, on the other broker
 #     keepalive: 1m
