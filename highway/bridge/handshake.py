@@ -150,9 +150,8 @@ class BridgeHandshake:
         self._plain: set[str] = set()  # addresses that refuse the bridge bit, or user properties
         self._accepting: set[str] = set()  # addresses that have accepted a CONNECT with them
         self._without_session: set[str] = set()  # addresses whose missing session `connect` has yet to report
-        self._ended_by_probe: set[str] = (
-            set()
-        )  # addresses whose last attempt lost its plain connection during the probe
+        # Addresses whose last attempt lost its plain connection during the probe.
+        self._ended_by_probe: set[str] = set()
         self._held: BridgeConnection | None = None  # stays open while a probe closes other sockets
 
     async def connect(

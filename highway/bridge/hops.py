@@ -9,11 +9,12 @@ import logging
 import socket
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import starmap
 
 from highway.broker.core import Core
 from highway.broker.extensions.bridge_properties import Trail
 from highway.broker.extensions.links import Carrier, Link, Selection, promises
-from highway.broker.extensions.via import NO_VIA, ThirdParty, Via, tag_of
+from highway.broker.extensions.via import BETWEEN_THIRD_PARTIES, NO_VIA, ThirdParty, Via, tag_of
 from highway.config.files.units import is_loopback, parse_address
 from highway.config.forwarders.bridges import BridgeSection, TopicRule
 from highway.forwarding.positions import Positions
@@ -27,10 +28,6 @@ logger = logging.getLogger("highway.bridge")
 MOST_HOPS = 100
 
 _TOO_MANY_HOPS = "message not taken: it has crossed %d bridges; raise or remove max_hops if this is no loop"
-_BETWEEN_THIRD_PARTIES = (
-    "bridge %s: messages from one third-party broker are not sent to another, because those could hide a loop; "
-    "if there is none, set max_hops on each bridge of their way"
-)
 
 
 def _peer_tag(address: str, highway: str) -> str:
@@ -64,7 +61,8 @@ class Hops:
         self._name = name
         self._max_hops = section.max_hops
         self._inbound_rules = [rule for rule in section.rules() if rule.inbound]
-        self._peer_tag = (self._links.stored(name) or Link()).peer
+        self._addresses = section.addresses
+        self._peer_tag = ""  # that of the current or last connection
         self._is_third_party = False
         self._has_warned_of_hops = self._has_warned_of_third_parties = False
 
@@ -83,33 +81,46 @@ class Hops:
     def describe(self, positions: Positions) -> None:
         """Tell the broker what this bridge carries. Call this whenever its peer or its subscriptions have changed."""
         memory, stored = positions.memory, self._links.stored(self._name)
-        if not self._peer_tag and len(memory.peers) == 1:  # release 0.17.0 has run the bridge so far
-            self.meet(*next(iter(memory.peers.items())))
+        known = {address: memory.peers[address] for address in self._addresses if address in memory.peers}
+        if not self._peer_tag:
+            self._recall_peer(known, stored)
         sends = tuple(
-            _selection(max(from_ms, memory.created_ms), *selector)
+            _selection(max(from_ms, memory.created_ms), self._peer_tag, *selector)
             for selector, from_ms, until_ms in positions.filters.periods
             if until_ms is None
         )
+        peers = sorted({self._peer_tag, *starmap(_peer_tag, known.items())} - {""})
         granted = [rule for rule in self._inbound_rules if rule.topic_filter.decode() in memory.subscriptions]
-        fetches = tuple(self._fetched_by(rule, stored) for rule in granted)
-        brings = tuple(_selection(0, rule.rename(rule.topic_filter)) for rule in self._inbound_rules)
-        self._links.describe(self._name, Link(self._peer_tag, self._max_hops, sends, fetches, brings))
+        fetches = tuple(filter(None, (self._fetched_by(rule, peer, stored) for peer in peers for rule in granted)))
+        brings = tuple(_selection(0, "", rule.rename(rule.topic_filter)) for rule in self._inbound_rules)
+        link = Link(self._peer_tag, self._is_third_party, self._max_hops, sends, fetches, brings)
+        self._links.describe(self._name, link)
 
-    def _fetched_by(self, rule: TopicRule, stored: Link | None) -> Selection:
-        """Return what a granted subscription fetches, and since when."""
-        selection = _selection(0, rule.topic_filter, rule.exclude)
-        if stored is None:
+    def _recall_peer(self, known: dict[str, str], stored: Link | None) -> None:
+        """Assume the broker of the last connection, if it is still among the bridge's addresses."""
+        for address, highway in known.items():
+            if len(known) == 1 or (stored is not None and stored.peer == _peer_tag(address, highway)):
+                self.meet(address, highway)
+
+    def _fetched_by(self, rule: TopicRule, peer: str, stored: Link | None) -> Selection | None:
+        """Return what a granted filter fetches from a broker, and since when; None if it isn't subscribed there yet."""
+        selection = _selection(0, peer, rule.topic_filter, rule.exclude)
+        if stored is None:  # release 0.17.0 has subscribed
             return selection
-        earlier = stored.fetches if stored.peer == self._peer_tag else ()
-        times_ms = [one.since_ms for one in earlier if one._replace(since_ms=0) == selection]
+        times_ms = [one.since_ms for one in stored.fetches if one._replace(since_ms=0) == selection]
+        if not times_ms and peer != self._peer_tag:
+            return None
         return selection._replace(since_ms=min([*times_ms, self._clock.now_ms()]))
 
     # Outgoing messages.
 
     def departure(self, local_name: bytes, remote_name: bytes) -> Departure:
         """Return how the messages of a topic leave this broker."""
-        others = tuple(one for one in self._links.senders[local_name] if one.bridge != self._name)
-        return _departure(self._links.is_plain_gateway(self._name, local_name), local_name != remote_name, others)
+        others = [one for one in self._links.senders[local_name] if one.bridge != self._name]
+        if self._is_third_party:  # from there, the message reaches no other third party anyway
+            others = [one for one in others if not one.is_third_party]
+        is_plain = self._links.is_plain_gateway(self._name, local_name)
+        return _departure(is_plain, local_name != remote_name, tuple(others))
 
     def stops(self, trail: Trail) -> bool:
         """Return whether a message with this stored trail must not be sent."""
@@ -123,7 +134,7 @@ class Hops:
             return is_stopped
         if not self._has_warned_of_third_parties:
             self._has_warned_of_third_parties = True
-            logger.warning(_BETWEEN_THIRD_PARTIES, self._name)
+            logger.warning("bridge %s: %s", self._name, BETWEEN_THIRD_PARTIES)
         return True
 
     def via_when_sent(self, trail: Trail, commit_ms: int, departure: Departure) -> Via:
@@ -131,12 +142,17 @@ class Hops:
         via, own_tag = trail.via, self._links.own_tag
         if departure.is_plain and not trail.hops and via == NO_VIA:
             return via
-        via = via.after(own_tag, promises(departure.other_senders, commit_ms, trail.hops))
-        if trail.hops and self._max_hops is None:
-            via = via.relayed()
-        if self._peer_tag == own_tag:  # a bridge to this broker itself makes new topics from old ones
-            return via.derived()
-        return via.under_new_name() if departure.is_renamed else via
+        if trail.hops:
+            # With `max_hops`, the operator wants the message there, even if that broker fetches it elsewhere too.
+            via = via.relayed() if self._max_hops is None else via.distanced()
+        promised = promises(departure.other_senders, commit_ms, trail.hops)
+        return self._across(via.after(own_tag, promised), is_renamed=departure.is_renamed)
+
+    def _across(self, via: Via, *, is_renamed: bool) -> Via:
+        """Return a way, which ends with the sending broker, as it is on the other side of this bridge."""
+        if self._peer_tag == self._links.own_tag:
+            return via.rerouted()
+        return via.distanced() if is_renamed else via
 
     # Incoming messages.
 
@@ -147,30 +163,30 @@ class Hops:
 
         `trail` is the one that the other broker has stored. That broker's own bridges send the message to `promised`.
         """
-        via = trail.via
         allowed_hops = max(self._max_hops or 0, trail.max_hops)
-        is_counted_out = trail.hops >= max(1, allowed_hops)
-        is_stopped = self._is_known(trail, remote_name, payload) if self._max_hops is None else is_counted_out
-        # A third party's client may have copied the trail into a new message. That is certain enough if this broker
-        # never sends the topic, because the message then can't be looping through this broker's bridges.
-        if trail.is_reversed and self._is_third_party and not self._links.senders[local_name]:
-            via = NO_VIA if is_stopped else via
-            is_stopped = is_counted_out = False
-        if is_stopped:
+        is_beyond_count = trail.hops >= max(1, allowed_hops)
+        is_stopped = self._is_known(trail, remote_name, payload) if self._max_hops is None else is_beyond_count
+        via = trail.via.from_third_party() if self._is_third_party else trail.via
+        if self._may_be_new(trail, local_name):
+            via = NO_VIA.from_third_party() if is_stopped else via
+        elif is_stopped:
             self._warn_of_hops(trail, remote_name)
             return None
+        elif is_beyond_count:
+            via = via.relayed()
 
-        is_plain = via == NO_VIA and self._links.is_plain_gateway(self._name, local_name)
-        via = via.from_third_party() if self._is_third_party else via
-        via = via.relayed() if is_counted_out else via
-        if is_plain and via.third_party is not ThirdParty.RELAYED:
-            via = NO_VIA
-        elif self._peer_tag == self._links.own_tag:
-            via = via.after(self._peer_tag, ()).derived()
-        else:
-            via = via.after(self._peer_tag, promised)
-            via = via if local_name == remote_name else via.under_new_name()
+        needs_no_way = trail.via == NO_VIA and via.third_party is not ThirdParty.RELAYED
+        if needs_no_way and self._links.is_plain_gateway(self._name, local_name):
+            return Trail(trail.hops + 1, trail.original_ms, allowed_hops)
+        via = self._across(via.after(self._peer_tag, promised), is_renamed=local_name != remote_name)
         return Trail(trail.hops + 1, trail.original_ms, allowed_hops, via=via)
+
+    def _may_be_new(self, trail: Trail, local_name: bytes) -> bool:
+        """Return whether to assume that a third party's client has copied the trail into a new message.
+
+        If this broker never sends the topic, the message can't be looping through this broker's bridges.
+        """
+        return trail.is_reversed and self._is_third_party and not self._links.senders[local_name]
 
     def _is_known(self, trail: Trail, remote_name: bytes, payload: bytes) -> bool:
         """Return whether this broker has had a message, or gets it on a shorter way."""
@@ -189,5 +205,5 @@ class Hops:
             logger.warning(_TOO_MANY_HOPS, trail.hops, extra=about(topic=remote_name))
 
 
-def _selection(since_ms: int, topic_filter: bytes, exclude: tuple[bytes, ...] = ()) -> Selection:
-    return Selection(since_ms, topic_filter.decode(), tuple(one.decode() for one in exclude))
+def _selection(since_ms: int, peer: str, topic_filter: bytes, exclude: tuple[bytes, ...] = ()) -> Selection:
+    return Selection(since_ms, peer, topic_filter.decode(), tuple(one.decode() for one in exclude))

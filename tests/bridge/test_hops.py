@@ -217,6 +217,84 @@ async def test_a_loop_through_a_client_that_republishes_unchanged_messages_ends(
     assert (len(a.payloads()), len(c.payloads())) == (3, 2)
 
 
+@in_loop
+async def test_a_gateway_that_fails_over_between_linked_brokers_stores_each_message_once(sites):
+    gateway, a, b = sites
+    mirror = await a.link(b, "t both 1")
+    await a.fetch(mirror, b)
+    up = await new_bridge(gateway, addresses=["b:1883", "c:1883"], topics=["t both 1"], start="stored")
+
+    async def visit(centre):
+        up.address = f"{centre.name}:1883"
+        await gateway.fetch(up, centre)
+        await gateway.send(up, centre)
+        await a.send(mirror, b)
+        await a.fetch(mirror, b)
+        pass_time(sites)
+
+    for centre in a, b:
+        await visit(centre)
+    say(a, "t", b"command")
+    say(gateway, "t", b"reading")
+    for centre in a, b, a:
+        await visit(centre)
+    assert [sorted(site.payloads()) for site in sites] == [[b"command", b"reading"]] * 3
+
+
+@in_loop
+async def test_a_bridge_with_max_hops_delivers_what_the_other_broker_also_fetches(sites):
+    a, b, c = sites
+    await c.fetch(await c.link(a, {"from": "t", "to": "live/%t", "direction": "in"}), a)
+    first, second = await a.link(b, "t out 1"), await b.link(c, "t out 1", max_hops=2)
+    pass_time(sites)
+    say(a, "t", b"1")
+    await a.send(first, b)
+    await b.send(second, c)
+    assert c.payloads() == [b"1"]
+
+
+@in_loop
+async def test_a_bridge_with_a_new_address_promises_nothing_to_its_former_broker(sites):
+    a, b, c = sites
+    await a.send(await a.link(c, "t out 1", name="direct"), c)
+    a.restart()
+    first, second = await a.link(b, "t out 1"), await b.link(c, "t out 1")
+    await a.link("elsewhere:1883", "t out 1", name="direct")
+    say(a, "t", b"1")
+    await a.send(first, b)
+    await b.send(second, c)
+    assert c.payloads() == [b"1"]
+
+
+def test_an_unpacked_message_may_go_back_until_its_broker_unpacks_it_again():
+    first = Via(passed=("gateway",), promised=("cloud",)).unpacked("centre")
+    assert not first.reaches("gateway")
+    assert not first.reaches("cloud")
+    second = first.after("centre", ()).unpacked("gateway").after("gateway", ())
+    assert second.unpacked("centre").reaches("gateway")
+
+
+@in_loop
+async def test_a_third_party_gets_no_promises_to_other_third_parties(sites):
+    a, *_ = sites
+    bridges = [await a.link(f"site{number}:1883", "t out 1") for number in range(3)]
+    say(a, "t", b"1")
+    sizes = [len(packet.properties) for bridge in bridges for packet in await a.send_to_third_party(bridge)]
+    assert sizes == [sizes[0]] * 3
+
+
+@pytest.mark.parametrize("listener", ["", "tenants"])
+def test_every_message_of_a_third_partys_mqtt_5_bridge_is_flagged(tmp_path, listener):
+    site = BrokerHarness(tmp_path, topic_prefixes={"tenants": "%c/"})
+    bridge = site.connect5("edge", listener=listener, will=("$SYS/broker/connection/edge/state", b"0", 1, True))
+    for qos_levels in [1], [1], [0, 1, 2, 1]:  # with checks, as a single plain message, and as a run of them
+        bridge.send(b"".join(packets5.publish("t", b"x", qos=qos, packet_id=qos + 1) for qos in qos_levels))
+    assert len(bridge.acks()) == 5
+    reader = site.connect5("gateway", user_property=[("bridge", "2")])
+    reader.subscribe(("$replay/earliest/#", 2))
+    assert [dict(pairs_of(one))["highway-via"][0] for one in reader.messages()] == ["*"] * 6
+
+
 def of_third_party(payload, properties=b"", topic=b"t"):
     return PublishPacket(topic, publish_first_byte(1), payload, packet_id=1, properties=properties)
 

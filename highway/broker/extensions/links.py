@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Collection, Iterable
+from functools import lru_cache
 from typing import NamedTuple
 
 from highway.broker.topic_tables import TopicCache
@@ -20,16 +21,17 @@ from highway.foundations.stored_keys import BRIDGE_LINK
 from highway.mqtt.topics import matches
 from highway.storage import KeyValues
 
-from .bridge_properties import Trail
-from .via import NO_VIA, Via, tag_of
+from .bridge_properties import Trail, own_trail, split_trail
+from .via import Via, tag_of
 
 _CACHED_TOPICS = 65_536
 
 
 class Selection(NamedTuple):
-    """Topics that a bridge has carried since a certain time."""
+    """Topics that a bridge has carried to or from one broker since a certain time."""
 
     since_ms: int
+    peer: str  # that broker's tag; "" if the bridge has never connected
     topic_filter: str
     exclude: tuple[str, ...] = ()
 
@@ -41,20 +43,29 @@ class Selection(NamedTuple):
 class Link(NamedTuple):
     """One of this broker's bridges."""
 
-    peer: str = ""  # the tag of the other broker at the last connection; "" before the first
+    peer: str = ""  # the tag of the other broker at the last connection
+    is_third_party: bool = False  # whether that broker is no Highway
     max_hops: int | None = None
     sends: tuple[Selection, ...] = ()  # with commit times
-    fetches: tuple[Selection, ...] = ()  # the granted subscriptions, with the other broker's topics and Unix times
+    # The granted subscriptions at each of the bridge's addresses, with the other brokers' topics and Unix times.
+    fetches: tuple[Selection, ...] = ()
     brings: tuple[Selection, ...] = ()  # the local topics of all incoming filters
 
     @classmethod
     def load(cls, value: bytes) -> Link:
-        peer, max_hops, *lists = json.loads(value)
+        peer, is_third_party, max_hops, *lists = json.loads(value)
         sends, fetches, brings = (
-            tuple(Selection(since_ms, topic_filter, tuple(exclude)) for since_ms, topic_filter, exclude in rows)
+            tuple(
+                Selection(since_ms, tag, topic_filter, tuple(exclude)) for since_ms, tag, topic_filter, exclude in rows
+            )
             for rows in lists
         )
-        return cls(peer, max_hops, sends, fetches, brings)
+        return cls(peer, is_third_party, max_hops, sends, fetches, brings)
+
+    @property
+    def has_several_sources(self) -> bool:
+        """Whether a failover has left the bridge with subscriptions at different brokers."""
+        return len({one.peer for one in self.fetches}) > 1
 
 
 class Carrier(NamedTuple):
@@ -62,6 +73,7 @@ class Carrier(NamedTuple):
 
     bridge: str
     peer: str
+    is_third_party: bool
     since_ms: int
     max_hops: int | None
 
@@ -72,7 +84,7 @@ class Carrier(NamedTuple):
 
 def promises(senders: Iterable[Carrier], commit_ms: int, hops: int) -> tuple[str, ...]:
     """Return the tags of the brokers to which these bridges send a stored message."""
-    return tuple(sender.peer for sender in senders if sender.takes(commit_ms, hops))
+    return tuple([sender.peer for sender in senders if sender.takes(commit_ms, hops)])
 
 
 class Links:
@@ -129,39 +141,43 @@ class Links:
 
     # Questions.
 
-    @property
-    def exist(self) -> bool:
-        """Whether this broker has a bridge, or another Highway has one to this broker."""
-        return bool(self.by_bridge) or self._has_visitors
-
     def _carriers(self, topic_name: bytes, *, is_outgoing: bool) -> tuple[Carrier, ...]:
-        found = []
-        for bridge, link in self.by_bridge.items():
-            selections = link.sends if is_outgoing else link.fetches
-            if times_ms := [one.since_ms for one in selections if one.selects(topic_name)]:
-                found.append(Carrier(bridge, link.peer, min(times_ms), link.max_hops))
-        return tuple(found)
+        return tuple(
+            Carrier(bridge, one.peer, link.is_third_party, one.since_ms, link.max_hops)
+            for bridge, link in self.by_bridge.items()
+            for one in (link.sends if is_outgoing else link.fetches)
+            if one.selects(topic_name)
+        )
 
     def _brings(self, topic_name: bytes) -> bool:
         return any(one.selects(topic_name) for link in self.by_bridge.values() for one in link.brings)
 
-    def added_when_fetched(self, topic_name: bytes, commit_ms: int, trail: Trail) -> Via:
-        """Return what this broker adds to the way of a stored message that another Highway's bridge fetches.
+    def added_when_fetched(self, topic_name: bytes, commit_ms: int, properties: bytes, *, is_copy: bool) -> bytes:
+        """Return the `highway-via` that this broker adds to a stored message for another Highway's bridge, or b"".
 
         That bridge needs only the promises. But one of release 0.17.0 stores the property as the start of its trail, so a
         message that has crossed no bridge also says where it comes from, if it could return.
         """
-        promised = promises(self.senders[topic_name], commit_ms, trail.hops)
+        senders = self.senders[topic_name]
+        if not (senders or is_copy or self._is_brought[topic_name]):
+            return b""
+        trail = own_trail(split_trail(properties)[1], is_copy=is_copy)
+        promised = promises(senders, commit_ms, trail.hops) if senders else ()
         if trail.hops:
-            return Via(promised=promised)
-        may_return = trail.via != NO_VIA or self._is_brought[topic_name]
-        return trail.via.after(self.own_tag, promised) if promised or may_return else NO_VIA
+            return _promises_only(promised)
+        may_return = is_copy or self._is_brought[topic_name]
+        return _start_of_way(trail.via, self.own_tag, promised) if promised or may_return else b""
 
     def is_plain_gateway(self, bridge: str, topic_name: bytes) -> bool:
-        """Return whether a bridge is the only link between a local topic and other Highways."""
-        others = (link for name, link in self.by_bridge.items() if name != bridge)
-        selections = (one for link in others for one in (*link.sends, *link.brings))
-        return not self._has_visitors and not any(one.selects(topic_name) for one in selections)
+        """Return whether a bridge, to one broker, is the only link between a local topic and other Highways."""
+        for name, link in self.by_bridge.items():
+            if name != bridge:
+                selections = (*link.sends, *link.brings)
+            else:
+                selections = link.brings if link.has_several_sources else ()
+            if any(one.selects(topic_name) for one in selections):
+                return False
+        return not self._has_visitors
 
     def fetches_directly(self, earlier: Collection[str], topic_name: bytes, trail: Trail) -> bool:
         """Return whether a bridge fetches a message from one of the brokers that had it before its sender.
@@ -175,3 +191,13 @@ class Links:
         """Return whether this broker itself fetches a message that another Highway's bridge has passed on to it."""
         earlier = trail.via.passed[:-1]
         return bool(earlier) and self.fetches_directly(earlier, topic_name, trail._replace(hops=trail.hops - 1))
+
+
+@lru_cache(256)
+def _promises_only(promised: tuple[str, ...]) -> bytes:
+    return Via(promised=promised).encode()
+
+
+@lru_cache(256)
+def _start_of_way(via: Via, tag: str, promised: tuple[str, ...]) -> bytes:
+    return via.after(tag, promised).encode()

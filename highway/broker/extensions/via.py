@@ -7,7 +7,7 @@ So a chain passes everything on, and in a mesh only the direct copy arrives. `hi
 The user property `highway-via` is a list of words. A tag is a short hash of a broker's name or address.
 
     TAG      a broker that has had the message. A plain gateway adds none, because nothing can return to it
-    -TAG     the same, but under another topic name. A bridge that fetches from there may not get this message
+    -TAG     the same, but a fetch from there is no substitute, for example because the topic has been renamed since
     +TAG     a broker to which one of these sends the message itself
     *        the message came from a third-party broker
     !        the same, and a bridge without `max_hops` has passed it on since; always the first word
@@ -27,8 +27,12 @@ from typing import NamedTuple
 from .replay_requests import user_property
 
 VIA = "highway-via"
+BETWEEN_THIRD_PARTIES = (
+    "messages from one third-party broker are not passed on to another, because those could hide a loop; "
+    "if there is none, set max_hops on each bridge of their way"
+)
 _TAG_BYTES = 4
-_RENAMED, _PROMISED, _COPIED = "-", "+", "?"
+_DISTANT, _PROMISED, _COPIED = "-", "+", "?"
 
 
 class ThirdParty(enum.StrEnum):
@@ -57,7 +61,7 @@ class Via(NamedTuple):
     """The content of `highway-via`."""
 
     passed: tuple[str, ...] = ()  # in the order of the message's way
-    renamed: tuple[str, ...] = ()
+    distant: tuple[str, ...] = ()
     promised: tuple[str, ...] = ()
     copies: tuple[str, ...] = ()
     third_party: ThirdParty = ThirdParty.NO
@@ -71,12 +75,12 @@ class Via(NamedTuple):
 
         passed = tuple(word for word in words if word[0].isalnum())
         third_party = next((kind for kind in reversed(ThirdParty) if kind in words), ThirdParty.NO)
-        return cls(passed, after(_RENAMED), after(_PROMISED), after(_COPIED), third_party)
+        return cls(passed, after(_DISTANT), after(_PROMISED), after(_COPIED), third_party)
 
     @property
     def text(self) -> str:
         words = [self.third_party, *self.passed]
-        for sign, tags in (_RENAMED, self.renamed), (_PROMISED, self.promised), (_COPIED, self.copies):
+        for sign, tags in (_DISTANT, self.distant), (_PROMISED, self.promised), (_COPIED, self.copies):
             words += [sign + tag for tag in tags]
         return " ".join(filter(None, words))
 
@@ -86,20 +90,27 @@ class Via(NamedTuple):
 
     def reaches(self, tag: str) -> bool:
         """Return whether a broker has had the message, or gets it directly from one that has."""
-        return tag in self.passed or tag in self.renamed or tag in self.promised
+        return tag in self.passed or tag in self.distant or tag in self.promised
 
     def after(self, tag: str, promised: tuple[str, ...]) -> Via:
         """Return the way once the message has left a broker, whose bridges also send it to the brokers `promised`."""
         new = tuple(one for one in promised if not self.reaches(one))
         return self._replace(passed=_joined(self.passed, (tag,)), promised=_joined(self.promised, new))
 
-    def under_new_name(self) -> Via:
-        """Return the way once a bridge has renamed the topic."""
-        return self._replace(passed=(), renamed=_joined(self.renamed, self.passed))
+    def distanced(self) -> Via:
+        """Return the way if its brokers may only end loops, and no longer show a shorter way."""
+        return self._replace(passed=(), distant=_joined(self.distant, self.passed))
 
-    def derived(self) -> Via:
-        """Return the way of a message that a broker makes from this one. No earlier broker sends or offers it."""
-        return self.under_new_name()._replace(promised=())
+    def rerouted(self) -> Via:
+        """Return the way once a broker's bridge to itself has renamed the topic. No earlier broker sends that one."""
+        return self.distanced()._replace(promised=())
+
+    def unpacked(self, tag: str) -> Via:
+        """Return the way of a message that a sink of the broker `tag` makes from this one.
+
+        It is a new message, which may go back to where this one came from, unless that broker has unpacked it before.
+        """
+        return NO_VIA if self == NO_VIA else self.republished(tag, b"", b"")
 
     def from_third_party(self) -> Via:
         return self if self.third_party else self._replace(third_party=ThirdParty.YES)

@@ -114,7 +114,7 @@ _NONE: Mapping[bytes, Converter] = {}
 # expression has no commit time. The module that owns a kind documents its values: see `stored_keys`.
 COMMIT_TIMES: Mapping[bytes, Mapping[bytes, Converter]] = {
     keys.SESSION: {_ALL: _session},
-    keys.BRIDGE_LINK: {rb".+": _json_at("2.*.0")},
+    keys.BRIDGE_LINK: {rb".+": _json_at("3.*.0")},
     keys.SUBSCRIPTION: {_ALL: _json_at("begun_ms", "history_ms")},  # the end of a replay is a Unix time
     keys.IN_FLIGHT: {_ALL: _in_flight},
     keys.NAMED_GROUP: {_ALL: _json_at("begun_ms", "skipped.*.2")},

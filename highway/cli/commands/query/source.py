@@ -13,13 +13,7 @@ import click
 from highway.broker.extensions.replay_requests import From, FromKind
 from highway.broker.history_logs import history_log_of, is_history_log, message_log_of
 from highway.cli.commands.query.imports import QueriedImports
-from highway.cli.commands.query.logs import (
-    DirectoryLog,
-    Faults,
-    QueriedLog,
-    QueriedLogs,
-    offsets_between,
-)
+from highway.cli.commands.query.logs import DirectoryLog, Faults, QueriedLog, QueriedLogs, offsets_between
 from highway.cli.console.exits import CommandError, Exit
 from highway.cli.installation.cluster_copy import cluster_of
 from highway.cli.installation.data_directory import check_logs, view_of, warn_of_missing_offsets
