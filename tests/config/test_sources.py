@@ -24,7 +24,7 @@ ROOT = Path(__file__).parents[2]
 DAY_MS = 24 * 60 * 60 * 1000
 
 OTHER = LogSettings("other", retention_ms=90 * DAY_MS, retention_bytes=256 * 2**20, retention_is_built_in=True)
-OTHER_ENTRY = TopicEntry(b"#", "other", retention_is_built_in=True)
+OTHER_ENTRY = TopicEntry(b"#", "other")
 
 
 @pytest.fixture
@@ -132,7 +132,7 @@ storage:
     assert settings.file.logging == LoggingSection(format="json", level="warning")
     assert settings.file.reload.watch == 5000
     assert settings.broker == BrokerSettings(
-        entries=(TopicEntry(b"a/+", "one", 1000), TopicEntry(b"$#", "_dollar", retention_is_built_in=True)),
+        entries=(TopicEntry(b"a/+", "one", 1000), TopicEntry(b"$#", "_dollar")),
         max_connections=1,
         max_packet_bytes=2048,
         connect_timeout_ms=3000,

@@ -11,7 +11,9 @@ from bisect import bisect_left, insort
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from io import BytesIO
+from typing import NamedTuple
 
+from highway.descriptions import entry_of
 from highway.foundations.stored_keys import MESSAGE_COPY
 from highway.storage import KeyValues, Record
 
@@ -64,6 +66,16 @@ def _size_of(copy: Copy) -> int:
     return _COPY_BYTES + len(copy.value) - _HEAD.size - separators
 
 
+class Amount(NamedTuple):
+    """A number of copies, and their bytes."""
+
+    copies: int = 0
+    size: int = 0
+
+
+NO_COPIES = Amount()
+
+
 @dataclass(slots=True)
 class _OfLog:
     copies: dict[int, Copy] = field(default_factory=dict)  # offset -> copy
@@ -76,6 +88,8 @@ class MessageCopies:
     def __init__(self, meta: KeyValues, feeds: Mapping[str, Feed]) -> None:
         self.size = 0  # total size of all copies, in bytes
         self._logs: dict[Feed, _OfLog] = {}
+        # The copies in the single-topic logs of each `per_topic` entry, by entry and topic filter.
+        self._of_entries: dict[tuple[str, bytes], Amount] = {}
         self._feeds = feeds
         for key, value in meta.items(MESSAGE_COPY):
             self.merge(key, value)
@@ -111,6 +125,21 @@ class MessageCopies:
     def of_filter(self, feed: Feed, topic_filter: bytes) -> Sequence[int]:
         """Return the sorted offsets of a filter's copies. The result is valid only until the copies change."""
         return self._logs[feed].offsets.get(topic_filter, ()) if feed in self._logs else ()
+
+    def in_sibling_logs(self, feed: Feed, topic_filter: bytes) -> Amount:
+        """Return a filter's copies in the other logs of a log's `per_topic` entry."""
+        total = self._of_entries.get((entry_of(feed.log.name), topic_filter)) if feed.topic_name else None
+        if total is None:
+            return NO_COPIES
+        own = [self.in_log(feed)[offset].size for offset in self.of_filter(feed, topic_filter)]
+        return Amount(total.copies - len(own), total.size - sum(own))
+
+    def _count_in_entry(self, feed: Feed, copy: Copy, sign: int) -> None:
+        for topic_filter in copy.topic_filters if feed.topic_name else ():
+            key = entry_of(feed.log.name), topic_filter
+            before = self._of_entries.pop(key, NO_COPIES)
+            if before.copies + sign:
+                self._of_entries[key] = Amount(before.copies + sign, before.size + sign * copy.size)
 
     def holds_below(self, feed: Feed, end: int) -> bool:
         """Return whether any message below offset `end` may still exist, in the log or as a copy."""
@@ -149,6 +178,7 @@ class MessageCopies:
         for topic_filter in copy.topic_filters:
             insort(of_log.offsets.setdefault(topic_filter, []), offset)
         self.size += copy.size
+        self._count_in_entry(feed, copy, 1)
         return _key(feed, offset), copy.value
 
     def remove(self, feed: Feed, offset: int) -> tuple[bytes, None]:
@@ -163,6 +193,7 @@ class MessageCopies:
         if not of_log.copies:
             del self._logs[feed]
         self.size -= copy.size
+        self._count_in_entry(feed, copy, -1)
         return _key(feed, offset), None
 
 

@@ -12,10 +12,8 @@ STOPS = ["settle", "restart", "kill"]
 
 def start(directory, *, is_built_in=False, **limits):
     harness = BrokerHarness(directory, ((b"#", "other", Durability.SAFE),))
-    limits = {"retention_bytes": 16_384, "retention_ms": None, **limits}
+    limits = {"retention_bytes": 16_384, "retention_ms": None, "retention_is_built_in": is_built_in, **limits}
     harness.logs = [replace(harness.logs[0], segment_bytes=4096, flush_bytes=2048, **limits)]
-    entry = replace(harness.settings.entries[0], retention_is_built_in=is_built_in)
-    harness.settings = replace(harness.settings, entries=(entry,))
     harness.restart()
     return harness
 

@@ -8,7 +8,7 @@ import pytest
 
 from highway.broker.flood_protection import awaited_messages, copy_costs
 from highway.broker.logs import backlog
-from highway.broker.logs.message_copies import MessageCopies
+from highway.broker.logs.message_copies import Amount, Copy, MessageCopies
 from highway.broker.operations import administration
 from highway.broker.sessions.inflight import Inflight
 from highway.broker.settings import TopicEntry
@@ -188,7 +188,6 @@ def test_only_a_retention_time_that_the_operator_wrote_deletes_a_command(tmp_pat
 def test_a_built_in_retention_time_spares_a_command_in_the_log_of_a_single_topic(tmp_path):
     harness = BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),), per_topic={"other": 10})
     harness.logs = [replace(harness.logs[0], retention_ms=HOUR_S * 1000, retention_is_built_in=True)]
-    harness.change_entries("other", retention_is_built_in=True)
     harness.restart()
     sleep(harness)
     command(harness, b"1")
@@ -196,6 +195,32 @@ def test_a_built_in_retention_time_spares_a_command_in_the_log_of_a_single_topic
         wait(harness, HOUR_S)
     assert all(log.log_start_offset > 0 for name, log in harness.storage.logs.items() if "door" in name)
     assert wake(harness) == ([b"1"], False)
+
+
+def test_an_abandoned_subscription_has_one_allowance_in_all_logs_of_an_entry(tmp_path, monkeypatch):
+    monkeypatch.setattr(copy_costs, "MAX_WAITING", 10)
+    harness = BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),), per_topic={"other": 100})
+    harness.logs = [replace(harness.logs[0], retention_ms=HOUR_S * 1000, retention_is_built_in=True)]
+    harness.restart()
+    sleep(harness, "abandoned", "#")
+    sleep(harness)
+    for number in range(30):
+        command(harness, b"1", b"2", topic=f"meter/{number}")
+    command(harness, b"open")
+    for _ in range(4):
+        wait(harness, HOUR_S)
+    assert len(list(harness.broker.logs.of_topics())) <= 7
+    assert wake(harness) == ([b"open"], False)
+    payloads, is_told = wake(harness, "abandoned")
+    assert 10 <= len(payloads) <= 11
+    assert is_told
+
+
+def test_only_one_log_of_an_entry_has_a_filters_first_few_copies():
+    waiters, copy = [copy_costs.Waiter(0, 0)], Copy((0, 1, 0, b"t", b"", b"x"), frozenset([b"#"]))
+    allowances = [copy_costs.Allowance(waiters, 0, Amount(count, count * 200)) for count in (0, 100)]
+    first, further = (allowance.admits(0) and allowance.take(copy) for allowance in allowances)
+    assert first < 1 << 62 <= further
 
 
 @pytest.mark.parametrize("stop", STOPS)

@@ -36,8 +36,6 @@ def load(tmp_path):
 
 
 def retention_of(settings):
-    flags = {entry.log: entry.retention_is_built_in for entry in settings.broker.entries}
-    assert flags == {log.name: log.retention_is_built_in for log in settings.logs}
     return {log.name: (log.retention_ms // DAY_MS, log.retention_is_built_in) for log in settings.logs}
 
 
@@ -90,3 +88,10 @@ def test_a_reload_lists_a_default_time_that_is_now_written(load):
     assert str(change).startswith("topics.a.retention: no longer built in")
     (change,) = make_plan(written, unwritten).changes
     assert str(change).startswith("topics.a.retention: now built in")
+
+
+def test_a_mailbox_keeps_the_qos_that_an_earlier_release_stored_for_the_cluster(load):
+    settings = load("topics: [{topic: c/#, mailbox: c/%c/#, expires_after: 1d, mailbox_qos: 0}]")
+    shared = json.loads(stored_by(settings))
+    del shared["topics"][0]["mailbox_qos"]
+    assert joining(settings, json.dumps(shared).encode()).broker.entries[0].mailbox_qos == 0

@@ -89,10 +89,10 @@ def test_only_an_entry_with_the_key_stores_it_so_that_an_older_node_reads_the_ot
 @pytest.mark.parametrize(
     ("keys", "qos", "drops", "stored"),
     [
-        ("", 1, False, {}),
+        ("", 1, False, {"mailbox_qos": 1}),
         (", mailbox_qos: 0, mailbox_full: close", 0, False, {"mailbox_qos": 0}),
         (", mailbox_qos: 1", 1, False, {"mailbox_qos": 1}),
-        (", mailbox_full: drop", 1, True, {"mailbox_full": "drop"}),
+        (", mailbox_full: drop", 1, True, {"mailbox_qos": 1, "mailbox_full": "drop"}),
     ],
 )
 def test_the_options_reach_the_broker_and_are_stored_as_the_last_release_reads_them(load, keys, qos, drops, stored):

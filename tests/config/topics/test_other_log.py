@@ -34,8 +34,8 @@ def test_defaults_apply_but_never_shorten_the_retention(text, retention_ms, rete
     settings, _ = load(tmp_path, text)
     (log,) = settings.logs
     assert (log.retention_ms, log.retention_bytes, log.cleanup) == (retention_ms, retention_bytes, "delete")
-    assert settings.broker.entries[0].retention_is_built_in is is_built_in
-    assert in_force(Source(environ={}).load(), settings).broker.entries == settings.broker.entries
+    assert log.retention_is_built_in is is_built_in
+    assert in_force(Source(environ={}).load(), settings).logs == settings.logs
 
 
 def test_the_operator_learns_which_defaults_apply(tmp_path):

@@ -183,7 +183,7 @@ def test_a_diff_names_the_changed_options_but_no_default(broker):
     topics = [VALVES | {"mailbox_qos": 0, "mailbox_full": "drop"}, PUMPS | {"mailbox_full": "close"}]
     draft.write_text(json.dumps(json.loads(broker.config.read_text()) | {"topics": topics}))
     changes = re.findall(r"topics\..+", broker.run("config", "diff", draft).out.decode())
-    assert changes == ["topics.valves.mailbox_qos: nothing -> 0", "topics.valves.mailbox_full: nothing -> drop"]
+    assert changes == ["topics.valves.mailbox_qos: 1 -> 0", "topics.valves.mailbox_full: nothing -> drop"]
 
 
 @pytest.mark.parametrize(
