@@ -260,22 +260,19 @@ def test_messages_of_the_centre_are_stored_once_though_the_link_breaks(new_pair:
     assert stored(pair.gateway, "commands/a") == [*numbers(500), b"last"]
 
 
-def test_messages_do_not_go_round_between_two_brokers(
-    new_pair: Callable[..., Pair], new_gateway: Callable[..., Bridged]
+@pytest.mark.parametrize(("limit", "arrived"), [({}, [b"1", b"2"]), ({"max_hops": 1}, [b"1"])])
+def test_only_max_hops_stops_a_message_that_another_bridge_has_brought(
+    new_pair: Callable[..., Pair], new_gateway: Callable[..., Bridged], limit, arrived
 ):
-    """Each broker forwards `plant/#` to the other one under the same name, which only the hop count can stop."""
-    pair = new_pair(topics=["plant/# out 1"])
-    back = new_gateway(pair.gateway.port, topics=["plant/# out 1"])
-    forth = new_gateway(back.process.port, topics=["plant/# out 1"])
-    assert forth
+    pair = new_pair(topics=["plant/# out 1"], **limit)
+    lower = new_gateway(pair.gateway.port, topics=["plant/# out 1"])
     publish(pair.gateway, "plant/a", b"1")
-    publish(back.process, "plant/a", b"2")
-    back.wait_until_sent()
+    publish(lower.process, "plant/a", b"2")
+    lower.wait_until_sent()
     pair.wait_until_sent()
-    time.sleep(0.5)
     assert stored(pair.gateway, "plant/a") == [b"1", b"2"]
-    assert stored(pair.central, "plant/a") == [b"1"]
-    assert pair.status()["looped"] == 1
+    assert stored(pair.central, "plant/a") == arrived
+    assert pair.status()["looped"] == 2 - len(arrived)
 
 
 # Offsets that repeat.
