@@ -59,7 +59,14 @@ def _brokers_with_repeats(setting, ways):
         last_arcs = {way.arcs[-1:] for way in arriving}
         if len(last_arcs) > 1 and any(may(setting, way) for way in arriving for may in exceptions.MAY_REPEAT):
             junctions.add(broker)
-    return {broker for broker, arriving in ways.items() if any(junctions & {*way.brokers} for way in arriving)}
+    behind = {broker for broker, arriving in ways.items() if any(junctions & {*way.brokers} for way in arriving)}
+    # A copy that mosquitto has returned looks new, so it also goes back towards the broker of the original.
+    for junction in junctions:
+        for way in ways[junction]:
+            if way.is_loop and setting.has_on(way, MOSQUITTO):
+                onward = ways_from(setting.topology, junction, way.topic, came_by=way.arcs[-1].bridge)
+                behind |= {broker for broker, arriving in onward.items() if arriving}
+    return behind
 
 
 def faults_of(batch, expected, stored):

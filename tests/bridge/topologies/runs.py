@@ -88,7 +88,7 @@ def _faults(topology, rounds, stored):
 def _interruptions(topology, bridge, batch, rounds):
     """Count the interruptions of a bridge that can affect a batch of the first round."""
     # Retained messages are exchanged again at each connection, and a killed broker resumes at its stored position.
-    is_exposed_later = batch.is_retained or topology.kinds[bridge.owner] == RELEASE
+    is_exposed_later = batch.is_retained or RELEASE in (topology.kinds[bridge.owner], topology.kinds[bridge.remote])
     return sum(one.interruptions(bridge) for one in (rounds if is_exposed_later else rounds[:1]))
 
 
