@@ -27,6 +27,7 @@ class Client:
         self._writer = self._reading = None
 
     async def connect(self, port):
+        is_first = self._writer is None
         if self._has_log:
             self.stored.clear()
             self.total = 0
@@ -34,7 +35,7 @@ class Client:
         self._reading = asyncio.create_task(self._read(reader))
         subscription = (f"{REPLAY}#", 0) if self._has_log else ("#", 1)
         # mosquitto would send its retained messages again for a second SUBSCRIBE.
-        requests = [packets.subscribe(1, subscription)] if self._has_log or not self.marks else []
+        requests = [packets.subscribe(1, subscription)] if self._has_log or is_first else []
         self._writer.write(packets.connect("test", clean=self._has_log, keep_alive=0))
         await self._request(requests)
 
