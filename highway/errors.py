@@ -40,6 +40,14 @@ class ReloadRefusedError(HighwayError):
     """
 
 
+class SeekRefusedError(HighwayError):
+    """A seek would skip waiting messages, and the operator has not said so. Nothing has moved."""
+
+    def __init__(self, who: str, messages: str, oldest: str) -> None:
+        hint = f"to keep them, seek to {oldest} or earlier; to skip them, add --skip"
+        super().__init__(f"nothing has moved, because {who} would skip {messages}", hint)
+
+
 class StorageError(HighwayError):
     """The durable log can't do what was asked."""
 

@@ -65,6 +65,12 @@ class SourceTrack:
         """The number of messages that are still to be sent."""
         return sum(reader.lag for reader in self.ranges) + len(self.refusals.waiting)
 
+    def lag_below(self, offset: int) -> int:
+        """Return the number of messages below an offset that are still to be sent."""
+        unread = [(reader.position, min(offset, reader.visible_end)) for reader in self.ranges]
+        count = sum(self.source.count(start, end) for start, end in unread if start < end)
+        return count + self.refusals.waiting.count_range(0, offset)
+
     def is_pending(self, offset: int) -> bool:
         """Return whether the message at an offset is still to be sent."""
         return offset in self.refusals.waiting or any(reader.position <= offset < reader.end for reader in self.ranges)

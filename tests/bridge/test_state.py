@@ -161,7 +161,7 @@ def test_after_a_seek_the_centre_stores_what_it_lacks_and_keeps_the_newer_retain
     pair.proxy.refuse()
     device.publish("plant/a", b"open", retain=True)
     device.publish("plant/a", b"closed", retain=True)
-    pair.command("seek", "up", "--to", "1")
+    pair.command("seek", "up", "--to", "1", "--skip")
     pair.proxy.flow()
     pair.wait_until_sent()
     pair.command("seek", "up", "--to", "earliest")

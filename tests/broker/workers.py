@@ -1,6 +1,7 @@
 """Workers and jobs for the tests of groups."""
 
 from dataclasses import replace
+from functools import partial
 
 from highway.broker.operations import groups
 from tests.harness import packets, packets5
@@ -71,4 +72,4 @@ def skip(harness, **choice):
 
 
 def seek(harness, text):
-    return operate(harness, groups.seek_group, harness.broker, group(harness), text).positions
+    return operate(harness, partial(groups.seek_group, may_skip=True), harness.broker, group(harness), text).positions

@@ -1,6 +1,7 @@
 """Cluster nodes in the process of the test, with a group of workers that may be connected to any of them."""
 
 from dataclasses import replace
+from functools import partial
 
 from highway.broker.operations import groups
 from tests.broker.workers import NAMED, group
@@ -88,7 +89,9 @@ class Nodes(list):
 
     def seek(self, node, text):
         """Move the group. The other nodes see that when they run the next time."""
-        return self.operate(node, groups.seek_group, node.broker, group(node), text, among=[node]).positions
+        return self.operate(
+            node, partial(groups.seek_group, may_skip=True), node.broker, group(node), text, among=[node]
+        ).positions
 
     def work(self, *members):
         """Let the members acknowledge all that they can get; return the numbers that each has received."""

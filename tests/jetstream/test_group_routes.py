@@ -70,7 +70,7 @@ def test_an_ordinary_group_of_another_node_is_shown_skipped_and_moved(two):
         assert change(here, "skip?offset=2", "audit").json()["offset"] == 2
         assert change(here, "skip?offset=2", "audit").status == 409
         assert offsets(shown(here, "audit")["next"]) == [1]
-        assert change(here, "seek?to=2", "audit").json()["positions"] == {"jobs": 2}
+        assert change(here, "seek?to=2&skip=true", "audit").json()["positions"] == {"jobs": 2}
         assert spy.message().payload == b"2"
         with worker(here, "other", "$share/audit/other"):
             assert shown(here, "audit")["status"] == change(there, "seek?to=0", "audit").status == 409

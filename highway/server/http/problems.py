@@ -11,7 +11,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.web_request import BaseRequest
 
 from highway.config.files.units import format_address
-from highway.errors import HighwayError, MqttError, OffsetError, StorageError
+from highway.errors import HighwayError, MqttError, OffsetError, SeekRefusedError, StorageError
 from highway.foundations.log_lines import about
 from highway.server.network.request_headers import HEADER_TOO_LARGE, MAX_LINE_BYTES
 
@@ -76,6 +76,8 @@ async def answer_problems(request: web.Request, handler: Handler) -> web.StreamR
         problem = Problem(404, error.status, str(error), log_start_offset=start, high_watermark=end)
     except StorageError as error:  # 503, since the same request may succeed later
         problem = Problem(503, "storage error", str(error))
+    except SeekRefusedError as error:
+        problem = Problem(409, "refused", str(error))
     except MqttError as error:
         problem = Problem(400, "bad request", str(error))
     except HighwayError as error:

@@ -36,7 +36,7 @@ def test_groups_are_listed_shown_and_moved(admin, broker):
         "",
     )
     dropped = f"dropped 1 message; to bring them back, run: highway groups seek '{GROUP}' --to 1"
-    assert admin("groups", "seek", GROUP, "--to", "-1") == (0, f"jobs: continues at 2\n{dropped}\n", "")
+    assert admin("groups", "seek", GROUP, "--to", "-1", "--skip") == (0, f"jobs: continues at 2\n{dropped}\n", "")
     with worker(broker) as client:
         client.message()
         lines = admin("groups", "show", "workers").out.splitlines()

@@ -1,6 +1,7 @@
 """A seek and a changed filter count the jobs that they drop, and their advice brings the jobs back."""
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -18,7 +19,7 @@ def harness(tmp_path, request):
 
 
 def move(harness, position, name=GROUP):
-    return operate(harness, groups.seek_group, harness.broker, group(harness, name), position)
+    return operate(harness, partial(groups.seek_group, may_skip=True), harness.broker, group(harness, name), position)
 
 
 def post(harness, *topics):
