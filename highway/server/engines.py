@@ -13,6 +13,7 @@ from highway.broker.extensions.generations import Generations, read_inherited
 from highway.broker.publishing.large_tables import LargeTables
 from highway.clock import Clock
 from highway.config import Settings
+from highway.config.last_run import LastRun, read_last_run
 from highway.errors import StorageError
 from highway.foundations.extras import install_command
 from highway.foundations.log_lines import hide_credentials
@@ -20,6 +21,7 @@ from highway.foundations.stored_keys import MIGRATION_MARK
 from highway.foundations.temporary_copies import delete_abandoned_or_warn
 from highway.foundations.turns import in_steps
 from highway.storage import Engine, Storage
+from highway.storage_access.directory_check import require_mounts
 from highway.storage_access.directory_uuid import uuid_of
 from highway.tasks import Tasks
 
@@ -106,6 +108,7 @@ async def open_storage(
     """Open the data directory, or connect to the NATS servers. Raises StorageError if that fails."""
     wanted = settings.storage
     if wanted.engine == "embedded":
+        check_mounts(settings.data_dir)
         return Storage.open(
             settings.data_dir,
             settings.logs,
@@ -127,6 +130,12 @@ async def open_storage(
         before_join=None if early is None else early.load,
         tasks=tasks,
     )
+
+
+def check_mounts(data_dir: Path) -> None:
+    """Raise DataDirectoryError if a disk that has a part of the data directory is missing."""
+    last = read_last_run(data_dir) or LastRun({})
+    require_mounts(data_dir, last.mounts)
 
 
 async def close_storage(storage: Engine) -> None:

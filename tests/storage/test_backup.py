@@ -12,6 +12,7 @@ from highway.errors import DataDirectoryError, DiskFailedError
 from highway.storage import Durability, LogSettings
 from highway.storage.backup import backup
 from highway.storage.backup.backup import create_backup
+from highway.storage.backup.manifest import MANIFEST
 from highway.storage.backup.restore import restore_backup, verify_backup
 from highway.storage.disk.small_files import replace_file
 from highway.storage.journal.files import list_journal
@@ -162,10 +163,17 @@ class BesideBroker:
         return call
 
 
+def open_backup(filesystem):
+    """Open the backup in place. Unlike a restore, that skips no offsets."""
+    filesystem.unlink(BACKUP / MANIFEST)
+    found = StorageHarness(filesystem, directory=BACKUP)
+    found.open(LOGS)
+    return found
+
+
 def check(source, before):
     """Check that a broker on the backup serves everything that the source had acknowledged `before`."""
-    found = StorageHarness(source.harness.filesystem.crash(Crash.NOTHING), directory=BACKUP)
-    found.open(LOGS)
+    found = open_backup(source.harness.filesystem.crash(Crash.NOTHING))
     assert not found.storage.report.damaged
     for name, sent in before.sent.items():
         start = source.harness.log(name).log_start_offset
@@ -289,8 +297,7 @@ def test_a_damaged_journal_frame_is_in_the_backup_too(used):
         content = filesystem.content(path)
         filesystem.overwrite(path, content.replace(source.sent["quiet"][offset], b"?" * 36))
     assert create_backup(DIRECTORY, BACKUP, filesystem=filesystem).damaged
-    found = StorageHarness(filesystem, directory=BACKUP)
-    found.open(LOGS)
+    found = open_backup(filesystem)
     assert found.gap_offsets("quiet") == {offset}
 
 

@@ -12,10 +12,18 @@ from highway.clock import SystemClock
 from highway.config import Settings
 from highway.config.topics.history import FRAME_BYTES
 from highway.errors import StorageError
-from highway.server.engines import check_migration, close_storage, jetstream_engine, location_of, open_storage
+from highway.server.engines import (
+    check_migration,
+    check_mounts,
+    close_storage,
+    jetstream_engine,
+    location_of,
+    open_storage,
+)
 from highway.storage import DISK, Durability, Engine, LogSettings, Storage
+from highway.storage.backup.protection import is_backup
 from highway.storage.checking.directory_view import is_data_directory
-from highway.storage.disk.directory_lock import locked
+from highway.storage.disk.directory_lock import locked, locked_without_file
 from highway.storage.disk.filesystem import read_only
 from highway.storage.disk.layout import Layout
 from highway.storage.settings import StorageSettings
@@ -70,7 +78,10 @@ async def open_to_read(
     elif not is_data_directory(directory):
         yield None
     else:
-        with locked(DISK, Layout(directory), clock):
+        check_mounts(directory)
+        layout = Layout(directory)
+        # A LOCK file would make a backup look started, and rotation would never delete it.
+        with locked_without_file(DISK, layout) if is_backup(layout, DISK) else locked(DISK, layout, clock):
             loop = asyncio.get_running_loop()
             frugal = StorageSettings(cache_bytes=_CACHE_BYTES)
             with closing(

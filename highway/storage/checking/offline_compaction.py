@@ -20,6 +20,7 @@ from highway.storage.recovery.log_recovery import RecoveredLog
 from highway.storage.settings import LogSettings
 
 from .directory_view import look_at
+from .empty_folders import require_folders
 from .offline_repair import open_quietly
 from .stored_records import iterate_records
 
@@ -54,6 +55,7 @@ def _plan_log(name: str, log: RecoveredLog) -> Compaction:
 
 def compact(directory: Path, names: Sequence[str], on_log: Callable[[int], None]) -> list[Compaction]:
     """Compact logs; `on_log` is called after each. Raises DirectoryInUseError while a broker has the directory open."""
+    require_folders(Layout(directory), DISK)  # before the open, which would record the messages as lost
     planned = plan(directory, names)
     with closing(open_quietly(Layout(directory), DISK, rebuild=False)) as storage:
         seal(storage, [storage.logs[name] for name in names])

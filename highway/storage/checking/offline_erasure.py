@@ -17,14 +17,12 @@ from typing import Protocol, TypeAlias
 
 from highway.clock import SystemClock
 from highway.errors import CorruptionError, StorageError
-from highway.foundations.ranges import subtract
 from highway.foundations.record_fields import TOPIC
 from highway.foundations.stored_keys import REPAIR
-from highway.storage.checkpoint.checkpoint import NO_SEGMENT, CheckpointSlots, LogState
 from highway.storage.disk.directory_lock import locked
 from highway.storage.disk.filesystem import DISK_HINT, FileSystem
-from highway.storage.disk.layout import Layout, content_of
-from highway.storage.disk.read_errors import hint_for_reading, with_advice
+from highway.storage.disk.layout import Layout
+from highway.storage.disk.read_errors import hint_for_reading
 from highway.storage.engine import Storage
 from highway.storage.journal.files import list_journal
 from highway.storage.log.faults import RESTART, RETRY
@@ -35,6 +33,7 @@ from highway.storage.segment.segment import Segment
 from highway.storage.settings import KIB, LogSettings, StorageSettings
 
 from .directory_view import DirectoryView, look_at
+from .empty_folders import require_folders
 from .offline_compaction import seal, write_tails
 from .offline_repair import open_quietly
 
@@ -55,24 +54,6 @@ class Selection(Protocol):
 
     def count(self, log: str, batch: RecordBatch) -> bool:
         """Count the records to erase in a batch, and return whether there are any."""
-
-
-def require_log_directories(layout: Layout, filesystem: FileSystem) -> None:
-    """Raise StorageError if a log with records has no files. Its disk may return, and bring the topics back."""
-    with with_advice(f"can't search {layout.directory}"):
-        for checkpoint in CheckpointSlots(filesystem, layout.directory).load()[:1]:
-            for state in filter(_has_stored_records, checkpoint.logs):
-                directory = layout.log_directory(state.name, state.uuid)
-                if not content_of(filesystem, directory):  # the directory itself may be the mount point
-                    hint = "mount its disk; if it was deleted, give its messages up: highway log repair --apply"
-                    raise StorageError(f"can't search {directory}: the directory is missing or empty", hint)
-
-
-def _has_stored_records(state: LogState) -> bool:
-    """Return whether a log has records in segments. Recorded losses don't count: a repair wouldn't end the refusal."""
-    if not state.name or state.active_base == NO_SEGMENT or state.log_start >= state.durable_end:
-        return False
-    return bool(subtract([(state.log_start, state.durable_end)], state.gaps))
 
 
 def count_records(view: DirectoryView, selection: Selection, show: Show) -> list[Path]:
@@ -197,7 +178,7 @@ def erasing(layout: Layout, filesystem: FileSystem) -> Iterator[Storage]:
     Raises DirectoryInUseError while a broker has the directory open, and StorageError if a disk fails, is full, or
     isn't mounted.
     """
-    require_log_directories(layout, filesystem)  # before the open, which would record the messages as lost
+    require_folders(layout, filesystem)  # before the open, which would record the messages as lost
     try:
         with _renewing(layout, filesystem) as storage:
             yield storage

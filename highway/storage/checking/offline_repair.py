@@ -26,6 +26,7 @@ from highway.clock import SystemClock
 from highway.errors import CorruptionError, StorageError
 from highway.foundations.ranges import subtract
 from highway.foundations.stored_keys import REPAIR
+from highway.storage.backup.protection import refuse_backup
 from highway.storage.checkpoint.checkpoint import CheckpointSlots
 from highway.storage.checkpoint.meta import Meta
 from highway.storage.disk.directory_lock import locked
@@ -82,9 +83,10 @@ def repair(
     With `write_off_unreadable`, unreadable bytes count as lost; otherwise files with read errors aren't changed.
     `restore` gets the broker's key-value state and a description of its lost changes, and returns the puts that correct
     the state. The repair applies these puts, because the next start won't know about the loss. Raises
-    DirectoryInUseError while a broker has the directory open.
+    DirectoryInUseError while a broker has the directory open, and DataDirectoryError for a backup.
     """
     layout, failure = Layout(directory), f"can't repair {directory}"
+    refuse_backup(layout, filesystem)
     with locked(filesystem, layout, SystemClock()), with_advice(failure):
         if write_off_unreadable:
             _replace_unreadable(directory, filesystem)

@@ -15,13 +15,14 @@ from pathlib import Path
 from highway.errors import CorruptionError
 from highway.storage.checkpoint.snapshot import parse_snapshot
 from highway.storage.disk.filesystem import DISK, FileSystem
-from highway.storage.disk.layout import LOST_UUID, Layout, parse_format, uuid_in
+from highway.storage.disk.layout import LOST_UUID, Layout, content_of, parse_format, uuid_in
 from highway.storage.disk.read_errors import with_advice
 from highway.storage.disk.small_files import file_size, read_file
 from highway.storage.gaps import CORRUPTION
 from highway.storage.recovery.report import LostState
 
 from .directory_view import DirectoryView, look_at
+from .empty_folders import has_synced_journal
 from .findings import RECORDED, Finding, LostOffsets, Verification, unreadable
 from .log_check import check_log
 
@@ -91,7 +92,7 @@ def list_files(directory: Path, filesystem: FileSystem) -> list[tuple[Path, int]
 
 def _check_shared_files(view: DirectoryView, filesystem: FileSystem) -> list[Finding]:
     findings = [*_checkpoints(view), *_torn(view)]
-    for check in (check_format, _snapshots):
+    for check in (check_format, _snapshots, _empty_journal):
         try:
             findings += check(view, filesystem)
         except OSError as error:
@@ -149,6 +150,15 @@ def _snapshots(view: DirectoryView, filesystem: FileSystem) -> Iterator[Finding]
         yield Finding(
             "snapshot", directory, 0, None, "the snapshot is missing: sessions and retained messages are lost"
         )
+
+
+def _empty_journal(view: DirectoryView, filesystem: FileSystem) -> Iterator[Finding]:
+    """After a clean stop, recovery doesn't miss the journal. But a repair must end the refusal of its empty folder."""
+    layout = view.layout
+    is_expected = view.recovered.report.clean and has_synced_journal(layout, filesystem)
+    if is_expected and not content_of(filesystem, layout.journal):
+        reason = "the journal has no files; nothing is lost, because the last stop was clean"
+        yield Finding("journal", layout.journal, 0, None, reason, damaged=False, remedy="a new file is created")
 
 
 def _journal(view: DirectoryView) -> Iterator[Finding]:

@@ -174,6 +174,14 @@ def _parse_log_state(data: bytes, at: int) -> tuple[LogState, int]:
     return state, at
 
 
+def are_of_backup(checkpoints: list[Checkpoint]) -> bool:
+    """Return whether these are the checkpoints of a backup, or of a restored directory that wasn't opened since.
+
+    Only a backup writes the same sequence number to both slots.
+    """
+    return len(checkpoints) > 1 and checkpoints[0].sequence == checkpoints[1].sequence
+
+
 class CheckpointSlots:
     """The two checkpoint files. `write` may run in any thread, but only in one at a time."""
 

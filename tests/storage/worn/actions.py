@@ -45,7 +45,7 @@ def power_cut(site):
     site.stop()
     site.fs.fail(site.rng.randrange(1, 60), Failure.POWER_CUT)
     with suppress(PowerCut, StorageError):
-        site.harness.open()
+        site.open_storage()
     site.harness.power_cut(site.rng.choice(list(Crash)), site.rng.random())
 
 
@@ -243,14 +243,14 @@ def erasure(site):
 def _erase(site):
     """Erase a topic, following the advice of each refusal. Return the damaged files."""
     for _ in range(3):
-        site.stop(mounts=False)
+        site.stop()
         try:
             with erasing(LAYOUT, site.fs) as storage:
                 site.lost_states.append(storage.report.lost_state)
                 return erase_records(storage, site.fs, _OneTopic(), list, lambda *_: nullcontext(lambda _: None))
         except StorageError as error:
             check_refusal(site.damage, error, "erasure")
-            site.stop(mounts=False)
+            site.stop()
             advice.follow(site, error)
     raise BrokenError("advice: three erasures fail, although the advice was followed")
 

@@ -40,6 +40,8 @@ def follow(site, error):
 
 def run_repair(site, *, write_off=False):
     site.stop()
+    if site.damage.fault == "unmounted":
+        site.fs.end_wear()  # the manual says so, because a repair gives up the data of an empty folder
     try:
         result = repair(DIRECTORY, filesystem=site.fs, write_off_unreadable=write_off)
     except StorageError as error:

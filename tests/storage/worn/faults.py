@@ -46,7 +46,9 @@ def is_possible(kind, fault, moment):
     if fault == "copied-over":
         return kind.name == "data-directory" and moment in ("stopped", "killed", "restored")
     if fault == "unmounted":
-        return kind.name in ("log-directory", "logs-directory")
+        is_of_logs = kind.name in ("log-directory", "logs-directory")
+        # A running broker has files open in the other two folders, or exits without them.
+        return is_of_logs or (kind.name in ("journal-directory", "meta-directory") and moment != "running")
     if fault == "missing":
         return kind.name != "data-directory"
     return not kind.is_directory or fault in (*CABLES, *OWNERS)

@@ -24,7 +24,8 @@ def check_refusal(damage, error, command):
     name = "/journal" if "journal" in kind.name else damage.path.name  # a recycled journal file has a new name
     require(name in str(error), "advice", f"the {command} doesn't name the file: {error}")
     may_fail = kind.stops_start or damage.fault in (*CABLES, *OWNERS) or (damage.passes and command != "start")
-    require(may_fail or command == "erasure", "working", f"the {command} fails: {error}")
+    is_awaited = damage.fault == "unmounted"
+    require(may_fail or is_awaited or command == "erasure", "working", f"the {command} fails: {error}")
 
 
 def kept_bytes(site):

@@ -42,8 +42,6 @@ IN_BACKUP = "in-backup"  # stands in the place of a moment: the bad file is in a
 _BACKUP_ACTIONS = {"restore": restore_worn, **NIGHTS}
 # The storage's README states each limit. A row has words that exclude a combination together.
 EXCLUDED = (
-    # A start can't tell a disk that isn't mounted from a deleted directory.
-    ("unmounted", "stopped,killed,restored", ",".join(ACTIONS.keys() - {"erasure"})),
     ("young-segment", "running", "verify"),  # a verification reads these records from the journal
     # Rotation can't free the space of a folder that it can't list.
     ("rotate-full", "log-directory,logs-directory,journal-directory", "closed,loose-cable,broken-cable,one-error"),

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.server.health import broker_faults
 from highway.storage import Durability, LogSettings, RecordBatch
+from highway.storage.checking.empty_folders import require_disks
 from highway.storage.disk.layout import read_uuid
 from tests.storage.harness import DIRECTORY, SMALL, StorageHarness
 
@@ -40,9 +41,15 @@ class Site:
     def fs(self):
         return self.harness.filesystem
 
+    def open_storage(self):
+        """Open the storage as the server does. Raises StorageError."""
+        if self.harness.directory == DIRECTORY and self.damage is not None and self.damage.fault == "unmounted":
+            require_disks(LAYOUT, self.fs, [self.damage.path])  # the server has this path from LAST_RUN
+        return self.harness.open()
+
     def open(self):
         """Start the broker. Raises StorageError."""
-        storage = self.harness.open()
+        storage = self.open_storage()
         if self.harness.directory == DIRECTORY:
             read_uuid(self.fs, LAYOUT)  # for the client ids of bridges
         storage.exchange_hints(lambda: {"a": b"backlogs"})
@@ -65,8 +72,8 @@ class Site:
                 advice.follow(self, error)
         require(self.is_running, "advice", "three starts fail, although the advice was followed")
 
-    def stop(self, *, clean=None, mounts=True):
-        """Stop or kill the broker; by default, the seed chooses. With `mounts`, a disk that is away returns."""
+    def stop(self, *, clean=None):
+        """Stop or kill the broker; by default, the seed chooses."""
         if self.is_running and (self.rng.random() < 0.5 if clean is None else clean):
             self.harness.close()
         self.harness.kill()
@@ -74,8 +81,6 @@ class Site:
         if (damage := self.damage) is not None:
             marks = damage.later_marks
             damage.later_marks = range(marks.start, min(marks.stop, self.ledger.count + 1))
-            if mounts and damage.fault == "unmounted":  # see `EXCLUDED`
-                self.fs.end_wear()
 
     def reload(self, settings):
         self.harness.configured = [settings, LOG_B]

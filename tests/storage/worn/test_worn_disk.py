@@ -36,6 +36,7 @@ REPAIRED = {
     "reload of a stopped log": "1 active-segment closed stopped-reload",
     "reload of an unwritten tail": "17990575880000 active-segment,log-directory write-protected reload",
     "reload of an unwritten tail with a broken cable": "17990575880000 logs-directory broken-cable reload",
+    "start without the disk": "1 unmounted stopped,killed,restored start",
     "erasure without the disk": "1 unmounted erasure",
     "unreadable backup": "1 in-backup FORMAT,FLOORS,sealed-segment bad-sector,recovering-sector restore",
     "rotation with a read error": "1 sealed-segment recovering-sector,closed rotate-damaged",
