@@ -152,7 +152,7 @@ class DeadLetters:
             yield {"topic": command.remote_name.decode(), "bytes": len(command.payload), "reason": reason}
 
     async def retry(self, rules: Sequence[TopicRule]) -> None:
-        """Publish the messages with the present rules and limits. Those that are refused again stay.
+        """Publish the messages with the present rules and limits. Those that no rule matches, or that are refused again, stay.
 
         Raises StorageError if the disk has failed.
         """
@@ -168,7 +168,10 @@ class DeadLetters:
         if name not in self._keys:
             return
         copy = self._load(name)
-        command = self._as_of_now(copy, rules)
+        rule = rule_for(rules, copy.command.remote_name)
+        if rule is None:
+            return
+        command = self._as_of_now(copy, rule)
         if command is None:
             self.discard(name)
             return
@@ -189,12 +192,9 @@ class DeadLetters:
         elif code != CANNOT_STORE and name in self._keys:
             self._replace(name, copy._replace(reason=words(code)))
 
-    def _as_of_now(self, copy: _Copy, rules: Sequence[TopicRule]) -> Command | None:
-        """Return the message to publish; None if it has expired, or no rule wants it any more."""
+    def _as_of_now(self, copy: _Copy, rule: TopicRule) -> Command | None:
+        """Return the message to publish; None if it has expired."""
         command, time = copy.command, self._core.time
-        rule = rule_for(rules, command.remote_name)
-        if rule is None:
-            return None
         properties = self._core.unexpired(command.properties, copy.commit_ms)
         age_ms = command.age_ms + time.older_age_ms(copy.commit_ms)
         if properties is None or rule.is_too_old(age_ms):

@@ -70,11 +70,13 @@ class OffsetSet:
         self._set(page, self._bits.get(page, 0) | bits)
         self._reasons[page] = reason
 
-    def move_to(self, other: "OffsetSet") -> None:
-        """Move all offsets to another set."""
+    def move_to(self, other: "OffsetSet", *, except_for: "OffsetSet | None" = None) -> None:
+        """Move all offsets to another set, except those in `except_for`."""
+        staying = {} if except_for is None else except_for._bits  # noqa: SLF001  the same class
         for page in list(self._pages):
-            other.add_page(page, self._bits[page], self._reasons[page])
-            self._set(page, 0)
+            if moved := self._bits[page] & ~staying.get(page, 0):
+                other.add_page(page, moved, self._reasons[page])
+                self._set(page, self._bits[page] ^ moved)
 
     def first_from(self, offset: int) -> int | None:
         """Return the lowest offset that is at least `offset`; None if there is none."""

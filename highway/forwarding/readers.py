@@ -65,6 +65,12 @@ class SourceTrack:
         """The number of messages that are still to be sent."""
         return sum(reader.lag for reader in self.ranges) + len(self.refusals.waiting)
 
+    @property
+    def read_end(self) -> int:
+        """The end of the offsets that can be read now, or that were read before."""
+        # Just after a restart, the visible end of a log with a `delay` can still be behind the readers.
+        return max([self.source.end, *(reader.next_offset for reader in self.ranges)])
+
     def lag_below(self, offset: int) -> int:
         """Return the number of messages below an offset that are still to be sent."""
         unread = [(reader.position, min(offset, reader.visible_end)) for reader in self.ranges]
@@ -431,9 +437,7 @@ class RetryReader(SourceReader):
             self.track.evidence.end_look_ahead()  # the topic has no further message
         self._probed = []
         self.next_offset = 0
-        # Take the readers' offsets into account: just after a restart, the visible end of a log with a `delay` can
-        # still be behind them.
-        self.end = max([self.track.source.end, *(reader.next_offset for reader in self.track.ranges)])
+        self.end = self.track.read_end
         if refusals.released or self._wants_everything or (has_probed and refusals.has_overflowed):
             for reader in self.track.ranges:
                 reader.reclaim_waiting()

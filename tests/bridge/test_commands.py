@@ -411,6 +411,17 @@ async def refuse(gateway, centre, *payloads, topics=ALL, **settings):
     return await new_bridge(gateway, topics=[topics])
 
 
+@in_loop
+async def test_a_refused_command_that_no_filter_matches_stays_until_its_filter_returns(gateway, centre):
+    await refuse(gateway, centre, bytes(2000))
+    narrower = await new_bridge(gateway, topics=[PRESS])
+    await settled(gateway, narrower.retry())
+    assert (stored(gateway), narrower.status()["set_aside"]) == ([], 1)
+    bridge = await new_bridge(gateway, topics=[ALL])
+    await settled(gateway, bridge.retry())
+    assert (len(stored(gateway)), bridge.status()["set_aside"]) == (1, 0)
+
+
 @pytest.mark.parametrize("later", [1, 30], ids=["remembered", "sequence forgotten"])
 @in_loop
 async def test_a_refused_command_is_a_dead_letter_until_the_operator_retries(gateway, centre, later):

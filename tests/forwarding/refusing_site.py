@@ -47,7 +47,7 @@ class Site(ExitStack):
         else:
             values["sinks"] = {"up": self._sink_keys() | keys}
         self._directory = directory / "site"
-        self._settings = Source(values=values, data_dir=self._directory, environ={}).load()
+        self._values = values
         self.loop.run_until_complete(self._start())
         self.callback(lambda: self.loop.run_until_complete(self._stop()))
 
@@ -70,7 +70,7 @@ class Site(ExitStack):
         return keys | {"http": {"url": "http://127.0.0.1"}}
 
     async def _start(self):
-        settings, loop = self._settings, self.loop
+        settings, loop = Source(values=self._values, data_dir=self._directory, environ={}).load(), self.loop
         parts = {"scheduler": loop, "clock": loop.clock, "filesystem": UnsyncedDisk()}
         self._storage = Storage.open(self._directory, settings.logs, threads=False, **parts)
         loop.when_idle[:] = [self._storage.settle]
@@ -93,8 +93,14 @@ class Site(ExitStack):
         await self._stop()
         await self._start()
 
-    def restart(self):
+    def restart(self, **keys):
+        """Restart the broker. `keys` replace settings of the forwarder."""
+        self._values["bridges" if isinstance(self.target, MqttTarget) else "sinks"]["up"] |= keys
         self.loop.run_until_complete(self.stop_and_start())
+
+    def filters(self, *topic_filters):
+        """Return the forwarder's `topics` for some filters."""
+        return [f"{one} out 1" if isinstance(self.target, MqttTarget) else one for one in topic_filters]
 
     def publish(self, *topics, is_bad=False):
         """Publish the next number on each topic."""
