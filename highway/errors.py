@@ -41,11 +41,12 @@ class ReloadRefusedError(HighwayError):
 
 
 class SeekRefusedError(HighwayError):
-    """A seek would skip waiting messages, and the operator has not said so. Nothing has moved."""
+    """A seek would skip waiting messages without confirmation. Nothing has moved."""
 
-    def __init__(self, who: str, messages: str, oldest: str) -> None:
+    def __init__(self, reader: str, messages: str, oldest: str) -> None:
+        """`messages` is a count such as "3 messages", and `oldest` is a `<from>` that skips none of them."""
         hint = f"to keep them, seek to {oldest} or earlier; to skip them, add --skip"
-        super().__init__(f"nothing has moved, because {who} would skip {messages}", hint)
+        super().__init__(f"nothing has moved, because {reader} would skip {messages}", hint)
 
 
 class StorageError(HighwayError):

@@ -6,6 +6,7 @@ import signal
 
 import pytest
 
+from highway.cli.console.exits import Exit
 from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway, run_at
 from tests.harness.http import ask, request
@@ -162,6 +163,20 @@ def test_a_group_keeps_its_jobs_and_skips_on_the_way_to_a_cluster_and_back(new_n
         assert ran.code == 0, ran.err
         found = shown(target.start())
         assert (offsets(found["next"]), offsets(found["skipped"])) == (left, skipped)
+
+
+@pytest.mark.parametrize("name", [GROUP, ORDINARY])
+def test_a_seek_is_refused_for_jobs_that_a_member_at_any_node_holds(two, name):
+    here, there = two
+    with worker(there, "busy", name) as busy:
+        publish_jobs(there, 3)
+        busy.messages(3)
+        with worker(here, "idle", name):
+            for node in two:
+                refused = run_at(node, "groups", "seek", name, "--to", "2")
+                assert (refused.code, "seek to 0 or earlier" in refused.err) == (Exit.REFUSED, True), refused
+            assert offsets(shown(here, name)["next"]) == [0, 1, 2]
+            assert run_at(here, "groups", "seek", name, "--to", "2", "--skip").code == 0
 
 
 def test_the_advice_of_a_seek_and_of_a_reload_covers_jobs_at_another_node(two):

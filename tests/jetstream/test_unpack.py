@@ -3,6 +3,7 @@
 import random
 from types import SimpleNamespace
 
+from highway.cli.console.exits import Exit
 from tests.harness.broker_process import wait_until
 from tests.harness.http import ask
 from tests.harness.publisher import publish_all
@@ -33,6 +34,23 @@ def test_another_node_goes_on_with_each_reading_once_and_with_the_births(new_nod
     unpacked(other, "plant")
     assert values(other) == {name: [one[name] for one in sent if name in one] for name in "abc"}
     assert stored(other, ["plant"], "plant/") == {"plant/n": [{"online": True}, {"time": 4}, {"p": -3, "time": 5}]}
+
+
+def test_a_seek_at_another_node_skips_the_backlog_only_on_request(new_node):
+    owner = new_node(topics=ENTRIES, sinks=sinks()).start()
+    unpacked(owner)
+    other = new_node(topics=ENTRIES, sinks=sinks()).start()
+    assert other.run("sink", "pause", "up").code == 0
+    wait_until(lambda: ask(other, "bridges/up")["state"] == "paused")
+    publish_all(other.port, "in/tags", [tags(a=number) for number in range(3)])
+    wait_until(lambda: ask(other, "bridges/up")["lag_records"] == 3)
+
+    refused = other.run("sink", "seek", "up", "--to", "-1")
+    assert (refused.code, "up to 2 unsent messages" in refused.err) == (Exit.REFUSED, True), refused
+    assert other.run("sink", "seek", "up", "--to", "-2", "--skip").code == 0
+    assert other.run("sink", "resume", "up").code == 0
+    unpacked(other)
+    assert values(other) == {"a": [1, 2]}
 
 
 def test_a_device_that_a_rebirth_left_out_goes_offline_once_after_a_failover(new_node):
