@@ -18,6 +18,7 @@ from struct import Struct
 from typing import Any, NamedTuple
 
 from highway.broker import Broker
+from highway.broker.core import Core
 from highway.broker.extensions.bridge_properties import RESTORING, identity
 from highway.config.forwarders.bridges import TopicRule, rule_for
 from highway.errors import ProtocolError
@@ -68,6 +69,15 @@ def refused_topics(state: KeyValues) -> Iterator[tuple[bytes, str, bytes]]:
             yield key, bridge.decode(), _decode(value).command.remote_name
 
 
+def stored_dead_letters(core: Core, bridge: str) -> int:
+    """Return the number of incoming dead letters of a bridge, which need not run."""
+    return sum(1 for _ in core.storage.meta.items(_prefix_of(bridge)))
+
+
+def _prefix_of(bridge: str) -> bytes:
+    return BRIDGE_FETCHED + bridge.encode() + b"\0"
+
+
 def _new_identity() -> bytes:
     """Return a unique identity, so that a retry that is repeated after a crash doesn't store the message twice."""
     return identity(f"set aside/{secrets.token_hex(8)}", 0)
@@ -82,7 +92,7 @@ class DeadLetters:
         self._bridge = bridge
         self._positions = positions
         self._counters = counters
-        self._prefix = BRIDGE_FETCHED + bridge.encode() + b"\0"
+        self._prefix = _prefix_of(bridge)
         stored = sorted(self._core.storage.meta.items(self._prefix))
         # Maps each dead letter's identity to its key, oldest first.
         self._keys = {_decode(value).command.identity: key for key, value in stored}
@@ -115,6 +125,13 @@ class DeadLetters:
             self.lose(self._load(oldest).command.remote_name)
             self.discard(oldest)
         self._positions.store_memory()
+
+    def take_over(self, bridge: str) -> None:
+        """Add the dead letters of a removed bridge. Raises StorageError."""
+        for _, value in sorted(self._core.storage.meta.items(_prefix_of(bridge))):
+            if (name := _decode(value).command.identity) not in self._keys:
+                self._last_number += 1
+                self._put(name, self._prefix + self._last_number.to_bytes(8, "big"), value)
 
     def lose(self, topic_name: bytes) -> None:
         """Count a message that is neither stored nor resent."""

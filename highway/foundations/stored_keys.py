@@ -29,6 +29,8 @@ class Trait(Flag):
     OF_ENGINE = auto()
     # Even an unused broker stores the key, so a migration target with only such keys counts as empty.
     OF_NEW_BROKER = auto()
+    # The name of a bridge or sink follows the prefix, up to the end or a NUL. A rename copies such keys.
+    OF_FORWARDER = auto()
 
 
 class KeyKind(NamedTuple):
@@ -67,6 +69,7 @@ PRODUCER = _add(b"i/", "sequences of a producer in log {}")
 OPEN_CONNECTION = _add(b"1/", "open connection of {}")  # see `broker.connections.events`
 COMMAND = _add(b"3/", "waiting command on {}")  # see `broker.mailboxes`
 COMMAND_DELIVERIES = _add(b"4/", "deliveries of command {}")
+KNOWN_MAILBOX = _add(b"8/", "record of the mailbox {}", Trait.OF_NEW_BROKER)  # see `broker.mailboxes.former`
 
 # Keys that describe the logs. For `ENTRIES`, see `topic_logs`, `routing_epochs` and `delays` in `broker.logs`.
 ENTRIES = _add(b"e/", "topic entries of the last run", Trait.OF_NEW_BROKER)
@@ -81,7 +84,7 @@ HARMLESS_GAP = _add(b"K/", "note of harmless deletions in log {}")  # see `broke
 GENERATIONS = _add(b"G/", "generation of the logs", Trait.OF_NEW_BROKER)
 INHERITED = _add(b"2/", "name and generations of migrated data")
 BOOKMARK_SECRET = _add(b"T/", "secret of bookmarks")
-BRIDGE_LINK = _add(b"5/", "link to another broker {}")
+BRIDGE_LINK = _add(b"5/", "link to another broker {}", Trait.OF_FORWARDER)
 
 # Keys of access control; see `bans` and `stored_users` in `broker.access`.
 BAN = _add(b"x/", "ban of {} {}")
@@ -112,23 +115,28 @@ HEALTH_RECEIPT = _add(b"O/", "record of a health problem")  # see `receipts` and
 # The retention limits in effect for each history; see `server.history_holds`.
 HISTORY_LIMITS = _add(b"X/", "accepted limits of the history of log {}", Trait.OF_NEW_BROKER)
 
+# What edits have removed; see `left_backlogs` and `unnamed_logs` in `server.consent`, and `forwarding.renames`.
+FORMER_READER = _add(b"6/", "note of a removed or renamed bridge, sink or group")
+UNNAMED_LOG = _add(b"7/", "last limits of log {}")
+
 # Where each log's history ends; see `history.ends`.
 HISTORY_END = _add(b"Z/", "end of the history of log {}", Trait.OF_NEW_BROKER)
 
 # A copy of the history writer's last progress mark; see `history.writer`.
 HISTORY_MARK = _add(b"z/", "copy of the last mark in the history of log {}")
 
-# Keys of bridges and sinks; see `forwarding.positions`.
-FORWARDING_POSITION = _add(b"b/", "position of bridge or sink {}")
-FORWARDING_REFUSALS = _add(b"B/", "refused or notified messages of bridge or sink {}")
-NOTIFICATIONS = _add(b"H/", "reminder or held notification of sink {}")  # see `sinks.notify.unsent`
-SPARKPLUG_BIRTHS = _add(b"S/", "birth certificates that sink {} has read")  # see `sinks.unpack.births`
+# Keys of bridges and sinks; see `forwarding.positions`, `sinks.notify.unsent` and `sinks.unpack.births`.
+FORWARDING_POSITION = _add(b"b/", "position of bridge or sink {}", Trait.OF_FORWARDER)
+FORWARDING_REFUSALS = _add(b"B/", "refused or notified messages of bridge or sink {}", Trait.OF_FORWARDER)
+NOTIFICATIONS = _add(b"H/", "reminder or held notification of sink {}", Trait.OF_FORWARDER)
+SPARKPLUG_BIRTHS = _add(b"S/", "birth certificates that sink {} has read", Trait.OF_FORWARDER)
 
-# Keys that only bridges use. The modules named below are in `highway.bridge`.
-BRIDGE_FETCHED = _add(b"C/", "bookmarks or refused message of bridge {}")  # see `bookmarks`, `dead_letters`
-BRIDGE_SENT_VALUES = _add(b"R/", "retained values that bridge {} has sent")  # see `remote_values`
-BRIDGE_FETCHED_VALUE = _add(b"v/", "retained value that bridge {} has fetched on {}")  # see `value_records`
-BRIDGE_OUTDATED = _add(b"U/", "outdated retained values of bridge {}")  # see `retained_refresh`
+# Keys that only bridges use; see `bookmarks`, `dead_letters`, `remote_values`, `value_records` and `retained_refresh`
+# in `highway.bridge`.
+BRIDGE_FETCHED = _add(b"C/", "bookmarks or refused message of bridge {}", Trait.OF_FORWARDER)
+BRIDGE_SENT_VALUES = _add(b"R/", "retained values that bridge {} has sent", Trait.OF_FORWARDER)
+BRIDGE_FETCHED_VALUE = _add(b"v/", "retained value that bridge {} has fetched on {}", Trait.OF_FORWARDER)
+BRIDGE_OUTDATED = _add(b"U/", "outdated retained values of bridge {}", Trait.OF_FORWARDER)
 
 # Keys of the storage engines and of `highway migrate`. The prefixes that start with NUL don't have the usual form `x/`.
 TIME_KEYS = _add(b"t/", "time of earlier runs", Trait.OF_ENGINE)  # see `storage.log.broker_runs` and `commit_time`

@@ -66,6 +66,11 @@ def _size_of(copy: Copy) -> int:
     return _COPY_BYTES + len(copy.value) - _HEAD.size - separators
 
 
+def stored_copy_times(meta: KeyValues, log: str) -> list[int]:
+    """Return the commit time of each stored copy of a log's messages."""
+    return [_HEAD.unpack_from(value)[1] for _, value in meta.items(MESSAGE_COPY + log.encode() + b"\0")]
+
+
 class Amount(NamedTuple):
     """A number of copies, and their bytes."""
 

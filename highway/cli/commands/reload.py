@@ -19,11 +19,18 @@ from highway.foundations.installed import installed_brokers
 @click.option(
     "--allow-trim",
     is_flag=True,
-    help="Allow changes that delete stored messages, or lower the durability of SAFE topics.",
+    help="Allow changes that delete stored messages, skip a backlog, or lower the durability of SAFE topics.",
+)
+@click.option(
+    "--rename",
+    nargs=2,
+    multiple=True,
+    metavar="OLD NEW",
+    help="Give the backlog of a removed bridge, sink or named group to one that the file has.",
 )
 @broker_options
 @json_option
-def reload(data_dir: Path, *, allow_trim: bool) -> None:
+def reload(data_dir: Path, rename: tuple[tuple[str, str], ...], *, allow_trim: bool) -> None:
     """Reload the configuration files of the running broker atomically.
 
     The broker reads the files that it was started with, regardless of -c. If the files have errors, nothing changes.
@@ -31,12 +38,15 @@ def reload(data_dir: Path, *, allow_trim: bool) -> None:
     its login is no longer valid. `highway config diff` prints the changes without making them. `systemctl reload` runs
     this command. SIGHUP also triggers a reload, but reports the result only in the broker's log.
 
-    Without --allow-trim, the broker refuses changes that delete stored messages, such as a shorter retention. The
-    option is also required to move topics from a SAFE log to a less durable log, for example by removing a topic entry.
-    In a cluster, it also removes the named groups that this node's file lacks.
+    The broker refuses changes that delete stored messages, such as a shorter retention, or that skip the backlog of a
+    bridge, sink, named group or mailbox. It also refuses to move topics from a SAFE log to a less durable log. The
+    refusal names the command that completes the edit. --allow-trim also applies all edits that a start has put on hold,
+    and in a cluster it removes the named groups that this node's file lacks. --rename takes a group's full name, such
+    as '$share/workers/jobs/#'.
     """
     with explaining_permissions(data_dir):
-        plan = ask(data_dir, "POST", "reload", allow_trim="true" if allow_trim else "false")
+        names = "\n".join(name for pair in rename for name in pair) or None
+        plan = ask(data_dir, "POST", "reload", allow_trim="true" if allow_trim else "false", rename=names)
     warn_of_other_file(data_dir)
     print_plan(plan, nothing="nothing has changed")
     if plan["needs_restart"]:

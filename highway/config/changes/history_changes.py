@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 from highway.broker.history_logs import history_log_of
 from highway.config.changes.topic_moves import Move, Route, moved_topics
-from highway.config.files.units import format_size
 from highway.config.settings import Settings
 from highway.config.topics.history import HistoryLimits, history_limits
 from highway.config.topics.topic_entries import Coverage
@@ -27,14 +26,13 @@ class HistoryRules(NamedTuple):
     routes: Sequence[Route]
     limits: Mapping[str, HistoryLimits]  # contains only the logs whose topic entry has `history`
     descriptions: Mapping[str, Description]
-    max_bytes: int | None
 
     @classmethod
     def of(cls, settings: Settings) -> "HistoryRules":
         """Return the rules of a configuration."""
         routes = routes_of(settings)
         descriptions = {route.log: settings.broker.description_of(route.log) for route in routes}
-        return cls(routes, history_limits(settings.logs), descriptions, settings.storage.max_bytes)
+        return cls(routes, history_limits(settings.logs), descriptions)
 
     def description_of(self, log: str) -> Description:
         return self.descriptions.get(log, UNDESCRIBED)
@@ -48,11 +46,6 @@ class StoredHistories:
     routes: Sequence[Sequence[Route]] = ()  # the routes of each earlier configuration, oldest first
     # The last payload description of each log, even if its topic entry was removed.
     descriptions: Mapping[str, Description] = field(default_factory=dict)
-    # The percentage of each history that the new `storage.max_bytes` would delete.
-    cut_percents: Mapping[str, int] = field(default_factory=dict)
-    # The percentage of each history that its new `history` or `history_bytes` would delete immediately.
-    trimmed_percents: Mapping[str, int] = field(default_factory=dict)
-    space_warnings: Sequence[str] = ()  # how a lack of disk space changes what a new `max_bytes` deletes
 
 
 def routes_of(settings: Settings) -> list[Route]:
@@ -146,13 +139,6 @@ class _Comparison:
             # Compare only the age limits. The two logs have different sensors, so their sizes aren't comparable.
             if before and after and (step := HistoryLimits(after.age_ms).lowered_from(before)):
                 yield f"topics.{new_log}: {topics} gets a shorter history than in log {old_log} ({step})"
-        for log, percent in self._stored.cut_percents.items():
-            yield (
-                f"storage.max_bytes: the histories take more than three quarters of {format_size(new.max_bytes or 0)}, "
-                f"so this limit deletes the readings that were stored first, about {percent}% of all in log {log}"
-            )
-        for warning in self._stored.space_warnings:
-            yield f"storage.max_bytes: {warning}"
 
     def unapplied_fields(self) -> Iterator[str]:
         """Yield a warning for moved topics whose new `fields` don't apply to their history in the former log."""

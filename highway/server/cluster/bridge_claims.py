@@ -16,6 +16,8 @@ from highway.tasks import stop_tasks
 # The timeout for releasing claims. Without it, a node that can't reach NATS would keep waiting, and not notice that its
 # lease has expired.
 _RESIGN_S = 5.0
+_ASK_S = 2.0
+_HAS_NAME = "has bridge or sink"
 
 
 class ClaimedBridges(Bridges):
@@ -35,6 +37,7 @@ class ClaimedBridges(Bridges):
         # Prevents a reload from claiming a bridge or sink while its claim is being released.
         self._asking = asyncio.Lock()
         self._claimer: asyncio.Task[None] | None = None
+        cluster.handlers[_HAS_NAME] = self._has_name
 
     async def _apply(self, sections: Mapping[str, BridgeSection | SinkSection]) -> None:
         now_ms = self._broker.core.storage.time.now_ms()
@@ -57,19 +60,39 @@ class ClaimedBridges(Bridges):
             forwarder.positions.start_added_filters(self._loaded_ms[name])
         return forwarder
 
+    def _wanted(self) -> set[str]:
+        """Return the names to claim: those of the file that weren't renamed, and the old names that they wait for."""
+        names = self._sections.keys() - self.renames.by_old_name().keys()
+        return names | {old for old, new in self.renames.incomplete().items() if new in names & self._claimed}
+
+    def _has_stopped(self, name: str) -> bool:
+        return name in self._claimed
+
+    async def is_at_other_node(self, name: str) -> bool:
+        # The claim can't tell, because it outlives a killed node. A node that doesn't answer counts as lacking the name.
+        calls = [self._cluster.call(node, _HAS_NAME, name, _ASK_S) for node in self._cluster.others()]
+        return any(answer is True for answer in await asyncio.gather(*calls, return_exceptions=True))
+
+    async def _has_name(self, name: str) -> bool:
+        return name in self._sections
+
     async def _claim(self) -> None:
         """Claim the bridges and sinks that no other node runs."""
         async with self._asking:
             with suppress(StorageError):  # `_keep_claiming` retries periodically
-                for name in self._sections.keys() - self._claimed:
-                    self._asked.add(name)
-                    if await self._cluster.claim(name):
-                        self._claimed.add(name)
+                await self._claim_each(self._wanted() - self._claimed)
+                await self._claim_each(self._wanted() - self._claimed - self._sections.keys())  # their old names
+
+    async def _claim_each(self, names: set[str]) -> None:
+        for name in names:
+            self._asked.add(name)
+            if await self._cluster.claim(name):
+                self._claimed.add(name)
 
     async def _resign(self) -> None:
         """Release the claims on bridges and sinks that a reload has removed here, so that other nodes can run them."""
         async with self._asking:
-            removed = self._asked - self._sections.keys() - self.by_name.keys()
+            removed = self._asked - self._wanted() - self.by_name.keys()
             self._claimed -= removed
             with suppress(StorageError, TimeoutError):  # `_keep_claiming` retries periodically
                 async with asyncio.timeout(_RESIGN_S):
@@ -91,7 +114,10 @@ class ClaimedBridges(Bridges):
 
     async def _start_and_stop(self) -> None:
         async with self._changing:
-            await self._run_only({name: one for name, one in self._sections.items() if name in self._claimed})
+            # A new name must not start before the old one has stopped, and stored its last positions.
+            waiting = {new for old, new in self.renames.incomplete().items() if not self._has_stopped(old)}
+            names = self._claimed - self.renames.by_old_name().keys() - (waiting - self.by_name.keys())
+            await self._run_only({name: one for name, one in self._sections.items() if name in names})
 
     async def close(self) -> None:
         if self._claimer is not None:

@@ -2,7 +2,9 @@
 
 from collections.abc import Iterator
 
+from highway.config import Settings
 from highway.foundations.log_lines import printable
+from highway.server.consent.edits import Consent
 from highway.server.reloader import Reloader
 
 from .finding import HealthFinding, as_sentence
@@ -19,10 +21,10 @@ def findings(reloader: Reloader) -> Iterator[HealthFinding]:
         yield HealthFinding(ProblemKind.FAILED_RELOAD, text, when_ms=failure.when_ms, text_to_tell=brief)
     if reloader.shared_topics is not None and (text := reloader.shared_topics.warning):
         yield HealthFinding(ProblemKind.OTHER_TOPICS, as_sentence(text))
-    for log, text in reloader.holds.warnings().items():
-        # With the edit in the subject, a second edit is notified as a new problem.
-        subject = f"{log} ({reloader.holds.held_edit(log)})"
-        yield HealthFinding(ProblemKind.HISTORY_ON_HOLD, as_sentence(text), subject, log=log)
+    for old, new in reloader.consent.renamed_elsewhere(reloader.settings).items():
+        text = f"Another node has renamed {old} to {new}, so {old} no longer runs; update this node's file, and reload"
+        yield HealthFinding(ProblemKind.OTHER_TOPICS, text)
+    yield from _edits_on_hold(reloader.consent, reloader.settings)
     if text := reloader.hidden_users.warning():
         yield HealthFinding(ProblemKind.HIDDEN_USERS, as_sentence(text))
     if (keys := reloader.authenticator.issuer_keys) is not None and keys.problem:
@@ -33,6 +35,16 @@ def findings(reloader: Reloader) -> Iterator[HealthFinding]:
     if plugins is not None and (cause := plugins.backend_outages.problem):
         text = f"The service of `auth.backend` has recently given no answer, which delays logins or messages: {cause}"
         yield HealthFinding(ProblemKind.NO_BACKEND_DECISIONS, text)
+
+
+def _edits_on_hold(consent: Consent, settings: Settings) -> Iterator[HealthFinding]:
+    for loss, text in consent.waiting(settings).items():
+        if loss.history_of:
+            # With the edit in the subject, a second edit is notified as a new problem.
+            subject = f"{loss.history_of} ({consent.holds.held_edit(loss.history_of)})"
+            yield HealthFinding(ProblemKind.HISTORY_ON_HOLD, as_sentence(text), subject, log=loss.history_of)
+        else:
+            yield HealthFinding(ProblemKind.NEEDS_CONSENT, as_sentence(text), loss.reader or loss.key)
 
 
 def _certificates(reloader: Reloader) -> Iterator[HealthFinding]:

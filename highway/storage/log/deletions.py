@@ -28,8 +28,9 @@ _logger = logging.getLogger(__name__)
 class Deletions:
     """The deletions in all logs of a storage."""
 
-    def __init__(self, committer: Committer) -> None:
+    def __init__(self, committer: Committer, max_bytes: int | None = None) -> None:
         self.before_retention: BeforeRetention | None = None
+        self.max_bytes = max_bytes  # the limit in force for all logs together
         self.closed = False  # no further deletion may begin
         self.moved_starts = 0  # how often the start of a log has moved
         # Deleted messages and bytes since the broker started, keyed by (topic entry, reason).

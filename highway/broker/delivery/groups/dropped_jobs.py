@@ -80,26 +80,12 @@ async def position_before(groups: Groups, jobs: list[Unfinished]) -> str | None:
     return str(oldest[OFFSET]) if has_one_log else _as_position(groups, oldest[COMMIT_MS])
 
 
-def _successors(removed: bytes, before: Collection[bytes], after: Iterable[bytes]) -> list[bytes]:
+def successors(removed: bytes, before: Collection[bytes], after: Iterable[bytes]) -> list[bytes]:
     """Return the named groups that may take over topics of a removed one: the new ones, and those with its share name."""
     topic_filter = filter_of(removed)
     prefix = removed.removesuffix(topic_filter)
     related = [source for source in after if source not in before or source.startswith(prefix)]
     return [source for source in related if intersection(topic_filter, filter_of(source))]
-
-
-def left_to_successors(
-    removed: Iterable[Group], before: Collection[bytes], after: Collection[bytes]
-) -> dict[bytes, list[Unfinished]]:
-    """Return the jobs of groups that lose their names, by successor. `before` and `after` have all names.
-
-    A successor of several groups needs one seek for all of them, because a second seek would undo the first.
-    """
-    left: dict[bytes, list[Unfinished]] = {}
-    for group in removed:
-        for source in _successors(group.source, before, after):
-            left.setdefault(source, []).extend(unfinished_jobs(group))
-    return left
 
 
 async def takeover_positions(groups: Groups, left: Mapping[bytes, list[Unfinished]]) -> dict[bytes, str]:

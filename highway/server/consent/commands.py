@@ -1,4 +1,4 @@
-"""What a reload does to waiting commands. They stay stored, so it goes ahead."""
+"""What an edit does to waiting commands: without their `mailbox`, they stay stored, but expire unsent."""
 
 from collections import Counter
 from collections.abc import Collection, Iterator
@@ -44,4 +44,4 @@ def lost_mailboxes(old: BrokerSettings, new: BrokerSettings, commands: Collectio
         text = (
             f"{counted(count, 'waiting command')} left without a mailbox, to expire unsent; see: highway mailbox list"
         )
-        yield Change(f"topics.{log}", text)
+        yield Change(f"topics.{log}", text, needs_consent=True)

@@ -1,0 +1,232 @@
+"""What an edit does to the backlogs of the bridges and sinks that it removes.
+
+A removed bridge or sink never runs, even after a start, because its target may be one that must get nothing more.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from highway.bridge.bridge import Bridge
+from highway.bridge.dead_letters import stored_dead_letters
+from highway.broker import Broker
+from highway.config import Settings
+from highway.config.forwarders.bridges import BridgeSection
+from highway.config.forwarders.sinks import SinkSection
+from highway.config.last_run import forwarders_of
+from highway.errors import ReloadRefusedError, StorageError
+from highway.forwarding.forwarder import Forwarder
+from highway.forwarding.renames import stored_memory, stored_positions, stored_selectors
+from highway.foundations.log_lines import counted
+from highway.mqtt.topics import intersection
+from highway.server.bridges import Bridges
+
+from .advice import Answer, Loss, likely_rename
+from .left_backlogs import Left, left_backlogs, mark_left, unmark_left
+
+KEEPING_UP_S = 5.0  # a connected reader with no older message has no backlog, or a busy one could never be removed
+
+
+class Edit(NamedTuple):
+    """The bridges and sinks before an edit, as in `forwarders_of`, and the settings after it."""
+
+    before: Mapping[str, str]
+    settings: Settings
+
+    @property
+    def removed(self) -> dict[str, str]:
+        after = forwarders_of(self.settings)
+        return {name: kind for name, kind in self.before.items() if name not in after}
+
+    @property
+    def added(self) -> list[str]:
+        return [name for name in forwarders_of(self.settings) if name not in self.before]
+
+
+class RemovedForwarders:
+    """Finds the backlogs that an edit would skip, and keeps them until the operator renames them or gives them up."""
+
+    def __init__(self, broker: Broker, bridges: Bridges) -> None:
+        self._broker = broker
+        self._core = broker.core
+        self._bridges = bridges
+        self._renames = bridges.renames
+
+    # Before a reload.
+
+    async def losses(self, edit: Edit, answer: Answer) -> list[Loss]:
+        """Return what a reload would skip. Raises ReloadRefusedError for a rename that can't be made."""
+        renames = {old: new for old, new in answer.renames if not old.startswith("$share/")}
+        losses = [loss for old, new in renames.items() for loss in await self._renaming(edit.settings, old, new)]
+        renamed = {*renames, *self._renames.by_old_name()}
+        for name, kind in edit.removed.items():
+            successors = self._successors(name, kind, edit.added, edit.settings)
+            if name not in renamed and (what := await self._skipped(name, successors, edit.settings)):
+                losses.append(self._loss(name, kind, f"removed with {what}", successors, edit.settings))
+        return losses
+
+    async def _renaming(self, settings: Settings, old: str, new: str) -> list[Loss]:
+        """Return what a rename loses all the same."""
+        names = forwarders_of(settings)
+        if old in names:
+            raise ReloadRefusedError(f"can't rename {old}, because the file still has it", "edit the file first")
+        if stored_memory(self._core, old) is None:
+            raise ReloadRefusedError(f"can't rename {old}, because no bridge or sink has run under that name")
+        if new not in names:
+            known = ", ".join(names) or "none"
+            raise ReloadRefusedError(f"can't rename {old}, because the file has no {new}", f"it has these: {known}")
+        if client_id := self._abandoned_client_id(old, [new], settings):
+            why = f"the other broker keeps the messages for bridge {old} under its client id"
+            raise ReloadRefusedError(why, f"add `client_id: {client_id}` to bridge {new}, and run the command again")
+        if self._covers(old, _section_of(new, settings)) or not (count := await self._unsent_count(old)):
+            return []
+        text = f"{new} lacks some of its topics, and skips up to {counted(count, 'unsent message')} on these"
+        return [Loss(f"{names[new]}s.{old}", text, (old, new))]
+
+    async def _skipped(self, name: str, successors: Sequence[str], settings: Settings) -> str:
+        """Say what waits for a bridge or sink that a reload removes; "" if it needs no consent."""
+        forwarder = self._bridges.by_name.get(name)
+        if successors:
+            is_harmless = False  # they would lack even the message in flight
+        elif forwarder is None:
+            is_harmless = await self._bridges.is_at_other_node(name)
+        else:
+            is_harmless = sends_last_round(forwarder) or await _keeps_up(forwarder)
+        return "" if is_harmless else await self._waiting(name, successors, settings)
+
+    async def _waiting(self, name: str, successors: Sequence[str], settings: Settings) -> str:
+        count = await self._unsent_count(name)
+        parts = [f"up to {counted(count, 'unsent message')}"] if count else []
+        if client_id := self._abandoned_client_id(name, successors, settings):
+            condition = f"which its successor gets only with `client_id: {client_id}`"
+            parts.append(f"what the other broker keeps for it, {condition}")
+        return ", and ".join(parts)
+
+    async def _unsent_count(self, name: str) -> int:
+        """Return an upper bound for the unsent messages and dead letters. Raises StorageError."""
+        if (forwarder := self._bridges.by_name.get(name)) is not None:
+            await forwarder.positions.look_for_logs()
+            return forwarder.positions.unsent + stored_dead_letters(self._core, name)
+        if stored_memory(self._core, name) is None:
+            return 0
+        async with stored_positions(self._broker, name) as positions:
+            return positions.unsent + stored_dead_letters(self._core, name)
+
+    # Successors.
+
+    def _successors(self, name: str, kind: str, candidates: Collection[str], settings: Settings) -> list[str]:
+        """Return the candidates that may be `name` under a new name: they have its kind, and some of its topics."""
+        kinds, own = forwarders_of(settings), [one.topic_filter for one in stored_selectors(self._core, name)]
+        sections = {new: _section_of(new, settings) for new in candidates if kinds.get(new) == kind}
+        fetches = self._fetches(name)
+        related = [
+            new
+            for new, section in sections.items()
+            if (fetches and _has_inbound(section)) or any(intersection(a, b) for a in own for b in _sent_by(section))
+        ]
+        return [new for new in related if self._covers(name, sections[new])] or related
+
+    def _covers(self, name: str, section: BridgeSection | SinkSection) -> bool:
+        """Return whether a section has all topics that `name` has sent."""
+        own = [selector.topic_filter for selector in stored_selectors(self._core, name)]
+        return all(any(intersection(one, other) == one for other in _sent_by(section)) for one in own)
+
+    def _fetches(self, name: str) -> bool:
+        memory = stored_memory(self._core, name)
+        return memory is not None and bool(memory.subscriptions)
+
+    def _abandoned_client_id(self, old: str, successors: Sequence[str], settings: Settings) -> str:
+        """Return the client id under which the other broker keeps messages for `old`, if no fetching successor has it."""
+        memory, bridges = stored_memory(self._core, old), settings.file.bridges
+        fetching = [new for new in successors if new in bridges and _has_inbound(bridges[new])]
+        if memory is None or not memory.subscriptions or not fetching:
+            return ""
+        _, former = memory.client_ids[-1]
+        return (
+            "" if former in [bridges[new].client_id or self._bridges.client_id_of(new) for new in fetching] else former
+        )
+
+    def _loss(self, name: str, kind: str, text: str, successors: Sequence[str], settings: Settings) -> Loss:
+        is_covered = any(self._covers(name, _section_of(new, settings)) for new in successors)
+        return Loss(f"{kind}s.{name}", text, likely_rename(name, successors), needs_trim=not is_covered, reader=name)
+
+    # Applying an edit.
+
+    def prepare(self, edit: Edit, answer: Answer) -> None:
+        """Store the renames. Call this before the bridges and sinks of the edit start."""
+        for old, new in answer.renames:
+            if not old.startswith("$share/"):
+                self._renames.begin(old, new)
+        # A cluster's node may still have an old name, because its file is older than the rename.
+        self._renames.forget(edit.added if self._core.storage.is_shared else forwarders_of(edit.settings))
+        unmark_left(self._core, [*forwarders_of(edit.settings), *self._renames.by_old_name()])
+
+    async def settle(self, edit: Edit, answer: Answer, unproven: Collection[str]) -> None:
+        """Note which removed names still have a backlog. Call this once they have stopped.
+
+        It looks at those with a successor, which a message may have reached since `losses`, and at the `unproven` ones.
+        """
+        left = {name: one for name, one in left_backlogs(self._core).items() if one.kind != "group"}
+        if answer.allows_trim:
+            unmark_left(self._core, left)
+            return
+        for name, (kind, successors) in left.items() if edit.added else ():
+            mark_left(self._core, name, Left(kind, [*dict.fromkeys([*successors, *edit.added])]))
+        renamed = self._renames.by_old_name()
+        for name, kind in edit.removed.items():
+            successors = self._successors(name, kind, edit.added, edit.settings)
+            if name not in renamed and (successors or name in unproven) and await self._is_left(name, successors, edit):
+                mark_left(self._core, name, Left(kind, edit.added))
+
+    async def _is_left(self, name: str, successors: Sequence[str], edit: Edit) -> bool:
+        if await self._bridges.is_at_other_node(name):
+            return False
+        with suppress(StorageError):  # a backlog that can't be counted is kept
+            return bool(await self._waiting(name, successors, edit.settings))
+        return True
+
+    # Afterwards.
+
+    def waiting(self, settings: Settings) -> list[Loss]:
+        """Return the backlogs that wait for the operator."""
+        names, losses = forwarders_of(settings), []
+        for name, (kind, candidates) in left_backlogs(self._core).items():
+            if kind != "group" and name not in names:
+                successors = self._successors(name, kind, candidates, settings)
+                text = f"the file no longer has {kind} {name}, for which messages wait"
+                if client_id := self._abandoned_client_id(name, successors, settings):
+                    text += f"; its successor needs `client_id: {client_id}` to get those at the other broker"
+                losses.append(self._loss(name, kind, text, successors, settings))
+        return losses
+
+
+def sends_last_round(forwarder: Forwarder) -> bool:
+    """Return whether a working bridge only collects messages for its next round, which it sends as it closes."""
+    has_rounds = isinstance(forwarder, Bridge) and bool(forwarder.section.send_interval)
+    return has_rounds and _works(forwarder) and forwarder.lag_seconds <= forwarder.max_lag_s
+
+
+async def _keeps_up(forwarder: Forwarder) -> bool:
+    if not _works(forwarder) or forwarder.expected_lag_s:
+        return False
+    await forwarder.measure_lag()
+    return forwarder.lag_seconds <= KEEPING_UP_S
+
+
+def _works(forwarder: Forwarder) -> bool:
+    has_refusals = forwarder.waiting or forwarder.dead_letter_count
+    return forwarder.state == "connected" and not forwarder.error and not has_refusals
+
+
+def _section_of(name: str, settings: Settings) -> BridgeSection | SinkSection:
+    return settings.file.bridges.get(name) or settings.file.sinks[name]
+
+
+def _sent_by(section: BridgeSection | SinkSection) -> list[bytes]:
+    if isinstance(section, SinkSection):
+        return [topic_filter.encode() for topic_filter in section.topics]
+    return [rule.topic_filter for rule in section.rules() if not rule.inbound]
+
+
+def _has_inbound(section: BridgeSection | SinkSection) -> bool:
+    return isinstance(section, BridgeSection) and any(rule.inbound for rule in section.rules())

@@ -1,0 +1,38 @@
+"""The removed bridges, sinks and named groups whose backlog waits for the operator.
+
+Their positions don't show that, because those of bridges and sinks stay stored for ever.
+
+    6/l NUL <name>    JSON: `Left`
+"""
+
+import json
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from highway.broker.core import Core
+from highway.foundations.stored_keys import FORMER_READER
+
+_PREFIX = FORMER_READER + b"l\0"
+
+
+class Left(NamedTuple):
+    """What is known about a removed name."""
+
+    kind: str  # "bridge", "sink" or "group"
+    successors: list[str]  # the bridges or sinks that were added with its removal, or since
+
+
+def left_backlogs(core: Core) -> dict[str, Left]:
+    """Return the marked names. A group has its full name."""
+    stored = sorted(core.storage.meta.items(_PREFIX))
+    return {key.removeprefix(_PREFIX).decode(): Left(*json.loads(value)) for key, value in stored}
+
+
+def mark_left(core: Core, name: str, left: Left) -> None:
+    """Record that a removed name waits for the operator."""
+    core.store([(_PREFIX + name.encode(), json.dumps(left).encode())])
+
+
+def unmark_left(core: Core, names: Iterable[str]) -> None:
+    """Delete the marks of those names that have one."""
+    core.store([(_PREFIX + name.encode(), None) for name in left_backlogs(core).keys() & names])

@@ -1,0 +1,73 @@
+"""Which stored messages other limits delete: by age, by size, by the total size, or by compaction."""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+from highway.broker.history_logs import is_history_log, message_log_of
+from highway.config.changes.plan import Change
+from highway.foundations.log_lines import counted
+from highway.server.history_check import logs_with_messages
+from highway.server.history_holds import percent_of
+from highway.storage import Deletion, Engine, LogSettings
+from highway.storage.settings import find_settings
+from highway.storage_access.callbacks import result_of
+
+from .copies import lost_copies
+
+TOTAL = "storage.max_bytes"
+
+
+async def lost_messages(storage: Engine, changed: Sequence[LogSettings], lower_total: int | None) -> list[Change]:
+    """Return what the `changed` settings and a lower `storage.max_bytes` delete, beyond what those in force do.
+
+    Raises StorageError if that can't be known, because a log is unreadable.
+    """
+    own = await _deletions(storage, changed, None) if changed else {}
+    with_total = await _deletions(storage, changed, lower_total) if lower_total is not None else {}
+    held = {log.name for log in changed if log.is_held}
+    changes = [*_compactions(storage, changed), *lost_copies(storage, changed)]
+    for name, deletion in own.items():
+        key = f"topics.{message_log_of(name)}.history" if is_history_log(name) else f"topics.{name}"
+        text = await _describe(storage, deletion, has_history=name in held)
+        changes.append(Change(key, text, needs_consent=True, deletes=deletion))
+    for name, deletion in with_total.items():
+        if name not in own or deletion.to_offset > own[name].to_offset:
+            where = f"in log {name}"
+            if is_history_log(name):
+                where = f"the histories take more than three quarters of it, so in that of log {message_log_of(name)}"
+            text = await _describe(storage, deletion, has_history=False)
+            changes.append(Change(TOTAL, f"{where}, {text}", needs_consent=True, deletes=deletion))
+    return changes
+
+
+async def _deletions(storage: Engine, changed: Sequence[LogSettings], max_bytes: int | None) -> dict[str, Deletion]:
+    return await result_of(partial(storage.plan_retention, changed, only_new=True, max_bytes=max_bytes))
+
+
+async def _describe(storage: Engine, deletion: Deletion, *, has_history: bool) -> str:
+    if is_history_log(deletion.log):
+        percent = await percent_of(storage.logs[deletion.log], deletion)
+        text = (
+            f"retention deletes the readings that were stored first, about {percent}% of all "
+            "(after an import, these can be recent readings)"
+        )
+    else:
+        offsets = f"offsets {deletion.from_offset}..{deletion.to_offset - 1}"
+        text = f"retention deletes {counted(deletion.records, 'message')}, {offsets}"
+        if has_history:
+            text += "; the history keeps the readings that it has"
+    return f"{text}; {deletion.warning}" if deletion.warning else text
+
+
+def _compactions(storage: Engine, changed: Sequence[LogSettings]) -> Iterator[Change]:
+    compacted = {log.name: log for log in changed if log.cleanup == "compact"}
+    if storage.is_shared or not compacted:  # a cluster doesn't compact
+        return
+    uncompacted = {
+        settings.name
+        for name, log in storage.logs.items()
+        if log.settings.cleanup != "compact" and (settings := find_settings(compacted, name))
+    }
+    for name in sorted(uncompacted & logs_with_messages(storage)):
+        text = "compaction deletes stored messages that a newer one of their topic replaces"
+        yield Change(f"topics.{name}", text, needs_consent=True, compacts=True)
