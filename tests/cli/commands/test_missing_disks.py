@@ -17,7 +17,7 @@ from highway.storage_access import directory_check
 from tests.cli.commands.sites import broker_on, files_in, payloads_in, publish
 from tests.harness.http import request
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("short_verification_pause")]
+pytestmark = pytest.mark.usefixtures("short_verification_pause")
 
 PARTS = ["journal", "meta", "logs", "logs/other-*"]
 
@@ -80,6 +80,7 @@ def test_a_start_changes_nothing_until_the_disk_is_back(data, pattern):
     assert payloads_in(data) == [b"1", b"2", b"3"]
 
 
+@pytest.mark.slow
 def test_a_start_remembers_a_mount_point_also_after_a_reload_without_its_disk(data, mount_points):
     mount_points.add(data / "meta")
     broker = broker_on(data)
@@ -102,6 +103,7 @@ def test_a_folder_that_has_moved_back_from_its_disk_is_forgotten(data, mount_poi
 
 @pytest.mark.parametrize("pattern", PARTS)
 @pytest.mark.parametrize("leads_nowhere", [False, True])
+@pytest.mark.slow
 def test_the_advice_for_a_dead_disk_ends_the_refusal(highway, data, pattern, leads_nowhere):
     part = move_to_disk(data, pattern)
     empty(part)
