@@ -117,7 +117,8 @@ def test_offsets_are_not_used_again_after_the_servers_deleted_all_messages_unsee
     node.kill()  # the copied position is that of the empty log
     node.open_raw(lambda link: link.request("STREAM.PURGE.HW_log-a"))
     node.reopen()
-    assert node.log("a").log_start_offset == node.log("a").log_end_offset >= 10
+    assert node.log("a").is_empty
+    assert node.log("a").log_end_offset >= 10
     offset = node.store("a", b"next")
     assert node.contents("a") == {offset: b"next"}
 

@@ -154,3 +154,65 @@ def test_a_fetch_in_a_gap_names_the_reason_and_is_no_failed_read(new_node, is_la
     assert isinstance(refusal, OffsetGapError)
     assert "nothing was lost" in refusal.meaning
     assert node.log("a").read_error is None
+
+
+def assert_starts_before_gap(node, start, end, reason):
+    """A replay from `earliest` begins at the log's start, and is told of the gaps from there on."""
+    log = node.log("a")
+    assert [gap[:3] for gap in gaps_between(log, log.log_start_offset, end)] == [(start, end, reason)]
+    assert isinstance(node.fetch("a", start), OffsetGapError)
+
+
+@pytest.mark.parametrize("deleted", [0, 2])
+@pytest.mark.parametrize("later", [0, 1])
+def test_a_gap_before_the_oldest_message_is_part_of_the_log_at_every_node(nodes, deleted, later):
+    node, other = nodes
+    for _ in range(deleted):
+        node.store("a", b"old")
+    trim(node, deleted)
+    for offset in (400, 500):
+        node.log("a").skip_to(offset)
+    node.settle()
+    for _ in range(later):
+        node.store("a", b"new")
+    other.follow()
+    node.close()
+    node.reopen()
+    for one in nodes:
+        assert_starts_before_gap(one, deleted, 500, SKIPPED)
+        assert one.log("a").is_empty is not bool(later)
+
+
+def test_offsets_that_may_be_lost_after_a_crash_are_part_of_the_log(node):
+    node.store("a", b"0")
+    node.kill()
+    node.open_raw(lambda link: link.request("STREAM.PURGE.HW_log-a"))
+    node.reopen()
+    end = node.store("a", b"new")
+    node.follow()
+    assert_starts_before_gap(node, 1, end, UNCLEAN_STOP)
+
+
+@pytest.mark.parametrize("deleted", [0, 2])
+def test_a_copy_starts_before_the_gap_that_precedes_its_oldest_message(new_node, deleted):
+    old, new = new_node(), new_node()
+    for _ in range(deleted):
+        old.store("a", b"old")
+    trim(old, deleted)
+    old.log("a").skip_to(500)
+    old.store("a", b"500")
+    old.log("a").adopt_gap(Gap(deleted, 500, UNCLEAN_STOP, 1))
+    old.follow()
+    new.complete(copy_logs(old.storage, new.storage, progress, {}))
+    new.close()
+    new.reopen()
+    assert_starts_before_gap(new, deleted, 500, UNCLEAN_STOP)
+
+
+def test_a_trim_beyond_a_leading_gap_moves_the_start_past_it(nodes):
+    node, other = nodes
+    node.log("a").skip_to(500)
+    node.store("a", b"500")
+    trim(node, 500)
+    other.follow()
+    assert [one.log("a").log_start_offset for one in nodes] == [500, 500]

@@ -1,6 +1,6 @@
 """Ask both sites of a `History` the same questions, and note each node's answers that differ from the single broker's.
 
-The `_allowed` methods have the only differences that pass. Each is in the limits of docs/cluster.md.
+`_allowed` has the only differences that pass. Each is in the limits of docs/cluster.md.
 """
 
 from bisect import bisect_left
@@ -36,8 +36,6 @@ class Comparison:
         expected = question(single.nodes[0], offsets[single], *arguments)
         for number, node in enumerate(moving.nodes, 1):
             found = question(node, offsets[moving], *arguments)
-            if question is answers.export:
-                found = self._allowed_remark(log, arguments[2], expected, found)
             allowed = [self._allowed(log, question, arguments, answer) for answer in (expected, found)]
             self._check(f"{question.__name__}{arguments} at node {number}", *allowed)
 
@@ -51,44 +49,10 @@ class Comparison:
             for key in "from_offset", "until_offset":
                 answer[key] = None if is_period or is_reversed else self._messages_below(log, answer[key])
         if "notices" in answer:
-            is_from_offset = isinstance(arguments[1], int)
-            before_start = [] if is_from_offset else [self._between_starts(log)]
-            answer["notices"] = _joined(answer["notices"], without=[*unmoved, *before_start])
-        if question is answers.fetch and answer["status"] != HTTPStatus.OK:
-            answer["body"] = self._allowed_in_refusal(log, arguments[1], answer["body"])
-        if question is answers.records and answer["status"] == HTTPStatus.NOT_FOUND:
-            answer["rows"] = [self._allowed_in_range(log, body) for body in answer["rows"]]
+            answer["notices"] = _joined(answer["notices"], without=unmoved)
+        if question is answers.fetch and answer["status"] != HTTPStatus.OK and find_gap(unmoved, arguments[1]):
+            answer["body"] = None
         return answer
-
-    def _allowed_remark(self, log, start, expected, found):
-        """Return the export `found` without its remark on deleted messages, if only a leading gap causes it.
-
-        Messages before the gap must really be deleted, and the export must begin in the gap or just after it.
-        """
-        log_start, end = self._history.bounds[self._history.sites[0], log]
-        oldest = min(self._history.stored[log], default=end)
-        first = start if isinstance(start, int) else expected.get("from_offset", 0)
-        if 0 < log_start < first <= oldest and found.get(answers.CALLS_DELETED):
-            return found | {answers.CALLS_DELETED: expected.get(answers.CALLS_DELETED)}
-        return found
-
-    def _between_starts(self, log):
-        """Return the offsets between the starts of a log at both sites. A log may start before or after a gap."""
-        return sorted(self._history.bounds[site, log][0] for site in self._history.sites)
-
-    def _allowed_in_refusal(self, log, offset, body):
-        low, high = self._between_starts(log)
-        if find_gap(self._history.unmoved_gaps[log], offset) or low <= offset < high:
-            return None
-        return self._allowed_in_range(log, body)
-
-    def _allowed_in_range(self, log, body):
-        """Return an error without its description of the log's range, if the sites' logs start at different offsets."""
-        low, high = self._between_starts(log)
-        if low == high:
-            return body
-        start = self._messages_below(log, body["log_start_offset"])
-        return body | {"log_start_offset": start, "detail": body["detail"].partition("; it ")[0]}
 
     def _messages_below(self, log, offset):
         """Return what an offset means to a reader. All offsets between the same two messages mean the same."""
@@ -132,7 +96,6 @@ class Comparison:
             node = site.nodes[node_number % len(site.nodes)]
             found.append(answers.export(node, self._history.offsets[site], "csv", log, start))
             self._next_exports[site, log] = found[-1]["until_offset"]
-        found[1] = self._allowed_remark(log, starts[0], *found)
         allowed = [self._allowed(log, answers.export, (), answer) for answer in found]
         self._check(f"the nightly export of {log} from {starts[1]}", *allowed)
 
