@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from highway.jetstream.errors import error_of
+from highway.jetstream.link import Link
 from tests.harness.access import SiteBroker
 from tests.jetstream.harness import JetStreamHarness
 from tests.jetstream.nodes import Node
@@ -62,3 +64,19 @@ def new_node(server, tmp_path):
     for node in made:
         if node.process is not None:
             node.kill()
+
+
+@pytest.fixture
+def refused(monkeypatch):
+    """The beginnings of the subjects for which the servers have no space."""
+    prefixes, store = [], Link.store
+
+    async def store_or_refuse(link, subject, *arguments, **options):
+        if subject.startswith(tuple(prefixes)):
+            raise error_of(subject, {"err_code": 10002, "description": "resource limits exceeded for account"})
+        return await store(link, subject, *arguments, **options)
+
+    monkeypatch.setattr(Link, "store", store_or_refuse)
+    monkeypatch.setattr("highway.jetstream.stream._REFUSED_RETRY_S", 0.01)
+    monkeypatch.setattr("highway.jetstream.clients.ABSENT_S", 30)
+    return prefixes

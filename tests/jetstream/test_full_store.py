@@ -4,28 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from highway.jetstream.errors import error_of
-from highway.jetstream.link import Link
 from tests.harness import packets
 from tests.jetstream.nodes import Node, publish, run_until
 
 UNAVAILABLE = [(0x20, b"\x00\x03")]
-
-
-@pytest.fixture
-def refused(monkeypatch):
-    """The beginnings of the subjects for which the servers have no space."""
-    prefixes, store = [], Link.store
-
-    async def store_or_refuse(link, subject, *arguments, **options):
-        if subject.startswith(tuple(prefixes)):
-            raise error_of(subject, {"err_code": 10002, "description": "resource limits exceeded for account"})
-        return await store(link, subject, *arguments, **options)
-
-    monkeypatch.setattr(Link, "store", store_or_refuse)
-    monkeypatch.setattr("highway.jetstream.stream._REFUSED_RETRY_S", 0.01)
-    monkeypatch.setattr("highway.jetstream.clients.ABSENT_S", 30)
-    return prefixes
 
 
 def connect(nodes, node, client_id="c", *, clean=True):
