@@ -151,7 +151,7 @@ class PackageMachine:
             process = subprocess.Popen(words, cwd=folder, env=self.environment, stdout=file, stderr=file)
         try:
             wait_until(lambda: until in output.read_text() or process.poll() is not None)
-            assert until in output.read_text()
+            assert until in output.read_text(), output.read_text()
         except AssertionError:
             _end(process)
             raise

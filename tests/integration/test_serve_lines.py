@@ -232,7 +232,7 @@ CASES = {
     "docs/cluster.md": [cluster_node],
     "docs/command-reference.md": [built_in, installed, partial(built_in, port=1884)],
     "docs/configuration.md": [partial(initialised, file="FILE")],
-    "docs/customers.md": [customers, partial(restored, original=customers, data="data")],
+    "docs/customers.md": [customers],
     "docs/from-mosquitto.md": [
         partial(imported, folder="/mosquitto/data/highway"),
         partial(imported, folder="/srv/highway"),
@@ -241,6 +241,7 @@ CASES = {
     "docs/history.md": [restarted],
     "docs/installing.md": [network_site],
     "docs/operations.md": [partial(restored, original=installed, data="/srv/trial")],
+    "docs/restore.md": [partial(restored, original=installed, data="/var/lib/highway")],
     "docs/tenants.md": [tenants],
     "docs/tokens.md": [web_app],
     "examples/gateway/README.md": [
