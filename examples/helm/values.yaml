@@ -8,8 +8,9 @@ imagePullSecrets: []
 # 0 stops all nodes, which an upgrade to another format needs first: see docs/upgrading.md.
 nodes: 1
 
-# On NATS servers, new `config.topics` take effect when the last pod has restarted. Those that keep messages for a shorter time or
-# less safely also need this. Turn it off again afterwards.
+# Consent to an edit that deletes stored messages, or skips the backlog of a removed bridge, sink or group. Turn it off again afterwards.
+# On NATS servers, new `config.topics` take effect when the last pod has restarted, and all that keep messages for a shorter time or
+# less safely need this.
 allowTrim: false
 
 # Disk of the logs. Without a class, the cluster's default is used. `helm upgrade` can't change them: to enlarge the disk, change

@@ -4,6 +4,7 @@ from dataclasses import replace
 from functools import partial
 
 from highway.broker.operations import groups
+from tests.broker.harness import end_removed_groups
 from tests.harness import packets, packets5
 
 GROUP = "$share/workers/jobs/#"
@@ -42,8 +43,9 @@ def leave(client, reason_code=0):
 
 
 def configure(harness, **changes):
-    harness.settings = replace(harness.settings, **changes)
+    before, harness.settings = harness.settings, replace(harness.settings, **changes)
     harness.broker.reconfigure(harness.settings)
+    end_removed_groups(harness.broker, before.named_groups)
     harness.settle()
 
 

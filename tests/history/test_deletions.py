@@ -32,6 +32,7 @@ def test_a_small_excess_costs_the_announced_small_share(site, entry, storage):
     site.pass_days(40)
 
     (announced,) = re.findall(r"about (\d+)% of all", str(site.restart(entry, storage=storage)))
+    site.reload(entry, storage=storage, allow_trim=True)
     site.pass_days(8)
     site.pass_days(31)
 
@@ -49,6 +50,7 @@ def test_the_announced_share_leaves_out_readings_that_are_already_deleted(site, 
     before = len(site.times())
 
     (announced,) = re.findall(r"about (\d+)% of all", str(site.restart(ROOMS | {"history_bytes": "1500KiB"})))
+    site.reload(ROOMS | {"history_bytes": "1500KiB"}, allow_trim=True)
     site.pass_days(8)
 
     assert 100 - 100 * len(site.times()) / before == pytest.approx(int(announced), abs=3)

@@ -1,13 +1,14 @@
-"""A lower limit of a history waits for seven days, unless the operator consents."""
+"""A lower limit of a history waits until the operator consents."""
 
+import json
 import random
 import shutil
-import socket
 
 import pytest
 
 import highway
-from highway.errors import HighwayError, ReloadRefusedError
+from highway.errors import ReloadRefusedError
+from highway.foundations.stored_keys import HISTORY_LIMITS
 from tests.harness import commands
 from tests.harness.http import request
 from tests.history.edited_site import DAY_S, site  # noqa: F401  a fixture
@@ -35,19 +36,18 @@ def readings_after(old, days):
     return len(old.times())
 
 
-def test_a_hold_lasts_seven_days_across_restarts_and_reloads(old):
+def test_a_hold_lasts_across_restarts_and_reloads(old):
     old.restart(TYPO)
     (text,) = holds(old)
     assert "(history: 3650d -> 365d)" in text
-    assert "will be deleted, about 100% of all" in text
+    assert "would delete the readings that were stored first, about 100% of all" in text
     assert readings_after(old, 3) == 3
     old.restart(TYPO)
     assert not old.diff(TYPO).needs_consent
     old.reload(TYPO | {"sync_interval": "2s", "history_bytes": "1GiB"}, {"topic": "new"})
     old.reload(TYPO)
-    assert readings_after(old, 3) == 3
-    assert readings_after(old, 1) == 0
-    assert not holds(old)
+    assert readings_after(old, 400) == 3
+    assert holds(old) == [text]
 
 
 @pytest.mark.slow
@@ -62,7 +62,7 @@ def test_the_old_value_ends_a_hold_and_consent_applies_the_new_one(old, how):
     assert (holds(old), readings_after(old, 0)) == ([], 0)
 
 
-def test_only_a_still_lower_value_needs_consent_or_seven_new_days(old):
+def test_only_a_still_lower_value_needs_consent(old):
     old.restart(TYPO)
     old.pass_days(5)
     with pytest.raises(ReloadRefusedError):
@@ -70,8 +70,7 @@ def test_only_a_still_lower_value_needs_consent_or_seven_new_days(old):
     old.restart(ENTRY | {"history": "120m"})
     assert readings_after(old, 5) == 3
     old.reload(TYPO)
-    assert readings_after(old, 1) == 3
-    assert readings_after(old, 1) == 0
+    assert readings_after(old, 30) == 3
 
 
 @pytest.mark.parametrize("how", ["reload", "restart"])
@@ -105,7 +104,8 @@ def test_a_smaller_size_is_held(old):
     old.restart(ENTRY | {"history_bytes": "1MiB"})
     assert "(history_bytes: 10GiB -> 1MiB)" in holds(old)[0]
     assert "about 17% of all" in holds(old)[0]
-    assert readings_after(old, 6) == 123
+    assert readings_after(old, 30) == 123
+    old.reload(ENTRY | {"history_bytes": "1MiB"}, allow_trim=True)
     assert readings_after(old, 1) == 100
 
 
@@ -118,7 +118,7 @@ def test_a_history_without_its_key_is_kept_and_its_return_is_held(old, entries):
     assert readings_after(old, 6) == 3
 
 
-def test_a_restore_starts_the_seven_days_again(old, tmp_path):
+def test_a_restore_keeps_a_hold(old, tmp_path):
     old.restart(TYPO)
     old.stop()
     assert commands.highway("backup", "create", tmp_path / "backup", "--data-dir", old.files.data).code == 0
@@ -129,27 +129,13 @@ def test_a_restore_starts_the_seven_days_again(old, tmp_path):
     assert readings_after(old, 6) == 3
 
 
-def test_the_seven_days_do_not_start_with_a_failed_start(old):
-    old.stop()
-    with socket.create_server(("127.0.0.1", old.files.port)), pytest.raises(HighwayError):
-        old.restart(TYPO)
-    old.clock.skipped_s += 30 * DAY_S
+def test_a_hold_whose_timer_the_last_release_has_started_never_ends(old):
     old.restart(TYPO)
-    assert readings_after(old, 6) == 3
-
-
-@pytest.mark.parametrize("boot", ["first", "second"])
-@pytest.mark.parametrize("error_days", [100, -100])
-def test_a_wrong_clock_neither_ends_nor_prolongs_a_hold(old, boot, error_days):
+    key = HISTORY_LIMITS + b"rooms"
+    accepted, (limits, percent, _) = json.loads(old.storage.meta.get(key))
+    old.storage.put([(key, json.dumps([accepted, [limits, percent, old.storage.time.now_ms()]]).encode())])
     old.restart(TYPO)
-    old.stop()
-    old.clock.boot, old.clock.error_s = boot, error_days * DAY_S
-    old.restart(TYPO)
-    assert readings_after(old, 0) == 3
-    old.clock.error_s = 0
-    assert readings_after(old, 0) == 3
-    assert readings_after(old, 6) == 3
-    assert readings_after(old, 2) == 0
+    assert (len(holds(old)), readings_after(old, 30)) == (1, 3)
 
 
 def test_an_embedded_broker_holds_too(old):

@@ -151,7 +151,7 @@ def test_a_reload_takes_effect_at_once_and_disconnects_no_clients(broker: Reload
             "logging.level: info -> debug",
             "limits.max_subscriptions: 10000 -> 5",
             "topics.keep.durability: BALANCED -> FAST for new appends",
-            "topics.safe: removed; its stored messages are kept",
+            "topics.safe: removed; its stored messages are kept until its last limits delete them",
             "topics.new: added",
         ]
         broker.publish("new/x", b"2")
@@ -238,7 +238,10 @@ def test_a_missing_topic_entry_of_a_safe_log_needs_allow_trim(
         assert out.startswith(
             "topics.safe: new messages of its topics go to the log other, which is BALANCED and not SAFE\n"
         )
-        assert err.splitlines() == [f"warning: {warning}", "highway reload refuses these changes without --allow-trim"]
+        assert err.splitlines() == [
+            f"warning: {warning}",
+            "highway reload refuses these changes without --allow-trim or --rename",
+        ]
         code, out, err = broker.reload()
         assert (code, out) == (6, "")
         assert "new messages of its topics go to the log other" in err

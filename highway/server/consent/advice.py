@@ -39,25 +39,23 @@ def likely_rename(old: str, candidates: Sequence[str]) -> Rename | None:
     return old, candidates[0] if len(candidates) == 1 else UNKNOWN_NAME
 
 
-def advice(losses: Sequence[Loss], others: Sequence[Loss], given: Iterable[Rename] = ()) -> str:
+def advice(losses: Sequence[Loss], others: Sequence[Loss], given: Sequence[Rename] = ()) -> str:
     """Return the command that completes an edit with `losses`, and the one that gives up what a rename would keep.
 
-    `others` also wait for the operator. The advice names them wherever --allow-trim would end them too.
+    `others` also wait for the operator. --allow-trim ends them too, so the commands have their renames, and the advice
+    names those that lose something all the same.
     """
+    named = [loss for loss in others if loss.rename and UNKNOWN_NAME not in loss.rename]
+    kept = [loss for loss in named if not loss.needs_trim]
+    also = ", ".join(dict.fromkeys(loss.key for loss in others if loss not in kept))
+    ending = f", which also accepts the losses of {also}" if also else ""
+    if any(loss.needs_trim for loss in losses):
+        return f"to accept that, run {_command([*named, *losses], given, '--allow-trim')}{ending}"
+    to_give_up = _command(named, given, "--allow-trim")
+    return f"after a rename, run {_command([*kept, *losses], given)} to keep them; to give them up, run {to_give_up}{ending}"
+
+
+def _command(losses: Iterable[Loss], given: Iterable[Rename], *flags: str) -> str:
     renames = dict(loss.rename for loss in losses if loss.rename) | dict(given)
-    if not any(loss.needs_trim for loss in losses):
-        to_give_up = _with_trim(dict(given), others)
-        return f"after a rename, run {_command(renames)} to keep them; to give them up, run {to_give_up}"
-    return f"to accept that, run {_with_trim(renames, others)}"
-
-
-def _with_trim(renames: dict[str, str], others: Sequence[Loss]) -> str:
-    renamed = [loss for loss in others if loss.rename and UNKNOWN_NAME not in loss.rename]
-    command = _command(dict(loss.rename for loss in renamed if loss.rename) | renames, "--allow-trim")
-    also = dict.fromkeys(loss.key for loss in others if loss.needs_trim or loss not in renamed)
-    return f"{command}, which also accepts the losses of {', '.join(also)}" if also else command
-
-
-def _command(renames: dict[str, str], *flags: str) -> str:
-    words = [word for old, new in renames.items() for word in ("--rename", old, new)]
+    words = [word for old, new in sorted(renames.items()) for word in ("--rename", old, new)]
     return f"`{shlex.join(['highway', 'reload', *words, *flags])}`"

@@ -5,11 +5,11 @@ from functools import partial
 
 from highway.broker.history_logs import is_history_log, message_log_of
 from highway.config.changes.plan import Change
+from highway.descriptions import entry_of
 from highway.foundations.log_lines import counted
 from highway.server.history_check import logs_with_messages
 from highway.server.history_holds import percent_of
 from highway.storage import Deletion, Engine, LogSettings
-from highway.storage.settings import find_settings
 from highway.storage_access.callbacks import result_of
 
 from .copies import lost_copies
@@ -60,14 +60,10 @@ async def _describe(storage: Engine, deletion: Deletion, *, has_history: bool) -
 
 
 def _compactions(storage: Engine, changed: Sequence[LogSettings]) -> Iterator[Change]:
-    compacted = {log.name: log for log in changed if log.cleanup == "compact"}
+    compacted = {log.name for log in changed if log.cleanup == "compact"}
     if storage.is_shared or not compacted:  # a cluster doesn't compact
         return
-    uncompacted = {
-        settings.name
-        for name, log in storage.logs.items()
-        if log.settings.cleanup != "compact" and (settings := find_settings(compacted, name))
-    }
-    for name in sorted(uncompacted & logs_with_messages(storage)):
+    uncompacted = {entry_of(name) for name, log in storage.logs.items() if log.settings.cleanup != "compact"}
+    for name in sorted(compacted & uncompacted & logs_with_messages(storage)):
         text = "compaction deletes stored messages that a newer one of their topic replaces"
         yield Change(f"topics.{name}", text, needs_consent=True, compacts=True)

@@ -1,5 +1,7 @@
 """Who gets a command, in which order, and when it counts as received."""
 
+from dataclasses import replace
+
 import pytest
 
 from highway.broker.access.authorisation import AclRule, Permission
@@ -133,6 +135,22 @@ def test_a_withdrawn_command_does_not_return_with_the_session_that_had_it_in_fli
     site.settle()
     site.kill()
     assert (withdrawn.may_have_arrived, got(site.wake("d1", persistent=True))) == (True, [])
+
+
+@pytest.mark.parametrize("how", ["reload", "start"])
+def test_a_withdrawn_command_does_not_arrive_once_the_mailbox_is_removed(site, how):
+    site.wake("d1", persistent=True).drop()
+    site.send("cmd/d1/vent", "wrong")
+    site.mailboxes.withdraw(list(site.mailboxes.table.commands.values()))
+    site.settle()
+    if how == "reload":
+        site.use(None)
+    else:
+        entries = tuple(replace(entry, mailbox=None) for entry in site.settings.entries)
+        site.settings = replace(site.settings, entries=entries)
+        site.restart()
+    site.send("cmd/d1/vent", "ordinary")
+    assert got(site.wake("d1", persistent=True)) == ["ordinary"]
 
 
 def test_an_error_code_and_a_maximum_packet_size_refuse_a_command(site):

@@ -43,7 +43,6 @@ class Letter:
     is_doubtful: bool = False  # a crash may have lost it, after retention had deleted its record
     was_blocked: bool = False  # its topic was denied or not subscribed to, so later commands may have overtaken it
     was_orphan: bool = False  # its topic had no mailbox for a while, so a client with another name may get its record
-    is_exposed: bool = False  # it may have ended before its topic lost the mailbox, so a session may read its record
 
     @property
     def device(self):
@@ -130,7 +129,6 @@ class Commands:
     def _expose(self):
         for letter in self.letters.values():
             letter.was_orphan |= not self.has_key
-            letter.is_exposed |= not self.has_key and bool(letter.connections or letter.outcomes)
 
     def check_sent(self, device, message):
         """Check a message that a device gets, and return its letter; None if it is only a stranger's copy."""
@@ -139,8 +137,6 @@ class Commands:
         assert not message.has_expired, f"late: {what} after it had expired"
         assert not device.is_denied(message.topic), f"denied: {what}"
         assert not message.is_lost, f"not atomic: {what}, whose record was lost"
-        if letter.is_exposed:
-            return letter
         if letter.was_orphan and letter.device != device.name:
             return None
         assert letter.device == device.name, f"wrong device: {what}"
@@ -163,7 +159,7 @@ class Commands:
                 f"{what} before {letter}"
             )
         for letter in () if self._ledger.schedule.may_be_overtaken(broadcast) else device.got:
-            assert letter.message.number < broadcast.precedes or letter.is_exposed, f"{what} after {letter}"
+            assert letter.message.number < broadcast.precedes, f"{what} after {letter}"
 
     def _precedes(self, letter, broadcast):
         """Return whether a command is surely older than a broadcast, and so are those that it must follow."""
@@ -190,8 +186,7 @@ class Commands:
     def ended(self, letter, outcome):
         """Note that the broker knows a command's outcome."""
         letter.outcomes.add(outcome)
-        if not letter.is_exposed:
-            letter.ended_ms = min(letter.ended_ms, self._ledger.harness.clock.now_ms())
+        letter.ended_ms = min(letter.ended_ms, self._ledger.harness.clock.now_ms())
 
     def note_blocked(self, device):
         for letter in () if device.is_dead else self.letters.values():

@@ -63,9 +63,7 @@ class Device:
 
     def _command_written(self, packet, letter):
         is_raised = self.ledger.harness.mailbox_qos == 1
-        assert is_raised <= packet.qos < 2 or letter.is_exposed, (
-            f"wrong QoS: {self.name} got {letter} with QoS {packet.qos}"
-        )
+        assert is_raised <= packet.qos < 2, f"wrong QoS: {self.name} got {letter} with QoS {packet.qos}"
         self.ledger.commands.sent(letter, is_awake=self._is_awake)
         self.got.add(letter)
         self.unread.append((packet, letter))

@@ -1,6 +1,7 @@
 """`highway groups`, and what the other commands say of a named group."""
 
 import json
+import re
 import shlex
 
 import pytest
@@ -91,9 +92,11 @@ def test_diff_and_reload_count_what_a_removed_group_drops(admin, broker, groups)
         client.messages(5)
         assert f"{line} if its last member leaves now" in admin("config", "diff").out
     wait_until(lambda: not shown(broker)["members"])
-    for ran in admin("config", "diff"), admin("reload"):
-        assert f"{line}, because it has no member; the messages stay in their log" in ran.out
-        assert (ran.code, "--allow-trim" in ran.err) == (0, False)
+    line += ", because it has no member; the messages stay in their log"
+    assert line in admin("config", "diff").out
+    refused = admin("reload")
+    assert (refused.code, line in refused.err, shown(broker)["waiting"]) == (6, True, 5)
+    assert line in admin("reload", "--allow-trim").out
     assert shown(broker)["status"] == 404
 
 
@@ -137,14 +140,12 @@ def test_the_advice_after_a_changed_filter_brings_the_jobs_of_all_logs_back(admi
             old.subscribe((f"$share/{name}/jobs/print", 1))
             old.messages(2)
         broker.write_config(SITE | {"groups": {name: {"topic": ["+/+", "other/#"]}}})
-        if how == "reload":
-            text = admin("config", "diff").out
-            assert admin("reload").out == text
-        else:
-            broker.restart().wait_for_line("leaves 5 messages unfinished.*highway groups seek")
-            text = admin("status").out
-        assert follow_advice(broker, text) == 1
-    assert "groups seek" not in admin("status").out
+        if how == "start":
+            broker.restart()
+        text = admin("reload").err if how == "reload" else admin("status").out
+        (command,) = set(re.findall(r"`highway ([^`]+)` to keep", text))
+        assert admin(*shlex.split(command)).code == 0
+    assert "--rename" not in admin("status").out
     with worker(broker, group=f"$share/{name}/+/+") as new:
         assert sorted(job.topic for job in new.messages(5)) == ["jobs/print"] * 2 + ["mail/out"] * 3
 

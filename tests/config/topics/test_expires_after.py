@@ -40,5 +40,5 @@ def test_the_key_has_no_default_for_all_entries(load):
 
 @pytest.mark.parametrize("before", [{}, {"keys": "expires_after: 1h"}, {"log": "former"}])
 def test_a_reload_says_that_the_key_applies_to_new_messages(load, before):
-    changes = make_plan(load(**before), load("expires_after: 10m"), {}, ()).changes
+    changes = make_plan(load(**before), load("expires_after: 10m")).changes
     assert any("expires_after" in line and line.endswith("10m for new messages") for line in map(str, changes))

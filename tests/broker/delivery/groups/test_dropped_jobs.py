@@ -1,10 +1,10 @@
 """A seek and a changed filter count the jobs that they drop, and their advice brings the jobs back."""
 
-from dataclasses import replace
 from functools import partial
 
 import pytest
 
+from highway.broker.delivery.groups.dropped_jobs import takeover_positions, unfinished_jobs
 from highway.broker.operations import groups
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
@@ -30,11 +30,11 @@ def post(harness, *topics):
     harness.advance(1)
 
 
-def restart_with(harness, name):
-    """Return the positions that the broker advises after a start with only this named group."""
-    harness.settings = replace(harness.settings, named_groups={name.encode(): None})
-    harness.restart()
-    return [left.text.split()[-1] for left in harness.broker.group_names.left_jobs.values()]
+def replace_with(harness, name):
+    """Return the positions to which the new group must go to get the jobs of the old one."""
+    configure(harness, named_groups=harness.settings.named_groups | {name.encode(): None})
+    left = {name.encode(): unfinished_jobs(group(harness))}
+    return list(operate(harness, takeover_positions, harness.broker.sessions.groups, left).values())
 
 
 @pytest.mark.parametrize("state", ["in flight", "returned", "parked"])
@@ -58,17 +58,17 @@ def test_a_seek_counts_every_unfinished_job_and_can_be_undone(harness, state):
 @pytest.mark.parametrize("name", ["$share/workers/jobs/b", "$share/renamed/+/b"])
 def test_a_new_filter_gets_the_jobs_that_it_matches(harness, name):
     post(harness, *"abab")
-    (position,) = restart_with(harness, name)
+    (position,) = replace_with(harness, name)
     move(harness, position, name)
     assert work(worker(harness, group=name)) == [1, 3]
 
 
 def test_a_filter_that_matches_no_job_gets_no_advice(harness):
     post(harness, "a")
-    assert restart_with(harness, "$share/workers/jobs/b") == []
+    assert replace_with(harness, "$share/workers/jobs/b") == []
 
 
 def test_a_filter_that_has_the_jobs_already_gets_no_advice(harness):
     configure(harness, named_groups=NAMED | {b"$share/workers/jobs/+": None})
     post(harness, "a")
-    assert restart_with(harness, "$share/workers/jobs/+") == []
+    assert replace_with(harness, "$share/workers/jobs/+") == []

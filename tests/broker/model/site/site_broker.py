@@ -3,6 +3,7 @@
 import math
 
 from highway.storage.log.log import Log
+from tests.broker.harness import end_removed_groups
 from tests.broker.model.site.configuration import Configuration
 from tests.broker.model.stepped_broker import SteppedBroker
 
@@ -72,3 +73,4 @@ class SiteBroker(Configuration, SteppedBroker):
         self._configure_logs()
         self.storage.change_logs(self.logs, before - {log.name for log in self.logs})
         self.broker.reconfigure(self.settings)
+        end_removed_groups(self.broker)

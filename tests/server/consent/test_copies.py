@@ -1,10 +1,10 @@
-"""A reload needs consent to delete the messages that only flood protection still has."""
+"""An edit needs consent to delete the messages that only flood protection still has."""
 
 from dataclasses import replace
 
 import pytest
 
-from highway.server.copy_check import lost_copies
+from highway.server.consent.copies import lost_copies
 from tests.broker.flood_protection.awaited_messages import command, sleep, start, wait
 
 HOUR_MS = 3_600_000
@@ -20,6 +20,6 @@ def test_a_written_time_needs_consent_if_an_awaited_message_is_older(tmp_path, h
     for _ in range(4):
         wait(harness, 3600)
     edited = replace(harness.logs[0], retention_ms=hours * HOUR_MS, retention_is_built_in=is_built_in)
-    changes = [(str(change), change.needs_consent) for change in lost_copies(harness.broker, [edited])]
+    changes = [(str(change), change.needs_consent) for change in lost_copies(harness.storage, [edited])]
     text = "topics.other: retention deletes 2 older messages that sessions or groups wait for"
     assert changes == [(text, True)] * is_lost

@@ -1,4 +1,4 @@
-"""A start says what its settings delete."""
+"""A start keeps the former limits if the new ones would delete messages."""
 
 import asyncio
 import random
@@ -12,8 +12,8 @@ from highway.clock import SystemClock
 from highway.config import Source
 from highway.config.last_run import LAST_RUN, read_last_run
 from highway.errors import ConfigError
+from highway.server.consent.start import StartLimits
 from highway.server.engines import close_storage, open_storage
-from highway.server.retention_check import RetentionCheck, size_limit_of
 from highway.storage.backup.backup import create_backup
 from highway.storage.backup.restore import restore_backup
 from highway.storage.log import retention
@@ -32,31 +32,33 @@ def broker(tmp_path):
     return broker
 
 
-def test_a_shorter_retention_is_announced_once_and_then_applies(broker):
+def test_a_shorter_retention_waits_for_consent_at_a_start(broker):
     assert read_last_run(broker.data).file == broker.config
     broker.write_config({"topics": [ENTRY | {"retention": "1s"}], "storage": {"reaper_interval": "100ms"}})
     segments = list(broker.data.glob("logs/a-*/*"))
     with broker:
+        assert broker.lines("WARNING.*topics.a.retention would delete 100 messages of the log a$")
+    assert read_last_run(broker.data).logs["a"].retention_ms is None
+    with highway.Broker(broker.config, allow_trim=True):
         wait_until(lambda: not all(path.exists() for path in segments))
-    with broker:
-        (warning,) = broker.lines("WARNING.*retention")
-    assert warning.endswith("the shorter retention deletes 100 messages of the log a")
+    assert read_last_run(broker.data).logs["a"].retention_ms == 1000
 
 
 @pytest.mark.slow
-def test_compaction_is_announced_and_spares_its_log_from_a_lower_total(broker):
+def test_compaction_with_consent_spares_its_log_from_a_lower_total(broker, caplog):
     broker.write_config({"topics": [ENTRY | {"cleanup": "compact"}], "storage": {"max_bytes": "1MiB"}})
-    with broker:
-        assert broker.lines("compaction keeps only .* of 100 messages of the log a")
-        assert not broker.lines("the lower storage.max_bytes")
+    with highway.Broker(broker.config, allow_trim=True):
+        assert "topics.a.cleanup deletes messages (compaction deletes stored messages" in caplog.text
+        assert "storage.max_bytes deletes" not in caplog.text
 
 
 @pytest.mark.slow
 def test_a_lower_total_deletes_what_it_announces(broker):
     broker.write_config({"topics": [ENTRY], "storage": {"max_bytes": "1MiB", "reaper_interval": "2s"}})
     with broker:
+        assert commands.highway("reload", "--allow-trim", "--data-dir", broker.data).code == 0
         deleted = broker.wait_for_line("segment deleted: log=a").partition("messages=")[2].split()[0]
-        assert broker.lines(f"the lower storage.max_bytes deletes about {deleted} messages of the log a")
+        assert broker.lines(f"storage.max_bytes would delete {deleted} messages of the log a")
     assert int(deleted) < 100
 
 
@@ -76,17 +78,16 @@ def test_each_preview_warns_if_a_full_disk_costs_a_whole_segment(broker, monkeyp
         else:
             broker.write_config({"topics": [ENTRY | {key: "1MiB", "segment_bytes": "128KiB"}]})
         assert warns("config", "diff") == (not free_bytes)
-    with highway.Broker(broker.config):
+    with highway.Broker(broker.config, allow_trim=True):
         assert (warning in caplog.text) == warns("retention", "plan") == (not free_bytes)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("change", [{"retention": "1s"}, {"cleanup": "compact"}])
-def test_offsets_that_a_restore_has_skipped_are_not_counted_as_messages(change, broker, tmp_path):
+def test_offsets_that_a_restore_has_skipped_are_not_counted_as_messages(broker, tmp_path):
     create_backup(broker.data, tmp_path / "backup")
     shutil.rmtree(broker.data)
     restore_backup(tmp_path / "backup", broker.data)
-    broker.write_config({"topics": [ENTRY | change]})
+    broker.write_config({"topics": [ENTRY | {"retention": "1s"}]})
     with broker:
         (warning,) = broker.lines("WARNING.*messages of the log")
     assert warning.endswith(" 100 messages of the log a")
@@ -97,7 +98,7 @@ def test_the_built_in_configuration_deletes_nothing_from_a_directory_of_unknown_
     for name in (LAST_RUN, "last-good.yaml"):
         (broker.data / name).unlink()
     settings = Source(broker.config).load()
-    check = RetentionCheck(replace(settings, logs=(replace(settings.logs[0], retention_ms=1),)), Source())
+    check = StartLimits(replace(settings, logs=(replace(settings.logs[0], retention_ms=1),)), Source())
 
     async def start():
         storage = await open_storage(check.careful_settings, asyncio.get_running_loop(), SystemClock())
@@ -107,25 +108,3 @@ def test_the_built_in_configuration_deletes_nothing_from_a_directory_of_unknown_
         return storage.logs["a"].log_start_offset
 
     assert asyncio.run(start()) == 0
-
-
-def test_limits_beyond_the_disk_get_a_warning(tmp_path):
-    limit = f"{shutil.disk_usage(tmp_path).free * 2 // 3}B"
-    topics = [{"topic": name, "retention_bytes": limit} for name in "ab"]
-    with BrokerProcess(tmp_path, topics=topics) as broker:
-        assert broker.lines("WARNING.*the size limits of the logs allow .* but the disk has room for")
-
-
-@pytest.mark.parametrize(
-    ("entry", "max_bytes", "mib"),
-    [
-        ("retention_bytes: 100MiB", "unlimited", 356),
-        ("retention_bytes: 100MiB", "300MiB", 300),
-        ("retention_bytes: 100MiB", "1GiB", 356),
-        ("retention_bytes: unlimited", "1GiB", 1024),
-        ("retention_bytes: 100MiB, per_topic: true, max_logs: 10", "unlimited", 1256),
-    ],
-)
-def test_size_limits_are_added_up(entry, max_bytes, mib, tmp_path):
-    (tmp_path / "c.yaml").write_text(f"topics: [{{topic: a, {entry}}}]\nstorage: {{max_bytes: {max_bytes}}}")
-    assert size_limit_of(Source(tmp_path / "c.yaml").load()) == mib * 2**20
