@@ -43,6 +43,7 @@ http:
   bind: 127.0.0.1
   port: 8080 # 0 takes any free port
   # A file with the token that every request needs, including the dashboard's. Required unless bind is a loopback address.
+  # With logins or access rules and no token, the port serves only the health checks.
   # For remote access, set `tls` to protect the token. Generate one: openssl rand -hex 24
   # token:
   #   file: http-token

@@ -15,7 +15,7 @@ rule_files: [alerts.yaml]
 # The rules and the dashboard need one job for each broker or cluster, with "highway" in its name.
 scrape_configs:
   - job_name: highway
-    authorization: {credentials: READ_TOKEN} # remove this line if the broker has no token
+    authorization: {credentials: READ_TOKEN} # only a broker without a token, logins and rules needs none
     # If the broker has `http.tls`, add these lines. The certificate must name the target's host or address.
     # scheme: https
     # tls_config: {ca_file: server.pem}

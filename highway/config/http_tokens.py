@@ -11,6 +11,12 @@ from highway.config.problems import KeyPath
 from highway.config.schema import HttpSection, Role
 
 _TOKEN = re.compile(r"[\x21-\x7e]{16,}")
+# What the configuration's warning and the HTTP port's refusal say while `Settings.locks_http`.
+HOW_TO_UNLOCK = (
+    "this broker has logins or access rules, so its dashboard, API and metrics are closed until it has a token; run "
+    "`(umask 077; openssl rand -hex 24 > http-token)` in the configuration's folder, let the broker's user read that "
+    "file, add `token: {file: http-token}` to `http:`, and reload or restart; the `highway` commands need no token"
+)
 
 
 @dataclass(frozen=True, slots=True)

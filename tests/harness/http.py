@@ -7,6 +7,7 @@ import http.client
 import json
 import os
 import socket
+import time
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
@@ -74,10 +75,11 @@ def _unix_socket(path: Path, timeout: float) -> socket.socket:
 class Events:
     """A stream of server-sent events, each as (name, value). The stream is open when the constructor returns."""
 
-    def __init__(self, port: int, path: str) -> None:
+    def __init__(self, port: int, path: str, token: str = "") -> None:
         self._socket = socket.create_connection(("127.0.0.1", port), timeout=PATIENCE_S)
         self._lines = self._socket.makefile("r", encoding="utf-8")
-        self._socket.sendall(f"GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
+        login = f"Authorization: Bearer {token}\r\n" if token else ""
+        self._socket.sendall(f"GET {path} HTTP/1.0\r\nHost: localhost\r\n{login}\r\n".encode())
         assert "200" in self._lines.readline()
         while self._lines.readline().strip():
             pass
@@ -90,6 +92,11 @@ class Events:
             elif line.startswith("data: "):
                 return name, json.loads(line.removeprefix("data: "))
         raise AssertionError("the stream ended")
+
+    def has_ended(self) -> bool:
+        """Skip the remaining events, and return whether the broker closes the stream."""
+        deadline = time.monotonic() + PATIENCE_S
+        return all(time.monotonic() < deadline for _ in self._lines)
 
     def __enter__(self) -> Self:
         return self

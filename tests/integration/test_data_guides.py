@@ -37,13 +37,16 @@ def _in_own_folder(tmp_path, monkeypatch):
 
 @pytest.fixture
 def site(tmp_path):
-    """A running broker with the files that `highway config init` copies."""
+    """A running broker with the files that `highway config init` copies, and a token."""
     broker = BrokerProcess(tmp_path)
     for name in ("highway.yaml", "topics.yaml"):
         shutil.copy(ROOT / "config" / name, tmp_path)
     (tmp_path / "conf.d").mkdir()
     broker.http_port = free_port()
-    ports = {"listeners": {"local": {"port": broker.port}}, "http": {"port": broker.http_port}}
+    (tmp_path / "http-token").touch(0o600)
+    (tmp_path / "http-token").write_text("t" * 24)
+    http = {"port": broker.http_port, "token": {"file": str(tmp_path / "http-token")}}
+    ports = {"listeners": {"local": {"port": broker.port}}, "http": http}
     small_files = {"storage": {"journal_file_bytes": "4MiB", "reserve_bytes": "1MiB"}}
     (tmp_path / "conf.d" / "test.yaml").write_text(json.dumps(ports | small_files))
     broker.terminal = Terminal(tmp_path, broker.port)

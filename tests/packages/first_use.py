@@ -13,6 +13,7 @@ from highway.cli import main
 from tests.harness import commands
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.http import Events, ask, request
+from tests.harness.staff import http_with_staff, token_of
 from tests.harness.timing import PATIENCE_S
 
 # Neither the modules of this folder, nor the system's time zones.
@@ -202,7 +203,7 @@ def running_site(programs, folder):
     broker = BrokerProcess(
         folder,
         topics=TOPICS,
-        http={"port": free_port()},
+        http=http_with_staff(folder, free_port()),
         auth=AUTH,
         groups={"workers": {"topic": "jobs/#"}},
         bridges={"up": {"addresses": [f"127.0.0.1:{free_port()}"], "topics": ["meter/# out 1"]}},
@@ -276,7 +277,7 @@ def failed_routes(broker):
     assert request(socket, "/api/v1/users?name=carla", method="POST").status == 200
     routes = ask(broker, "openapi.json")["paths"]
     del routes["/api/v1/events"]  # it never ends
-    with Events(json.loads(broker.config.read_text())["http"]["port"], "/api/v1/events") as events:
+    with Events(json.loads(broker.config.read_text())["http"]["port"], "/api/v1/events", token_of("token")) as events:
         events.next()
 
     failed = []

@@ -22,6 +22,7 @@ from tests.harness.fault_proxy import FaultProxy
 from tests.harness.http import request
 from tests.harness.raw_client import CONNACK, SUBACK, RawClient, close_all
 from tests.harness.raw_client5 import RawClient5
+from tests.harness.staff import http_with_staff, token_of
 from tests.harness.web_socket import WebSocket, frame
 
 BRIDGE_KINDS = ("local", "secure", "web", "webs")
@@ -57,7 +58,8 @@ class Site(SiteBroker):
         }
         topics = [{"topic": "safe/#", "log": "safe", "durability": "SAFE"}]
         self.http_port = free_port()
-        settings = {"auth": self.auth, "limits": LIMITS, "topics": topics, "http": {"port": self.http_port}}
+        http = http_with_staff(directory, self.http_port)
+        settings = {"auth": self.auth, "limits": LIMITS, "topics": topics, "http": http}
         super().__init__(directory, self.listeners, insecure=True, **settings)
         self.program = [sys.executable, str(Path(__file__).with_name("cycle_finder.py"))]
 
@@ -306,7 +308,8 @@ def sinks(site):
 
 
 def reset_http_requests(site):
-    half_body = b"POST /api/v1/publish?topic=a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n1"
+    headers = f"Host: localhost\r\nAuthorization: Bearer {token_of('token')}\r\nContent-Length: 9"
+    half_body = f"POST /api/v1/publish?topic=a HTTP/1.1\r\n{headers}\r\n\r\n1".encode()
     for start in (b"GET /api", half_body):
         client = RawClient(site.http_port)
         client.send(start)

@@ -5,7 +5,7 @@ import { groupAddress } from "./address.js";
 import { getPage } from "./api.js";
 import { h, put, show } from "./dom.js";
 import { counted, number, span } from "./format.js";
-import { OPEN_CHANGE, needsNote } from "./guard.js";
+import { needsNote } from "./guard.js";
 import { Outcome, clientLink, muted, tabsOf, timeAgo, waitingCount } from "./parts.js";
 import { clientState, groupState } from "./readers.js";
 import { ROWS, Table, pageOf, plainRow } from "./table.js";
@@ -18,7 +18,7 @@ const WAITING = { title: "Waiting", sort: "waiting", isDescending: true, isDefau
 // filters need labels. `say` shows a status.
 const TABS = {
   clients: (outcome, say) => ({
-    name: "stacked clients", placeholder: "Client, user or address", needs: needsNote("Disconnect needs", OPEN_CHANGE),
+    name: "stacked clients", placeholder: "Client, user or address", needs: needsNote("Disconnect needs"),
     columns: [{ title: "Client", sort: "client" }, { title: "State" }, { title: "Since", sort: "since", isDescending: true }, { title: "User", sort: "user" }, { title: "Subscriptions", class: "right" }, WAITING, ACTIONS],
     filters: { state: h("select", { "aria-label": "State" }, h("option", { value: "" }, "all"), ["connected", "offline", "behind"].map((state) => h("option", {}, state))) },
     async load(query, signal) {

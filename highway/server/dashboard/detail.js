@@ -37,7 +37,7 @@ export function messageParts({ topic, payload_bytes: bytes, log, offset, text })
 // A subclass has `load(signal)`, which returns its data, and `describe(data)`, which returns
 // {state, buttons, facts, cards}. A card is drawn again only if it changes, so that a refresh swallows no click.
 export class DetailPage {
-  // `back` is the [title, address] of the list. `needs` are the notes about disabled buttons.
+  // `back` is the [title, address] of the list. `needs` is the note about disabled buttons.
   constructor(page, name, [listTitle, listAddress], needs) {
     document.title = `${name} · Highway`;
     this.name = name;

@@ -5,7 +5,7 @@ import { getPage, pathOf } from "./api.js";
 import { DetailPage, getIfKnown, listCard } from "./detail.js";
 import { h, show } from "./dom.js";
 import { counted, number, rate, sizeText, span } from "./format.js";
-import { OPEN_CHANGE, actionButton, needsNotes } from "./guard.js";
+import { actionButton, needsNote } from "./guard.js";
 import { Outcome, card, muted, pill } from "./parts.js";
 import { Table, pageOf, plainRow } from "./table.js";
 
@@ -22,7 +22,7 @@ const COLUMNS = [
 const ORDERS = { name: (one) => one.bridge, state: (one) => one.state, backlog: (one) => -one.lag_records, age: (one) => -one.lag_seconds, dead: (one) => -one.set_aside };
 const PILLS = { connected: "good", connecting: "warn", waiting: "warn", paused: "warn", stopped: "bad" };
 
-const needs = () => needsNotes("Pause, Resume and Retry need", "Retry needs");
+const needs = () => needsNote("Pause, Resume and Retry need");
 const ageOf = ({ lag_records: backlog, lag_seconds: seconds }) => (backlog ? span(seconds) : muted("–"));
 // A metered bridge normally has a backlog, which must not look like a fault.
 const intervalOf = ({ interval_seconds: seconds }) => (seconds ? `every ${span(seconds)}` : null);
@@ -42,8 +42,8 @@ function buttonsOf({ bridge, state, set_aside: deadLetters, waiting }, outcome) 
   return [
     deadLetters + waiting > 0 && actionButton("Retry", bridge, { onclick: retry, title: "Send the rejected messages and dead letters again" }),
     state === "paused" || state === "stopped"
-      ? actionButton("Resume", bridge, { onclick: send("resume", `${bridge} is resumed.`) }, OPEN_CHANGE)
-      : actionButton("Pause", bridge, { onclick: send("pause", `${bridge} is paused. Its messages wait in their logs until retention deletes them.`) }, OPEN_CHANGE),
+      ? actionButton("Resume", bridge, { onclick: send("resume", `${bridge} is resumed.`) })
+      : actionButton("Pause", bridge, { onclick: send("pause", `${bridge} is paused. Its messages wait in their logs until retention deletes them.`) }),
   ];
 }
 

@@ -6,7 +6,7 @@ import { CatchUpTimes, groupBacklog } from "./catch-up.js";
 import { DetailPage, getIfKnown, listCard, messageLink, messageParts } from "./detail.js";
 import { h } from "./dom.js";
 import { counted, number, span, toSecond } from "./format.js";
-import { actionButton, needsNotes } from "./guard.js";
+import { actionButton, needsNote } from "./guard.js";
 import { card, clientLink, muted, pill, waitingCount } from "./parts.js";
 import { groupState } from "./readers.js";
 
@@ -22,7 +22,7 @@ function skipOutcome({ text, client, disconnected }) {
 
 export class GroupPage extends DetailPage {
   constructor(page, group) {
-    super(page, group, ["Groups", "#/clients?tab=groups"], needsNotes("Skip and Disconnect need", "Skip needs"));
+    super(page, group, ["Groups", "#/clients?tab=groups"], needsNote("Skip and Disconnect need"));
     this.catchUp = new CatchUpTimes();
   }
 

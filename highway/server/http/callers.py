@@ -20,7 +20,7 @@ class Caller(NamedTuple):
 
 
 SOCKET = Caller("(socket)", "admin")
-LOCAL = Caller("(local)", "admin")  # over TCP, while no token is configured
+LOCAL = Caller("(local)", "admin")  # over TCP, while the broker has no token, logins or rules
 
 # Request key, which is unset if the request lacks a valid token. Versions of aiohttp that have RequestKey warn about
 # string keys, which would fail the request in a program that turns warnings into errors.

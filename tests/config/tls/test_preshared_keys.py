@@ -7,7 +7,6 @@ from highway.config.changes.plan import exposed_listeners, in_force, make_plan
 from highway.config.files.yaml_output import to_yaml
 from highway.config.tls.preshared_keys import KeyFileError, read_key_file
 from highway.errors import ConfigError
-from highway.server.http.authorisation import _restricts_clients
 from tests.harness.preshared_keys import KEYS, lacks_psk, needs_psk, write_keys
 
 KEY = KEYS["d1"]
@@ -116,7 +115,7 @@ def test_a_listener_with_keys_counts_as_checking_its_clients(load, text):
     settings = load(text)
     assert settings.warnings == ()
     assert _access_summary(settings).startswith("only clients with a pre-shared key may connect")
-    assert _restricts_clients(settings)
+    assert settings.restricts_clients
 
 
 @needs_psk

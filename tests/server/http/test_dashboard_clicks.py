@@ -9,6 +9,7 @@ from playwright.sync_api import expect
 from tests.harness.broker_process import BrokerProcess, free_port, wait_until
 from tests.harness.http import ask
 from tests.harness.publisher import publish_all
+from tests.harness.staff import http_with_staff, token_of
 from tests.server.http.sites import site, troubled_day
 
 AIMED, OTHER = "700001", "700002"  # names that also serve as offsets
@@ -68,8 +69,15 @@ ACTIONS = [
 @pytest.fixture(scope="module")
 def broker(tmp_path_factory, http_port):
     directory = tmp_path_factory.mktemp("clicks")
-    with site(directory, {"port": http_port}, is_troubled=True) as process, troubled_day(process):
+    with site(directory, http_with_staff(directory, http_port), is_troubled=True) as process, troubled_day(process):
         yield process
+
+
+@pytest.fixture
+def visit(show, broker):
+    """Like `show`, but logged in at `broker`."""
+    show("livez").evaluate("token => sessionStorage.setItem('highway-token', token)", token_of("token"))
+    return show
 
 
 @pytest.fixture
@@ -111,9 +119,9 @@ def serve_two_rows(tab, action, answer, later=(OTHER, AIMED)):
 
 @pytest.mark.usefixtures("agreeing")
 @pytest.mark.parametrize("action", ACTIONS, ids=lambda action: f"{action.label} at {action.address}")
-def test_neither_a_double_click_nor_a_reordering_hits_another_row(action, broker, tab, show):
+def test_neither_a_double_click_nor_a_reordering_hits_another_row(action, broker, tab, visit):
     changes = serve_two_rows(tab, action, ask(broker, action.route))
-    page = show(f"#/{action.address}")
+    page = visit(f"#/{action.address}")
     buttons = page.get_by_role("button", name=action.label, exact=True)
     aimed, other = (buttons.and_(page.locator(f"[aria-description*='{name}']")) for name in (AIMED, OTHER))
     aimed.hover()
@@ -135,9 +143,9 @@ def test_neither_a_double_click_nor_a_reordering_hits_another_row(action, broker
 
 @pytest.mark.usefixtures("agreeing")
 @pytest.mark.parametrize("action", ACTIONS, ids=lambda action: f"{action.label} at {action.address}")
-def test_a_click_that_removes_a_row_leaves_the_next_button_in_place(action, broker, tab, show):
+def test_a_click_that_removes_a_row_leaves_the_next_button_in_place(action, broker, tab, visit):
     changes = serve_two_rows(tab, action, ask(broker, action.route), later=[OTHER])
-    page = show(f"#/{action.address}", width=390)
+    page = visit(f"#/{action.address}", width=390)
     buttons = page.get_by_role("button", name=action.label, exact=True)
     aimed, other = (buttons.and_(page.locator(f"[aria-description*='{name}']")) for name in (AIMED, OTHER))
     other.hover()
@@ -155,10 +163,10 @@ def test_a_click_that_removes_a_row_leaves_the_next_button_in_place(action, brok
 
 
 @pytest.mark.usefixtures("agreeing")
-def test_neither_a_double_click_nor_a_new_publisher_makes_a_sensors_page_ban_another_device(broker, tab, show):
+def test_neither_a_double_click_nor_a_new_publisher_makes_a_sensors_page_ban_another_device(broker, tab, visit):
     action = Action("Ban", "log/cold/cold%2Ffish", "devices", "devices")
     changes = serve_two_rows(tab, action, ask(broker, "devices?topic=cold/fish"))
-    page = show(f"#/{action.address}")
+    page = visit(f"#/{action.address}")
     ban = page.get_by_role("button", name="Ban", exact=True)
     ban.hover()
     ban.evaluate(CLICK_WHEN_DISPLACED)
@@ -173,10 +181,10 @@ def test_neither_a_double_click_nor_a_new_publisher_makes_a_sensors_page_ban_ano
 
 @pytest.mark.usefixtures("agreeing")
 @pytest.mark.parametrize("address", ["alarms", "sensors", "clients", "clients?tab=refusals", "forwarding?sort=backlog"])
-def test_a_click_keeps_the_widths_of_the_columns(address, broker, tab, show):
+def test_a_click_keeps_the_widths_of_the_columns(address, broker, tab, visit):
     action = next(action for action in ACTIONS if action.address == address)
     serve_two_rows(tab, action, ask(broker, action.route), later=[OTHER])
-    buttons = show(f"#/{address}").get_by_role("button", name=action.label, exact=True)
+    buttons = visit(f"#/{address}").get_by_role("button", name=action.label, exact=True)
     aimed = buttons.and_(tab.locator(f"[aria-description*='{AIMED}']"))
     aimed.hover()
     before, after = aimed.evaluate(COLUMNS_AROUND_CLICK)

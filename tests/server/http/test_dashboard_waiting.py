@@ -7,6 +7,7 @@ from tests.harness.access import SiteBroker
 from tests.harness.broker_process import wait_until
 from tests.harness.http import ask
 from tests.harness.publisher import publish_all
+from tests.harness.staff import http_with_staff, token_of
 
 TOPICS = [
     {"topic": "mail/#", "log": "mail", "expires_after": "1d", "mailbox": "mail/%c/#"},
@@ -20,8 +21,16 @@ MARKUP = "<img src=x onerror=window.hacked=1>"
 @pytest.fixture(scope="module")
 def broker(tmp_path_factory, http_port):
     listeners = {"local": {}, **{name: {"topic_prefix": f"t/{name}/"} for name in ("acme", "bolt")}}
-    with SiteBroker(tmp_path_factory.mktemp("waiting"), listeners, topics=TOPICS, http={"port": http_port}) as process:
+    directory = tmp_path_factory.mktemp("waiting")
+    with SiteBroker(directory, listeners, topics=TOPICS, http=http_with_staff(directory, http_port)) as process:
         yield process
+
+
+@pytest.fixture
+def show(show, broker):
+    """Open pages with the token."""
+    show("livez").evaluate("token => sessionStorage.setItem('highway-token', token)", token_of("token"))
+    return show
 
 
 def sleep(broker, name, *filters, clean=False, listener="local"):

@@ -7,7 +7,6 @@ import pytest
 from highway.cli.console.exits import Exit
 from highway.server.http.routes.user_sessions import MAX_LISTED
 from tests.harness.access import SiteBroker, add_users
-from tests.harness.broker_process import free_port
 from tests.harness.commands import highway
 from tests.harness.http import ask, request
 from tests.harness.stored_state import copy_session
@@ -70,14 +69,6 @@ def test_an_unclear_request_drops_nothing(site):
     assert drop(site, "acme", "other", "--apply").code == site.run("sessions", "drop", "--apply").code == Exit.USAGE
     assert request(site.data / "admin.sock", "/api/v1/user-sessions", method="DELETE").status == 400
     assert len(clients_at(site)) == 5
-
-
-def test_a_drop_over_tcp_needs_a_token(site):
-    port = free_port()
-    site.edit(http={"port": port})
-    site.restart()
-    answers = [request(port, "/api/v1/user-sessions?user=*", method=method) for method in ("GET", "DELETE")]
-    assert [answer.status for answer in answers] == [200, 403]
 
 
 @pytest.mark.slow

@@ -4,7 +4,6 @@ from aiohttp import web
 
 from highway.server.http import models
 from highway.server.http.api import Api
-from highway.server.http.authorisation import LACKS
 from highway.server.http.callers import CALLER
 from highway.server.http.openapi import json_of, operation
 
@@ -12,8 +11,8 @@ from highway.server.http.openapi import json_of, operation
 @operation("get", "/api/v1/rights", json_of("Rights"))
 async def rights(_api: Api, request: web.Request) -> web.Response:
     """Return what the caller lacks to make changes, and a named token's name and role."""
-    answer: models.Rights = {"lacks": request.get(LACKS)}
     caller = request[CALLER]
+    answer: models.Rights = {"lacks": None if caller.role == "admin" else "full token"}
     if caller.is_named:
         answer["name"] = caller.name
         answer["role"] = caller.role
