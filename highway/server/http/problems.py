@@ -82,6 +82,11 @@ async def answer_problems(request: web.Request, handler: Handler) -> web.StreamR
         problem = Problem(400, "bad request", str(error))
     except HighwayError as error:
         problem = Problem(404, "not found", str(error))
+    except ConnectionError as error:
+        if request.transport is not None:
+            raise  # another connection has failed
+        error.__traceback__ = None  # breaks a cycle: the request's body keeps the error
+        problem = Problem(400, "bad request", "the connection ended before the request was answered")
     except web.HTTPError as error:
         error.__traceback__ = None  # breaks a cycle: the request keeps a 404, whose frames refer to the request
         headers = {name: value for name, value in error.headers.items() if name == "Allow"}
