@@ -53,7 +53,7 @@ class ConnectPacket:
     clean_start: bool = True
     keep_alive: int = 0
     username: str | None = None
-    password: bytes | None = None
+    password: bytes | None = field(default=None, repr=False)
     will: Will | None = None
     properties: Properties = field(default_factory=Properties)
     is_bridge: bool = False

@@ -124,7 +124,7 @@ def test_a_node_whose_file_lacks_the_name_ends_the_group_neither_at_its_start_no
     publish(node, range(3))
     nodes.stop(node, "stop")
     (older,) = nodes.add(named_groups={})
-    assert f"the cluster keeps the named group {GROUP}" in caplog.text
+    assert older.broker.group_names.foreign == [GROUP.encode()]
     configure(older, named_groups={b"$share/others/mail/#": None})
     configure(older, named_groups={})
     leave(worker(older, "pod-1"))

@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.harness.access import SiteBroker, add_users, ask_users, return_code
+from tests.harness.broker_process import wait_until
 from tests.harness.commands import highway
 
 
@@ -68,3 +69,18 @@ def test_a_migration_moves_the_users(settings, tmp_path):
     assert highway("migrate", "--from", single.config, "--to", node.config).code == 0
     with node:
         assert [return_code(node.dial(), **one) for one in (old, new)] == [4, 0]
+
+
+def test_an_ended_secret_and_a_removal_reach_the_other_node(settings, tmp_path):
+    with SiteBroker(tmp_path / "one", **settings) as one, SiteBroker(tmp_path / "two", **settings) as two:
+        old = login(ask_users(one, "POST users", name="a").json())
+        with two.client("app", clean=False, **old) as app:
+            app.subscribe(("inbox", 1))
+            new = login(ask_users(one, "POST users/rotate", name="a").json())
+            assert return_code(one.dial(), **new) == 0
+            app.expect_closed()
+        with two.client("sender") as sender:
+            sender.publish("inbox", b"1", qos=1)
+        wait_until(lambda: ask_users(two, "GET sessions/app").json()["lag"] == 1)
+        assert ask_users(one, "DELETE users", name="a").json()["dropped"] == 1
+        assert ask_users(two, "GET sessions/app").status == 404

@@ -99,16 +99,19 @@ def test_a_failed_reload_changes_nothing(tmp_path: Path, fault: Callable[[Guarde
         assert client.message().payload == b"still"
 
 
-def test_new_passwords_and_rules_apply_at_once_without_disconnecting_clients(tmp_path: Path) -> None:
+def test_new_passwords_and_rules_apply_at_once_and_only_a_replaced_password_disconnects(tmp_path: Path) -> None:
     with Guarded(tmp_path) as broker, broker.client("in", **ALICE) as client:
         change_password_file(broker.passwords, "bob", hash_password(b"builder"))
-        change_password_file(broker.passwords, "alice", hash_password(b"another"))
+        change_password_file(broker.passwords, "alice", hash_password(ALICE["password"]))
         broker.edit(acl=[{"allow": "publish", "topic": "%u/#"}])
         assert broker.reload()[0] == 0
         assert broker.answer(username="bob", password=b"builder") == 0
+        assert client.subscribe(("alice/a", 1)) == [0x80]
+        change_password_file(broker.passwords, "alice", hash_password(b"another"))
+        assert broker.reload()[0] == 0
+        client.expect_closed()
         assert broker.answer(**ALICE) == 4
         assert broker.answer(username="alice", password=b"another") == 0
-        assert client.subscribe(("alice/a", 1)) == [0x80]
 
 
 def test_only_clients_of_a_removed_user_are_disconnected(tmp_path: Path) -> None:
@@ -123,7 +126,7 @@ def test_only_clients_of_a_removed_user_are_disconnected(tmp_path: Path) -> None
         with old, new, broker.client("in", **ALICE) as client:
             client.subscribe(("#", 1))
             change_password_file(broker.passwords, "bob", None)
-            change_password_file(broker.passwords, "alice", hash_password(b"another"))
+            change_password_file(broker.passwords, "alice", hash_password(ALICE["password"]))
             assert broker.reload()[0] == 0
             old.expect_closed()
             new.expect_disconnect(0x87)

@@ -1,13 +1,17 @@
 """Users that were created through the API. Like bans, they are part of the stored state.
 
     Y/<user>    when the user was created and last rotated, and the hashes of its secrets, oldest first (JSON).
-                With claims, also `claims` (see `stored_claims`) and `reduced_ms`, whose times are commit times
+                With claims, also `claims` (see `stored_claims`) and `reduced_ms`, whose times are commit times.
+                `was_hidden` locks the secrets of a user whose name the password file has had
     y/<user>    the hash of the newest secret that it has logged in with after a rotation
 
 A rotation adds a secret. An older secret becomes invalid when a newer one is used, or at its deadline. So a device that
 has slept through several rotations can log in with whichever secret has reached it.
 
-Only operators write Y/, and only logins give y/ a value. The keys are separate because the last write of a key wins in
+A name may have been put into the password file because its stored secret has leaked. So that secret stays locked when
+the name leaves the file. A rotation unlocks the user, and keeps the older secrets only if it has a deadline for them.
+
+Only operators and their password files write Y/, and only logins give y/ a value. The keys are separate because the last write of a key wins in
 a cluster. With a single key, a login at one node could undo a removal or a rotation at another node.
 
 The claims share the key Y/, so that a release without claims keeps them at a rotation, and removes them with the user.
@@ -18,7 +22,7 @@ A secret is random and too long to guess, so its hash needs no salt and no round
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
@@ -30,10 +34,16 @@ from highway.errors import StorageError
 from highway.foundations.stored_keys import STORED_USER, USED_SECRET
 from highway.storage import Durability, Engine
 
+from .authentication import KeptPassword
 from .stored_claims import ALWAYS, StoredClaims
 from .urgent_state import UrgentState
 
 MAX_SECRETS = 8  # limit per user, because a program may keep rotating the secret of a device that never returns
+
+_LOCKED = "was_hidden"
+# Parts of a record, to look for without parsing it. The claims can't have them, because JSON escapes quotes in texts.
+_IS_LOCKED = b'"was_hidden":true'
+_LAST_SECRET = b'["%b",null]]'
 
 _Secret: TypeAlias = tuple[str, int | None]  # (hash, expiry in Unix ms or None)
 
@@ -59,7 +69,12 @@ class StoredUsers:
         self._clock = clock
         self._users = UrgentState(storage, STORED_USER)
         self._used = UrgentState(storage, USED_SECRET)
+        self._on_change: Callable[[Iterable[str]], None] = lambda _: None
         self._unsynced: set[str] = set()  # hashes of the secrets whose first use is recorded but not yet synced
+
+    def watch_secrets(self, callback: Callable[[Iterable[str]], None]) -> None:
+        """Call `callback` with the users whose secrets this node may have ended."""
+        self._on_change = callback
 
     def __contains__(self, name: str) -> bool:
         return self._users.get(name) is not None
@@ -118,7 +133,10 @@ class StoredUsers:
         if value is None:
             return False
         # No constant-time comparison is needed: timing could reveal only the hash, not the secret.
-        digest, secrets = _hash(password), from_json(value)["secrets"]
+        digest, row = _hash(password), from_json(value)
+        if _LOCKED in row:
+            return False
+        secrets = row["secrets"]
         # A shortcut for most logins: the newest secret is the only one, or was used before.
         is_newest = digest == secrets[-1][0]
         if is_newest and (self._used.get(name) == digest.encode() or len(secrets) == 1) and not self._unsynced:
@@ -128,11 +146,39 @@ class StoredUsers:
             return False
         return True if digest == secrets[0][0] and digest not in self._unsynced else None
 
+    def record_if_newest(self, name: str, secret: bytes) -> bytes | None:
+        """Return a user's record if `secret` is its newest one, which only a change of that record can end."""
+        value = self._users.get(name)
+        return value if value is not None and _LAST_SECRET % _hash(secret).encode() in value else None
+
+    def deadline_of(self, name: str, secret: bytes) -> int | None:
+        """Return the Unix time at which an old secret expires, or None."""
+        value = self._users.get(name)
+        deadline_ms: int | None = None if value is None else dict(from_json(value)["secrets"]).get(_hash(secret))
+        return deadline_ms
+
+    def keeps_connection(self, name: str, kept: KeptPassword) -> bool:
+        """Return whether a connection that has logged in with a secret may stay.
+
+        With a deadline, it outlasts the first use of a newer secret, so that programs with one user can switch in turn.
+        """
+        if kept.fits is not None and kept.fits == self._users.get(name):
+            return True
+        kept.note_check(None, is_correct=True)
+        if self.is_correct(name, kept.password) is not False:
+            return True
+        return not self.is_locked(name) and (self.deadline_of(name, kept.password) or 0) > self._clock.now_ms()
+
+    def is_locked(self, name: str) -> bool:
+        """Return whether a user's secrets are locked, because a password file has had its name."""
+        return is_locked_in(self._users.get(name) or b"")
+
     def note_use(self, name: str, secret: bytes, done: Callable[[StorageError | None], None]) -> None:
         """Invalidate the user's secrets that are older than `secret`, and call `done` when that is durable."""
         digest = _hash(secret)
         if self.is_correct(name, secret) is None:  # a still newer secret may have been used since the caller's check
             self._used.put({name: digest.encode()})
+            self._on_change([name])
         self._unsynced.add(digest)
         self._storage.after(Durability.SAFE, partial(self._synced, digest, done))
 
@@ -182,17 +228,30 @@ class StoredUsers:
                 row["rotated_ms"] = now_ms
                 if self._used.get(name) == digest.encode():
                     used_before.append(name)
+            if row.pop(_LOCKED, False) and until_ms is None:
+                others = []
             older = [(other, _earlier(end_ms, until_ms)) for other, end_ms in others]
             rows[name] = to_json(row | {"secrets": [*older, (digest, None)]})
         self._users.put(rows)
         # Forget the earlier use of a reissued secret, which would invalidate the device's current secret.
         if used_before:
             self._used.put(dict.fromkeys(used_before))
+        self._on_change(secrets)
+
+    def lock(self, names: Sequence[str]) -> None:
+        """Lock the secrets of existing users, because the password file has their names."""
+        rows = {name: to_json(row | {_LOCKED: True}) for name in names if (row := self._row(name)) is not None}
+        self._users.put(rows)
 
     def remove(self, names: Sequence[str]) -> None:
         """Remove users. The caller closes their connections."""
         self._users.put(dict.fromkeys(names))
         self._used.put({name: None for name in names if self._used.get(name) is not None})
+
+
+def is_locked_in(record: bytes) -> bool:
+    """Return whether a user's stored record is locked."""
+    return _IS_LOCKED in record
 
 
 def claims_in(record: bytes) -> StoredClaims:

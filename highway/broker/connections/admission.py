@@ -42,6 +42,7 @@ from .claim_changes import ClaimChanges
 from .client import Client
 from .connected_clients import ConnectedClients
 from .login_order import LoginOrder
+from .old_secrets import OldSecrets
 from .prefixed_logins import end_if_other_prefix
 from .reconnect_rate import ReconnectRate
 
@@ -86,6 +87,8 @@ class Admission:
         self.authenticator = authenticator
         self.bans = Bans(core.storage)
         self.claim_changes = ClaimChanges(core, sessions, self._apply_claims)
+        self.old_secrets = OldSecrets(core, clients, self.check_login)
+        core.stored_users.watch_secrets(self.old_secrets.note_changed)
         self.rates = ClientRates(core)
         self.order = LoginOrder()
         self.reconnects = ReconnectRate(core)
@@ -259,10 +262,29 @@ class Admission:
             if not self.authenticator.still_accepts(client.identity):
                 _end_login(client)
 
+    def check_login(self, client: Client) -> None:
+        """Disconnect a connected client that could not log in again in the same way; its session stays."""
+        if client.recipient is not None and not self.authenticator.still_accepts(client.identity):
+            _end_login(client)
+
     async def disconnect_removed(self, users: Container[str]) -> None:
-        """Disconnect the clients of stored users that were removed; their sessions stay."""
+        """Disconnect the clients of stored users that were removed, and end the sessions that they still have."""
         clients = [one for one in self._clients.values() if one.identity.owner in users and one.identity.is_stored]
-        await self._core.for_each(clients, _end_login)
+        await self._core.for_each(clients, self.check_login)
+        await self._core.peers.wait_for_sessions()
+        await self._core.for_each([one for one in self._sessions.values() if one.owner in users], self._end_if_removed)
+
+    def _end_if_removed(self, session: Session) -> None:
+        """End a removed user's session, unless it belongs to a namesake with a certificate or in a password file."""
+        if session.by_password and not self.authenticator.may_know(session.owner or "", by_password=True):
+            self.end_with_user(session)
+
+    def end_with_user(self, session: Session) -> None:
+        """End a session and its connection, because its user is removed."""
+        if self._sessions.get(session.client_id) is session and (client := self._clients.get(session.client_id)):
+            _end_login(client)
+        if self._sessions.get(session.client_id) is session:  # a clean session has ended with its connection
+            self._core.store(self._sessions.end_session(session, "its user was removed"))
 
     def disconnect_banned(self) -> int:
         """Disconnect the clients that a ban applies to, and return their number; their sessions stay."""

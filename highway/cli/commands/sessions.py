@@ -202,15 +202,18 @@ def _position(item: dict[str, Any]) -> dict[str, str]:
 @sessions.command()
 @click.argument("client")
 @click.option("--to", "to", type=POSITION, required=True, help="New position.")
+@click.option(
+    "--skip", is_flag=True, help="Skip the waiting messages before that position. `--to latest` implies this."
+)
 @broker_options
 @json_option
-def reset(client: str, to: str, data_dir: Path) -> None:
+def reset(client: str, to: str, data_dir: Path, *, skip: bool) -> None:
     """Move the subscriptions of CLIENT to another position. Shared subscriptions and replays are not moved.
 
     The broker still resends unacknowledged messages. The exit code is 3 if the offset doesn't exist, or is ambiguous
-    because the session reads several logs.
+    because the session reads several logs. It is 6 if waiting messages would be skipped without --skip.
     """
-    found = ask(data_dir, "POST", f"sessions/{in_path(client)}/reset", to=to)
+    found = ask(data_dir, "POST", f"sessions/{in_path(client)}/reset", to=to, skip="true" if skip else None)
     print_object(found, [f"{log}: continues at {offset}" for log, offset in found["positions"].items()])
 
 

@@ -130,6 +130,9 @@ def remove_stored(data_dir: Path, names: Sequence[str]) -> None:
     """Remove users. Raises CommandError, after removing the others, if one doesn't exist."""
     answers = [ask(data_dir, "DELETE", "users", body=part) for part in _parts(names)]
     say(f"{counted(sum(answer['removed'] for answer in answers), 'stored user')} removed", err=True)
+    if dropped := sum(answer["dropped"] for answer in answers):
+        bound = "up to " if any(answer["dropped_is_upper_bound"] for answer in answers) else ""
+        say(f"their sessions have ended, which dropped {bound}{counted(dropped, 'waiting message')}", err=True)
     if in_files := [name for answer in answers for name in answer["in_password_file"]]:
         say(f"warning: a password file still lets these log in: {listed(in_files)}", err=True)
     if unknown := [name for answer in answers for name in answer["unknown"]]:
@@ -186,6 +189,8 @@ def _row(user: Row) -> dict[str, str]:
     state = "current"
     if user["in_password_file"]:
         state = "a password file has this name"
+    elif user.get("locked"):
+        state = "locked, because a password file has had this name"
     elif user["rotating"]:
         end = "" if user["old_until_ms"] is None else f"; the old one is valid until {_time(user['old_until_ms'])}"
         state = f"new one of {_time(user['rotated_ms'])} not used yet{end}"

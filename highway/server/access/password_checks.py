@@ -127,7 +127,8 @@ class PasswordChecker:
         """
         self._key, self._correct = earlier._key, earlier._correct  # noqa: SLF001  the same class
 
-    def _stored(self, user: str, listener: str) -> str | None:
+    def hash_of(self, user: str, listener: str) -> str | None:
+        """Return the hash in the listener's password file; None for an unknown user."""
         file = self._of_listeners.get(listener, self._passwords)
         return None if file is None else file.hashes.get(user)
 
@@ -151,7 +152,7 @@ class PasswordChecker:
 
         For an unknown user, a decoy hash is checked, so that the timing doesn't reveal which users exist.
         """
-        check = _Check(login, user, self._stored(user, login.listener), self._loop.create_future())
+        check = _Check(login, user, self.hash_of(user, login.listener), self._loop.create_future())
         if check.stored is not None and len(login.password or b"") <= _MAX_KEPT_PASSWORD_BYTES:
             self._unchecked[user, check.stored] = Login("", user, login.password, listener=login.listener)
         self._waiting.setdefault(login.peer.rpartition(":")[0], _Queue()).add(check)

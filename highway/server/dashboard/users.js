@@ -29,8 +29,9 @@ function claimLine([claim, values], isFound) {
   return h("div", { class: "claim" }, muted(claim), shown, more);
 }
 
-function secretOf({ in_password_file: isInFile, rotating, rotated_ms: rotatedMs }) {
+function secretOf({ in_password_file: isInFile, locked, rotating, rotated_ms: rotatedMs }) {
   if (isInFile) return pill("hidden by the password file", "warn");
+  if (locked) return pill("locked", "warn");
   if (rotating) return pill("new secret not used yet", "warn");
   return rotatedMs ? ["rotated ", timeAgo(rotatedMs)] : muted("current");
 }

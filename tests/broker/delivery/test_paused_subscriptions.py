@@ -446,7 +446,7 @@ def test_a_paused_subscription_continues_where_an_operator_moved_it(harness: Bro
     change(harness, WRONG)
     publish(harness, 1, 2, 3)
     done: list[Any] = []
-    reset_session(harness.broker, "s", "2", done.append)
+    reset_session(harness.broker, "s", "2", done.append, may_skip=True)
     harness.settle()
     assert done == [{"all": 2}]
     assert received(peer) == []

@@ -79,7 +79,7 @@ def test_a_session_that_is_moved_back_still_gets_its_kept_commands(harness, star
     flood(harness)
     command(harness, b"3")
     results = []
-    administration.reset_session(harness.broker, "door", start, results.append)
+    administration.reset_session(harness.broker, "door", start, results.append, may_skip=True)
     harness.settle()
     assert list(results[0]) == ["other"]
     assert b"".join(wake(harness)[0]) == expected
@@ -94,7 +94,7 @@ def test_a_move_to_a_time_uses_the_corrected_dates_of_kept_commands(harness, ste
     flood(harness)
     harness.clock.step(step_s)
     command(harness, b"3")
-    administration.reset_session(harness.broker, "door", "30m", lambda _: None)
+    administration.reset_session(harness.broker, "door", "30m", lambda _: None, may_skip=True)
     harness.settle()
     assert wake(harness)[0] == [b"2", b"3"]
 

@@ -34,7 +34,7 @@ def publish(harness, topic, first, count):
 
 def reset(harness, client_id, to):
     answers = []
-    administration.reset_session(harness.broker, client_id, to, answers.append)
+    administration.reset_session(harness.broker, client_id, to, answers.append, may_skip=True)
     harness.settle()
     (answer,) = answers
     return answer

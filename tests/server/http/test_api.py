@@ -271,6 +271,10 @@ def test_a_session_can_be_shown_moved_and_deleted(broker: BrokerProcess, get: Ca
         }
     ]
     assert get(f"{path}/reset?to=3", method="POST").status == 400
+    refused = get(f"{path}/reset?to=2", method="POST")
+    assert (refused.status, get(path).json()["lag"]) == (409, 1)
+    assert "would skip up to 1 message (to keep them, seek to 1 or earlier" in refused.json()["detail"]
+    assert get(f"{path}/reset?to=2&skip=true", method="POST").json()["positions"] == {"small": 2}
     assert get(path, method="DELETE").status == 204
     assert get(path).status == 404
     with broker.client(client_id, clean=False) as client:

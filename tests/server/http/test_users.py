@@ -170,37 +170,38 @@ def test_of_two_requests_for_the_same_names_one_is_refused(site):
 
 
 @pytest.mark.slow
-def test_a_file_that_gets_the_name_of_a_stored_user_decides_from_then_on(tmp_path):
+def test_a_reload_refuses_a_file_that_gets_the_name_of_a_stored_user(tmp_path):
     add_users(tmp_path / "passwd", "office")
     with SiteBroker(tmp_path, auth=AUTH) as broker:
-        stored, hiding = login(ask_users(broker, "POST users", name="a")), "passwd hides 1 stored user, such as 'a'"
-        with broker.client("one", **stored) as device:
-            of_file = add_users(tmp_path / "passwd", "a")["a"]
-            assert hiding not in broker.run("status").out.decode()
-            assert hiding in broker.run("config", "diff").err
-            assert hiding in broker.run("reload").err
-            device.expect_closed()
-        broker.wait_for_line(hiding)
-        assert hiding in broker.run("status").out.decode()
-        assert hiding in broker.restart().run("status").out.decode()
+        stored = login(ask_users(broker, "POST users", name="a"))
+        of_file = add_users(tmp_path / "passwd", "a")["a"]
+        assert "highway reload refuses" in broker.run("config", "diff").err
+        refused = broker.run("reload")
+        assert (refused.code, "the name of a stored user: a" in refused.err) == (6, True)
+        assert codes(broker, stored, of_file) == [0, 4]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("how", "old_until"), [("reload", None), ("restart", None), ("restart", "1h")])
+def test_a_secret_that_a_file_has_hidden_stays_locked_until_a_rotation(tmp_path, how, old_until):
+    add_users(tmp_path / "passwd", "office")
+    with SiteBroker(tmp_path, auth=AUTH) as broker:
+        stored = login(ask_users(broker, "POST users", name="a"))
+        of_file = add_users(tmp_path / "passwd", "a")["a"]
+        assert "passwd hides 1 stored user, such as 'a'" in broker.restart().run("status").out.decode()
         assert codes(broker, stored, of_file) == [4, 0]
         assert listed(broker, "a")["in_password_file"]
-        with broker.client("one", **of_file) as device:
-            change_users(tmp_path / "passwd", {"a": None})
-            broker.reload()
-            device.expect_closed()
-        assert codes(broker, stored) == [0]
-        assert hiding not in broker.run("status").out.decode()
-        of_file = add_users(tmp_path / "passwd", "a")["a"]
-        broker.reload()
-        with broker.client("one", **of_file) as device:
-            assert "a password file still lets these log in: a" in broker.run("users", "rm", "a", "--stored").err
-            device.ping()
-        assert listed(broker, "a") is None
-        assert hiding not in broker.run("status").out.decode()
-        ask_users(broker, "POST users", name="b")
-        broker.reload(auth={"anonymous": True})
-        assert "has no password_file, which locks out 1 stored user, such as 'b'" in broker.run("status").out.decode()
+        change_users(tmp_path / "passwd", {"a": None})
+        getattr(broker, how)()
+        assert codes(broker, stored, of_file) == [4, 4]
+        assert listed(broker, "a")["locked"]
+        assert "are locked" in broker.run("status").out.decode()
+
+        deadline = {} if old_until is None else {"old_until": old_until}
+        new = login(ask_users(broker, "POST users/rotate", name="a", **deadline))
+        assert codes(broker, stored) == [4 if old_until is None else 0]
+        assert codes(broker, new) == [0]
+        assert "are locked" not in broker.run("status").out.decode()
 
 
 def test_changes_need_a_password_file_and_the_token(tmp_path):

@@ -11,6 +11,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 from highway.config.schema import HttpSection
+from highway.server.access.removed_users import END_SESSIONS, end_own_sessions
 from highway.server.health.findings import Health
 from highway.server.http.server import HttpServer
 from highway.server.reloader import Reloader
@@ -34,6 +35,7 @@ class NodeHttpServer(HttpServer):
         report: Callable[[str], None],
     ) -> None:
         self._cluster = cluster
+        cluster.handlers[END_SESSIONS] = partial(end_own_sessions, reloader.broker)
         super().__init__(reloader, health, loop, report)
 
     def _new_sampler(self) -> NodeSampler:
