@@ -9,6 +9,7 @@ from itertools import product
 import pytest
 
 from highway.broker.access.authorisation import AclRule, Permission, RuleIndex
+from highway.config.sources import Source
 from highway.errors import ConfigError
 from highway.importing.mosquitto import installation
 from highway.importing.mosquitto.dynamic_security import read_dynamic_security
@@ -60,6 +61,18 @@ def rules_of(*roles, name="anna", defaults=(RECEIVE,), **keys):
     found = RoleRules(read_dynamic_security(json.dumps(content)), notes.append, with_anonymous=False)
     texts = [f"{rule.get('allow') or 'no ' + rule['deny']} {rule['topic']}" for rule in found.rules]
     return texts, " ".join(notes), found.needs_wide_subscriptions
+
+
+def test_a_denial_that_looks_like_a_typing_mistake_is_imported(tmp_path):
+    topics = {"lamps/*/off": False, "lamps/key": False, "lamps/#": True}
+    acls = [
+        {"acltype": "publishClientSend", "topic": topic, "allow": allow, "priority": -number}
+        for number, (topic, allow) in enumerate(topics.items())
+    ]
+    content = {"roles": [{"rolename": "lamps", "acls": acls}], "clients": [user("anna", "lamps")]}
+    rules = RoleRules(read_dynamic_security(json.dumps(content)), print, with_anonymous=False).rules
+    loaded = Source(values={"auth": {"anonymous": True, "acl": rules}}, environ={}).load().file.auth.acl
+    assert {rule.topic: rule.as_written for rule in loaded if rule.deny} == {"lamps/*/off": True, "lamps/key": None}
 
 
 def test_users_log_in_as_before_and_have_the_permissions_of_their_roles_and_groups(tmp_path):

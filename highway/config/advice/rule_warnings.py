@@ -10,8 +10,9 @@ from itertools import product
 from typing import TypeAlias
 
 from highway.broker.access.authorisation import CLIENT_ID, USERNAME, AclRule, Permission, User, UserPrefix
-from highway.broker.access.claims import PLACEHOLDER
+from highway.broker.access.claims import PLACEHOLDER, is_fit
 from highway.broker.topic_tables import TopicMap
+from highway.config.advice.findings import Finding
 from highway.config.advice.optional_topics import OptionalTopics
 from highway.mqtt.topics import levels_cover, split_levels
 
@@ -20,20 +21,24 @@ _Clients: TypeAlias = tuple[object, ...]
 _Claims: TypeAlias = frozenset[tuple[str, str]]  # the (name, value) of each claim that a rule requires
 
 
-def rule_warnings(
+def rule_findings(
     rules: Sequence[AclRule], listeners: Collection[str], stored: Sequence[OptionalTopics] = ()
-) -> Iterator[tuple[int, str]]:
-    """Yield (index of a rule, warning). `stored` are the optional topics that are turned on."""
+) -> Iterator[tuple[int, Finding]]:
+    """Yield (index of a rule, finding). `stored` are the optional topics that are turned on."""
     table = _RuleTable(rules)
     for number, rule in enumerate(rules):
         if rule.listener is not None and rule.listener not in listeners:
-            yield number, f"never matches: there is no listener {rule.listener!r}, only {', '.join(listeners)}"
+            what = f"never matches: there is no listener {rule.listener!r}, only {', '.join(listeners)}"
+            yield number, Finding(f"{what}; correct the name, or remove the rule", is_void=True)
         elif rule.anonymous and (rule.user or (rule.allow and USERNAME in rule.topic_filter)):
-            yield number, "never matches: anonymous clients have no user name; remove `anonymous: true`"
-        elif warning := table.hidden(number) or table.open_to_replays(number):
-            yield number, warning
+            text = "never matches: anonymous clients have no user name; remove `anonymous: true`"
+            yield number, Finding(text, is_void=True)
+        elif finding := table.hidden(number):
+            yield number, finding
+        elif warning := table.open_to_replays(number):
+            yield number, Finding(warning)
         else:
-            yield from ((number, warning) for topics in stored if (warning := table.open_to(topics, number)))
+            yield from ((number, Finding(warning)) for topics in stored if (warning := table.open_to(topics, number)))
 
 
 def widest_filter(rule: AclRule) -> bytes:
@@ -53,6 +58,11 @@ class _RuleTable:
         self._allow_replay: TopicMap[list[int]] = TopicMap()
         for number, rule in enumerate(rules):
             _add(self._by_clients[_clients_of(rule), frozenset(rule.claims)], _filter_of(rule), number)
+            if not rule.allow and USERNAME in rule.topic_filter and _clients_of(rule)[-1] is not False:
+                # Without a user name, a denial applies to all names.
+                levels = (b"+" if USERNAME in level else level for level in split_levels(_filter_of(rule)))
+                anonymous = _clients_of(replace(rule, anonymous=True))
+                _add(self._by_clients[anonymous, frozenset()], b"/".join(levels), number)
             if rule.allow and Permission.REPLAY in rule.permissions:
                 _add(self._allow_replay, widest_filter(rule), number)
 
@@ -60,8 +70,10 @@ class _RuleTable:
         """Return, for each permission, the index of the first rule that covers all clients and topics of `rule`."""
         levels = split_levels(_filter_of(rule))
         names = (rule.client, CLIENT_ID), (rule.user, USERNAME)
-        placeholders = {name.encode(): mark for name, mark in names if isinstance(name, str)}
+        placeholders = {name.encode(): mark for name, mark in names if isinstance(name, str) and is_fit(name)}
         spellings = {tuple(levels), tuple(placeholders.get(level, level) for level in levels)}
+        if rule.topic_filter == b"#":
+            spellings.add((b"+", b"#"))  # it matches the same topics
         wider_users = {rule.user, None, *(prefix for prefix in self._prefixes if _includes(prefix, rule.user))}
         wider_clients = product(wider_users, *({value, None} for value in _clients_of(rule)[1:]))
         # Other subsets of the claims are left out, because their number grows exponentially.
@@ -74,28 +86,52 @@ class _RuleTable:
                     numbers += table[wide]
         first: dict[Permission, int] = {}
         for number in sorted(numbers):
+            if rule.anonymous and _needs_login(self._rules[number]):
+                continue
             for permission in self._rules[number].permissions:
                 first.setdefault(permission, number)
         return first
 
-    def hidden(self, number: int) -> str:
-        """Return a warning if earlier rules shadow the rule at index `number`, or ""."""
+    def hidden(self, number: int) -> Finding | None:
+        """Return a finding if earlier rules shadow the rule at index `number`, for at least one permission."""
         rule = self._rules[number]
         first = self._first_covering(rule)
-        earlier = {
-            permission: self._rules[first[permission]]
-            for permission in sorted(rule.permissions)
-            if first[permission] < number
-        }
-        for permission, other in earlier.items():
-            if other.allow != rule.allow:
-                return (
-                    f"never matches for {permission.name.lower()}: the rule at {other.where} comes first and "
-                    f"{'allows' if other.allow else 'denies'} {other.topic_filter.decode()}; move this rule above it"
-                )
-        if len(earlier) == len(rule.permissions):
-            return f"never matches: the rule at {earlier[min(earlier)].where} comes first and says the same; remove it"
-        return ""
+        shadowed = [permission for permission in sorted(rule.permissions) if first.get(permission, number) < number]
+        opposed = [permission for permission in shadowed if self._rules[first[permission]].allow != rule.allow]
+        if opposed:
+            permission = min(opposed, key=first.__getitem__)  # the rule must move above the earliest one
+            other = self._rules[first[permission]]
+            text = (
+                f"never matches for {permission.name.lower()}: the rule at {other.where} comes first and "
+                f"{'allows' if other.allow else 'denies'} {other.topic_filter.decode()}; move this rule above it"
+            )
+            return Finding(text, is_void=self._is_void(rule, opposed, first))
+        if len(shadowed) == len(rule.permissions):
+            other = self._rules[first[shadowed[0]]]
+            return Finding(f"never matches: the rule at {other.where} comes first and says the same; remove it")
+        return None
+
+    def _is_void(self, rule: AclRule, opposed: list[Permission], first: dict[Permission, int]) -> bool:
+        """Return whether the earlier rules that decide the `opposed` permissions defeat the purpose of `rule`."""
+        lost = [permission for permission in opposed if not self._is_denied_anyway(rule, permission, first[permission])]
+        if len(lost) == len(rule.permissions):
+            return True
+        # `allow: publish`, and then `deny: [publish, subscribe]` for the same clients and topics, denies the rest.
+        return any(_scope_of(self._rules[first[permission]]) != _scope_of(rule) for permission in lost)
+
+    def _is_denied_anyway(self, rule: AclRule, permission: Permission, allowing: int) -> bool:
+        """Return whether a denial above the rule at index `allowing` already does what `rule` is for."""
+        first = self._first_covering(replace(rule, topic_filter=_spelled_out(rule)))
+        denials = {one: self._rules[index] for one, index in first.items() if index < allowing}
+        denials = {one: earlier for one, earlier in denials.items() if not earlier.allow}
+        if permission in denials:
+            return True
+        if permission is Permission.PUBLISH or Permission.SUBSCRIBE not in denials:
+            return False
+        # Denying `subscribe` also denies replays and fetches, with the exception that `RuleSet.deciding` describes.
+        earlier, later = denials[Permission.SUBSCRIBE], self._rules[allowing]
+        is_within = levels_cover(split_levels(_filter_of(earlier)), split_levels(_filter_of(later)))
+        return Permission.SUBSCRIBE in later.permissions or not is_within
 
     def open_to_replays(self, number: int) -> str:
         """Return a warning if clients can bypass this rule's `deny: subscribe` by requesting a replay, or ""."""
@@ -150,6 +186,24 @@ def _filter_of(rule: AclRule) -> bytes:
 def _clients_of(rule: AclRule) -> _Clients:
     anonymous = False if (rule.user or rule.claims) and rule.anonymous is None else rule.anonymous
     return rule.user, rule.client, rule.listener, anonymous
+
+
+def _spelled_out(rule: AclRule) -> bytes:
+    """Return a filter for the same topics, with the rule's own user and client id in place of `%u` and `%c`."""
+    topic_filter = rule.topic_filter
+    for name, mark in (rule.client, CLIENT_ID), (rule.user, USERNAME):
+        if isinstance(name, str) and is_fit(name):
+            topic_filter = topic_filter.replace(mark, name.encode())
+    return topic_filter
+
+
+def _scope_of(rule: AclRule) -> tuple[bytes, _Clients, _Claims]:
+    return rule.topic_filter, _clients_of(rule), frozenset(rule.claims)
+
+
+def _needs_login(rule: AclRule) -> bool:
+    """Return whether a rule's placeholders keep it from applying to anonymous clients. Those of a deny rule don't."""
+    return rule.allow and (USERNAME in rule.topic_filter or bool(rule.claim_names))
 
 
 def _share_clients(one: AclRule, other: AclRule) -> bool:

@@ -5,28 +5,34 @@ from collections.abc import Collection
 from highway.broker.access.authorisation import CLIENT_ID, USERNAME, AclRule, UserPrefix
 from highway.broker.access.claims import PLACEHOLDER, is_fit, names_in
 from highway.broker.access.stored_claims import PREFIX
+from highway.config.advice.findings import Finding
 
 
-def token_rule_warning(rule: AclRule, prefix: str, listeners: Collection[str], isolating: Collection[str]) -> str:
-    """Return a warning about a rule, or "".
+def token_rule_finding(
+    rule: AclRule, prefix: str, listeners: Collection[str], isolating: Collection[str]
+) -> Finding | None:
+    """Return what is probably wrong with a rule, or None.
 
     `listeners` accept tokens, whose user names begin with `prefix`. At the `isolating` listeners, `topic_prefix` already
     restricts each account to its own topics.
     """
     if mistake := _syntax_mistake(rule):
-        return mistake
+        return Finding(mistake, is_void=True)
     # In a deny rule, a placeholder also applies to clients without the claim.
     needs_token = bool(rule.claims or (rule.allow and rule.claim_names))
     if obstacle := _why_not_for_tokens(rule, prefix, listeners):
-        return f"never matches: it needs a token's claims, but {obstacle}" if needs_token else ""
+        text = f"never matches: it needs a token's claims, but {obstacle}"
+        # Where no client has a token, a denial is a precaution, and misses nobody.
+        meets_tokens = any(rule.listener in (None, name) for name in listeners)
+        return Finding(text, is_void=meets_tokens) if needs_token else None
     has_names = USERNAME in rule.topic_filter or CLIENT_ID in rule.topic_filter
     is_isolated = all(name in isolating for name in listeners if rule.listener in (None, name))
     if rule.allow and not (rule.user or rule.claim_names or has_names or is_isolated):
-        return (
+        return Finding(
             "applies to every account at the provider of `auth.jwt`; restrict it with `user`, `claims` or a "
             f'placeholder, or write `user: ["{prefix}*"]` if it is meant for all of them'
         )
-    return ""
+    return None
 
 
 def uses_stored_claims(rule: AclRule) -> bool:
@@ -34,21 +40,22 @@ def uses_stored_claims(rule: AclRule) -> bool:
     return any(name.startswith(PREFIX) for name in rule.claim_names)
 
 
-def stored_rule_warning(rule: AclRule) -> str:
-    """Return a warning about a rule whose claims, if it has any, can't come from a token; or ""."""
+def stored_rule_finding(rule: AclRule) -> Finding | None:
+    """Return what is probably wrong with a rule whose claims, if it has any, can't come from a token; or None."""
     if mistake := _syntax_mistake(rule):
-        return mistake
+        return Finding(mistake, is_void=True)
     if rule.claim_names and not uses_stored_claims(rule):
-        name = rule.claim_names[0]
-        return (
-            f"nobody has the claim `{name}` without `auth.jwt`; allow rules name a stored user's claim `{PREFIX}NAME`"
-        )
+        what = f"nobody has the claim `{rule.claim_names[0]}` without `auth.jwt`"
+        # In a deny rule, a placeholder also applies to clients without the claim.
+        return Finding(f"{what}; allow rules name a stored user's claim `{PREFIX}NAME`", is_void=bool(rule.claims))
     if rule.claim_names and rule.anonymous:
-        return "never matches: anonymous clients have no stored claims; remove `anonymous: true`"
+        text = "never matches: anonymous clients have no stored claims; remove `anonymous: true`"
+        return Finding(text, is_void=True)
     for name, value in rule.claims:
         if not is_fit(value):
-            return f"never matches: a value of `{name}` is an integer, or a text without / + # % or a leading $"
-    return ""
+            text = f"never matches: a value of `{name}` is an integer, or a text without / + # % or a leading $"
+            return Finding(text, is_void=True)
+    return None
 
 
 def _syntax_mistake(rule: AclRule) -> str:

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
+from highway.config.advice.likely_mistakes import looks_misspelt
 from highway.config.advice.placeholders import placeholder_mistake
 from highway.config.files.text_files import numbered_lines
 from highway.config.problems import MAX_PROBLEMS
@@ -83,8 +84,14 @@ def convert_acl(
             topics.append(rule | clients)
     if not result.errors:
         rules = [*_denials_first(topics), *_without_patterns(names, patterns), *_denials_first(patterns)]
+        rules = list(map(loadable, rules))
         result.rules = rules if listener is None else [rule | {"listener": listener} for rule in rules]
     return result
+
+
+def loadable(rule: Rule) -> Rule:
+    """Return an imported rule, with `as_written` if it is a denial that would be refused as a typing mistake."""
+    return rule | {"as_written": True} if "deny" in rule and looks_misspelt(rule) else rule
 
 
 def _split(text: str) -> tuple[str, str]:
@@ -140,4 +147,9 @@ def _without_patterns(names: set[str], patterns: list[Rule]) -> list[Rule]:
     """Return rules that deny the `pattern` topics to users with `+` or `#` in their name, as mosquitto does."""
     allowed = dict.fromkeys(rule["topic"] for rule in patterns if "allow" in rule and "%u" not in rule["topic"])
     users = sorted(name for name in names if "+" in name or "#" in name)
-    return [{"deny": list(_PERMISSIONS["deny"]), "topic": topic, "user": user} for user in users for topic in allowed]
+    # As written, because a user's own `topic` line may hide such a rule.
+    return [
+        {"deny": list(_PERMISSIONS["deny"]), "topic": topic, "user": user, "as_written": True}
+        for user in users
+        for topic in allowed
+    ]

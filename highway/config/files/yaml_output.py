@@ -5,6 +5,7 @@ from typing import Any
 
 import yaml
 
+from highway.config.advice.yaml_errors import comment_mistake
 from highway.config.files.variables import escape
 from highway.config.files.yaml_loader import Document
 from highway.config.forwarders.sink_urls import KINDS_WITH_URL, MaskedUrl
@@ -17,6 +18,15 @@ from highway.storage.settings import DEFAULT_RETENTION_MS
 
 # Prefer libyaml, which is five times faster, because a reload writes YAML while clients publish.
 _DUMPER: Any = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
+
+
+class _Quoted(str):
+    """A text that needs quotes, because loading would report its end as a mistaken comment."""
+
+    __slots__ = ()
+
+
+_DUMPER.add_representer(_Quoted, lambda dumper, text: dumper.represent_scalar("tag:yaml.org,2002:str", str(text), "'"))
 
 
 def to_yaml(settings: Settings) -> str:
@@ -43,7 +53,9 @@ def _escaped(value: Any) -> Any:
         return {key: _escaped(item) for key, item in value.items()}
     if isinstance(value, list):
         return [_escaped(item) for item in value]
-    return escape(value) if isinstance(value, str) else value
+    if isinstance(value, str):
+        return _Quoted(escape(value)) if comment_mistake(value) else escape(value)
+    return value
 
 
 def shown_tree(settings: Settings) -> dict[str, Any]:

@@ -5,7 +5,7 @@ from textwrap import dedent, indent
 
 import pytest
 
-from highway.config.advice.likely_mistakes import warn_of_likely_mistakes
+from highway.config.advice.likely_mistakes import check_likely_mistakes
 from highway.config.schema import ConfigFile
 from highway.config.sources import Source, _read_all, shipped_text
 from tests.harness.broker_process import ROOT
@@ -21,8 +21,8 @@ BLOCKS = {
 def likely_mistakes(path):
     """Unlike `Source.load`, this doesn't need the certificates and plugins that a configuration names."""
     document = _read_all(Source(path, environ={}))
-    warn_of_likely_mistakes(document, ConfigFile.model_validate(document.tree, context=document.folder))
-    return list(map(str, document.warnings))
+    check_likely_mistakes(document, ConfigFile.model_validate(document.tree, context=document.folder))
+    return list(map(str, document.problems + document.warnings))
 
 
 def with_parent_keys(block):
@@ -59,6 +59,7 @@ def test_the_shipped_gateway_gets_no_warning():
     assert likely_mistakes(ROOT / "config" / "gateway.yaml") == []
 
 
-def test_a_mistake_in_a_guide_would_be_found(tmp_path):
-    (warning,) = likely_mistakes(write_site(tmp_path, ["- topic: cold/*\n"]))
+@pytest.mark.parametrize("block", ["- topic: cold/*\n", "auth: {acl: [{deny: publish, topic: cold/*}]}\n"])
+def test_a_mistake_in_a_guide_would_be_found(tmp_path, block):
+    (warning,) = likely_mistakes(write_site(tmp_path, [block]))
     assert "not a wildcard" in warning

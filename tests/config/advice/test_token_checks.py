@@ -50,13 +50,6 @@ def test_required_claims_need_tokens(warnings_of):
         ("deny: publish, topic: a", None),
         (f"allow: publish, topic: 'c/{URL_CLAIM}/#'", None),
         ("allow: publish, topic: '%{a.b}-%{c}/#'", None),
-        ("deny: publish, topic: 'c/%{customer/#'", "is not replaced"),
-        ("deny: publish, topic: 'c/%{}/#'", "is not replaced"),
-        ("deny: publish, topic: 'c/%{ customer }/#'", "write %{customer}"),
-        ("deny: publish, topic: 'c/{customer}/#'", "%{NAME} for a claim"),
-        ("deny: publish, topic: 'c/%customer/#'", "%{NAME} for a claim"),
-        ("deny: publish, topic: a, client: '%{sub}'", "replaced only in `topic`"),
-        ("deny: publish, topic: a, claims: {role: '*'}", "is not a pattern"),
         ("allow: publish, topic: '%{a}', anonymous: true", "anonymous clients have no token"),
         ("deny: publish, topic: '%{a}', anonymous: true", None),
         ("deny: publish, topic: a, claims: {a: b}, listener: plant", "listener plant accepts no tokens"),
@@ -74,9 +67,7 @@ def test_a_rule_is_checked_against_the_tokens(warnings_of, rule, warning):
         ("allow: publish, topic: '#', claims: {role: admin}", "deny: publish, topic: a", None),
         ("allow: publish, topic: a, claims: {role: admin}", "allow: publish, topic: a, claims: {role: staff}", None),
         ("allow: publish, topic: a, claims: {a: 1, b: 2}", "deny: publish, topic: a, claims: {a: 1}", None),
-        ("allow: publish, topic: a, claims: {a: 1}", "deny: publish, topic: a, claims: {a: 1, b: 2}", "never matches"),
         ("deny: publish, topic: a/#", "allow: publish, topic: a, claims: {role: admin}", "never matches"),
-        ("allow: publish, topic: 'c/%{a}/#'", "deny: publish, topic: 'c/%{a}/key'", "never matches"),
         ("allow: publish, topic: 'c/%{a}/#'", "allow: publish, topic: 'c/%{b}/#'", None),
         ("allow: publish, topic: 'c/%{a}/#'", "deny: publish, topic: c/+/key", None),
         ("deny: publish, topic: c/+", f"allow: publish, topic: 'c/{URL_CLAIM}'", "never matches"),
@@ -88,6 +79,36 @@ def test_a_rule_is_checked_against_the_tokens(warnings_of, rule, warning):
 )
 def test_rules_are_compared_with_their_claims(warnings_of, first, second, warning):
     assert_warns(warnings_of([first, second]), warning)
+
+
+@pytest.mark.parametrize(
+    ("rule", "error"),
+    [
+        ("deny: publish, topic: 'c/%{customer/#'", "is not replaced"),
+        ("deny: publish, topic: 'c/%{}/#'", "is not replaced"),
+        ("deny: publish, topic: 'c/%{ customer }/#'", "write %{customer}"),
+        ("deny: publish, topic: 'c/{customer}/#'", "%{NAME} for a claim"),
+        ("deny: publish, topic: 'c/%customer/#'", "%{NAME} for a claim"),
+        ("deny: publish, topic: a, client: '%{sub}'", "replaced only in `topic`"),
+        ("deny: publish, topic: a, claims: {role: '*'}", "is not a pattern"),
+    ],
+)
+def test_a_misspelt_claim_in_a_denial_is_an_error(warnings_of, rule, error):
+    with pytest.raises(ConfigError) as raised:
+        warnings_of([rule], LISTENERS)
+    assert_warns(raised.value.problems, error)
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        ("allow: publish, topic: a, claims: {a: 1}", "deny: publish, topic: a, claims: {a: 1, b: 2}"),
+        ("allow: publish, topic: 'c/%{a}/#'", "deny: publish, topic: 'c/%{a}/key'"),
+    ],
+)
+def test_a_denial_that_a_rule_with_claims_hides_is_an_error(warnings_of, rules):
+    with pytest.raises(ConfigError, match="never matches for publish"):
+        warnings_of(rules)
 
 
 @pytest.mark.parametrize(("value", "advice"), [("[a, b]", "a rule for each"), ("{a: b}", "with dots"), ("''", "empty")])

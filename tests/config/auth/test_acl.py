@@ -167,7 +167,7 @@ def test_mistakes_in_a_list_of_users_are_reported(load, user, expected):
         load(rules(f"{{allow: publish, topic: a, user: {user}}}"))
 
 
-def test_a_warning_names_the_user_of_a_list_that_a_prefix_hides(load):
+def test_an_error_names_the_user_of_a_list_that_a_prefix_hides(load):
     text = rules("{allow: publish, topic: a, user: [x, y, probe-*]}", "{deny: publish, topic: a, user: [b, probe-7*]}")
-    (warning,) = (warning for warning in load(text).warnings if "never matches" in warning)
-    assert "auth.acl[1]: user 'probe-7*': never matches for publish" in warning
+    with pytest.raises(ConfigError, match=r"auth\.acl\[1\]: user 'probe-7\*': never matches for publish"):
+        load(text)

@@ -16,7 +16,7 @@ from highway.server.engines import location_of
 SHIPPED = Path(__file__).parents[3] / "config"
 ENVIRON = {"SITE": "7", "PORT": "1884", "ODD": "a: ${b}", "MY_PASSWORD": "sesame"}
 BRIDGE = "bridges:\n  up:\n    addresses: ['127.0.0.1:1']\n    topics: [%s]\n"
-RULE = "auth:\n  anonymous: true\n  acl:\n  - {deny: subscribe, %s}\n"
+RULE = "auth:\n  anonymous: true\n  acl:\n  - {allow: subscribe, %s}\n"
 
 
 @pytest.fixture(autouse=True)

@@ -114,6 +114,8 @@ def _rules(choices):
     for _ in range(3):
         permissions = choices.pick(["publish", "subscribe", ["publish", "subscribe"]])
         rule = {choices.pick(["allow", "allow", "deny"]): permissions, "topic": choices.pick(["a/#", "b/#", "#"])}
+        if "deny" in rule:
+            rule["as_written"] = True  # an earlier rule may hide it
         rules.append(rule | choices.some(0.3, user=choices.pick(["alice", "carol"])))
     return rules
 
