@@ -1,12 +1,13 @@
 """Open a connection with asyncpg. Like libpq, skip hosts that time out, and tolerate an inaccessible home directory."""
 
 import os
+import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from highway.config.forwarders.postgresql_url import NO_CHANNEL_BINDING, failover_dsns, translate_url
+from highway.config.forwarders.postgresql_url import failover_dsns, translate_url
 from highway.config.forwarders.sink_urls import MaskedUrl
 from highway.foundations.socket_errors import cause_of
 
@@ -45,7 +46,10 @@ def _explained(url: MaskedUrl) -> Iterator[None]:
         yield
     except asyncpg.PostgresError as error:
         text = url.hide_in(str(error.args[0]))
-        raise TargetError(f"PostgreSQL: {text}", NO_CHANNEL_BINDING if "channel_binding" in text else "") from error
+        raise TargetError(f"PostgreSQL: {text}") from error
+    except ssl.SSLCertVerificationError as error:
+        hint = "check the host in `url`, and name the server's CA with sslrootcert=FILE"
+        raise TargetError(f"PostgreSQL: {url.hide_in(cause_of(error))}", hint) from error
     except (asyncpg.InterfaceError, asyncpg.InternalClientError, OSError) as error:
         text = cause_of(error) if isinstance(error, OSError) else str(error)
         raise TargetError(f"PostgreSQL: {url.hide_in(text) or 'no answer'}") from error

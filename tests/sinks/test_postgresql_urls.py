@@ -18,7 +18,6 @@ from highway.sinks.timeouts import Patience
 from tests.bridge.conftest import first_error
 from tests.harness.broker_process import ROOT, free_port
 from tests.harness.certificates import Authority
-from tests.harness.commands import highway
 from tests.harness.databases import Pgbouncer, Postgresql
 from tests.sinks.conftest import secret_file
 
@@ -120,30 +119,58 @@ def test_the_system_cas_verify_the_server(sink_to, database, authority, tmp_path
     assert sink_to(url).wait_until_sent()["acknowledged"] == 1
 
 
-def test_a_server_that_refuses_channel_binding_leads_to_the_remedy(sink_to, database):
-    sink = sink_to(f"{database.url}?sslmode=require&channel_binding=require")
-    for text in first_error(sink), highway("config", "check", sink.process.config).err:
-        assert re.search(r"channel_binding=require is not enforced.*sslmode=verify-full", text)
-    assert database.query("SELECT to_regclass('readings')") == [(None,)]
+@pytest.fixture
+def system_cas(authority, tmp_path, monkeypatch):
+    """Return the system's CA file, on a machine without a default CA file for PostgreSQL."""
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("PGSSLROOTCERT", raising=False)
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority.cafile))
+    return authority.cafile
 
 
-@pytest.mark.parametrize("tls", ["sslmode=require", "sslmode=verify-ca", "sslmode=verify-full", "ssl=true"])
-def test_channel_binding_is_passed_on_if_tls_is_required(tls):
-    url = translate_url(f"{URL}?channel_binding=require&{tls}")
-    assert "channel_binding=require" in url.dsn
-    assert "not enforced" in url.warning
+@pytest.mark.parametrize(
+    ("tls", "expected"),
+    [
+        ("sslmode=require", "sslmode=verify-full&sslrootcert={}"),
+        ("ssl=true", "sslmode=verify-full&sslrootcert={}"),
+        ("sslmode=require&sslrootcert=system", "sslmode=verify-full&sslrootcert={}"),
+        ("sslmode=require&sslrootcert=/ca.pem", "sslmode=verify-ca&sslrootcert=/ca.pem"),
+        ("sslmode=verify-ca", "sslmode=verify-ca"),
+        ("sslmode=verify-full&sslrootcert=/ca.pem", "sslmode=verify-full&sslrootcert=/ca.pem"),
+    ],
+)
+def test_channel_binding_is_replaced_by_verifying_the_server(tls, expected, system_cas):
+    assert translate_url(f"{URL}?channel_binding=require&{tls}") == (f"{URL}?{expected.format(system_cas)}", None, "")
 
 
-def test_channel_binding_works_through_a_pooler_that_ignores_it(sink_to, database):
+@pytest.mark.usefixtures("system_cas")
+@pytest.mark.parametrize("has_variable", [False, True])
+def test_channel_binding_uses_the_default_ca_file(has_variable, tmp_path, monkeypatch):
+    if has_variable:
+        monkeypatch.setenv("PGSSLROOTCERT", "/ca.pem")
+    else:
+        (tmp_path / ".postgresql").mkdir()
+        (tmp_path / ".postgresql/root.crt").touch()
+    assert translate_url(f"{URL}?sslmode=require&channel_binding=require").dsn == f"{URL}?sslmode=verify-ca"
+
+
+@pytest.mark.usefixtures("system_cas")
+def test_channel_binding_logs_in_only_at_a_verified_server(database, authority, tmp_path, monkeypatch):
+    url = f"{database.url}?sslmode=require&channel_binding=require"
+    assert port_reached(url) == database.port
+    other = Authority(tmp_path / "other").cafile
+    monkeypatch.setenv("SSL_CERT_FILE", str(other))
+    for unverified in url, f"{url}&sslrootcert={other}":
+        with pytest.raises(HighwayError, match=r"certificate verify failed.*sslrootcert=FILE"):
+            port_reached(unverified)
+    assert port_reached(f"{url}&sslrootcert={authority.cafile}") == database.port
+
+
+@pytest.mark.usefixtures("system_cas")
+def test_channel_binding_works_through_a_pooler(database):
     tls = [f"client_tls_{name}_file = {database.directory}/server.pem" for name in ("cert", "key")]
-    tls.append("client_tls_sslmode = require")
-    query = "?sslmode=require&channel_binding=require"
-    with Pgbouncer(database, *tls) as pooler, pytest.raises(HighwayError, match="not enforced"):
-        port_reached(pooler.url + query)
-    with Pgbouncer(database, *tls, "ignore_startup_parameters = channel_binding") as pooler:
-        sink = sink_to(pooler.url + query)
-        assert sink.wait_until_sent()["acknowledged"] == 1
-        sink.process.wait_for_line("channel_binding=require is not enforced")
+    with Pgbouncer(database, *tls, "client_tls_sslmode = require") as pooler:
+        assert port_reached(f"{pooler.url}?sslmode=require&channel_binding=require") == database.port
 
 
 def port_reached(url, password="secret", timeout_ms=3_600_000):

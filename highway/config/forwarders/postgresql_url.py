@@ -5,6 +5,7 @@ asyncpg knows only some of libpq's parameters, and sends the others to the serve
 connection pooler may silently drop `channel_binding`.
 """
 
+import os
 import re
 import ssl
 from typing import NamedTuple
@@ -26,9 +27,6 @@ _TUNING = {
 
 _VERIFY_SERVER = (
     "remove it, and authenticate the server with sslmode=verify-full and sslrootcert=FILE or sslrootcert=system"
-)
-NO_CHANNEL_BINDING = (
-    f"channel_binding=require is not enforced, and only some connection poolers accept it: {_VERIFY_SERVER}"
 )
 # libpq parameters that asyncpg lacks: name -> (values compatible with asyncpg's behaviour, remedy for other values).
 _UNSUPPORTED: dict[str, tuple[tuple[str, ...], str]] = {
@@ -64,14 +62,12 @@ def translate_url(url: str) -> PostgresqlUrl:
     connect_timeout_s = _timeout_s(unquote(parameters.pop("connect_timeout", "0")))
     if fallback := parameters.pop("fallback_application_name", ""):
         parameters.setdefault("application_name", fallback)
+    if parameters.pop("channel_binding", ""):
+        parameters |= _instead_of_channel_binding(parameters)
     if parameters.get("sslrootcert") == "system":
         parameters |= _system_verification(parameters.get("sslmode"))
 
     warning = ""
-    if "channel_binding" in parameters:
-        if parameters.get("sslmode") not in _MODES_THAT_REQUIRE_TLS:
-            raise HighwayError("the sink doesn't support channel_binding=require in its URL", _VERIFY_SERVER)
-        warning = NO_CHANNEL_BINDING
     has_ca_files = "sslrootcert" in parameters or "sslcrl" in parameters
     if has_ca_files and parameters.get("sslmode", "prefer") in _MODES_WITHOUT_VERIFICATION:
         warning = "sslrootcert and sslcrl have no effect while TLS is optional: write sslmode=verify-full"
@@ -129,7 +125,7 @@ def _supported_parameters(query: str) -> dict[str, str]:
         if pair in _SYNONYMS_OF_REQUIRE:
             if not parameters.get("sslmode", "").startswith("verify-"):
                 parameters["sslmode"] = "require"
-        elif pair == "channel_binding=require":  # Neon's URLs have this, and work because its pooler ignores it
+        elif pair == "channel_binding=require":  # Neon's URLs have this
             parameters[name] = value
         elif name in _UNSUPPORTED:
             harmless_values, remedy = _UNSUPPORTED[name]
@@ -146,6 +142,28 @@ def _timeout_s(text: str) -> int | None:
     except ValueError:
         raise HighwayError(f"connect_timeout={text} is invalid", "write whole seconds, such as 10") from None
     return seconds if seconds > 0 else None  # as in libpq, zero or less means no timeout
+
+
+def _instead_of_channel_binding(parameters: dict[str, str]) -> dict[str, str]:
+    """Return the parameters with which the password reaches only a server that has proved its identity.
+
+    asyncpg has no channel binding, so the server's certificate must be the proof.
+    """
+    sslmode = parameters.get("sslmode")
+    if sslmode not in _MODES_THAT_REQUIRE_TLS:
+        raise HighwayError("the sink doesn't support channel_binding=require in its URL", _VERIFY_SERVER)
+    if sslmode != "require":
+        return {}
+    has_own_ca = parameters["sslrootcert"] != "system" if "sslrootcert" in parameters else _has_default_ca_file()
+    if has_own_ca:
+        return {"sslmode": "verify-ca"}  # as `require` does with a CA file, whose certificates needn't name the host
+    return {"sslmode": "verify-full", "sslrootcert": "system"}
+
+
+def _has_default_ca_file() -> bool:
+    # Unlike pathlib, these functions raise no error if the home directory is missing or inaccessible.
+    file = os.path.expanduser("~/.postgresql/root.crt")  # noqa: PTH111
+    return bool(os.environ.get("PGSSLROOTCERT")) or os.path.exists(file)  # noqa: PTH110
 
 
 def _system_verification(sslmode: str | None) -> dict[str, str]:
