@@ -57,6 +57,40 @@ def test_each_reading_is_there_exactly_once_although_both_are_killed(
     assert found == [(count, count, 0, count - 1)]
 
 
+def test_messages_wait_while_timescaledb_is_restoring(new_sink, database, target):
+    """A session keeps the setting that its database had at the login, so the sink must also connect again."""
+    database.query("ALTER DATABASE postgres SET timescaledb.restoring = 'on'")
+    try:
+        sink = new_sink(**target)
+        sink.publish("plant/a", {"speed": 1})
+        status = sink.wait_for(lambda status: status["error"] or status["acknowledged"])
+        assert "timescaledb_post_restore()" in (status["error"] or "")
+        assert database.query("SELECT to_regclass('readings'), to_regclass('highway_positions')") == [(None, None)]
+    finally:
+        database.query("ALTER DATABASE postgres RESET timescaledb.restoring")
+    sink.wait_until_sent()
+    assert database.query("SELECT speed FROM readings") == [(1,)]
+
+
+def test_messages_wait_in_a_pooled_session_that_is_restoring(new_sink, database, target):
+    with Pgbouncer(database) as pooler:
+        target["postgresql"]["url"] = pooler.url
+        sink = new_sink(**target)
+        sink.publish("plant/a", {"speed": 1})
+        sink.wait_until_sent()
+        database.query("ALTER DATABASE postgres SET timescaledb.restoring = 'on'")
+        try:
+            pooler.query("SET timescaledb.restoring = 'on'")  # as if the pooler had opened a new session
+            sink.publish("plant/a", {"speed": 2})
+            status = sink.wait_for(lambda status: status["error"] or status["acknowledged"] == 2)
+            assert "timescaledb.restoring" in (status["error"] or "")
+            assert database.query("SELECT speed FROM readings") == [(1,)]
+        finally:
+            database.query("ALTER DATABASE postgres RESET timescaledb.restoring")
+        sink.wait_until_sent()
+    assert database.query("SELECT speed FROM readings ORDER BY 1") == [(1,), (2,)]
+
+
 def test_columns_have_the_values_of_the_payload(
     new_sink: Callable[..., Sinking], database: Postgresql, target: dict[str, Any]
 ):
