@@ -45,8 +45,6 @@ class HttpTarget(PostingTarget):
             return
         # The body may quote payloads, which the broker doesn't log.
         text = f"the server answers {answer.status} {answer.phrase}".strip()
-        if answer.status < HTTPStatus.BAD_REQUEST:
-            raise TargetError(text, "the sink follows no redirect, so `url` must be the final address")
         if answer.status in _FAILURES:
             raise RefusedError(text, _FAILURES[answer.status])
         raise TargetError(text)

@@ -26,6 +26,7 @@ _MAX_REASON = 250
 # Separates the readings of one message that have the same millisecond. The step's multiples modulo 1,000,000 are all
 # different, and the first few are far apart, so they don't collide with the points of neighbouring messages.
 _READING_STEP_NS = 618_033
+_V3_PATH = "/api/v3/"
 
 
 class InfluxdbTarget(PostingTarget):
@@ -45,7 +46,7 @@ class InfluxdbTarget(PostingTarget):
     def _authorization(self, token: str) -> str:
         if "/api/" not in self._path and ":" in token:  # InfluxDB 1 accepts "Token USER:PASSWORD" only from 1.8 on
             return f"Basic {b64encode(token.encode()).decode()}"
-        return f"{'Bearer' if '/api/v3/' in self._path else 'Token'} {token}"
+        return f"{'Bearer' if _V3_PATH in self._path else 'Token'} {token}"
 
     def _encode(self, rows: Sequence[Row]) -> bytes:
         return encode_lines(rows, self._section)
@@ -54,7 +55,7 @@ class InfluxdbTarget(PostingTarget):
         if answer.status == HTTPStatus.NO_CONTENT:
             return
         if answer.status < HTTPStatus.BAD_REQUEST:  # any other 2xx or 3xx means that a web page or proxy answered
-            hint = "`url` needs the path for writes, such as /api/v2/write, and must not be redirected"
+            hint = "`url` needs the path for writes, such as /api/v2/write"
             raise TargetError(f"the answer is {answer.status}, and InfluxDB answers a write with 204", hint)
         # Hide the URL's secrets again, because JSON escapes may have disguised them.
         reason = self._masked_url.hide_in(reason_of(answer.text, is_cut=answer.is_cut))
@@ -70,16 +71,18 @@ def encode_lines(rows: Sequence[Row], section: SinkSection) -> bytes:
     assert section.influxdb is not None
     tags = {number for number, name in enumerate(section.columns) if name in section.influxdb.tags}
     names = list(section.columns)
+    escape = _escape_for_v3 if _V3_PATH in urlsplit(section.influxdb.url).path else _escape
     lines = []
     earlier: dict[tuple[str, int, int], int] = {}  # counts the readings that share a (log, offset, time)
     for log, record, values, _, _ in rows:
         offset, _, time_ms, topic, _, payload = record
-        series = [_measurement(section.influxdb.measurement or log), f"topic={_escape(topic.decode(errors='replace'))}"]
+        measurement = escape(section.influxdb.measurement or log).replace("\\=", "=")  # '=' is escaped only in tags
+        series = [measurement, f"topic={escape(topic.decode(errors='replace'))}"]
         fields = []
         for number, value in enumerate(values):
             if number in tags:
                 if value not in (None, ""):
-                    series.append(f"{names[number]}={_escape(str(value))}")
+                    series.append(f"{names[number]}={escape(str(value))}")
             elif value is not None:
                 fields.append(f"{names[number]}={_field(value)}")
         if section.has_payload:
@@ -98,16 +101,27 @@ def _payload(payload: bytes) -> str:
         return f'payload_bytes="{b64encode(payload).decode()}"'
 
 
-def _measurement(name: str) -> str:
-    """Escape a measurement name. Unlike in a tag, '=' is not escaped."""
-    return _escape(name).replace("\\=", "=")
+@lru_cache(65_536)
+def _escape(text: str) -> str:
+    """Escape a name or tag value for InfluxDB 1 and 2, in which a backslash can't be escaped, and needn't be."""
+    return re.sub(r"[,= ]", r"\\\g<0>", _representable(text))
 
 
 @lru_cache(65_536)
-def _escape(text: str) -> str:
-    r"""Escape a tag value. A trailing backslash would escape the next separator, so it becomes '/'."""
+def _escape_for_v3(text: str) -> str:
+    """Escape a name or tag value for InfluxDB 3, which reads two backslashes as one.
+
+    A tab ends the value, and has no escape, so it becomes a space. But the parser keeps an unknown escape as it is, so
+    a backslash with a tab needs no change.
+    """
+    text = re.sub(r"(?<!\\)\t", " ", _representable(text))
+    return re.sub(r"[,= ]|\\(?!\t)", r"\\\g<0>", text)
+
+
+def _representable(text: str) -> str:
+    """Replace what no version accepts in a name: a line break becomes a space, and a trailing backslash '/'."""
     text = text[:-1] + "/" if text.endswith("\\") else text
-    return re.sub(r"([,= ])", r"\\\1", text.replace("\n", " ").replace("\r", " "))
+    return text.replace("\n", " ").replace("\r", " ")
 
 
 def _field(value: Any) -> str:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from highway.config.forwarders.sink_urls import MaskedUrl
 from highway.config.forwarders.sinks import PostedSection, SinkSection
+from highway.foundations.redirects import describe_redirect
 from highway.foundations.socket_errors import cause_of
 from highway.foundations.tls import explain
 
@@ -32,6 +33,7 @@ class Answer(NamedTuple):
     text: str  # the start of the body for an error status, otherwise empty
     retry_after_s: float
     is_cut: bool = False  # whether the body may be longer than `text`
+    redirect: str = ""  # "a redirect to ADDRESS" if the answer is one
 
 
 class PostingTarget(Target):
@@ -84,6 +86,9 @@ class PostingTarget(Target):
         quoted_bytes = _MAX_ESCAPE_BYTES * len(data) if is_single else 0
         answer = await self._request(data, _MAX_ANSWER_BYTES + quoted_bytes)
         try:
+            if answer.redirect:
+                hint = "the sink follows no redirect, so `url` must be the final address"
+                raise TargetError(f"the answer is {answer.status}, {answer.redirect}", hint)
             self._check(answer, rows)
         except TargetError as error:
             error.retry_after_s = answer.retry_after_s
@@ -105,7 +110,9 @@ class PostingTarget(Target):
         except (aiohttp.ClientError, OSError, ValueError) as error:
             raise TargetError(_describe(error)) from error
         phrase, text = map(self._masked_url.hide_in, (response.reason or "", body.decode(errors="replace").strip()))
-        return Answer(response.status, phrase, text, retry_after_s(response.headers), len(body) == max_answer_bytes)
+        is_cut = len(body) == max_answer_bytes
+        redirect = describe_redirect(response.status, self._url, response.headers.get("Location"))
+        return Answer(response.status, phrase, text, retry_after_s(response.headers), is_cut, redirect)
 
     async def close(self) -> None:
         if self._session is not None:

@@ -292,7 +292,7 @@ def test_cookies_are_not_kept(service):
 @pytest.mark.parametrize(
     ("answer", "expected"),
     [
-        ((307, "", ("Location", "/other")), "redirects aren't followed"),
+        ((307, "", ("Location", "https://new.example/?k=secret")), "to https://new.example; redirects aren't followed"),
         ((200, "x" * 200_000), "longer than 64 KiB"),
         ((200, "x", ("Content-Encoding", "gzip")), "compressed"),
         ((200, "x", ("Transfer-Encoding", "chunked")), "incomplete or not HTTP"),

@@ -247,7 +247,7 @@ def fetch(issuer, **changes):
         (DISCOVERY, (200, {}, b"<html>"), "this is not a JSON object"),
         (DISCOVERY, (200, {}, b"{}"), "this is not a discovery document"),
         (KEYS, (200, {}, b'{"error": "busy"}'), "this is not a JSON Web Key Set"),
-        (KEYS, (302, {"Location": "/elsewhere"}, b""), "HTTP status 302; redirects aren't followed"),
+        (KEYS, (302, {"Location": "https://new.example"}, b""), "HTTP status 302, a redirect to https://new.example;"),
         (KEYS, (200, {}, b" " * MAX_DOCUMENT_BYTES + b"{}"), "the answer has more than 1MiB"),
         (KEYS, (200, {"Content-Encoding": "gzip"}, gzip.compress(b'{"keys": []}')), "this is not a JSON object"),
         (KEYS, (200, {"Content-Length": 100}, b'{"keys": []}'), "the server's answer is incomplete"),

@@ -46,7 +46,8 @@ def test_messages_wait_through_errors_redirects_and_a_kill(new_sink, web):
     web.answer = lambda _: (307, {"Location": "/login"})
     sink = new_sink(http={"url": f"{web.url}/in"}, columns=COLUMNS)
     sink.publish("plant/a", *({"n": n} for n in range(50)))
-    sink.wait_for(lambda status: "follows no redirect" in (status["error"] or ""))
+    error = sink.wait_for(lambda status: "follows no redirect" in (status["error"] or ""))["error"]
+    assert f"a redirect to {web.url}/(hidden)" in error
     for code in (401, 404, 500):
         web.answer = lambda _, code=code: (code, {})
         sink.wait_for(lambda status, code=code: f"answers {code}" in (status["error"] or ""))

@@ -67,10 +67,14 @@ def test_a_message_that_is_written_again_is_there_once(
 
 
 async def write(url, payload, time_ms=1_790_000_000_000, **settings):
+    await write_rows(url, [Row("plant", (0, 1, time_ms, b"a", b"", payload), [])], **settings)
+
+
+async def write_rows(url, rows, **settings):
     target = InfluxdbTarget(SinkSection(topics=["#"], influxdb={"url": url, **settings}))
     await target.connect()
     try:
-        await target.write([Row("plant", (0, 1, time_ms, b"a", b"", payload), [])])
+        await target.write(rows)
     finally:
         await target.close()
 
@@ -133,8 +137,47 @@ def test_only_204_is_a_success(status):
         async with RawTestServer(answer) as server:
             await write(str(server.make_url("/write")), b"1")
 
-    with pytest.raises(TargetError, match=f"the answer is {status}"):
+    with pytest.raises(TargetError, match=f"the answer is {status}") as caught:
         asyncio.run(run())
+    assert ("a redirect to http://127.0.0.1:" in str(caught.value)) is (status > 300)
+
+
+def row_with_topic(topic, log="plant"):
+    return Row(log, (0, 1, 1_790_000_000_000, topic.encode(), b"", b"1"), [])
+
+
+def test_influxdb_1_gets_tabs_and_backslashes_in_tags_unchanged(database, target):
+    topics = ["a\tb", r"a\b", r"a\\b", r"a\ b", r"a\,b", r"a\=b"]
+    asyncio.run(write_rows(database.url, [row_with_topic(topic) for topic in topics]))
+    assert sorted(row[2] for row in database.query('SELECT payload, topic FROM "plant"')) == sorted(topics)
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("a b,c", r"a\ b\,c"),
+        (r"a\b", r"a\\b"),
+        (r"a\\b", r"a\\\\b"),
+        (r"a\ b\,c", r"a\\\ b\\\,c"),
+        ("a\tb", r"a\ b"),
+        ("a\\\tb", "a\\\tb"),
+        ("a\\\\\t\tb", "a\\\\\\\t\\ b"),
+        ("a\\", "a/"),
+    ],
+)
+def test_names_are_escaped_for_the_parser_of_influxdb_3(name, expected):
+    lines = []
+
+    async def answer(request):
+        lines.append(await request.text())
+        return web.Response(status=204)
+
+    async def run():
+        async with RawTestServer(answer) as server:
+            await write_rows(str(server.make_url("/api/v3/write_lp")), [row_with_topic(name, log=name)])
+
+    asyncio.run(run())
+    assert lines == [f'{expected},topic={expected} payload="1" 1790000000000000000\n']
 
 
 def test_old_points_become_dead_letters_together_and_written_by_a_retry(new_sink, database, target):

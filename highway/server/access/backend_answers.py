@@ -68,7 +68,7 @@ def _advice_for(status: int) -> str:
         return (
             "check `url`, `fields` and the API key in `headers`; add the status to `denies` only if it always means no"
         )
-    return "redirects aren't followed, so check `url`"
+    return "check `url`"
 
 
 def _json_object(body: bytes) -> dict[str, Any] | None:
