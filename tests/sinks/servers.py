@@ -15,7 +15,7 @@ class Request(NamedTuple):
 
 class _Handler(BaseHTTPRequestHandler):
     def do_POST(self):
-        request = Request(self.path, self.headers, self.rfile.read(int(self.headers["Content-Length"])))
+        request = Request(self.path, self.headers, self.rfile.read(int(self.headers.get("Content-Length", 0))))
         self.server.requests.append(request)
         status, headers = self.server.answer(request)
         if status < 300:
@@ -25,6 +25,12 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(b"" if status == 204 else b"ok")  # as Slack does
+
+    def do_GET(self):
+        self.do_POST()
+
+    def do_PUT(self):
+        self.do_POST()
 
     def log_message(self, *_):
         pass

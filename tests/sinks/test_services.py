@@ -16,6 +16,7 @@ from highway.sinks.notify.summaries import NotificationSummary
 from highway.sinks.sink import TargetError
 from tests.harness.broker_process import free_port
 from tests.sinks.mail_server import IGNORE_PGPY, MailServer
+from tests.sinks.servers import WebServer
 
 pytestmark = IGNORE_PGPY
 
@@ -89,12 +90,10 @@ def test_no_further_service_maps_types_to_actions():
 
 
 def test_chat_services_show_no_markup_and_mention_nobody(web):
-    ntfy = posted(web, f"ntfy://{web.address}/alarms?mode=private", MARKUP)["message"]
-    assert "X-Markdown" not in web.taken[-1].headers
-    assert ntfy.replace("\u200b", "") == MARKUP
+    ntfy = posted(web, f"ntfy://{web.address}/alarms?format=markdown", MARKUP)["message"]
     slack = posted(web, SLACK, MARKUP)
     assert slack["mrkdwn"] is False
-    slack = slack["attachments"][0]["text"]
+    slack = slack["text"]
     telegram = posted(web, TELEGRAM, MARKUP)
     assert telegram["parse_mode"] == "HTML"
     telegram = telegram["text"].removeprefix("<b>Highway</b>")
@@ -106,6 +105,147 @@ def test_chat_services_show_no_markup_and_mention_nobody(web):
     for text in (ntfy, slack, telegram, discord, mattermost):
         assert [active for active in ("@everyone", "<@", "<!", "](") if active in text] == []
     assert not any(b"github" in request.body for request in web.taken)
+
+
+def test_a_push_service_gets_the_text_unchanged(web):
+    assert posted(web, f"gotify://{web.address}/token", MARKUP)["message"] == MARKUP
+    assert posted(web, f"ntfy://{web.address}/alarms", MARKUP)["message"] == MARKUP
+    assert "X-Markdown" not in web.taken[-1].headers
+
+
+def test_an_sms_has_the_text_unchanged(web, monkeypatch):
+    from apprise.plugins import httpsms
+
+    monkeypatch.setattr(httpsms.NotifyHttpSMS, "notify_url", web.url)
+    assert posted(web, "httpsms://key@15550100100/15550100101", MARKUP)["content"].endswith(MARKUP)
+
+
+def test_slack_gets_a_top_level_text_for_its_preview(web):
+    text = "2 alarms & more\n\ncold/box is warm"
+    assert send(f"{SLACK}/#cold/#hall", text) == ""
+    for payload in (json.loads(request.body) for request in web.taken):
+        assert payload["text"] == "2 alarms &amp; more\n\ncold/box is warm"
+        assert "attachments" not in payload, "Slack would show the text twice"
+    assert [json.loads(request.body)["channel"] for request in web.taken] == ["#cold", "#hall"]
+    blocks = posted(web, f"{SLACK}?blocks=yes", f"{MARKUP}\nmore")
+    assert blocks["text"].startswith("a_b_: *bold* &lt;")
+    assert [part for part in ("<", "@everyone", "more") if part in blocks["text"]] == []
+    assert blocks["mrkdwn"] is False
+    assert "more" in str(blocks["attachments"])
+
+
+@pytest.fixture
+def new_home():
+    with WebServer() as server:
+        yield server
+
+
+REDIRECTED = ["ntfy://{}/hush", "json://{}/hush", "json://{}/hush?method=put", "json://{}/hush?method=get"]
+
+
+@pytest.mark.parametrize("url", REDIRECTED)
+@pytest.mark.parametrize("status", [301, 302, 303])
+def test_a_redirect_that_drops_the_text_is_a_failure_that_names_the_new_address(web, new_home, url, status):
+    web.answer = lambda _: (status, {"Location": f"http://anna:hush@{new_home.address}/hush?key=hush"})
+    with pytest.raises(TargetError, match=f"{status}, a redirect to {new_home.url}/") as caught:
+        send(url.format(web.address), "warm")
+    assert "hush" not in str(caught.value)
+    assert (len(web.requests), new_home.requests) == (1, [])
+
+
+@pytest.mark.parametrize("url", REDIRECTED)
+@pytest.mark.parametrize("status", [307, 308])
+def test_a_redirect_that_keeps_the_text_is_followed(web, new_home, url, status):
+    web.answer = lambda _: (status, {"Location": new_home.url})
+    assert send(url.format(web.address), "warm") == ""
+    assert [json.loads(request.body)["message"] for request in new_home.taken] == ["warm"]
+
+
+def test_a_text_in_the_query_follows_only_a_redirect_that_keeps_it(web, new_home):
+    url = f"form://{web.address}/?method=get"
+    web.answer = lambda _: (302, {"Location": f"{new_home.url}/login"})
+    with pytest.raises(TargetError, match="302, a redirect"):
+        send(url, "warm")
+    web.answer = lambda request: (302, {"Location": new_home.url + request.path})
+    assert send(url, "warm") == ""
+    assert ["message=warm" in request.path for request in new_home.requests] == [True]
+
+
+def test_a_redirect_for_one_recipient_does_not_let_the_other_get_the_text_again(web):
+    web.answer = lambda request: (302, {"Location": "/"}) if b"moved" in request.body else (200, {})
+    assert "302, a redirect" in send(f"ntfy://{web.address}/moved/kept", "warm")
+    assert [json.loads(request.body)["topic"] for request in web.taken] == ["kept"]
+
+
+def test_a_program_that_embeds_the_broker_keeps_its_own_redirects(web, new_home):
+    import requests
+
+    web.answer = lambda _: (303, {"Location": new_home.url})
+    with pytest.raises(TargetError):
+        send(f"json://{web.address}/", "warm")
+    assert requests.post(web.url, data=b"own", timeout=10).ok
+
+
+def load(url):
+    """Check a URL, which sends nothing."""
+    asyncio.run(Service(1, url, 10_000).load())
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "ntfys://https://ntfy.example/hush",
+        "ntfy://127.0.0.1.8080/hush",
+        "ntfys://ntfy.example:/hush",
+        "ntfys://ntfy.example:8o8o/hush",
+        "ntfys://ntfy.müller.example/hush",
+        "ntfys://ntfy-/hush",
+        "ntfys:///hush",
+        "ntfys://?to=hush",
+        "ntfys://anna:hush/hush@ntfy.example/alarms",
+        "ntfys://ntfy.example?to=hush",
+        "ntfys://ntfy.sh.example?to=hush",
+        "ntfy://nas?to=hush",
+        "ntfy://nas:8080",
+        f"fluxers://https://chat.example/{'1' * 18}/{'hush' * 8}",
+        f"fluxers://fluxer.app.example/{'1' * 18}/{'hush' * 8}",
+        f"stoats://chat.example:/{'hush' * 8}/01ABC",
+        f"sparetexts:///{'hush' * 8}/15550100100",
+        "vikunjas://tasks.example/1",
+    ],
+)
+def test_a_mistyped_address_does_not_mean_the_public_server(url):
+    with pytest.raises(TargetError, match="public server") as caught:
+        load(url)
+    assert "hush" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "ntfys://ntfy.example/alarms",
+        "ntfy://anna:secret@nas:8080/alarms/more",
+        "ntfy://[::1]:8080/alarms",
+        "ntfys://ntfy.example?to=alarms&mode=private",
+        "ntfys://ntfy.sh/alarms",
+        "ntfys://NTFY.sh?to=alarms",
+        "ntfys://https://ntfy.sh/alarms",
+        "https://ntfy.sh/alarms",
+        "ntfy://alarms",
+        "ntfys://alarms/?priority=max&token=tk_1",
+        "ntfys://anna:secret@alarms/more?mode=cloud",
+        f"fluxer://bot@{'1' * 18}/{'t' * 32}",
+        f"https://api.fluxer.app/webhooks/{'1' * 18}/{'t' * 32}",
+        f"stoat://{'t' * 64}/01ABC/01ABD",
+        f"stoat://?bot_token={'t' * 64}&channel=01ABC",
+        f"sparetext://{'t' * 32}/15550100100",
+        f"vikunja://tk_{'a' * 40}/1",
+    ],
+)
+def test_a_url_that_plainly_names_its_server_is_accepted(url):
+    service = Service(1, url, 10_000)
+    asyncio.run(service.load())
+    assert service._plugin is not None
 
 
 def texts_about(count, sensor):

@@ -15,6 +15,10 @@ from highway.foundations.shortening import shortened_at_word
 from highway.sinks.sink import TargetError
 from highway.sinks.threads import in_own_thread
 
+from .public_servers import check_server
+from .redirects import refused_redirects
+from .slack import add_top_level_text
+
 _TITLE = "Highway"  # a fixed title without message text, because Apprise escapes titles only for some services
 _MAX_SUBJECT_CHARS = 150
 # Apprise gives limits in characters, but some services count bytes, as WeCom does. A text that fits in bytes fits both.
@@ -33,6 +37,9 @@ _DOUBTFUL_FAILURES, _DOUBTFUL_BYTES = 3, 500
 _MAX_REASON_CHARS = 300
 # Apprise doesn't escape mentions (@all, <@123>, <!channel>) or labelled links. A zero-width space here disables them.
 _INSIDE_MARKUP = re.compile(r"(?<=[@<])(?=\S)|(?<=\])(?=\()")
+# These services, and SMS, have no mentions, and show plain text as it is.
+_WITHOUT_MARKUP = ("ntfy", "Gotify", "Pushover", "Pushbullet", "Bark", "Syslog", "Remote Syslog")
+_LONGEST_SMS_CHARS = 1600  # a service that takes phone numbers and longer texts may be a chat with groups
 # These services render Markdown, but Apprise doesn't escape plain text for them.
 _ALWAYS_MARKDOWN = ("Discord", "Guilded", "Mattermost")
 _CAUSE = "Socket Exception: "  # begins the debug lines that say why a connection or a login has failed
@@ -116,16 +123,22 @@ class Service:
                 reached.append(key)
 
         plugin.mark_delivered = mark_delivered  # Apprise's result doesn't tell a partial failure from a complete one
+        body = self._body(text)
+        if plugin.service_name == "Slack":
+            add_top_level_text(plugin, body)
         sender = apprise.Apprise(plugin, asset=plugin.asset)
-        with sender.notify(
-            self._body(text), title, body_format=apprise.NotifyFormat.TEXT, log_level=logging.DEBUG
-        ) as result:
+        with (
+            refused_redirects() as redirects,
+            sender.notify(body, title, body_format=apprise.NotifyFormat.TEXT, log_level=logging.DEBUG) as result,
+        ):
             if result:
                 return ""
             said = [one.message for one in result.logs() if _explains(one.level, one.message)]
         # The `requests` library puts the root cause at the end of its message, after the URL.
         causes = (line.removeprefix(_CAUSE).rpartition("(Caused by ")[2].rstrip(".") for line in said)
         reason = self._without_secrets("; ".join(dict.fromkeys(causes)))
+        if redirects:
+            reason = f"{redirects[0]}, which would drop the text (write the final address into the URL file)"
         if reached or any(line.startswith(_REFUSED_COPY) for line in said):
             return f"not all recipients were reached: {reason}"
         raise _NotTakenError(reason or "the service has not taken the text", "\n".join(said))
@@ -158,6 +171,7 @@ class Service:
                 raise TargetError(self._without_secrets(str(error))) from None
         if plugin is None:
             raise TargetError("Apprise can't use this URL", "check its form in the manual of Apprise")
+        check_server(plugin, url)
         if _needs_implicit_tls(plugin, url):
             plugin.secure_mode = "ssl"
         # By default, Jira and Opsgenie get a note on an earlier alert. Without one, Apprise sends nothing, and reports
@@ -210,10 +224,12 @@ class Service:
         """Escape mentions and markup, so that the service displays the text literally."""
         from apprise import NotifyFormat, conversion  # noqa: PLC0415  optional
 
-        if self._is_mail:
+        plugin = self._plugin
+        gets_plain_text = plugin.resolve_format(NotifyFormat.TEXT) == NotifyFormat.TEXT
+        if self._is_mail or (gets_plain_text and _has_no_markup(plugin)):
             return text
-        plugin, body = self._plugin, _INSIDE_MARKUP.sub("\u200b", text)
-        if plugin.service_name in _ALWAYS_MARKDOWN and plugin.resolve_format(NotifyFormat.TEXT) == NotifyFormat.TEXT:
+        body = _INSIDE_MARKUP.sub("\u200b", text)
+        if gets_plain_text and plugin.service_name in _ALWAYS_MARKDOWN:
             return str(conversion.convert_between(NotifyFormat.TEXT, NotifyFormat.MARKDOWN, body))
         return body
 
@@ -225,6 +241,12 @@ class Service:
         if secrets:
             text = re.sub("|".join(map(re.escape, secrets)), HIDDEN, text, flags=re.IGNORECASE)
         return printable(text)[:_MAX_REASON_CHARS]
+
+
+def _has_no_markup(plugin: Any) -> bool:
+    """Return whether a service is known to have no mentions. Any other may be a chat, or may forward to one."""
+    is_sms = "target_phone" in plugin.template_tokens and 0 < plugin.body_maxlen <= _LONGEST_SMS_CHARS
+    return is_sms or plugin.service_name in _WITHOUT_MARKUP
 
 
 def _with_whole_mail_password(url: str) -> str:
