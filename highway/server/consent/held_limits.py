@@ -47,7 +47,8 @@ class HeldKey(NamedTuple):
     @property
     def step(self) -> str:
         """The edit, such as `90d -> 3m`."""
-        return f"{_shown(self.key, self.in_force)} -> {_shown(self.key, self.written)}"
+        former, written = _shown(self.key, self.in_force), _shown(self.key, self.written)
+        return f"{'built in' if former == written else former} -> {written}"
 
 
 def lowered_keys(written: LogSettings, in_force: LogSettings) -> Iterator[HeldKey]:
@@ -66,7 +67,7 @@ def _shown(key: str, values: dict[str, Any]) -> str:
     if value is None:
         return "unlimited"
     if key == "retention":
-        return format_duration(value) + (" built in" if values["retention_is_built_in"] else "")
+        return format_duration(value)
     return format_size(value) if key == "retention_bytes" else str(value)
 
 
