@@ -83,6 +83,7 @@ def test_a_long_subject_ends_after_a_word(new_sink, mail, notify):
 def test_a_new_sink_sends_old_messages_only_after_a_seek(new_sink, web, mail, notify):
     sink = new_sink(http={"url": web.url})
     sink.publish("plant/a", b"old")
+    sink.wait_until_sent()  # a reload refuses to remove a sink with a backlog
     new = {"topics": ["plant/a"], "notify": notify(mail.url)}
     sink.process.write_config({"topics": [{"topic": "plant/#", "log": "plant"}], "sinks": {"new": new}})
     sink.command("reload", group=())
