@@ -59,6 +59,7 @@ def test_the_guide_to_http_access_serves_https_with_the_files_of_getting_started
     terminal.environment |= {"HIGHWAY__LISTENERS__SECURE__BIND": "127.0.0.1", "HIGHWAY__LISTENERS__SECURE__PORT": "0"}
     (terminal.folder / "conf.d" / "https.yaml").write_text(blocks(section(terminal.page, "HTTPS"), "yaml")[0])
     terminal.environment["HIGHWAY__HTTP__BIND"] = "127.0.0.1"
+    terminal.run("openssl rand")
     terminal.run("config check")
     terminal.take("systemctl restart")
     with terminal.running("highway serve -c highway.yaml"):
