@@ -286,8 +286,13 @@ def test_a_reload_applies_an_edited_file_of_keys_at_once(start, issuer, tmp_path
     monkeypatch.setattr(issuer_keys, "PAUSE_S", 3600)
     (tmp_path / "keys.json").write_text(key_set(issuer.key))
     site, key = start(issuer.auth(jwks="keys.json")), Key("first")
-    (tmp_path / "keys.json").write_text(key_set(key))
-    assert "the keys have changed" in site.reload()
+    with site.page(issuer.token(), "earlier") as page:
+        (tmp_path / "keys.json").write_text(key_set(issuer.key, Key("second")))
+        site.reload()
+        page.ping()
+        (tmp_path / "keys.json").write_text(key_set(key))
+        assert "the keys have changed" in site.reload()
+        page.expect_disconnect(0x87)
     assert [site.code(issuer.token(key=one)) for one in (issuer.key, key)] == [REFUSED, 0]
 
 

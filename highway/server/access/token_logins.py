@@ -58,9 +58,8 @@ class TokenLogins:
 
     def still_accepts(self, identity: Identity) -> bool:
         """Return whether the claims of a client would give it the same identity again."""
-        assert identity.claims is not None
         is_offered = self.settings.accepts_tokens_at(identity.listener)
-        return is_offered and self.tokens.still_accepts(identity.user, identity.claims)
+        return is_offered and self.tokens.still_accepts(identity)
 
     @staticmethod
     def may_know(settings: AuthSettings, user: str, *, by_password: bool) -> bool:
