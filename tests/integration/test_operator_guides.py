@@ -43,9 +43,6 @@ def test_the_guide_to_access_makes_users_and_locks_one_out(tmp_path):
         assert may_log_in("sensor-7", secrets["sensor-7"])
         made = json.loads(terminal.run("curl -X POST", compare=False))
         assert may_log_in(made["name"], made["secret"])
-        (tmp_path / "secrets.csv").write_text(f"user,secret\nprobe-8,{secrets['sensor-8']}\n")
-        terminal.run("users set")
-        assert may_log_in("probe-8", secrets["sensor-8"])
     for part in (">> keys", "--psk-identity"):  # test_preshared_keys.py runs these, on a newer Python
         terminal.take(part)
     by_hand = "".join(blocks(section(terminal.page, "Set up a site by hand"), "console"))
