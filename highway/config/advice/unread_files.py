@@ -4,6 +4,7 @@ Such a file may have the access rules, without which every client may do everyth
 """
 
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,6 +18,8 @@ _YAML_ENDINGS = (".yaml", ".yml", ".yaml.txt", ".yml.txt")  # compared ignoring 
 _SHARED_SUFFIXES = (".conf", ".json", "")  # other programs have such files in a conf.d too
 _BACKUP_ENDINGS = ("~", "#")  # of editors
 _OWN_KEYS = frozenset({*ConfigFile.model_fields, "acl"})
+_AUTH_KEY = re.compile(r'^[{ \t]*"?auth"?:', re.MULTILINE)
+_ACL_KEY = re.compile(r'\bacl"?:')
 _MAX_BYTES = 4 * 1024 * 1024
 _FIRST_VALUES = 2000  # enough to recognise a file, and quick to parse
 
@@ -78,4 +81,7 @@ def _has_own_keys(path: Path) -> bool:
     except TextFileError:
         return False
     keys = load_yaml(text, str(path), only_first=_FIRST_VALUES).value
-    return isinstance(keys, dict) and len(keys.keys() & _OWN_KEYS) > len(keys.keys() - _OWN_KEYS)
+    if not isinstance(keys, dict):
+        # A syntax error must not hide access rules. A file without a suffix may be a README that quotes some.
+        return bool(path.suffix and _AUTH_KEY.search(text) and _ACL_KEY.search(text))
+    return len(keys.keys() & _OWN_KEYS) > len(keys.keys() - _OWN_KEYS)
