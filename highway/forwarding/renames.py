@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from highway.broker import Broker
 from highway.broker.core import Core, Puts
-from highway.foundations.stored_keys import FORMER_READER, FORWARDING_POSITION, Trait, prefixes_with
+from highway.foundations.stored_keys import BRIDGE_FETCHED, FORMER_READER, FORWARDING_POSITION, Trait, prefixes_with
 
 from .filter_periods import FilterPeriod, FilterPeriods, Selector
 from .positions import Memory, Positions
@@ -36,6 +36,7 @@ class Renamed(NamedTuple):
 
     new: str
     is_complete: bool = False
+    has_followed: bool = False  # `new` has run with all topics of the old name ever since it was added
 
 
 def stored_memory(core: Core, name: str) -> Memory | None:
@@ -82,12 +83,12 @@ class Renames:
         stored = self._meta.get(_ID_NAME + sink.encode())
         return sink if stored is None else stored.decode()
 
-    def begin(self, old: str, new: str) -> None:
+    def begin(self, old: str, new: str, *, has_followed: bool = False) -> None:
         """Store a rename, unless another node has."""
         renamed = self.by_old_name()
         if old in renamed and renamed[old].new == new:
             return
-        puts: Puts = [_put(old, Renamed(new)), (_RENAMED + new.encode(), None)]
+        puts: Puts = [_put(old, Renamed(new, has_followed=has_followed)), (_RENAMED + new.encode(), None)]
         # The state of a name that was renamed itself is outdated: it would send again what its successor has sent.
         is_outdated = new in renamed and renamed[new].is_complete
         is_first = new not in self.incomplete().values()
@@ -120,6 +121,10 @@ class Renames:
         for start in range(0, len(puts), _KEYS_AT_ONCE):
             self._core.store(puts[start : start + _KEYS_AT_ONCE])
         self._core.store(last)
+
+    def copy_bookmarks(self, old: str, new: str) -> None:
+        """Replace the bookmarks of a stopped bridge with those of its old name."""
+        self._core.store([(BRIDGE_FETCHED + new.encode(), self._meta.get(BRIDGE_FETCHED + old.encode()))])
 
     def _state_at(self, head: bytes) -> dict[bytes, bytes]:
         own = self._meta.get(head)

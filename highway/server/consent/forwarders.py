@@ -15,6 +15,7 @@ from highway.config.forwarders.bridges import BridgeSection
 from highway.config.forwarders.sinks import SinkSection
 from highway.config.last_run import forwarders_of
 from highway.errors import ReloadRefusedError, StorageError
+from highway.forwarding.filter_periods import Selector
 from highway.forwarding.forwarder import Forwarder
 from highway.forwarding.renames import stored_memory, stored_positions, stored_selectors
 from highway.foundations.log_lines import counted
@@ -51,6 +52,8 @@ class RemovedForwarders:
         self._core = broker.core
         self._bridges = bridges
         self._renames = bridges.renames
+        self._in_force: Settings | None = None  # those of the last edit that was applied
+        bridges.awaits_rename = self._awaits_rename
 
     # Before a reload.
 
@@ -89,10 +92,25 @@ class RemovedForwarders:
         if successors:
             is_harmless = False  # they would lack even the message in flight
         elif forwarder is None:
-            is_harmless = await self._bridges.is_at_other_node(name)
+            is_harmless = await self._bridges.is_at_other_node(name) or await self._has_just_stopped(name)
+        elif forwarder.state == "connecting" and not forwarder.error:
+            is_harmless = await self._has_just_stopped(name)
         else:
             is_harmless = sends_last_round(forwarder) or await _keeps_up(forwarder)
         return "" if is_harmless else await self._waiting(name, successors, settings)
+
+    async def _has_just_stopped(self, name: str) -> bool:
+        """Return whether a reader kept up until a moment ago, when the reload of another node has removed it there."""
+        memory = stored_memory(self._core, name)
+        if not self._core.storage.is_shared or memory is None or memory.is_paused:
+            return False
+        async with stored_positions(self._broker, name) as positions:
+            tracks = positions.logs.items()
+            if stored_dead_letters(self._core, name) or any(track.refusals or feed.delay_ms for feed, track in tracks):
+                return False
+            times_ms = [await track.oldest_ms() for _, track in tracks if track.lag]
+        age_ms = self._core.storage.time.age_ms
+        return all(time_ms is not None and age_ms(time_ms) <= KEEPING_UP_S * 1000 for time_ms in times_ms)
 
     async def _waiting(self, name: str, successors: Sequence[str], settings: Settings) -> str:
         count = await self._unsent_count(name)
@@ -122,14 +140,15 @@ class RemovedForwarders:
         related = [
             new
             for new, section in sections.items()
-            if (fetches and _has_inbound(section)) or any(intersection(a, b) for a in own for b in _sent_by(section))
+            if (fetches and _has_inbound(section))
+            or any(intersection(one, other.topic_filter) for one in own for other in _sent_by(section))
         ]
         return [new for new in related if self._covers(name, sections[new])] or related
 
     def _covers(self, name: str, section: BridgeSection | SinkSection) -> bool:
         """Return whether a section has all topics that `name` has sent."""
-        own = [selector.topic_filter for selector in stored_selectors(self._core, name)]
-        return all(any(intersection(one, other) == one for other in _sent_by(section)) for one in own)
+        own = stored_selectors(self._core, name)
+        return all(any(_includes(other, one) for other in _sent_by(section)) for one in own)
 
     def _fetches(self, name: str) -> bool:
         memory = stored_memory(self._core, name)
@@ -154,29 +173,41 @@ class RemovedForwarders:
 
     def prepare(self, edit: Edit, answer: Answer) -> None:
         """Store the renames. Call this before the bridges and sinks of the edit start."""
+        self._in_force = edit.settings
+        left = {name: one for name, one in left_backlogs(self._core).items() if one.kind != "group"}
         for old, new in answer.renames:
             if not old.startswith("$share/"):
-                self._renames.begin(old, new)
+                self._renames.begin(old, new, has_followed=old in left and new in left[old].followers)
         # A cluster's node may still have an old name, because its file is older than the rename.
         self._renames.forget(edit.added if self._core.storage.is_shared else forwarders_of(edit.settings))
-        unmark_left(self._core, [*forwarders_of(edit.settings), *self._renames.by_old_name()])
+        ended = {*forwarders_of(edit.settings), *self._renames.by_old_name()}
+        for name, before in left.items():
+            if answer.allows_trim or name in ended:
+                unmark_left(self._core, [name])
+            elif (after := self._left_after(edit, name, before)) != before:
+                mark_left(self._core, name, after)
 
     async def settle(self, edit: Edit, answer: Answer, unproven: Collection[str]) -> None:
         """Note which removed names still have a backlog. Call this once they have stopped.
 
         It looks at those with a successor, which a message may have reached since `losses`, and at the `unproven` ones.
         """
-        left = {name: one for name, one in left_backlogs(self._core).items() if one.kind != "group"}
         if answer.allows_trim:
-            unmark_left(self._core, left)
             return
-        for name, (kind, successors) in left.items() if edit.added else ():
-            mark_left(self._core, name, Left(kind, [*dict.fromkeys([*successors, *edit.added])]))
         renamed = self._renames.by_old_name()
         for name, kind in edit.removed.items():
             successors = self._successors(name, kind, edit.added, edit.settings)
             if name not in renamed and (successors or name in unproven) and await self._is_left(name, successors, edit):
-                mark_left(self._core, name, Left(kind, edit.added))
+                mark_left(self._core, name, self._left_after(edit, name, Left(kind, [])))
+
+    def _left_after(self, edit: Edit, name: str, before: Left) -> Left:
+        """Return what is known about a removed name after an edit."""
+        names = forwarders_of(edit.settings)
+        # The new name of a rename starts at the positions of its old name, which had other topics.
+        inheriting = [renamed.new for renamed in self._renames.by_old_name().values()]
+        candidates = dict.fromkeys([*before.followers, *(new for new in edit.added if new not in inheriting)])
+        followers = [new for new in candidates if new in names and self._covers(name, _section_of(new, edit.settings))]
+        return Left(before.kind, [*dict.fromkeys([*before.successors, *edit.added])], followers)
 
     async def _is_left(self, name: str, successors: Sequence[str], edit: Edit) -> bool:
         if await self._bridges.is_at_other_node(name):
@@ -187,15 +218,33 @@ class RemovedForwarders:
 
     # Afterwards.
 
+    def _awaits_rename(self, new: str) -> bool:
+        """Return whether a sink may be the new name of a waiting one, and would write the whole log again."""
+        settings = self._in_force
+        if settings is None or not self._would_write_twice(new, settings):
+            return False
+        left = left_backlogs(self._core).items()
+        return any(new in self._successors(name, one.kind, one.successors, settings) for name, one in left)
+
+    def _would_write_twice(self, new: str, settings: Settings) -> bool:
+        """Return whether a sink's first run would begin with the oldest message, in a target that gets each only once."""
+        sink = settings.file.sinks.get(new)
+        if sink is None or stored_memory(self._core, new) is not None or new in self._renames.incomplete().values():
+            return False
+        return sink.start == "earliest" and (sink.postgresql is not None or sink.parquet is not None)
+
     def waiting(self, settings: Settings) -> list[Loss]:
         """Return the backlogs that wait for the operator."""
         names, losses = forwarders_of(settings), []
-        for name, (kind, candidates) in left_backlogs(self._core).items():
+        added = Edit(forwarders_of(self._in_force or settings), settings).added  # by the reload that is being reviewed
+        for name, (kind, candidates, _) in left_backlogs(self._core).items():
             if kind != "group" and name not in names:
-                successors = self._successors(name, kind, candidates, settings)
+                successors = self._successors(name, kind, [*candidates, *added], settings)
                 text = f"the file no longer has {kind} {name}, for which messages wait"
                 if client_id := self._abandoned_client_id(name, successors, settings):
                     text += f"; its successor needs `client_id: {client_id}` to get those at the other broker"
+                if idle := [new for new in successors if self._would_write_twice(new, settings)]:
+                    text += f"; {', '.join(idle)} doesn't start meanwhile, or it would write everything again"
                 losses.append(self._loss(name, kind, text, successors, settings))
         return losses
 
@@ -222,10 +271,18 @@ def _section_of(name: str, settings: Settings) -> BridgeSection | SinkSection:
     return settings.file.bridges.get(name) or settings.file.sinks[name]
 
 
-def _sent_by(section: BridgeSection | SinkSection) -> list[bytes]:
+def _sent_by(section: BridgeSection | SinkSection) -> list[Selector]:
     if isinstance(section, SinkSection):
-        return [topic_filter.encode() for topic_filter in section.topics]
-    return [rule.topic_filter for rule in section.rules() if not rule.inbound]
+        return [Selector(topic_filter.encode()) for topic_filter in section.topics]
+    return [Selector(rule.topic_filter, rule.exclude) for rule in section.rules() if not rule.inbound]
+
+
+def _includes(wide: Selector, narrow: Selector) -> bool:
+    """Return whether `wide` selects every topic that `narrow` selects."""
+    if intersection(narrow.topic_filter, wide.topic_filter) != narrow.topic_filter:
+        return False
+    left_out = filter(None, (intersection(narrow.topic_filter, excluded) for excluded in wide.exclude))
+    return all(any(intersection(part, excluded) == part for excluded in narrow.exclude) for part in left_out)
 
 
 def _has_inbound(section: BridgeSection | SinkSection) -> bool:

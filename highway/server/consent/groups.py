@@ -6,6 +6,7 @@ from functools import partial
 from typing import NamedTuple
 
 from highway.broker import Broker
+from highway.broker.core import Core
 from highway.broker.delivery.groups.dropped_jobs import successors, unfinished_jobs
 from highway.broker.delivery.groups.group import Group
 from highway.broker.delivery.groups.names import foreign_warning
@@ -55,7 +56,7 @@ class RemovedGroups:
         for group, waiting in (await self._lookups.waiting(lacking)).items():
             source, new = group.source, renames.get(group.source)
             text = f"{group.name} is no longer named, and {_effect(group, waiting)}"
-            candidates = self._successors(source, after) if new is None else [new]
+            candidates = self._successors(source, before, after) if new is None else [new]
             if new is not None and _covers(new, source):
                 plan.changes.append(Change(_key_of(source), f"{new.decode()} takes over the messages of {group.name}"))
             elif source not in before and new is None and not answer.allows_trim:
@@ -81,12 +82,15 @@ class RemovedGroups:
         """Return whether other groups lack jobs of a group, including those that its members have, at any node."""
         return bool(await self._lookups.takeovers(self._groups, {other: unfinished_jobs(group) for other in others}))
 
-    def _successors(self, source: bytes, after: Collection[bytes]) -> list[bytes]:
-        """Return the groups that may be `source` under a new name or filter; if some have all its topics, only these."""
-        begun_ms = self._groups[source].routed.begun_ms
-        named = (group for group in map(self._groups.get, after) if group is not None and group.is_named)
-        related = successors(source, [group.source for group in named if group.routed.begun_ms <= begun_ms], after)
-        return [other for other in related if _covers(other, source)] or related
+    def _successors(self, source: bytes, before: Collection[bytes], after: Collection[bytes]) -> list[bytes]:
+        """Return the groups that may be `source` under a new name or filter. One that ran beside it is none.
+
+        If some have all its topics, only these count, and of these, the ones with its share name.
+        """
+        added_earlier = _left_of(self._core, source).successors
+        related = successors(source, [other for other in before if other.decode() not in added_earlier], after)
+        related = [other for other in related if _covers(other, source)] or related
+        return [other for other in related if _key_of(other) == _key_of(source)] or related
 
     # Applying an edit.
 
@@ -101,8 +105,9 @@ class RemovedGroups:
                 self._settle(source, is_safe=True)
             elif source in before:  # a job may have arrived since the plan
                 group = self._groups.get(source)
-                is_safe = group is None or not await self._has_jobs_for(group, self._successors(source, after))
+                is_safe = group is None or not await self._has_jobs_for(group, self._successors(source, before, after))
                 self._settle(source, is_safe=is_safe)
+        self._note_added(before, after)
 
     async def settle_start(self, before: Collection[bytes], after: Collection[bytes], *, allows_trim: bool) -> None:
         """End the names that a start has removed, unless their groups have jobs. Call this before clients connect."""
@@ -112,13 +117,25 @@ class RemovedGroups:
             left = left_backlogs(self._core)
             for source in self._names.foreign:
                 if source in before or source.decode() in left:
-                    self._settle(source, is_safe=allows_trim)
+                    self._settle(source, is_safe=allows_trim or not await self._has_jobs(source))
                 else:
                     logger.warning("configuration: %s", foreign_warning(source))
-            return
-        removed = [self._groups[source] for source in self._names.foreign]
-        for group, waiting in (await self._lookups.waiting(removed)).items():
-            self._settle(group.source, is_safe=allows_trim or not (waiting.messages or any(group.in_flight())))
+        else:
+            removed = [self._groups[source] for source in self._names.foreign]
+            for group, waiting in (await self._lookups.waiting(removed)).items():
+                self._settle(group.source, is_safe=allows_trim or not (waiting.messages or any(group.in_flight())))
+        self._note_added(before, after)
+
+    def _note_added(self, before: Collection[bytes], after: Collection[bytes]) -> None:
+        """Record the groups that an edit adds as possible successors of those that wait for the operator."""
+        added = [source.decode() for source in after if source not in before]
+        for name, left in left_backlogs(self._core).items() if added else ():
+            if left.kind == "group":
+                mark_left(self._core, name, Left("group", [*dict.fromkeys([*left.successors, *added])]))
+
+    async def _has_jobs(self, source: bytes) -> bool:
+        """Return whether a group has jobs, at any node: then a new group with the same filter would lack them."""
+        return await self._has_jobs_for(self._groups[source], [b"$share//" + filter_of(source)])
 
     async def _hand_over(self, old: bytes, new: bytes) -> bool:
         """Move the group `new` back to the oldest job of `old`, durably. Return whether that has worked."""
@@ -138,7 +155,7 @@ class RemovedGroups:
             self._names.remove([source])
             unmark_left(self._core, [source.decode()])
         else:
-            mark_left(self._core, source.decode(), Left("group", []))
+            mark_left(self._core, source.decode(), _left_of(self._core, source))
 
     # Afterwards.
 
@@ -149,8 +166,13 @@ class RemovedGroups:
         for group in filter(None, map(self._groups.get, left)):
             if group.is_named and group.source not in configured:
                 text = f"the file no longer has group {group.name}, for which messages wait"
-                losses.append(_loss(group.source, text, self._successors(group.source, configured)))
+                heirs = self._successors(group.source, self._core.settings.named_groups, configured)
+                losses.append(_loss(group.source, text, heirs))
         return losses
+
+
+def _left_of(core: Core, source: bytes) -> Left:
+    return left_backlogs(core).get(source.decode(), Left("group", []))
 
 
 def _loss(source: bytes, text: str, candidates: Collection[bytes]) -> Loss:

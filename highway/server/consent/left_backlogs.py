@@ -6,7 +6,7 @@ Their positions don't show that, because those of bridges and sinks stay stored 
 """
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from highway.broker.core import Core
@@ -19,7 +19,8 @@ class Left(NamedTuple):
     """What is known about a removed name."""
 
     kind: str  # "bridge", "sink" or "group"
-    successors: list[str]  # the bridges or sinks that were added with its removal, or since
+    successors: list[str]  # the names that were added with its removal, or since
+    followers: Sequence[str] = ()  # the successors that have had all its topics ever since they were added
 
 
 def left_backlogs(core: Core) -> dict[str, Left]:

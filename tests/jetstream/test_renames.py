@@ -1,0 +1,204 @@
+"""Renaming and removing sinks and named groups in a cluster, whose nodes get the edit one after the other."""
+
+import pytest
+
+from tests.harness.broker_process import wait_until
+from tests.harness.http import ask
+from tests.harness.jobs import shown, worker
+from tests.server.consent.renaming import (
+    TOPICS,
+    advised,
+    apply_quietly,
+    command,
+    database,  # noqa: F401  a fixture
+    follow,
+    in_table,
+    in_web,
+    jobs_of,
+    leave_backlog,
+    objection,
+    postgresql,  # noqa: F401  a fixture
+    problems,
+    publish,
+    refusal,
+    restart,
+    resume,
+    sent,
+    status_when,
+    to_table,
+    to_web,
+)
+from tests.sinks.conftest import web  # noqa: F401  a fixture
+
+# ruff: noqa: F811  the fixtures
+RENAME = ["reload", "--rename", "old", "new"]
+OLD, NEW = "$share/old/plant/#", "$share/new/plant/#"
+ALL = {"topic": "plant/#"}
+
+
+@pytest.fixture
+def new_cluster(new_node):
+    """Start two nodes. The first one runs the sinks."""
+
+    def new_cluster(**settings):
+        nodes = [new_node(topics=TOPICS, **settings).start() for _ in range(2)]
+        wait_until(lambda: all(ask(node, "status")["nodes"] == 2 for node in nodes))
+        return nodes
+
+    return new_cluster
+
+
+# Sinks.
+
+
+@pytest.mark.parametrize("first", ["owner", "other"])
+def test_a_rename_at_one_node_stops_the_old_name_at_both(new_cluster, database, first):
+    section = to_table(database)
+    owner, other = new_cluster(sinks={"old": section})
+    leave_backlog(owner)
+    edited, stale = (owner, other) if first == "owner" else (other, owner)
+    follow(edited, refusal(edited, sinks={"new": section}))
+    status_when(edited, "new", lambda one: one["state"] == "paused")
+    publish(stale, 4)
+    resume(edited, "new")
+    wait_until(lambda: "has renamed old to new" in "".join(problems(stale)))
+    restart(stale)
+    assert "has renamed old to new" in "".join(problems(stale))
+    if first == "owner":
+        apply_quietly(stale, "reload", sinks={"new": section})
+    else:
+        stale.edit(sinks={"new": section})
+        command(stale, *RENAME)
+    assert edited.stop() == 0
+    publish(stale, 5)
+    sent(stale, "new")
+    assert in_table(database) == [*range(6)]
+    assert not problems(stale)
+
+
+def test_a_sink_that_is_renamed_while_it_writes_repeats_nothing(new_cluster, database):
+    section = to_table(database)
+    owner, other = new_cluster(sinks={"old": section})
+    publish(owner, 0)
+    sent(owner, "old")
+    other.edit(sinks={"new": section})
+    command(other, *RENAME)
+    count = 1
+    while not ask(other, "bridges/new").get("acknowledged") and count < 10_000:
+        publish(owner, count)
+        count += 1
+    publish(other, count)
+    sent(other, "new")
+    assert in_table(database) == [*range(count + 1)]
+
+
+def test_the_backlog_of_a_killed_node_goes_to_the_new_name(new_cluster, database):
+    section = to_table(database)
+    owner, other = new_cluster(sinks={"old": section})
+    publish(owner, 0, 1)
+    sent(owner, "old")
+    owner.kill()
+    publish(other, 2, 3)
+    other.edit(sinks={"new": section})
+    command(other, *RENAME)
+    sent(other, "new")
+    assert in_table(database) == [0, 1, 2, 3]
+
+
+def test_after_a_rolling_restart_any_node_hands_over_the_backlog(new_cluster, web):
+    section = to_web(web, start="latest")
+    owner, other = new_cluster(sinks={"old": section})
+    leave_backlog(owner)
+    restart(other, sinks={"new": section})
+    follow(owner, objection(owner, "start", sinks={"new": section}))
+    wait_until(lambda: len(in_web(web)) >= 4)
+    assert in_web(web) == [0, 1, 2, 3]
+    assert not problems(other)
+
+
+@pytest.mark.parametrize("way", ["reload", "start"])
+@pytest.mark.parametrize("first", ["owner", "other"])
+def test_a_sink_that_keeps_up_is_removed_without_a_flag(new_cluster, web, way, first):
+    nodes = new_cluster(sinks={"old": to_web(web)})
+    publish(nodes[0], 0)
+    sent(nodes[0], "old")
+    edited, last = nodes if first == "owner" else reversed(nodes)
+    apply_quietly(edited, way, sinks={})
+    publish(last, 1)
+    if way == "start":  # a start reports even one message in flight
+        sent(last, "old")
+    apply_quietly(last, way, sinks={})
+    assert not problems(edited)
+
+
+def test_the_last_node_with_a_sink_refuses_to_skip_its_backlog(new_cluster, web):
+    owner, other = new_cluster(sinks={"old": to_web(web)})
+    leave_backlog(owner)
+    apply_quietly(other, "reload", sinks={})
+    assert advised(refusal(owner, sinks={})) == ["reload", "--allow-trim"]
+
+
+def test_a_killed_node_does_not_keep_a_backlog(new_cluster, web):
+    owner, other = new_cluster(sinks={"old": to_web(web)})
+    leave_backlog(owner)
+    owner.kill()
+    assert "unsent messages" in refusal(other, sinks={})
+
+
+# Groups.
+
+
+@pytest.mark.parametrize("way", ["reload", "start"])
+def test_the_new_group_gets_the_jobs_that_a_member_holds_at_another_node(new_cluster, way):
+    here, there = new_cluster(groups={"old": ALL})
+    publish(here, 0, 1)
+    assert jobs_of(here, OLD) == [0, 1]
+    with worker(there, group=OLD) as member:
+        publish(there, 2, 3)
+        member.messages(2)
+        text = objection(here, way, groups={"new": ALL})
+        assert advised(text) == ["reload", "--rename", OLD, NEW]
+        follow(here, text)
+    wait_until(lambda: shown(there, NEW).get("waiting") == 2)
+    assert jobs_of(there, NEW) == [2, 3]
+    there.edit(groups={"new": ALL})
+    command(there, *advised(text))
+    publish(here, 4)
+    assert jobs_of(here, NEW) == [4]
+    assert (problems(here), problems(there)) == ([], [])
+
+
+def test_a_group_whose_member_keeps_up_at_another_node_is_removed_without_a_flag(new_cluster):
+    here, there = new_cluster(groups={"old": ALL})
+    with worker(there, group=OLD) as member:
+        publish(here, 0)
+        member.message()
+        for node in (here, there):
+            apply_quietly(node, "reload", groups={})
+
+
+def test_a_rolling_restart_keeps_a_group_with_a_job(new_cluster):
+    nodes = new_cluster(groups={"old": ALL})
+    publish(nodes[0], 0)
+    for node in nodes:
+        assert advised(objection(node, "start", groups={})) == ["reload", "--allow-trim"]
+    assert jobs_of(nodes[0], OLD) == [0]
+
+
+def test_a_rolling_restart_removes_a_group_without_jobs_quietly(new_cluster):
+    nodes = new_cluster(groups={"old": ALL})
+    publish(nodes[0], 0)
+    assert jobs_of(nodes[0], OLD) == [0]
+    for node in nodes:
+        restart(node, groups={})
+    assert [problems(node) for node in nodes] == [[], []]
+
+
+def test_the_jobs_of_a_killed_node_go_to_the_new_group(new_cluster):
+    here, there = new_cluster(groups={"old": ALL})
+    with worker(there, group=OLD) as member:
+        publish(there, 0, 1)
+        member.messages(2)
+        there.kill()
+    follow(here, refusal(here, groups={"new": ALL}))
+    assert jobs_of(here, NEW) == [0, 1]
