@@ -21,6 +21,7 @@ from tests.bridge import gateway_outages, twin_subscriber
 from tests.bridge.topologies import runs as topologies
 from tests.broker.model import runs as delivery
 from tests.server.edits import runs as edits
+from tests.server.edits.ledger import runs as edits_ledger
 from tests.sinks.unpack import random_node
 from tests.storage.worn import matrix as worn_disk
 
@@ -33,13 +34,18 @@ KINDS = {
     "untuned-cluster": partial(delivery.failure_of, "untuned-cluster"),
     "disk": worn_disk.failure_of,
     "edits": edits.failure_of,
+    "edits-ledger": edits_ledger.failure_of,
     "gateway": gateway_outages.failure_of,
     "sparkplug": random_node.failure_of,
     "topologies": topologies.failure_of,
     "twin": twin_subscriber.failure_of,
 }
 # With these values of `--kind`, each seed gives one run of several kinds.
-COMBINED = {None: ["simulation", "site", "untuned"], "cluster": ["cluster", "untuned-cluster"]}
+COMBINED = {
+    None: ["simulation", "site", "untuned"],
+    "cluster": ["cluster", "untuned-cluster"],
+    "edits": ["edits", "edits-ledger"],
+}
 DEFAULT_DURATION_S = 600
 MAX_CPU_S = 900  # for one seed, which may be a whole matrix; only an endless loop takes so long
 
