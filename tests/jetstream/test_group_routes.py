@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import signal
 
 import pytest
@@ -188,7 +189,9 @@ def test_the_advice_of_a_seek_and_of_a_reload_covers_jobs_at_another_node(two):
     with worker(there) as old:
         old.messages(3)
         here.write_config(json.loads(here.config.read_text()) | {"groups": {"workers": {"topic": "jobs/+"}}})
-        assert follow_advice(here, run_at(here, "reload").out.decode()) == 1
+        rename = ["reload", "--rename", GROUP, "$share/workers/jobs/+", "--allow-trim"]
+        assert shlex.join(rename) in run_at(here, "reload").err
+        assert run_at(here, *rename).code == 0
     with worker(there, "new", "$share/workers/jobs/+") as new:
         assert [job.payload for job in new.messages(3)] == [b"0", b"1", b"2"]
 

@@ -27,6 +27,7 @@ class Loss(NamedTuple):
     needs_trim: bool = True  # False if the rename keeps everything
     reader: str = ""  # the name of the bridge, sink or group whose backlog it is
     history_of: str = ""  # the log whose history would lose readings
+    is_of_cluster: bool = False  # whether it is about the topic entries that all nodes share
 
     def as_change(self) -> Change:
         return Change(self.key, self.text, needs_consent=True)

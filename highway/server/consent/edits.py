@@ -22,6 +22,7 @@ from highway.config.last_run import Kept, LastRun, forwarders_of
 from highway.config.topics.history import higher_limit
 from highway.errors import ReloadRefusedError
 from highway.server.bridges import Bridges
+from highway.server.cluster.shared_topics import SharedTopics
 from highway.server.group_lookups import GroupLookups
 from highway.server.history_check import logs_with_messages, stored_histories
 from highway.server.history_holds import Decision, HistoryHolds
@@ -32,7 +33,7 @@ from .commands import lost_mailboxes
 from .forwarders import Edit, RemovedForwarders, sends_last_round
 from .groups import RemovedGroups
 from .held_limits import HeldLimits
-from .stored_messages import lost_messages
+from .stored_messages import key_of_log, lost_messages
 from .unnamed_logs import unnamed_logs
 
 logger = logging.getLogger("highway.server")
@@ -60,13 +61,16 @@ class Review(NamedTuple):
 class Consent:
     """Decides which parts of an edit apply. For a reload, call `review`, `apply` and `settle`."""
 
-    def __init__(self, broker: Broker, bridges: Bridges, holds: HistoryHolds, held: HeldLimits) -> None:
-        """`holds` and `held` have the limits that the start has put on hold."""
+    def __init__(
+        self, broker: Broker, bridges: Bridges, holds: HistoryHolds, held: HeldLimits, topics: SharedTopics | None
+    ) -> None:
+        """`holds`, `held` and a cluster's `topics` have the limits that the start has put on hold."""
         self.holds = holds
         self.group_lookups = GroupLookups(broker.core.lookups)
         self._core = broker.core
         self._bridges = bridges
         self._held = held
+        self._topics = topics
         self._forwarders = RemovedForwarders(broker, bridges)
         self._groups = RemovedGroups(broker, self.group_lookups)
 
@@ -176,7 +180,11 @@ class Consent:
 
     def waiting(self, settings: Settings) -> dict[Loss, str]:
         """Return what waits for the operator, each with a warning that names the command."""
-        return _with_advice(self._waiting_after(settings, Answer(), self._held, None))
+        waiting = self._waiting_after(settings, Answer(), self._held, None)
+        if (topics := self._topics) is not None and topics.warning and topics.losing:
+            keys = ", ".join(dict.fromkeys(map(key_of_log, topics.losing)))
+            waiting.append(Loss(keys, topics.warning, is_of_cluster=True))
+        return _with_advice(waiting)
 
     def renamed_elsewhere(self, settings: Settings) -> dict[str, str]:
         """Return {old name: new name} for the bridges and sinks of this node's file that another node has renamed."""

@@ -27,9 +27,8 @@ async def lost_messages(storage: Engine, changed: Sequence[LogSettings], lower_t
     held = {log.name for log in changed if log.is_held}
     changes = [*_compactions(storage, changed), *lost_copies(storage, changed)]
     for name, deletion in own.items():
-        key = f"topics.{message_log_of(name)}.history" if is_history_log(name) else f"topics.{name}"
         text = await _describe(storage, deletion, has_history=name in held)
-        changes.append(Change(key, text, needs_consent=True, deletes=deletion))
+        changes.append(Change(key_of_log(name), text, needs_consent=True, deletes=deletion))
     for name, deletion in with_total.items():
         if name not in own or deletion.to_offset > own[name].to_offset:
             where = f"in log {name}"
@@ -38,6 +37,11 @@ async def lost_messages(storage: Engine, changed: Sequence[LogSettings], lower_t
             text = await _describe(storage, deletion, has_history=False)
             changes.append(Change(TOTAL, f"{where}, {text}", needs_consent=True, deletes=deletion))
     return changes
+
+
+def key_of_log(name: str) -> str:
+    """Return the part of the configuration that has a log's limits."""
+    return f"topics.{message_log_of(name)}.history" if is_history_log(name) else f"topics.{name}"
 
 
 async def _deletions(storage: Engine, changed: Sequence[LogSettings], max_bytes: int | None) -> dict[str, Deletion]:

@@ -19,8 +19,8 @@ def findings(reloader: Reloader) -> Iterator[HealthFinding]:
         # Leave the error out of notifications, because it may quote a line of the files.
         brief = "The last reload failed, so changes don't apply, and the next start may fail; see: highway status"
         yield HealthFinding(ProblemKind.FAILED_RELOAD, text, when_ms=failure.when_ms, text_to_tell=brief)
-    if reloader.shared_topics is not None and (text := reloader.shared_topics.warning):
-        yield HealthFinding(ProblemKind.OTHER_TOPICS, as_sentence(text))
+    if (topics := reloader.shared_topics) is not None and topics.warning and not topics.losing:
+        yield HealthFinding(ProblemKind.OTHER_TOPICS, as_sentence(topics.warning))
     for old, new in reloader.consent.renamed_elsewhere(reloader.settings).items():
         text = f"Another node has renamed {old} to {new}, so {old} no longer runs; update this node's file, and reload"
         yield HealthFinding(ProblemKind.OTHER_TOPICS, text)
@@ -43,6 +43,8 @@ def _edits_on_hold(consent: Consent, settings: Settings) -> Iterator[HealthFindi
             # With the edit in the subject, a second edit is notified as a new problem.
             subject = f"{loss.history_of} ({consent.holds.held_edit(loss.history_of)})"
             yield HealthFinding(ProblemKind.HISTORY_ON_HOLD, as_sentence(text), subject, log=loss.history_of)
+        elif loss.is_of_cluster:
+            yield HealthFinding(ProblemKind.OTHER_TOPICS, as_sentence(text))
         else:
             yield HealthFinding(ProblemKind.NEEDS_CONSENT, as_sentence(text), loss.reader or loss.key)
 
