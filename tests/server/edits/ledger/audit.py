@@ -81,9 +81,9 @@ class Audit:
         for log in (log for log in named if log.startswith(EDITED_LEVELS)):
             self._last_limits[log] = self.limits_of(node, log)
         now = {log: self.limits_of(node, log) for log in (self._last_limits.keys() & used) - named}
-        return {
-            log: (self._last_limits[log], now[log]) for log in now if now[log] not in (None, self._last_limits[log])
-        }
+        changed = [log for log in now if now[log] not in (None, self._last_limits[log])]
+        # An empty log gets no more messages without an entry, so its limits don't matter.
+        return {log: (self._last_limits[log], now[log]) for log in changed if self._records(log)}
 
     def check_held(self, layout):
         """Check that no limit is in force that would delete claimed messages, even if it hasn't done so yet."""
