@@ -240,7 +240,7 @@ def test_a_missing_topic_entry_of_a_safe_log_needs_allow_trim(
         )
         assert err.splitlines() == [
             f"warning: {warning}",
-            "highway reload refuses these changes without --allow-trim or --rename",
+            "highway reload refuses these changes without --allow-trim",
         ]
         code, out, err = broker.reload()
         assert (code, out) == (6, "")

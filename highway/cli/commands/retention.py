@@ -73,7 +73,7 @@ def trim(data_dir: Path, log: str, before: str, *, apply_it: bool) -> None:
         remark(_NOTHING_STAYS if is_cluster else _NEWEST_STAYS)
     if not planned or apply_it:
         done = ask(data_dir, "POST", "retention/trim", **query) if planned else []
-        why = f"no segment ends before {before}, and the broker deletes only whole segments"
+        why = f"no segment ends before {before}, and the broker deletes only whole segments; a size limit deletes more"
         if is_cluster:
             why = f"no batch of messages ends before {before}, and a cluster deletes only whole batches"
         print_objects(done, _row, f"{_NOTHING}: {why}")

@@ -150,8 +150,8 @@ class Consent:
             if name in kinds:
                 yield Change(f"{kinds[name]}s.{name}", f"takes over the positions and dead letters of {old}")
         if answer.allows_trim:
-            for key, step in self._held.still_in(new).steps().items():
-                yield Change(key, f"the hold ends, and the lower limit applies ({step})")
+            for key, held in self._held.still_in(new).by_key().items():
+                yield Change(key, f"the hold ends, and the lower limit applies ({held.step})")
             for loss in self._forwarders.waiting(new):
                 if loss.reader not in renamed:
                     yield Change(loss.key, "its unsent messages are given up; they stay in their logs")

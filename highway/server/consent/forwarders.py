@@ -74,7 +74,8 @@ class RemovedForwarders:
         if old in names:
             raise ReloadRefusedError(f"can't rename {old}, because the file still has it", "edit the file first")
         if stored_memory(self._core, old) is None:
-            raise ReloadRefusedError(f"can't rename {old}, because no bridge or sink has run under that name")
+            why = f"can't rename {old}, because no bridge or sink has run under that name"
+            raise ReloadRefusedError(why, "a group needs its full name, such as '$share/workers/jobs/#'")
         if new not in names:
             known = ", ".join(names) or "none"
             raise ReloadRefusedError(f"can't rename {old}, because the file has no {new}", f"it has these: {known}")

@@ -43,6 +43,7 @@ class HeldKey(NamedTuple):
     key: str
     written: dict[str, Any]
     in_force: dict[str, Any]
+    deletes: str = ""  # what the written value would have deleted at the start
 
     @property
     def step(self) -> str:
@@ -76,6 +77,12 @@ class HeldTotal(NamedTuple):
 
     written: int
     in_force: int | None
+    deletes: str
+
+    @property
+    def step(self) -> str:
+        former = "unlimited" if self.in_force is None else format_size(self.in_force)
+        return f"{former} -> {format_size(self.written)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,14 +113,14 @@ class HeldLimits:
             values.setdefault(held.log, {}).update(held.in_force)
         return [replace(log, **values[log.name]) if log.name in values else log for log in logs]
 
-    def steps(self) -> dict[str, str]:
-        """Return each held edit, such as `90d -> 3m`, by its key in the configuration."""
-        steps = {f"topics.{held.log}.{held.key}": held.step for held in self.keys}
-        if (total := self.total) is not None:
-            former = "unlimited" if total.in_force is None else format_size(total.in_force)
-            steps[TOTAL] = f"{former} -> {format_size(total.written)}"
-        return steps
+    def by_key(self) -> dict[str, HeldKey | HeldTotal]:
+        """Return each held edit by its key in the configuration."""
+        edits: dict[str, HeldKey | HeldTotal] = {f"topics.{held.log}.{held.key}": held for held in self.keys}
+        return edits if self.total is None else edits | {TOTAL: self.total}
 
     def losses(self) -> list[Loss]:
-        effect = "would delete stored messages, so the former value stays in force; to keep them, restore it and reload"
-        return [Loss(key, f"the edit of {key} ({step}) {effect}") for key, step in self.steps().items()]
+        effect = "so the former value stays in force; to keep them, restore it and reload"
+        return [
+            Loss(key, f"the edit of {key} ({held.step}) would delete {held.deletes}, and more as time passes, {effect}")
+            for key, held in self.by_key().items()
+        ]

@@ -79,21 +79,22 @@ class StartLimits:
                     )
                     raise ConfigError([f"{text} {losses}; name a file with -c (`highway config init` writes one)"])
                 if self._is_held(f"topics.{log.name}.{lowered.key}", losses):
-                    held.append(lowered)
+                    held.append(lowered._replace(deletes=losses))
         return tuple(held)
 
     async def _held_total(self, storage: Storage) -> HeldTotal | None:
         written, former = self._settings.storage.max_bytes, storage.max_bytes
         if written is None or written == former:
             return None
-        if self._is_held(TOTAL, await _losses(storage, [], written)):
-            return HeldTotal(written, former)
+        losses = await _losses(storage, [], written)
+        if self._is_held(TOTAL, losses):
+            return HeldTotal(written, former, losses)
         storage.change_max_bytes(written)
         return None
 
     def _is_held(self, key: str, losses: str) -> bool:
-        if losses:
-            logger.warning("configuration: %s %s %s", key, "deletes" if self._allows_trim else "would delete", losses)
+        if losses and self._allows_trim:  # `Consent` warns of a hold
+            logger.warning("configuration: %s deletes %s", key, losses)
         return bool(losses) and not self._allows_trim
 
 

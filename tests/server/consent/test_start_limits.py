@@ -37,7 +37,7 @@ def test_a_shorter_retention_waits_for_consent_at_a_start(broker):
     broker.write_config({"topics": [ENTRY | {"retention": "1s"}], "storage": {"reaper_interval": "100ms"}})
     segments = list(broker.data.glob("logs/a-*/*"))
     with broker:
-        assert broker.lines("WARNING.*topics.a.retention would delete 100 messages of the log a$")
+        assert broker.lines(r"WARNING.*topics.a.retention \(unlimited -> 1s\) would delete 100 messages of the log a,")
     assert read_last_run(broker.data).logs["a"].retention_ms is None
     with highway.Broker(broker.config, allow_trim=True):
         wait_until(lambda: not all(path.exists() for path in segments))
@@ -58,7 +58,7 @@ def test_a_lower_total_deletes_what_it_announces(broker):
     with broker:
         assert commands.highway("reload", "--allow-trim", "--data-dir", broker.data).code == 0
         deleted = broker.wait_for_line("segment deleted: log=a").partition("messages=")[2].split()[0]
-        assert broker.lines(f"storage.max_bytes would delete {deleted} messages of the log a")
+        assert broker.lines(f"storage.max_bytes .* would delete {deleted} messages of the log a")
     assert int(deleted) < 100
 
 
