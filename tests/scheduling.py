@@ -9,6 +9,7 @@ from xdist.workermanage import WorkerController
 LONGEST = (
     "tests/crash",
     "tests/long_life/test_long_life.py",
+    "tests/server/doors/test_mqtt.py",
     "tests/server/worn/test_longest_turns.py",
     "tests/server/http/test_dashboard_clicks.py",
     "tests/broker/model/test_model.py",
