@@ -84,3 +84,15 @@ def test_an_ended_secret_and_a_removal_reach_the_other_node(settings, tmp_path):
         wait_until(lambda: ask_users(two, "GET sessions/app").json()["lag"] == 1)
         assert ask_users(one, "DELETE users", name="a").json()["dropped"] == 1
         assert ask_users(two, "GET sessions/app").status == 404
+
+
+def test_a_removal_ends_the_sessions_that_a_dead_node_has_left(settings, tmp_path):
+    with SiteBroker(tmp_path / "one", **settings) as one, SiteBroker(tmp_path / "two", **settings) as two:
+        users = [login(user) for user in ask_users(one, "POST users", ["gone", "stays"]).json()]
+        for user in users:
+            with two.client(user["username"], clean=False, **user) as app:
+                app.subscribe(("inbox", 1))
+        two.kill()
+        assert ask_users(one, "DELETE users", name="gone").status == 200
+        wait_until(lambda: one.lines("session ended: its user was removed"))
+        assert [row["client"] for row in ask_users(one, "GET sessions").json()] == ["stays"]

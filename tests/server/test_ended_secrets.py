@@ -94,6 +94,17 @@ def test_a_stored_users_connection_ends_with_its_secret(broker, end):
             switched.subscribe(("any", 0))
 
 
+def test_other_changes_of_the_user_keep_a_deadline_and_a_new_one_shortens_it(broker, tmp_path):
+    with broker.client("old", **secret(broker, "POST users", "pump")) as old:
+        with broker.client("new", **secret(broker, "POST users/rotate", "pump", old_until="1h")):
+            secret(broker, "POST users/rotate", "pump", old_until="1h")
+        add_users(tmp_path / "passwd", "another")
+        broker.reload()
+        old.ping()
+        secret(broker, "POST users/rotate", "pump", old_until="now")
+        old.expect_closed()
+
+
 def test_a_login_with_an_old_secret_ends_at_its_deadline(broker):
     old = secret(broker, "POST users", "pump")
     secret(broker, "POST users/rotate", "pump", old_until="3s")

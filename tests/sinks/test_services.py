@@ -206,6 +206,7 @@ def load(url):
         "ntfys://ntfy.example?to=hush",
         "ntfys://ntfy.sh.example?to=hush",
         "ntfy://nas?to=hush",
+        "ntfy://nas?topic=hush",
         "ntfy://nas:8080",
         f"fluxers://https://chat.example/{'1' * 18}/{'hush' * 8}",
         f"fluxers://fluxer.app.example/{'1' * 18}/{'hush' * 8}",

@@ -2,7 +2,8 @@
 
     Y/<user>    when the user was created and last rotated, and the hashes of its secrets, oldest first (JSON).
                 With claims, also `claims` (see `stored_claims`) and `reduced_ms`, whose times are commit times.
-                `was_hidden` locks the secrets of a user whose name the password file has had
+                `was_hidden` locks the secrets of a user whose name the password file has had. `replaced` has
+                the secrets whose open connections may stay until their deadline, although a newer one was used
     y/<user>    the hash of the newest secret that it has logged in with after a rotation
 
 A rotation adds a secret. An older secret becomes invalid when a newer one is used, or at its deadline. So a device that
@@ -41,6 +42,7 @@ from .urgent_state import UrgentState
 MAX_SECRETS = 8  # limit per user, because a program may keep rotating the secret of a device that never returns
 
 _LOCKED = "was_hidden"
+_REPLACED = "replaced"
 # Parts of a record, to look for without parsing it. The claims can't have them, because JSON escapes quotes in texts.
 _IS_LOCKED = b'"was_hidden":true'
 _LAST_SECRET = b'["%b",null]]'
@@ -99,7 +101,11 @@ class StoredUsers:
         if value is None:
             return None
         row: dict[str, Any] = from_json(value)
-        return row | {"secrets": self._without_replaced(name, row["secrets"])}
+        secrets, now_ms = self._without_replaced(name, row["secrets"]), self._clock.now_ms()
+        older = [*row.pop(_REPLACED, ()), *row["secrets"][: -len(secrets)]]
+        if replaced := [(digest, end_ms) for digest, end_ms in older if end_ms is not None and end_ms > now_ms]:
+            row[_REPLACED] = replaced[-MAX_SECRETS:]
+        return row | {"secrets": secrets}
 
     def _without_replaced(self, name: str, secrets: list[_Secret]) -> list[_Secret]:
         used = self._used.get(name)
@@ -153,8 +159,8 @@ class StoredUsers:
 
     def deadline_of(self, name: str, secret: bytes) -> int | None:
         """Return the Unix time at which an old secret expires, or None."""
-        value = self._users.get(name)
-        deadline_ms: int | None = None if value is None else dict(from_json(value)["secrets"]).get(_hash(secret))
+        row = from_json(self._users.get(name) or b"{}")
+        deadline_ms: int | None = dict([*row.get(_REPLACED, ()), *row.get("secrets", ())]).get(_hash(secret))
         return deadline_ms
 
     def keeps_connection(self, name: str, kept: KeptPassword) -> bool:
@@ -230,6 +236,9 @@ class StoredUsers:
                     used_before.append(name)
             if row.pop(_LOCKED, False) and until_ms is None:
                 others = []
+                row.pop(_REPLACED, None)
+            if _REPLACED in row:
+                row[_REPLACED] = [(other, _earlier(end_ms, until_ms)) for other, end_ms in row[_REPLACED]]
             older = [(other, _earlier(end_ms, until_ms)) for other, end_ms in others]
             rows[name] = to_json(row | {"secrets": [*older, (digest, None)]})
         self._users.put(rows)

@@ -35,7 +35,7 @@ def check_unread_files(document: Document) -> None:
         found.append(Problem(Mark(str(drop_ins)), (), text))
     for path in _unread_files(document, drop_ins):
         is_yaml = path.name.lower().endswith(_YAML_ENDINGS)
-        has_settings = _may_have_values(path) if is_yaml else _has_own_keys(path)
+        has_settings = _may_have_values(path) and not _has_only_other_keys(path) if is_yaml else _has_own_keys(path)
         if has_settings:
             text = "is not read, so its settings don't apply; let its name end with .yaml, or with .off to disable it"
             document.problems.append(Problem(Mark(str(path)), (), text))
@@ -72,6 +72,16 @@ def _may_have_values(path: Path) -> bool:
         return not has_no_values(read_text(path, _MAX_BYTES, errors="replace"))
     except TextFileError:
         return not os.path.isdir(path)  # noqa: PTH112  unlike `Path.is_dir`, this never raises
+
+
+def _has_only_other_keys(path: Path) -> bool:
+    """Return whether a YAML file is another program's, such as docker-compose.yml: it has keys, but none of Highway's."""
+    try:
+        text = read_text(path, _MAX_BYTES, errors="replace")
+    except TextFileError:
+        return False
+    keys = load_yaml(text, str(path), only_first=_FIRST_VALUES).value
+    return isinstance(keys, dict) and _OWN_KEYS.isdisjoint(keys) and not _ACL_KEY.search(text)
 
 
 def _has_own_keys(path: Path) -> bool:

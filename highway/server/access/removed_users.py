@@ -19,7 +19,8 @@ _END_S = 3.0
 async def end_sessions_everywhere(broker: Broker, users: Collection[str]) -> Waiting:
     """End the sessions of users that are about to be removed, and return the messages that waited there.
 
-    A node that doesn't answer in time isn't counted, and ends its sessions when it learns of the removal.
+    A node that doesn't answer in time isn't counted. Its sessions end when it learns of the removal, or at the node that
+    takes them over.
     """
     if not users:
         return Waiting()

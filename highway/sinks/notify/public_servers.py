@@ -22,7 +22,7 @@ _PARTS = re.compile(
 )
 _TOPIC_OR_KEY = re.compile(r"[\w+%,-]+", re.ASCII)  # has neither the dots of a host nor the colon of a port
 _ASKS_FOR_PUBLIC = re.compile(r"[?&]mode=cloud\b", re.IGNORECASE)
-_HAS_RECIPIENTS = re.compile(r"[?&]to=", re.IGNORECASE)
+_HAS_RECIPIENTS = re.compile(r"[?&](to|topics?)=", re.IGNORECASE)
 
 
 def check_server(plugin: Any, url: str) -> None:
