@@ -20,7 +20,7 @@ from highway.storage.interface import (
     Wish,
 )
 from highway.storage.log.deletions import AGE, ORDER, SIZE, BeforeRetention
-from highway.storage.log.retention import Deletion
+from highway.storage.log.retention import SOON_MS, Deletion
 from highway.storage.log.totals import LogTotals
 from highway.storage.recovery.report import LostState
 from highway.storage.segment.records import (

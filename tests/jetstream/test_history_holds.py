@@ -50,3 +50,18 @@ def test_a_migration_keeps_the_accepted_limit(new_node, site, monkeypatch, has_s
     assert highway("migrate", "--from", site.files.config, "--to", node.config).code == 0
     assert "on hold (history: 3650d -> 1s)" in node.start().reload()
     assert values(node) == [1, 2]
+
+
+def test_a_migration_refuses_a_lower_limit_that_would_delete_messages(new_node, site):  # noqa: F811
+    entry = {"topic": "plant/#", "log": "plant", "retention": "90d"}
+    site.restart(entry)
+    site.publish("plant/1", [1, 2])
+    site.restart(entry | {"retention": "10s"})
+    site.stop()
+    refused = highway(
+        "migrate", "--from", site.files.config, "--to", new_node(topics=[entry | {"retention": "10s"}]).config
+    )
+    assert refused.code != 0
+    assert "lowers topics.plant.retention (90d -> 10s): retention deletes 2 messages" in refused.err
+    harmless = new_node(topics=[entry | {"retention": "30d", "retention_bytes": "1GiB"}])
+    assert highway("migrate", "--from", site.files.config, "--to", harmless.config).code == 0

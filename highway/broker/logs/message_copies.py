@@ -14,7 +14,9 @@ from io import BytesIO
 from typing import NamedTuple
 
 from highway.descriptions import entry_of
+from highway.foundations.record_fields import TOPIC
 from highway.foundations.stored_keys import MESSAGE_COPY
+from highway.mqtt.topics import matches
 from highway.storage import KeyValues, Record
 
 from .feed import Feed
@@ -185,6 +187,17 @@ class MessageCopies:
         self.size += copy.size
         self._count_in_entry(feed, copy, 1)
         return _key(feed, offset), copy.value
+
+    def share(self, topic_filter: bytes, others: Collection[bytes]) -> list[tuple[bytes, bytes | None]]:
+        """Keep a filter's copies also for those of the `others` that match them; return the changes to store."""
+        puts: list[tuple[bytes, bytes | None]] = []
+        for feed in list(self.feeds):
+            for copy in [self.in_log(feed)[offset] for offset in self.of_filter(feed, topic_filter)]:
+                record = copy.record
+                matching = frozenset(other for other in others if matches(other, record[TOPIC]))
+                if not matching <= copy.topic_filters:
+                    puts.append(self.add(feed, Copy(record, matching)))
+        return puts
 
     def remove(self, feed: Feed, offset: int) -> tuple[bytes, None]:
         """Delete a message copy; return the change to store."""

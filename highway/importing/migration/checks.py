@@ -2,11 +2,16 @@
 
 import json
 import math
+from dataclasses import replace
 
+from highway.broker.history_logs import is_history_log
 from highway.config import Settings
 from highway.config.last_run import LastRun, read_last_run
 from highway.errors import StorageError, TargetNotEmptyError
 from highway.foundations.stored_keys import Trait, prefixes_with
+from highway.server.consent.held_limits import keeping_more, lowered_keys
+from highway.server.consent.stored_messages import lost_messages
+from highway.server.consent.unnamed_logs import last_limits
 from highway.server.engines import MIGRATION, location_of
 from highway.storage import Engine
 
@@ -40,6 +45,22 @@ def _check_compacted_logs(source: LastRun, target: Settings) -> None:
         if expires_sooner or log.retention_bytes:
             why = f"log {log.name}: the new retention would delete the newest message of quiet topics"
             raise StorageError(why, "keep `cleanup: compact` in the new configuration")
+
+
+async def check_limits(old: Engine, source: Settings, target: Settings) -> None:
+    """Refuse lower limits that would delete messages at the target's first start, which knows of no former ones."""
+    last = read_last_run(source.data_dir) if source.storage.engine == "embedded" else LastRun.of(source)
+    if last is None:
+        return
+    former = last_limits(old) | last.logs
+    for log in target.logs:
+        if log.name not in former or is_history_log(log.name):  # the stored state has the limits of histories
+            continue
+        keys = [one for one in lowered_keys(log, keeping_more(log, former[log.name])) if one.key != "cleanup"]
+        if keys and (losses := await lost_messages(old, [replace(log, cleanup="delete")], None)):
+            edits = ", ".join(f"topics.{log.name}.{one.key} ({one.step})" for one in keys)
+            why = f"the new configuration would delete messages, because it lowers {edits}: {losses[0].text}"
+            raise StorageError(why, "use the former value for now, and lower it with `highway reload` afterwards")
 
 
 def check_topic_logs(old: Engine) -> None:

@@ -18,7 +18,7 @@ from highway.foundations.stored_keys import DESCRIPTION
 from highway.server.engines import MIGRATION, check_migration, location_of, name_of
 from highway.storage import Engine
 
-from .checks import check_settings, check_target, check_topic_logs
+from .checks import check_limits, check_settings, check_target, check_topic_logs
 from .engines import in_directory, open_cluster, open_to_read, open_to_write, put
 from .identity import was_clock_set
 from .logs import Show, copy_logs, floor_before, has_holes
@@ -49,6 +49,8 @@ async def migrate(
         check_migration(old)
         identity = name_of(source, old)
         await check_target(target, identity, erasure)
+        if not erasure:  # an erasure puts the cluster's own topic entries back
+            await check_limits(old, source, target)
         if target.storage.engine == "jetstream":
             check_topic_logs(old)
             if warn is not None:

@@ -9,6 +9,7 @@ from highway.config.changes.plan import Change
 Rename: TypeAlias = tuple[str, str]  # (old name, new name); a group has its full name
 
 UNKNOWN_NAME = "NEW_NAME"  # stands for the new name if several fit
+_KEYS_SHOWN = 10
 
 
 class Answer(NamedTuple):
@@ -27,6 +28,7 @@ class Loss(NamedTuple):
     needs_trim: bool = True  # False if the rename keeps everything
     reader: str = ""  # the name of the bridge, sink or group whose backlog it is
     history_of: str = ""  # the log whose history would lose readings
+    only_repeats: bool = False  # without the rename, nothing is skipped, but everything is written again
     is_of_cluster: bool = False  # whether it is about the topic entries that all nodes share
 
     def as_change(self) -> Change:
@@ -48,12 +50,21 @@ def advice(losses: Sequence[Loss], others: Sequence[Loss], given: Sequence[Renam
     """
     named = [loss for loss in others if loss.rename and UNKNOWN_NAME not in loss.rename]
     kept = [loss for loss in named if not loss.needs_trim]
-    also = ", ".join(dict.fromkeys(loss.key for loss in others if loss not in kept))
+    also = some_keys([loss for loss in others if loss not in kept])
     ending = f", which also accepts the losses of {also}" if also else ""
     if any(loss.needs_trim for loss in losses):
         return f"to accept that, run {_command([*named, *losses], given, '--allow-trim')}{ending}"
-    to_give_up = _command(named, given, "--allow-trim")
-    return f"after a rename, run {_command([*kept, *losses], given)} to keep them; to give them up, run {to_give_up}{ending}"
+    to_rename, to_give_up = _command([*kept, *losses], given), _command(named, given, "--allow-trim")
+    if all(loss.only_repeats for loss in losses):
+        return f"after a rename, run {to_rename} to continue; to start anew, run {to_give_up}{ending}"
+    return f"after a rename, run {to_rename} to keep them; to give them up, run {to_give_up}{ending}"
+
+
+def some_keys(losses: Iterable[Loss]) -> str:
+    """Return the keys of the first losses, and the number of the others."""
+    keys = list(dict.fromkeys(loss.key for loss in losses))
+    more = f" and {len(keys) - _KEYS_SHOWN} more" if len(keys) > _KEYS_SHOWN else ""
+    return ", ".join(keys[:_KEYS_SHOWN]) + more
 
 
 def _command(losses: Iterable[Loss], given: Iterable[Rename], *flags: str) -> str:

@@ -28,7 +28,7 @@ from highway.server.history_check import logs_with_messages, stored_histories
 from highway.server.history_holds import Decision, HistoryHolds
 from highway.storage import LogSettings, Storage
 
-from .advice import Answer, Loss, advice
+from .advice import Answer, Loss, advice, some_keys
 from .commands import lost_mailboxes
 from .forwarders import Edit, RemovedForwarders, sends_last_round
 from .groups import RemovedGroups
@@ -38,6 +38,8 @@ from .unnamed_logs import unnamed_logs
 
 logger = logging.getLogger("highway.server")
 
+_MAX_WARNINGS = 20  # an edit of `defaults` can put thousands of entries on hold
+
 
 class Review(NamedTuple):
     """What a reload would do, and what is needed to apply it."""
@@ -46,16 +48,18 @@ class Review(NamedTuple):
     settings: Settings  # to put in force
     answer: Answer
     plan: Plan
+    harm: str  # "lose", or "repeat" if that is all
     hint: str  # the commands that give the consent which the plan needs
     decisions: dict[str, Decision]  # which limits apply to each history
     held: HeldLimits  # the limits that stay on hold
     last_rounds: list[str]  # the bridges whose backlog is expected to leave as they close
+    with_held_entries: Settings | None = None  # the file's settings, if a cluster's hold keeps its topic entries out
 
     def require_consent(self) -> None:
         """Raise ReloadRefusedError if the reload would lose something that the operator hasn't given up."""
         if self.plan.needs_consent and not self.answer.allows_trim:
             losses = "; ".join(map(str, self.plan.needs_consent))
-            raise ReloadRefusedError(f"it would lose messages: {losses}", self.hint)
+            raise ReloadRefusedError(f"it would {self.harm} messages: {losses}", self.hint)
 
 
 class Consent:
@@ -125,9 +129,22 @@ class Consent:
         changes += tuple(self._answered(new, answer, decisions))
         warnings = (*plan.warnings, *groups.warnings, *_with_advice(waiting).values())
         hint = advice([*(Loss(change.key, change.text) for change in lost), *skipped], waiting, answer.renames)
+        harm = "repeat" if not lost and all(loss.only_repeats for loss in skipped) else "lose"
         last_rounds = [name for name, forwarder in self._bridges.by_name.items() if sends_last_round(forwarder)]
         plan = replace(plan, changes=changes, warnings=warnings)
-        return Review(before, settings, answer, plan, hint, decisions, held, last_rounds)
+        return Review(before, settings, answer, plan, harm, hint, decisions, held, last_rounds)
+
+    async def review_reload(self, before: Settings, new: Settings, answer: Answer, users: Collection[str]) -> Review:
+        """Like `review`, but leave topic entries that a cluster's start has put on hold there, if they alone need consent."""
+        whole, topics = await self.review(before, new, answer, users), self._topics
+        if answer.allows_trim or not whole.plan.needs_consent or topics is None or not topics.holds(new):
+            return whole
+        rest = await self.review(before, topics.with_cluster_entries(new), answer, users)
+        if rest.plan.needs_consent:
+            return whole
+        of_hold = [text for loss, text in self.waiting(before).items() if loss.is_of_cluster]
+        plan = replace(rest.plan, warnings=(*rest.plan.warnings, *of_hold))
+        return rest._replace(plan=plan, with_held_entries=whole.settings)
 
     def _waiting_after(
         self, new: Settings, answer: Answer, held: HeldLimits, decisions: Mapping[str, Decision] | None
@@ -197,7 +214,12 @@ def _edit_of(review: Review) -> Edit:
 
 
 def _with_advice(waiting: Sequence[Loss]) -> dict[Loss, str]:
-    return {loss: f"{loss.text}; {advice([loss], [one for one in waiting if one != loss])}" for loss in waiting}
+    shown, rest = waiting[:_MAX_WARNINGS], waiting[_MAX_WARNINGS:]
+    texts = {loss: f"{loss.text}; {advice([loss], [one for one in waiting if one is not loss])}" for loss in shown}
+    if rest:
+        text = f"{len(rest)} more edits are on hold, of {some_keys(rest)}"
+        texts[Loss("further keys", text)] = f"{text}; {advice(rest, shown)}"
+    return texts
 
 
 def _lower_total(before: Settings, new: Settings) -> int | None:

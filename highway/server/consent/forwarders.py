@@ -64,9 +64,23 @@ class RemovedForwarders:
         renamed = {*renames, *self._renames.by_old_name()}
         for name, kind in edit.removed.items():
             successors = self._successors(name, kind, edit.added, edit.settings)
-            if name not in renamed and (what := await self._skipped(name, successors, edit.settings)):
+            if name in renamed:
+                continue
+            if what := await self._skipped(name, successors, edit.settings):
                 losses.append(self._loss(name, kind, f"removed with {what}", successors, edit.settings))
+            elif again := self._writing_again(name, successors, edit.settings):
+                text = f"removed, and {' or '.join(again)} would write all its stored messages again"
+                losses.append(self._loss(name, kind, text, again, edit.settings)._replace(only_repeats=True))
         return losses
+
+    def _writing_again(self, name: str, successors: Sequence[str], settings: Settings) -> list[str]:
+        """Return the successors that are the sink `name` under a new name, and would begin with the oldest message."""
+        sinks = settings.file.sinks
+        feeds = self._broker.logs.holding(selector.topic_filter for selector in stored_selectors(self._core, name))
+        before = None if self._in_force is None else self._in_force.file.sinks.get(name)
+        if before is None or before.start != "earliest" or all(feed.log.is_empty for feed in feeds):
+            return []
+        return [new for new in successors if sinks[new] == before and stored_memory(self._core, new) is None]
 
     async def _renaming(self, settings: Settings, old: str, new: str) -> list[Loss]:
         """Return what a rename loses all the same."""
@@ -241,7 +255,7 @@ class RemovedForwarders:
         for name, (kind, candidates, _) in left_backlogs(self._core).items():
             if kind != "group" and name not in names:
                 successors = self._successors(name, kind, [*candidates, *added], settings)
-                text = f"the file no longer has {kind} {name}, for which messages wait"
+                text = f"the file no longer has {kind} {name}, for which messages may wait"
                 if client_id := self._abandoned_client_id(name, successors, settings):
                     text += f"; its successor needs `client_id: {client_id}` to get those at the other broker"
                 if idle := [new for new in successors if self._would_write_twice(new, settings)]:

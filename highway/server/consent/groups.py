@@ -24,6 +24,8 @@ from .left_backlogs import Left, left_backlogs, mark_left, unmark_left
 
 logger = logging.getLogger("highway.server")
 
+_ATTEMPTS = 3
+
 
 class GroupPlan(NamedTuple):
     """The part of a reload's plan that depends on the running groups."""
@@ -85,12 +87,12 @@ class RemovedGroups:
     def _successors(self, source: bytes, before: Collection[bytes], after: Collection[bytes]) -> list[bytes]:
         """Return the groups that may be `source` under a new name or filter. One that ran beside it is none.
 
-        If some have all its topics, only these count, and of these, the ones with its share name.
+        If some have its share name, only these count, and of these, the ones with all its topics.
         """
         added_earlier = _left_of(self._core, source).successors
         related = successors(source, [other for other in before if other.decode() not in added_earlier], after)
-        related = [other for other in related if _covers(other, source)] or related
-        return [other for other in related if _key_of(other) == _key_of(source)] or related
+        related = [other for other in related if _key_of(other) == _key_of(source)] or related
+        return [other for other in related if _covers(other, source)] or related
 
     # Applying an edit.
 
@@ -142,13 +144,27 @@ class RemovedGroups:
         if old not in self._groups:
             return True
         try:
-            positions = await self._lookups.takeovers(self._groups, {new: unfinished_jobs(self._groups[old])})
-            if new in positions:
-                await self._lookups.change(partial(seek_group, self._broker, self._groups[new], positions[new]))
+            self._share_copies(old, new)
+            for _ in range(_ATTEMPTS):
+                await self._move_back(old, new)
+                if not self._share_copies(old, new):  # flood protection withdraws those that a group is ahead of
+                    break
         except HighwayError as error:
             logger.error("group %s keeps its messages, because they can't be handed over: %s", old.decode(), error)
             return False
         return True
+
+    def _share_copies(self, old: bytes, new: bytes) -> bool:
+        """Give `new` the jobs that only flood protection has, which keeps them by filter. Return whether it lacked any."""
+        common = intersection(filter_of(old), filter_of(new))  # the search for the oldest job uses this filter
+        puts = [] if common is None else self._broker.router.copies.share(filter_of(old), [common, filter_of(new)])
+        self._core.store(puts)
+        return bool(puts)
+
+    async def _move_back(self, old: bytes, new: bytes) -> None:
+        positions = await self._lookups.takeovers(self._groups, {new: unfinished_jobs(self._groups[old])})
+        if new in positions:
+            await self._lookups.change(partial(seek_group, self._broker, self._groups[new], positions[new]))
 
     def _settle(self, source: bytes, *, is_safe: bool) -> None:
         if is_safe:

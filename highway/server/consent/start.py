@@ -57,7 +57,7 @@ class StartLimits:
         """
         # The record of an early release omits the built-in logs, whose limits were in force all the same.
         built_in = {log.name: Kept.of(log) for log in self._logs if log.name in BUILT_IN_LOGS - {OTHER_LOG}}
-        careful = self._careful((built_in if self._last.logs else {}) | last_limits(storage.meta) | self._last.logs)
+        careful = self._careful((built_in if self._last.logs else {}) | last_limits(storage) | self._last.logs)
         if careful != self.careful_settings.logs:
             storage.change_logs(careful)
         held = HeldLimits(await self._held_keys(storage, careful))

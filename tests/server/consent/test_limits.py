@@ -87,6 +87,32 @@ def test_messages_that_are_in_no_segment_yet_count(site, key):
         site.reload(ENTRY | slow | entry, storage={"checkpoint_interval": "1h"} | storage)
 
 
+@pytest.mark.parametrize("retention", ["3m", "1h"])
+def test_old_messages_count_although_their_segment_has_new_ones(site, retention):
+    site.restart(ENTRY)
+    site.publish("camera/door", [1, 2, 3])
+    site.pass_days(0.1)
+    site.publish("camera/door", [4])
+    with pytest.raises(ReloadRefusedError, match=r"retention deletes 3 messages, offsets 0\.\.2"):
+        site.reload(ENTRY | {"retention": retention})
+    site.restart(ENTRY | {"retention": retention})
+    assert problems(site)
+    assert left_after(site, 2) == 4
+
+
+def test_many_holds_have_a_short_text(site):
+    entries = [{"topic": f"t/{number}", "log": f"t{number}"} for number in range(30)]
+    site.restart(*entries)
+    for entry in entries:
+        site.publish(entry["topic"], [1])
+    site.pass_days(1)
+    site.restart(*(entry | {"retention": "3m"} for entry in entries))
+    *named, rest = sorted(problems(site), key=lambda text: "more edits" in text)
+    assert len(named) == 20
+    assert "and 19 more" in named[0]
+    assert "10 more edits are on hold" in rest
+
+
 def test_a_hold_blocks_no_other_edit_and_ends_with_the_old_value(full):
     typo = ENTRY | {"retention": "3m"}
     full.restart(typo | {"retention_bytes": "1GiB"})

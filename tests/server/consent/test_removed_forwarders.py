@@ -133,6 +133,18 @@ def test_a_message_in_flight_needs_a_flag_only_if_a_successor_appears(new_site, 
         apply_quietly(site, "reload", sinks={"unrelated": to_web(web, topics=["out/#"])})
 
 
+def test_a_sink_without_a_backlog_is_renamed_only_with_a_flag(new_site, web):
+    site = new_site(sinks={"old": to_web(web)})
+    publish(site, 0)
+    sent(site, "old")
+    refused = refusal(site, sinks={"new": to_web(web)})
+    assert "it would repeat messages" in refused
+    follow(site, refused)
+    publish(site, 1)
+    wait_until(lambda: in_web(web)[-1] == 1)
+    assert in_web(web) == [0, 1]
+
+
 def test_a_sink_that_fails_or_has_dead_letters_does_not_keep_up(new_site, web):
     site = new_site(sinks={"old": to_web(web)})
     web.answer = lambda _: (500, {})

@@ -5,6 +5,7 @@
 import pytest
 
 from highway.errors import ReloadRefusedError
+from highway.foundations.stored_keys import UNNAMED_LOG
 from tests.history.edited_site import site  # noqa: F401
 
 ENTRY = {"topic": "room/+", "log": "rooms", "retention": "7d"}
@@ -52,3 +53,16 @@ def test_an_entry_that_returns_is_compared_with_the_last_limits(site):
     site.restart(RENAMED)
     assert left_after(site, 20) == 3
     assert left_after(site, 10) == 0
+
+
+def test_limits_from_before_a_rollback_do_not_apply_to_a_log_that_was_used_since(site):
+    start(site, ENTRY)
+    site.reload(RENAMED)
+    (stale,) = site.storage.meta.items(UNNAMED_LOG)
+    site.pass_days(1)
+    site.reload(ENTRY | {"retention": "unlimited"})
+    site.publish("room/1", [4])
+    site.reload(RENAMED)
+    site.storage.put([stale])  # 0.17.0 leaves the key as it is
+    site.restart(RENAMED)
+    assert left_after(site, 1000) == 4

@@ -174,10 +174,6 @@ class Round:
         self._write()
         for node in self._nodes:
             result = self._site.command(node, "reload")
-            if result.code and self._site.is_cluster and self._audit.holds_entries(node):
-                self._site.trace.append(f"  (the reload may be refused: {Excuse.CLUSTER_ENTRIES.name})")
-                self._is_refused = True
-                return [Advice.of_refusal(node, result.err)]
             expect(result.code == 0, "hold: a harmless edit is refused", result.err)
             limits = node.get("config")["effective"]["limits"]
             expect(self._file.limits.items() <= limits.items(), "hold: a harmless edit has no effect")
