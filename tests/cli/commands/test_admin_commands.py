@@ -144,7 +144,7 @@ def test_a_session_can_be_moved_and_deleted(admin, broker):
             client.subscribe(("a/#", 0))
             client.disconnect()
     assert admin("sessions", "reset", "moved", "--to", "-2") == (0, f"a: continues at {MISSED - 2}\n", "")
-    ran = admin("sessions", "reset", "moved", "--to", str(MISSED - 1), "--json")
+    ran = admin("sessions", "reset", "moved", "--to", str(MISSED - 1), "--skip", "--json")
     assert json.loads(ran.out) == {"client": "moved", "positions": {"a": MISSED - 1}}
     with broker.client("moved", clean=False) as client:
         assert client.message().payload == b"%d" % (MISSED - 1)

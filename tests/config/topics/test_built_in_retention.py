@@ -78,7 +78,8 @@ def test_the_day_that_an_earlier_release_stored_for_other_stays_built_in(load):
 def test_last_good_still_stands_in_for_a_damaged_record_of_the_last_run(load, tmp_path):
     settings = load("topics: [{topic: a/#}]")
     (tmp_path / LAST_GOOD).write_text(to_yaml(settings))
-    assert read_last_run(tmp_path).logs == LastRun.of(settings).logs
+    limits = {name: kept._replace(retention_is_built_in=False) for name, kept in LastRun.of(settings).logs.items()}
+    assert read_last_run(tmp_path).logs == limits
 
 
 def test_a_reload_lists_a_default_time_that_is_now_written(load):

@@ -1,4 +1,4 @@
-"""After each revocation, an HTTP caller has only the routes of its new role, and no stream. See README.md."""
+"""After each revocation, an HTTP caller has only the routes of its new role, and no stream. See ../README.md."""
 
 import contextlib
 

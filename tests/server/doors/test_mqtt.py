@@ -1,4 +1,4 @@
-"""After each revocation, no MQTT door is open to the visitor, although all were before. See README.md."""
+"""After each revocation, no MQTT door is open to the visitor, although all were before. See ../README.md."""
 
 import pytest
 

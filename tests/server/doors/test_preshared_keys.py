@@ -1,4 +1,4 @@
-"""Like test_mqtt.py, for TLS-PSK, which needs Python 3.13. See README.md."""
+"""Like test_mqtt.py, for TLS-PSK, which needs Python 3.13. See ../README.md."""
 
 import pytest
 
