@@ -170,6 +170,9 @@ class Maintainer(Background):
                             return  # the disk may be full, and the new file of a segment takes space
                         if log.settings is not settings:
                             break  # a reload may have turned compaction off; the next round decides again
+                if log.settings.cleanup != settings.cleanup:  # this work has marked segments after `Log.change`
+                    for segment in list(log.writer.segments):
+                        segment.tidy = False
             except Exception as error:  # noqa: BLE001 - the other logs need maintenance too
                 _logger.warning(
                     "maintenance of a log failed; its segments are unchanged: log=%s error=%r", log.name, error

@@ -98,6 +98,10 @@ class Audit:
                         doomed = self._book.doomed(log, entry, key, self._site.now_ms())
                         expect(not doomed, f"stored: `{key}` of {log} applies without consent", entry)
 
+    def holds_entries(self, node):
+        """Return whether a node reports that its cluster keeps other topic entries than those of its file."""
+        return any("differ from those of the cluster" in one["text"] for one in node.get("status")["attention"])
+
     def reports_orphans(self):
         problems = self._site.first.get("status")["attention"]
         return any(one["kind"] == "mailbox" and "No mailbox for" in one["text"] for one in problems)

@@ -35,6 +35,10 @@ class Excuse(Enum):
     MAILBOX_AT_START = "a start can't hold the removal of `mailbox`: it keeps the commands, and reports a problem"
     # For a second command.
     RENAME_FIRST = "after a start, the advice for a renamed reader must not delete the messages of another problem"
+    # For a refusal.
+    CLUSTER_ENTRIES = (
+        "a cluster's start holds the topic entries as a whole, so an edit of another entry applies them all"
+    )
 
 
 @dataclass

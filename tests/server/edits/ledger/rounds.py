@@ -170,10 +170,15 @@ class Round:
     def _edit_during_hold(self, advice):
         if self._is_refused:
             return advice
+        entries = deepcopy(self._file.entries)
         self._site.trace.append("EDIT " + self._run.editor.edit_harmlessly(self._file))
         self._write()
         for node in self._nodes:
             result = self._site.command(node, "reload")
+            if result.code and entries != self._file.entries and self._audit.holds_entries(node):
+                self._site.trace.append(f"  (the reload may be refused: {Excuse.CLUSTER_ENTRIES.name})")
+                self._is_refused = True
+                return [Advice.of_refusal(node, result.err)]
             expect(result.code == 0, "hold: a harmless edit is refused", result.err)
             limits = node.get("config")["effective"]["limits"]
             expect(self._file.limits.items() <= limits.items(), "hold: a harmless edit has no effect")
@@ -252,9 +257,12 @@ class Round:
             self._interrupt(advice.node, advice.words)
             self._audit.check_stored()
             self._is_refused = False
-            for again in advice_in_status(advice.node)[:1]:
-                self._site.trace.append(f"  {again.node.name} advises: {again.text}")
-                self._follow(again, may_be_killed=False)
+            problems = advice_in_status(advice.node)
+            for _ in problems:  # if their heirs are ambiguous, each has a command of its own
+                for again in advice_in_status(advice.node)[:1]:
+                    self._site.trace.append(f"  {again.node.name} advises: {again.text}")
+                    self._follow(again, may_be_killed=False)
+            if problems:
                 return
         else:
             result = self._site.command(advice.node, *advice.words)
