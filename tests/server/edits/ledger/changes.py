@@ -9,7 +9,7 @@ from tests.server.edits.ledger.layout import EDITED_LEVELS, JOB_FILTERS, LOW_MAX
 class Editor:
     def __init__(self, rng, first, *, is_cluster, has_bulk):
         self._rng = rng
-        self._first = deepcopy(first)
+        self._first = self._before = deepcopy(first)
         self._is_cluster = is_cluster
         self._has_bulk = has_bulk  # whether the logs exceed the lowest `storage.max_bytes`
         self._numbers = itertools.count(2)
@@ -19,7 +19,7 @@ class Editor:
         done = []
         edits, weights = zip(*EDITS.items(), strict=True)
         count = self._rng.choice((1, 1, 2, 3))
-        before = deepcopy(layout)
+        before = self._before = deepcopy(layout)
         while len(done) < count or layout == before:
             (edit,) = self._rng.choices(edits, weights)
             if text := edit(self, layout):
@@ -91,7 +91,9 @@ class Editor:
 
     def rename_forwarder(self, layout):
         role = self._role(layout.readers, is_group=False)
-        return role and self._replace(layout, role, name=f"{role}{next(self._numbers)}")
+        if role not in self._before.readers:
+            return None  # one that this edit adds again would be a new name, which has no position
+        return self._replace(layout, role, name=f"{role}{next(self._numbers)}")
 
     def rename_group(self, layout):
         role = self._role(layout.readers, is_group=True)

@@ -201,7 +201,8 @@ class Run(ExitStack):
             busy = [(one.name, states.get(one.name)) for one in forwarders.values() if any(counts.get(one.name, [1]))]
             return busy or self.targets.unfinished_files()
 
-        site.wait_until_gone(unfinished, "backlog: a bridge or sink keeps messages", step_s=5)
+        step_s = 120 if "parquet" in forwarders else 5  # a file is written once its hour is over
+        site.wait_until_gone(unfinished, "backlog: a bridge or sink keeps messages", step_s=step_s)
         self.audit.note_arrivals()
         for role in forwarders:
             book.check_delivered(role)
