@@ -235,8 +235,10 @@ class Round:
 
     def _complete(self, advice):
         self._follow(advice)
-        if not self._is_refused and not self._has_consent and (rest := self._advice_in_status()):
-            self._site.trace.append(f"  (a second command may follow: {Excuse.RENAME_FIRST.name})")
+        for _ in range(len(self._removed_readers()) + 1):  # each ambiguous heir has a command of its own
+            if self._is_refused or self._has_consent or not (rest := self._advice_in_status()):
+                break
+            self._site.trace.append(f"  (another command may follow: {Excuse.RENAME_FIRST.name})")
             self._follow(self._rng.choice(self._checked(rest)), may_be_killed=False)
 
     def _follow(self, advice, *, is_asked=True, may_be_killed=True):
