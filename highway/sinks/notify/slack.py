@@ -1,7 +1,9 @@
 """Give Slack's messages a top-level `text`, which Slack shows in push notifications. Apprise sends only an attachment."""
 
-from html import escape
 from typing import Any
+
+# Slack's three control characters. Importing `html` for them would cost every broker half a megabyte.
+_ESCAPES = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;"})
 
 
 def add_top_level_text(plugin: Any, body: str) -> None:
@@ -19,7 +21,7 @@ def _with_text(payload: dict[str, Any], body: str) -> dict[str, Any]:
     attachment = payload["attachments"][0]
     if "blocks" in attachment:  # the URL asks for this layout, so keep it
         first_line = body.partition("\n")[0]
-        return {**payload, "text": escape(first_line, quote=False), "mrkdwn": False}
+        return {**payload, "text": first_line.translate(_ESCAPES), "mrkdwn": False}
     # Slack shows both the text and the attachments, so move the text instead of copying it.
     without_attachments = {key: value for key, value in payload.items() if key != "attachments"}
     return {**without_attachments, "text": attachment["text"]}
