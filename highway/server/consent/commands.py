@@ -30,7 +30,7 @@ class _Mailboxes:
 
 
 def lost_mailboxes(old: BrokerSettings, new: BrokerSettings, commands: Collection[Command]) -> Iterator[Change]:
-    """Yield a change for each entry whose waiting commands would have no mailbox. Call this in a thread."""
+    """Yield a change for each entry whose waiting commands would have no mailbox. This reads every command."""
     if not commands or old.entries == new.entries:
         return
     before = _Mailboxes(old)

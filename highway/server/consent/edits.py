@@ -201,6 +201,9 @@ class Consent:
         if (topics := self._topics) is not None and topics.warning and topics.losing:
             keys = ", ".join(dict.fromkeys(map(key_of_log, topics.losing)))
             waiting.append(Loss(keys, topics.warning, is_of_cluster=True))
+            commands = mailboxes_of(self._core).table.commands.values()
+            for lost in lost_mailboxes(settings.broker, topics.of_file.broker, commands):
+                waiting.append(Loss(lost.key, f"the edit of {lost.key} is on hold: {lost.text}", is_of_cluster=True))
         return _with_advice(waiting)
 
     def renamed_elsewhere(self, settings: Settings) -> dict[str, str]:
