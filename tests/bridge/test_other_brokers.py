@@ -101,17 +101,18 @@ def test_a_retry_uses_a_packet_limit_that_was_raised_meanwhile(new_gateway, tmp_
         assert (status["set_aside"], status["acknowledged"]) == (0, 2)
 
 
-def test_renaming_a_bridge_warns_of_its_backlog_and_the_old_name_finds_it_again(new_gateway):
+def test_a_renamed_bridge_needs_the_flag_and_then_sends_its_backlog(new_gateway):
     with FakeBroker() as other:
         gateway = new_gateway(other.port)
         gateway.wait_until_connected()
         gateway.command("pause", "up")
         gateway.wait_for(lambda status: status["state"] == "paused")
         publish(gateway, *numbers(3))
-        for name in "renamed", "up":
-            gateway.process.write_config({"topics": TOPICS, "bridges": {name: gateway.bridge}})
-            gateway.command("reload", group=())
-            gateway.process.wait_for_line("WARNING.*bridge up is removed with up to 3 unsent messages")
+        for old, new in ("up", "renamed"), ("renamed", "up"):
+            gateway.process.write_config({"topics": TOPICS, "bridges": {new: gateway.bridge}})
+            with pytest.raises(AssertionError, match=f"bridges.{old}: removed with up to 3 unsent messages"):
+                gateway.command("reload", group=())
+            gateway.command("reload", "--rename", old, new, group=())
         gateway.command("resume", "up")
         gateway.wait_until_sent()
         assert other.received == numbers(3)
@@ -127,7 +128,7 @@ def test_the_operator_moves_the_position(new_gateway):
         gateway.command("pause", "up")
         gateway.wait_for(lambda status: status["state"] == "paused")
         publish(gateway, b"left out", b"last")
-        gateway.command("seek", "up", "--to", "-1", "--log", "plant")
+        gateway.command("seek", "up", "--to", "-1", "--log", "plant", "--skip")
         for wrong in (("--to", "99"), ("--to", "0", "--log", "other")):
             assert highway("bridge", "seek", "up", *wrong, "--data-dir", gateway.process.data).code == 3
         gateway.process.restart()

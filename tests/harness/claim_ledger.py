@@ -155,6 +155,12 @@ class ClaimLedger:
         self.logins[user]["password"] = (
             ask_users(self.any_node(), "POST users/rotate", name=user).json()["secret"].encode()
         )
+        # The first login with the new secret closes the connections with the old one, so the apps switch together.
+        online = [app for app in self.apps if app.user == user and app.client is not None]
+        for app in online:
+            app.client.disconnect()
+        for app in online:
+            self.connect(app)
 
     # Apps.
 

@@ -282,7 +282,6 @@ def test_the_settings_in_the_guide_to_bridges_are_valid(tmp_path):
     settings = sorted(
         set(re.findall(r"`(\w+: [^`]+)`", BRIDGES[BRIDGES.index("## Other") : BRIDGES.index("## SD cards")]))
     )
-    settings.remove("send: latest")  # a key of an item
     (to,) = (setting for setting in settings if setting.startswith("to: "))
     settings.remove(to)
     settings += quoted(BRIDGES, "start: ")
