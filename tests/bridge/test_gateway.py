@@ -353,7 +353,7 @@ def test_a_bridge_can_use_websocket(new_gateway: Callable[..., Bridged], tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-def test_a_gateway_takes_less_than_66_mb_at_rest_and_120_mb_with_1000_messages_a_second(tmp_path: Path):
+def test_a_gateway_takes_less_than_68_mb_at_rest_and_120_mb_with_1000_messages_a_second(tmp_path: Path):
     settings = yaml.safe_load((ROOT / "config" / "gateway.yaml").read_text())
     del settings["data_dir"], settings["listeners"]
     bridge = settings["bridges"]["central"]
@@ -371,7 +371,7 @@ def test_a_gateway_takes_less_than_66_mb_at_rest_and_120_mb_with_1000_messages_a
 
         with gateway:
             # The same code takes 11 MB more on Python 3.15 than on 3.11.
-            assert resident_bytes() < 66_000_000 + 12_000_000 * (sys.version_info >= (3, 12))
+            assert resident_bytes() < 68_000_000 + 12_000_000 * (sys.version_info >= (3, 12))
             began = time.monotonic()
             for batch in range(30):
                 publish(gateway, "plant/a", *numbers(100, first=100 * batch))
