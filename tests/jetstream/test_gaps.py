@@ -157,7 +157,7 @@ def test_a_fetch_in_a_gap_names_the_reason_and_is_no_failed_read(new_node, is_la
 
 
 def assert_starts_before_gap(node, start, end, reason):
-    """A replay from `earliest` begins at the log's start, and is told of the gaps from there on."""
+    """A replay from `earliest` starts at the log start offset, and reports every gap after it."""
     log = node.log("a")
     assert [gap[:3] for gap in gaps_between(log, log.log_start_offset, end)] == [(start, end, reason)]
     assert isinstance(node.fetch("a", start), OffsetGapError)
