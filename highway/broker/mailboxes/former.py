@@ -3,10 +3,15 @@
 8/<filter, with %u or %c>    exists once an entry has had this `mailbox`
 """
 
+from collections.abc import Iterable
+from contextlib import suppress
+
 from highway.broker.core import Core
 from highway.broker.settings import MailboxPattern
+from highway.errors import StorageError
 from highway.foundations.stored_keys import KNOWN_MAILBOX
 from highway.mqtt.topics import matches
+from highway.storage import Durability, Engine
 
 from .addresses import Names, address_in
 
@@ -30,6 +35,13 @@ class FormerMailboxes:
         """Return whether a topic was in a former mailbox of the client with these names."""
         patterns = (pattern for pattern in self._patterns if matches(pattern.topic_filter, topic_name))
         return any(names.own(address_in(pattern, topic_name)) for pattern in patterns)
+
+
+def remember_mailboxes(storage: Engine, filters: Iterable[str]) -> None:
+    """Store the mailboxes of a last run that hasn't stored them itself. Call this before the broker is made."""
+    if puts := [(KNOWN_MAILBOX + one.encode(), b"1") for one in filters]:
+        with suppress(StorageError):  # a broker must be able to start with a full store
+            storage.put(puts, Durability.BALANCED)
 
 
 def _text_of(pattern: MailboxPattern) -> bytes:
