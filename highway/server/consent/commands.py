@@ -4,11 +4,13 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 
 from highway.broker.mailboxes.command import Command
-from highway.broker.settings import BrokerSettings, TopicEntry
+from highway.broker.settings import BrokerSettings, MailboxPattern, TopicEntry
 from highway.broker.topic_tables import TopicMap
 from highway.config.changes.plan import Change
 from highway.foundations.log_lines import counted
-from highway.mqtt.topics import matches
+from highway.mqtt.topics import intersection, matches
+
+from .advice import Loss
 
 
 class _Mailboxes:
@@ -45,3 +47,18 @@ def lost_mailboxes(old: BrokerSettings, new: BrokerSettings, commands: Collectio
             f"{counted(count, 'waiting command')} left without a mailbox, to expire unsent; see: highway mailbox list"
         )
         yield Change(f"topics.{log}", text, needs_consent=True)
+
+
+def endangered_mailboxes(old: BrokerSettings, new: BrokerSettings) -> Iterator[Loss]:
+    """Yield the mailboxes that a cluster's held entries may remove. Each status asks, so this reads no command."""
+    for entry in old.entries:
+        if entry.mailbox is not None and _entries_of(entry.mailbox, old) != _entries_of(entry.mailbox, new):
+            key = f"topics.{entry.log}"
+            text = f"the edit of {key} is on hold: it may leave waiting commands without a mailbox, to expire unsent"
+            yield Loss(key, f"{text}; see: highway mailbox list", is_of_cluster=True)
+
+
+def _entries_of(mailbox: MailboxPattern, settings: BrokerSettings) -> list[tuple[bytes, MailboxPattern | None]]:
+    """Return the filters and mailboxes of the entries that may take a mailbox's topics, in their order."""
+    entries = (entry for entry in settings.entries if intersection(entry.topic_filter, mailbox.topic_filter))
+    return [(entry.topic_filter, entry.mailbox) for entry in entries]

@@ -29,10 +29,12 @@ from highway.server.history_holds import Decision, HistoryHolds
 from highway.storage import LogSettings, Storage
 
 from .advice import Answer, Loss, advice, some_keys
-from .commands import lost_mailboxes
-from .forwarders import Edit, RemovedForwarders, sends_last_round
+from .commands import endangered_mailboxes, lost_mailboxes
+from .forwarders import Edit, RemovedForwarders
 from .groups import RemovedGroups
 from .held_limits import HeldLimits
+from .keeping_up import sends_last_round
+from .narrowed import NarrowedForwarders
 from .stored_messages import key_of_log, lost_messages
 from .unnamed_logs import unnamed_logs
 
@@ -53,6 +55,7 @@ class Review(NamedTuple):
     decisions: dict[str, Decision]  # which limits apply to each history
     held: HeldLimits  # the limits that stay on hold
     last_rounds: list[str]  # the bridges whose backlog is expected to leave as they close
+    may_narrow: list[str]  # the bridges and sinks that get fewer topics, but have no backlog
     with_held_entries: Settings | None = None  # the file's settings, if a cluster's hold keeps its topic entries out
 
     def require_consent(self) -> None:
@@ -76,6 +79,7 @@ class Consent:
         self._held = held
         self._topics = topics
         self._forwarders = RemovedForwarders(broker, bridges)
+        self._narrowed = NarrowedForwarders(broker, bridges)
         self._groups = RemovedGroups(broker, self.group_lookups)
 
     # A start.
@@ -85,6 +89,7 @@ class Consent:
         self.change_logs(last.logs, settings.logs)
         edit, answer = Edit(last.forwarders, settings), Answer(allows_trim)
         self._forwarders.prepare(edit, answer)
+        self._narrowed.prepare(settings, answer)
         await self._forwarders.settle(edit, answer, unproven=edit.removed)
         groups = [name.encode() for name in last.groups]
         await self._groups.settle_start(groups, settings.broker.named_groups, allows_trim=allows_trim)
@@ -110,7 +115,9 @@ class Consent:
         decisions = await self.holds.decide(new.logs, allows_trim=answer.allows_trim)
         histories = stored_histories(storage, self._core.settings.descriptions)
         groups = await self._groups.plan(before.broker.named_groups, new.broker.named_groups, answer)
-        skipped = [*groups.losses, *await self._forwarders.losses(Edit(forwarders_of(before), new), answer)]
+        removed = await self._forwarders.losses(Edit(forwarders_of(before), new), answer)
+        narrowing = await self._narrowed.review(new)
+        skipped = [*groups.losses, *removed, *narrowing.losses]
         stored = logs_with_messages(storage)
         commands = list(mailboxes_of(self._core).table.commands.values())
 
@@ -132,7 +139,7 @@ class Consent:
         harm = "repeat" if not lost and all(loss.only_repeats for loss in skipped) else "lose"
         last_rounds = [name for name, forwarder in self._bridges.by_name.items() if sends_last_round(forwarder)]
         plan = replace(plan, changes=changes, warnings=warnings)
-        return Review(before, settings, answer, plan, harm, hint, decisions, held, last_rounds)
+        return Review(before, settings, answer, plan, harm, hint, decisions, held, last_rounds, narrowing.harmless)
 
     async def review_reload(self, before: Settings, new: Settings, answer: Answer, users: Collection[str]) -> Review:
         """Like `review`, but leave topic entries that a cluster's start has put on hold there, if they alone need consent."""
@@ -156,7 +163,8 @@ class Consent:
             return histories
         renamed = dict(answer.renames)
         backlogs = [*self._forwarders.waiting(new), *self._groups.waiting(new.broker.named_groups)]
-        return [*held.losses(), *histories, *(loss for loss in backlogs if loss.reader not in renamed)]
+        backlogs = [loss for loss in backlogs if loss.reader not in renamed]
+        return [*held.losses(), *histories, *backlogs, *self._narrowed.waiting(new, renamed)]
 
     def _answered(self, new: Settings, answer: Answer, decisions: Mapping[str, Decision]) -> Iterator[Change]:
         """Yield a change for each effect of the answer that the files don't show."""
@@ -169,7 +177,7 @@ class Consent:
         if answer.allows_trim:
             for key, held in self._held.still_in(new).by_key().items():
                 yield Change(key, f"the hold ends, and the lower limit applies ({held.step})")
-            for loss in self._forwarders.waiting(new):
+            for loss in (*self._forwarders.waiting(new), *self._narrowed.waiting(new, renamed)):
                 if loss.reader not in renamed:
                     yield Change(loss.key, "its unsent messages are given up; they stay in their logs")
 
@@ -181,6 +189,7 @@ class Consent:
         if isinstance(storage := self._core.storage, Storage):
             storage.change_max_bytes(review.settings.storage.max_bytes)
         self._forwarders.prepare(_edit_of(review), review.answer)
+        self._narrowed.prepare(review.settings, review.answer, review.may_narrow)
 
     async def settle(self, review: Review) -> None:
         """End the names that a reload has removed, or keep their backlogs. Call this once the new names run."""
@@ -201,9 +210,8 @@ class Consent:
         if (topics := self._topics) is not None and topics.warning and topics.losing:
             keys = ", ".join(dict.fromkeys(map(key_of_log, topics.losing)))
             waiting.append(Loss(keys, topics.warning, is_of_cluster=True))
-            commands = mailboxes_of(self._core).table.commands.values()
-            for lost in lost_mailboxes(settings.broker, topics.of_file.broker, commands):
-                waiting.append(Loss(lost.key, f"the edit of {lost.key} is on hold: {lost.text}", is_of_cluster=True))
+            if mailboxes_of(self._core).table.commands:
+                waiting += endangered_mailboxes(settings.broker, topics.of_file.broker)
         return _with_advice(waiting)
 
     def renamed_elsewhere(self, settings: Settings) -> dict[str, str]:

@@ -3,7 +3,7 @@
 import itertools
 from copy import deepcopy
 
-from tests.server.edits.ledger.layout import EDITED_LEVELS, JOB_FILTERS, LOW_MAX_BYTES, LOW_SIZE, MAILBOX
+from tests.server.edits.ledger.layout import EDITED_LEVELS, JOB_FILTERS, LOW_MAX_BYTES, LOW_SIZE, MAILBOX, PLANT_FILTERS
 
 
 class Editor:
@@ -95,6 +95,14 @@ class Editor:
             return None  # one that this edit adds again would be a new name, which has no position
         return self._replace(layout, role, name=f"{role}{next(self._numbers)}")
 
+    def widen_or_narrow_forwarder(self, layout):
+        role = self._role(layout.readers, is_group=False)
+        if role not in self._before.readers:
+            return None
+        (other,) = set(PLANT_FILTERS) - {layout.readers[role].topic_filter}
+        layout.readers[role] = layout.readers[role]._replace(topic_filter=other)
+        return f"{layout.readers[role].name} sends {other}"
+
     def rename_group(self, layout):
         role = self._role(layout.readers, is_group=True)
         return role and self._replace(layout, role, name=f"{role}{next(self._numbers)}")
@@ -140,6 +148,7 @@ EDITS = {
     Editor.remove_entry: 2,
     Editor.add_entry_again: 8,
     Editor.rename_forwarder: 6,
+    Editor.widen_or_narrow_forwarder: 4,
     Editor.rename_group: 2,
     Editor.widen_or_narrow_group: 3,
     Editor.remove_reader: 3,

@@ -10,6 +10,7 @@ BUILT_IN_RETENTION_S = 7 * DAY_S
 EDITED_LEVELS = ("plant", "jobs", "meter")  # the first topic levels of the entries whose limits are edited
 MAILBOX = "commands/%c/#"
 JOB_FILTERS = ("jobs/print/a", "jobs/print/+", "jobs/#")  # from narrow to wide
+PLANT_FILTERS = ("plant/oven", "plant/#")  # those of bridges and sinks, likewise
 SINK_KINDS = ("http", "influxdb", "parquet", "unpack")
 LOW_BYTES, LOW_MAX_BYTES = 64 * 1024, 2 * 1024 * 1024
 LOW_SIZE = f"{LOW_BYTES}B"  # the only `retention_bytes` of this site
@@ -20,7 +21,7 @@ class Reader(NamedTuple):
 
     kind: str  # "bridge", "group" or one of SINK_KINDS
     name: str
-    topic_filter: str = "plant/#"
+    topic_filter: str = PLANT_FILTERS[1]
 
     @property
     def full_name(self):

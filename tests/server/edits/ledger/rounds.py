@@ -45,14 +45,22 @@ class Round:
 
     def _write(self):
         self._site.write(self._file.config(self._run.targets))
+        names = {reader.full_name for reader in self._before.readers.values()}
         for role, reader in self._file.readers.items():
-            if reader != self._before.readers.get(role) and reader.full_name in self._run.used_names:
+            if reader.full_name not in names and reader.full_name in self._run.used_names:
                 self._book.allow_repeats(role, Excuse.NAME_IS_BACK)
 
     # What is at stake.
 
     def _removed_readers(self):
-        return {role: one for role, one in self._before.readers.items() if one != self._file.readers.get(role)}
+        names = {reader.full_name for reader in self._file.readers.values()}
+        return {role: one for role, one in self._before.readers.items() if one.full_name not in names}
+
+    def _left_out(self):
+        """Return, by role, the messages for a bridge or sink that its edited filter doesn't match."""
+        book, readers = self._book, self._file.readers.items()
+        kept = {role: book.matching(one.topic_filter, book.owed[role]) for role, one in readers if one.kind != "group"}
+        return {role: book.owed[role] - kept[role] for role in kept if book.owed[role] - kept[role]}
 
     def _heirs(self):
         readers, removed = self._file.readers, self._removed_readers()
@@ -76,6 +84,10 @@ class Round:
         stakes = [(log,) for log, _ in self._doomed_by_limits()]
         with_backlog = [one for role, one in self._removed_readers().items() if self._book.owed[role]]
         stakes += [(one.full_name, one.key) for one in with_backlog if one.full_name not in self._handed_over]
+        for role in self._left_out():
+            stakes.append(
+                tuple(layout.readers[role].name for layout in (self._before, self._file) if role in layout.readers)
+            )
         if self._before.has_mailbox and not self._file.has_mailbox and self._book.owed[DEVICES]:
             if self._has_started and self._audit.reports_orphans():
                 self._site.trace.append(f"  (the commands need no advice: {Excuse.MAILBOX_AT_START.name})")
@@ -227,6 +239,8 @@ class Round:
             if reader.kind == "group":  # a removed bridge or sink continues if its name comes back
                 kept = book.matching(readers[role].topic_filter, book.owed[role]) if role in readers else set()
                 book.give_up(role, book.owed[role] - kept, Excuse.CONSENT)
+        for role, numbers in self._left_out().items():
+            book.give_up(role, numbers, Excuse.CONSENT)
         for log, entry in self._file.logs.items():
             accepted = book.limits.setdefault(log, {})
             accepted |= {key: entry[key] for key in LIMIT_KEYS if key in entry and book.is_lower(entry, accepted, key)}
