@@ -7,9 +7,11 @@ from abc import ABC, abstractmethod
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from highway.broker.logs.feed import Feed, gaps_between, messages_between
 from highway.broker.logs.losses import counts_as_lost
+from highway.errors import StorageError
 from highway.foundations.record_fields import COMMIT_MS, OFFSET
 from highway.storage import Gap, Record
 from highway.storage_access.callbacks import batch_at, time_at
@@ -42,6 +44,10 @@ class MessageSource(ABC):
     @abstractmethod
     def count(self, offset: int, end: int) -> int:
         """Return the number of messages between two offsets."""
+
+    async def first_from(self, offset: int) -> int:
+        """Return the offset of the first message from `offset` on, or a lower one if that isn't known."""
+        return offset
 
     @abstractmethod
     def losses(self, offset: int, end: int) -> list[Gap]:
@@ -86,6 +92,13 @@ class LogSource(MessageSource):
 
     def count(self, offset: int, end: int) -> int:
         return messages_between(self.feed.log, offset, end)
+
+    async def first_from(self, offset: int) -> int:
+        # Compaction leaves no gap, so only a read shows which offsets it has emptied.
+        with suppress(StorageError):
+            if (batch := await batch_at(self.feed.log, offset)) is not None:
+                return next((one for one in batch.columns().offsets if one >= offset), batch.end_offset)
+        return offset
 
     def losses(self, offset: int, end: int) -> list[Gap]:
         return [gap for gap in gaps_between(self.feed.log, offset, end) if counts_as_lost(gap.reason)]

@@ -1,11 +1,13 @@
 """`seek` and `retry` drop no message that a bridge or sink has yet to deliver."""
 
 import random
+from dataclasses import replace
 
 import pytest
 
 from highway.errors import HighwayError, SeekRefusedError, StorageError
 from highway.forwarding.sources import LogSource
+from highway.storage.log.writer import SETTLING_CHECKPOINTS
 from tests.forwarding.refusing_site import Site
 
 
@@ -54,6 +56,25 @@ def test_the_refusal_counts_the_passed_messages_of_all_logs_and_names_the_oldest
     with pytest.raises(SeekRefusedError, match=f"up to 3 unsent messages .* seek to @{oldest_ms} "):
         check_seek(site, a=3, b=1)
     check_seek(site, a=1, b=0)
+
+
+def test_a_seek_may_pass_the_offsets_that_compaction_has_emptied(site):
+    site.forwarder.pause(is_paused=True)
+    site.run(2)
+    site.publish("a/0", "a/0", "a/0", "a/1")
+    storage = site.broker.core.storage
+    log = storage.logs["a"]
+    seal = [lambda: log.drainer.flush(log.drainer.synced, everything=True), lambda: log.roll(lambda: None)]
+    for step in *seal, *[storage.checkpoint] * SETTLING_CHECKPOINTS:
+        site.run(2)
+        step()
+    site.run(2)
+    storage.change_logs([replace(one.settings, cleanup="compact") for one in storage.logs.values()])
+    storage.maintainer.compact_now(log)
+    site.run(5)
+    check_seek(site, a=3)
+    with pytest.raises(SeekRefusedError):
+        check_seek(site, a=4)
 
 
 def test_a_seek_may_not_pass_a_message_that_waits_for_a_retry(site):
