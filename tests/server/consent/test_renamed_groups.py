@@ -48,6 +48,14 @@ def test_the_new_name_gets_the_unfinished_jobs_and_can_give_them_back(site, way)
     assert jobs_of(site, OLD) == [2, 3, 4]
 
 
+@pytest.mark.parametrize(("flags", "is_logged"), [(["--rename", OLD, NEW], False), (["--allow-trim"], True)])
+def test_only_jobs_that_are_given_up_are_logged_as_undelivered(site, flags, is_logged):
+    site.edit(groups={"new": ALL})
+    command(site, "reload", *flags)
+    assert site.stop() == 0  # which logs the pending counts
+    assert any("will not be delivered" in line for line in site.stderr) == is_logged
+
+
 @pytest.mark.parametrize("way", WAYS)
 def test_a_narrower_group_needs_consent_and_gets_its_part(site, way):
     publish(site, 4, topic="plant/b")
