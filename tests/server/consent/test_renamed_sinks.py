@@ -113,15 +113,15 @@ def test_after_a_start_the_advised_command_brings_the_backlog(new_site, target):
 
 
 @pytest.mark.slow
-def test_a_new_name_that_has_read_the_whole_log_repeats_nothing_at_the_rename(new_site, web):
-    site = new_site(sinks={"old": to_web(web)})
+@pytest.mark.parametrize("target", ["http", "kafka"], indirect=True)
+def test_after_a_start_a_sink_that_begins_at_the_oldest_message_repeats_nothing(new_site, target):
+    section, numbers = target
+    site = new_site(sinks={"old": section})
     leave_backlog(site)
-    text = objection(site, "start", sinks={"new": to_web(web)})
-    sent(site, "new")
-    follow(site, text)
+    follow(site, objection(site, "start", sinks={"new": section}))
     publish(site, 4)
-    sent(site, "new")
-    assert in_web(web) == [0, 1, 0, 1, 2, 3, 4]
+    resume(site, "new")
+    assert numbers(site) == [0, 1, 2, 3, 4]
 
 
 @pytest.mark.slow
