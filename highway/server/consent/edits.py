@@ -177,9 +177,13 @@ class Consent:
         if answer.allows_trim:
             for key, held in self._held.still_in(new).by_key().items():
                 yield Change(key, f"the hold ends, and the lower limit applies ({held.step})")
-            for loss in (*self._forwarders.waiting(new), *self._narrowed.waiting(new, renamed)):
+            for loss in self._forwarders.waiting(new):
                 if loss.reader not in renamed:
                     yield Change(loss.key, "its unsent messages are given up; they stay in their logs")
+            for loss in self._narrowed.waiting(new, renamed):
+                yield Change(
+                    loss.key, "the unsent messages of its removed topics are given up; they stay in their logs"
+                )
 
     def apply(self, review: Review) -> None:
         """Put the limits of a reload in force, and store its renames. This can't fail."""

@@ -14,6 +14,16 @@ async def keeps_up(forwarder: Forwarder) -> bool:
     return forwarder.lag_seconds <= KEEPING_UP_S
 
 
+async def reads_promptly(forwarder: Forwarder) -> bool:
+    """Like `keeps_up`, but regardless of the messages that the target has refused."""
+    if forwarder.state != "connected" or forwarder.error or forwarder.expected_lag_s:
+        return False
+    behind = [reader for track in forwarder.positions.logs.values() for reader in track.ranges if reader.lag]
+    age_ms = forwarder.positions.broker.core.storage.time.age_ms
+    times_ms = [await reader.track.source.time_at(reader.position) for reader in behind]
+    return all(time_ms is not None and age_ms(time_ms) <= KEEPING_UP_S * 1000 for time_ms in times_ms)
+
+
 def sends_last_round(forwarder: Forwarder) -> bool:
     """Return whether a working bridge only collects messages for its next round, which it sends as it closes."""
     has_rounds = isinstance(forwarder, Bridge) and bool(forwarder.section.send_interval)

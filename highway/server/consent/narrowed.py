@@ -29,7 +29,7 @@ from highway.server.bridges import Bridges
 
 from .advice import Answer, Loss
 from .forwarded_topics import left_out_by
-from .keeping_up import keeps_up, sends_last_round
+from .keeping_up import reads_promptly, sends_last_round
 
 logger = logging.getLogger("highway.server")
 
@@ -87,20 +87,27 @@ class NarrowedForwarders:
             if not removed or sends_last_round(forwarder):  # `_note_skipped` finds what that round has left
                 continue
             backlogs = await self._backlogs(forwarder.positions, removed)
-            if not backlogs or await keeps_up(forwarder):
+            if not backlogs or await reads_promptly(forwarder):
                 narrowing.harmless.append(name)
                 continue
             count = counted(sum(backlogs.values()), "unsent message")
-            text = f"it would no longer send all of {_filters(removed)}, and skip up to {count} there"
+            text = (
+                f"it would no longer send all of {_filters(removed)}, and skip up to {count} there; "
+                "to keep them, reload once it has sent them"
+            )
             narrowing.losses.append(Loss(f"{forwarder.kind}s.{name}", text))
         return narrowing
 
     async def _backlogs(self, positions: Positions, selectors: Sequence[Selector]) -> dict[Feed, int]:
-        """Return an upper bound for the unsent messages of some topics, by log. Dead letters stay anyway."""
+        """Return an upper bound for the unsent messages of some topics, by log.
+
+        Those that the target has refused don't count: removing their topic is how an operator ends their retries.
+        """
         await positions.look_for_logs()
         feeds = positions.logs.keys() & self._broker.logs.holding(one.topic_filter for one in selectors)
+        unread = {feed: sum(reader.lag for reader in positions.logs[feed].ranges) for feed in feeds}
         delayed = {feed: messages_between(feed.log, feed.visible_end, feed.log.log_end_offset) for feed in feeds}
-        return {feed: count for feed in feeds if (count := positions.logs[feed].lag + delayed[feed])}
+        return {feed: count for feed in feeds if (count := unread[feed] + delayed[feed])}
 
     # Applying an edit.
 

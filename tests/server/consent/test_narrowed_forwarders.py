@@ -110,6 +110,17 @@ def test_no_flag_is_needed_for_a_message_in_flight(new_site, web):
         apply_quietly(site, "reload", sinks=with_topics(web, "plant/b"))
 
 
+@pytest.mark.parametrize("way", WAYS)
+def test_no_flag_is_needed_to_remove_a_topic_that_the_target_refuses(new_site, way):
+    rules = [{"allow": "publish", "topic": topic} for topic in ("plant/b", "$SYS/broker/connection/#")]
+    centre = new_site(auth={"anonymous": True, "acl": rules})
+    site = new_site(bridges={"old": bridge(centre.port)})
+    publish(site, 0, 1, 2)
+    status_when(site, "old", lambda one: one["waiting"] == 3)
+    apply_quietly(site, way, bridges={"old": bridge(centre.port, {"from": "plant/b"})})
+    assert sent(site, "old")["set_aside"] == 0
+
+
 def test_a_bridge_with_send_interval_sends_a_last_round_of_its_former_topics(new_site):
     centre = new_site()
     site = new_site(bridges={"old": bridge(centre.port, send_interval="1h")})
