@@ -53,9 +53,13 @@ def stored_selectors(core: Core, name: str) -> list[Selector]:
 
 
 @asynccontextmanager
-async def stored_positions(broker: Broker, name: str) -> AsyncIterator[Positions]:
-    """Load the positions of a bridge or sink that has run, but doesn't run here. Raises StorageError."""
+async def stored_positions(broker: Broker, name: str, former: Iterable[Selector] = ()) -> AsyncIterator[Positions]:
+    """Load the positions of a bridge or sink that has run, but doesn't run here. Raises StorageError.
+
+    They include those in the logs of its `former` topics.
+    """
     positions = Positions(broker, name, stored_selectors(broker.core, name), from_earliest=False)
+    positions.topic_filters += [one.topic_filter for one in former]
     try:
         await positions.look_for_logs()
         yield positions

@@ -88,8 +88,8 @@ class Consent:
         """Keep what the start's edit would skip. Call this before clients connect, and before bridges and sinks run."""
         self.change_logs(last.logs, settings.logs)
         edit, answer = Edit(last.forwarders, settings), Answer(allows_trim)
+        self._narrowed.prepare(edit, answer)
         self._forwarders.prepare(edit, answer)
-        self._narrowed.prepare(settings, answer)
         await self._forwarders.settle(edit, answer, unproven=edit.removed)
         groups = [name.encode() for name in last.groups]
         await self._groups.settle_start(groups, settings.broker.named_groups, allows_trim=allows_trim)
@@ -192,8 +192,8 @@ class Consent:
         self.change_logs(LastRun.of(review.before).logs, review.settings.logs)
         if isinstance(storage := self._core.storage, Storage):
             storage.change_max_bytes(review.settings.storage.max_bytes)
+        self._narrowed.prepare(_edit_of(review), review.answer, review.may_narrow)
         self._forwarders.prepare(_edit_of(review), review.answer)
-        self._narrowed.prepare(review.settings, review.answer, review.may_narrow)
 
     async def settle(self, review: Review) -> None:
         """End the names that a reload has removed, or keep their backlogs. Call this once the new names run."""

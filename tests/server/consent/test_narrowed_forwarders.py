@@ -3,19 +3,23 @@
 import pytest
 
 from tests.harness.broker_process import wait_until
+from tests.harness.publisher import publish_all
 from tests.server.consent.renaming import (
     WAYS,
     advised,
     apply_quietly,
     bridge,
     command,
+    database,  # noqa: F401  a fixture
     follow,
     in_log,
+    in_table,
     in_web,
     leave_backlog,
     new_site,  # noqa: F401  a fixture
     objection,
     pause,
+    postgresql,  # noqa: F401  a fixture
     problems,
     publish,
     refusal,
@@ -23,6 +27,7 @@ from tests.server.consent.renaming import (
     resume,
     sent,
     status_when,
+    to_table,
     to_web,
 )
 from tests.server.consent.test_removed_forwarders import message_in_flight
@@ -66,7 +71,7 @@ def test_after_a_start_the_other_topics_go_on_and_taking_the_edit_back_sends_the
     assert len(problems(behind)) == 1
     apply_quietly(behind, way, sinks=with_topics(web, "plant/#"))
     sent(behind, "old")
-    assert in_web(web) == [0, 1, 4, 2, 3, 4]
+    assert in_web(web) == [0, 1, 4, 2, 3]
 
 
 def test_two_narrowings_and_a_rename_keep_the_first_skipped_message(behind, web):
@@ -79,7 +84,7 @@ def test_two_narrowings_and_a_rename_keep_the_first_skipped_message(behind, web)
     behind.edit(sinks=with_topics(web, "plant/#", name="new"))
     assert "--allow-trim" not in command(behind, "reload", "--rename", "old", "new")
     sent(behind, "new")
-    assert (sorted(set(in_web(web))), problems(behind)) == ([0, 1, 2, 3, 4, 5], [])
+    assert (sorted(in_web(web)), problems(behind)) == ([0, 1, 2, 3, 4, 5], [])
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -119,6 +124,10 @@ def test_no_flag_is_needed_to_remove_a_topic_that_the_target_refuses(new_site, w
     status_when(site, "old", lambda one: one["waiting"] == 3)
     apply_quietly(site, way, bridges={"old": bridge(centre.port, {"from": "plant/b"})})
     assert sent(site, "old")["set_aside"] == 0
+    centre.reload(auth={"anonymous": True})
+    apply_quietly(site, way, bridges={"old": bridge(centre.port)})
+    sent(site, "old")
+    assert in_log(centre) == [0, 1, 2]
 
 
 def test_a_bridge_with_send_interval_sends_a_last_round_of_its_former_topics(new_site):
@@ -133,3 +142,90 @@ def test_a_bridge_with_send_interval_sends_a_last_round_of_its_former_topics(new
 def test_the_refusal_names_the_filter_and_the_number(behind, web):
     refused = refusal(behind, sinks=with_topics(web, "plant/b"))
     assert "sinks.old: it would no longer send all of plant/#, and skip up to 3 unsent messages there" in refused
+
+
+def test_a_database_gets_each_skipped_row_once_and_no_other_again(new_site, database):
+    site = new_site(sinks={"old": to_table(database)})
+    leave_backlog(site)
+    objection(site, "start", sinks={"old": to_table(database, topics=["plant/b"])})
+    publish(site, 4, 5, topic="plant/b")
+    resume(site, "old")
+    apply_quietly(site, "reload", sinks={"old": to_table(database)})
+    sent(site, "old")
+    site.restart()
+    sent(site, "old")
+    assert in_table(database) == [0, 1, 2, 3, 4, 5]
+
+
+def test_what_was_published_while_a_topic_was_excluded_is_no_backlog(new_site):
+    centre = new_site()
+    site = new_site(bridges={"old": bridge(centre.port)})
+    leave_backlog(site)
+    objection(site, "start", bridges={"old": bridge(centre.port, {"from": "plant/#", "exclude": ["plant/a"]})})
+    publish(site, 100)
+    resume(site, "old")
+    apply_quietly(site, "reload", bridges={"old": bridge(centre.port)})
+    sent(site, "old")
+    assert in_log(centre) == [0, 1, 2, 3]
+
+
+def test_skipped_messages_return_from_a_log_that_a_later_edit_has_left(behind, web):
+    objection(behind, "start", sinks=with_topics(web, "plant/b"))
+    resume(behind, "old")
+    behind.reload(sinks=with_topics(web, "out/#"))
+    apply_quietly(behind, "reload", sinks=with_topics(web, "plant/#"))
+    sent(behind, "old")
+    assert in_web(web) == [0, 1, 4, 2, 3]
+
+
+def test_a_part_of_the_edit_can_be_taken_back(behind, web):
+    objection(behind, "start", sinks=with_topics(web, "plant/c"))
+    resume(behind, "old")
+    behind.reload(sinks=with_topics(web, "plant/b", "plant/c"))
+    sent(behind, "old")
+    assert (in_web(web), len(problems(behind))) == ([0, 1, 4], 1)
+    behind.reload(sinks=with_topics(web, "plant/a"))
+    sent(behind, "old")
+    assert (in_web(web), problems(behind)) == ([0, 1, 4, 2, 3], [])
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(
+    "rules",
+    [
+        [{"from": "plant/#", "exclude": ["plant/a"]}, {"from": "plant/a", "max_age": "1d"}],
+        [{"from": "plant/#", "exclude": ["plant/unused"]}],
+    ],
+    ids=["split", "unused"],
+)
+def test_no_flag_is_needed_if_no_waiting_message_loses_its_topic(new_site, way, rules):
+    centre = new_site()
+    site = new_site(bridges={"old": bridge(centre.port)})
+    leave_backlog(site)
+    apply_quietly(site, way, bridges={"old": bridge(centre.port, *rules)})
+    resume(site, "old")
+    assert in_log(centre) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_removed_name_can_be_used_for_other_topics(new_site, web, way):
+    site = new_site(sinks=with_topics(web, "plant/#"))
+    sent(site, "old")
+    site.reload(sinks={})
+    publish(site, 0)
+    apply_quietly(site, way, sinks=with_topics(web, "out/#"))
+
+
+def test_a_name_that_returns_with_fewer_topics_keeps_the_backlog_that_it_has_left(behind, web):
+    objection(behind, "start", sinks={})
+    behind.reload(sinks=with_topics(web, "plant/b"))
+    (problem,) = problems(behind)
+    assert "no longer sends all of plant/#" in problem
+
+
+def test_a_backlog_beyond_the_search_counts_as_skipped(new_site, web):
+    site = new_site(sinks=with_topics(web, "plant/#"))
+    sent(site, "old")
+    pause(site, "old")
+    publish_all(site.port, "plant/b", [b""] * 100_001)
+    assert "up to 1 unsent message" in refusal(site, sinks=with_topics(web, "plant/b"))
