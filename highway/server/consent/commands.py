@@ -49,16 +49,24 @@ def lost_mailboxes(old: BrokerSettings, new: BrokerSettings, commands: Collectio
         yield Change(f"topics.{log}", text, needs_consent=True)
 
 
-def endangered_mailboxes(old: BrokerSettings, new: BrokerSettings) -> Iterator[Loss]:
-    """Yield the mailboxes that a cluster's held entries may remove. Each status asks, so this reads no command."""
-    for entry in old.entries:
-        if entry.mailbox is not None and _entries_of(entry.mailbox, old) != _entries_of(entry.mailbox, new):
-            key = f"topics.{entry.log}"
-            text = f"the edit of {key} is on hold: it may leave waiting commands without a mailbox, to expire unsent"
-            yield Loss(key, f"{text}; see: highway mailbox list", is_of_cluster=True)
+def endangered_mailboxes(old: BrokerSettings, new: BrokerSettings) -> list[str]:
+    """Return the logs whose mailbox may lose topics. A cluster's hold asks at each status, so this reads no command."""
+    with_mailbox = ((entry.log, entry.mailbox) for entry in old.entries if entry.mailbox is not None)
+    return [log for log, mailbox in with_mailbox if _takers_of(mailbox, old) != _takers_of(mailbox, new)]
 
 
-def _entries_of(mailbox: MailboxPattern, settings: BrokerSettings) -> list[tuple[bytes, MailboxPattern | None]]:
-    """Return the filters and mailboxes of the entries that may take a mailbox's topics, in their order."""
-    entries = (entry for entry in settings.entries if intersection(entry.topic_filter, mailbox.topic_filter))
-    return [(entry.topic_filter, entry.mailbox) for entry in entries]
+def held_mailbox(log: str) -> Loss:
+    """Return what a cluster's held entries may do to the commands of an endangered mailbox."""
+    text = f"the edit of topics.{log} is on hold: it may leave waiting commands without a mailbox, to expire unsent"
+    return Loss(f"topics.{log}", f"{text}; see: highway mailbox list", is_of_cluster=True)
+
+
+def _takers_of(mailbox: MailboxPattern, settings: BrokerSettings) -> list[bytes] | None:
+    """Return the filters of the entries that take a mailbox's topics, up to its own; None if no entry has it."""
+    filters = []
+    for entry in settings.entries:
+        if intersection(entry.topic_filter, mailbox.topic_filter):
+            filters.append(entry.topic_filter)
+        if entry.mailbox is not None and entry.mailbox.topic_filter == mailbox.topic_filter:
+            return filters
+    return None

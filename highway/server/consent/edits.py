@@ -29,7 +29,7 @@ from highway.server.history_holds import Decision, HistoryHolds
 from highway.storage import LogSettings, Storage
 
 from .advice import Answer, Loss, advice, some_keys
-from .commands import endangered_mailboxes, lost_mailboxes
+from .commands import endangered_mailboxes, held_mailbox, lost_mailboxes
 from .forwarders import Edit, RemovedForwarders
 from .groups import RemovedGroups
 from .held_limits import HeldLimits
@@ -215,7 +215,7 @@ class Consent:
             keys = ", ".join(dict.fromkeys(map(key_of_log, topics.losing)))
             waiting.append(Loss(keys, topics.warning, is_of_cluster=True))
             if mailboxes_of(self._core).table.commands:
-                waiting += endangered_mailboxes(settings.broker, topics.of_file.broker)
+                waiting += map(held_mailbox, endangered_mailboxes(settings.broker, topics.of_file.broker))
         return _with_advice(waiting)
 
     def renamed_elsewhere(self, settings: Settings) -> dict[str, str]:
