@@ -241,6 +241,24 @@ def test_a_narrower_sink_needs_consent_and_gets_its_part(new_site, web, way):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("way", WAYS)
+def test_the_advice_gives_no_backlog_to_the_successor_of_another_sink(new_site, web, way):
+    site = new_site(sinks={"a": to_web(web), "b": to_web(web)})
+    for name in "ab":
+        pause(site, name)
+    publish(site, 0)
+    text = objection(site, way, sinks={"new-a": to_web(web), "new-b": to_web(web, topics=["plant/a"])})
+    assert "NEW_NAME" in advised(text)
+    assert "--rename b new-a" not in text
+    if way == "start":
+        text = command(site, "reload", "--rename", "a", "new-a") + command(site, "reload")
+    else:
+        text = refusal(site, "--rename", "a", "new-a")
+    assert "--rename b NEW_NAME" in text
+    assert "--rename b new-a" not in text
+
+
+@pytest.mark.slow
 def test_a_wrong_rename_changes_nothing(new_site, web):
     section = to_web(web)
     site = new_site(sinks={"old": section})

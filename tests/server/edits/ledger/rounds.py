@@ -169,7 +169,7 @@ class Round:
         if self._rng.random() < 0.5:
             self._consent(reload_words((), allows_trim=True))
             for role in self._removed_readers().keys() & self._file.readers.keys():
-                self._book.give_up(role, self._book.messages, Excuse.CONSENT)
+                self._start_anew(role)
             advice = self._restart(None, ALLOW_TRIM)
             expect(not advice, "effect: a start with --allow-trim holds the edit", *(one.text for one in advice))
         else:
@@ -247,6 +247,13 @@ class Round:
         book.max_bytes = book.max_bytes or self._file.max_bytes
         self._has_consent = True
 
+    def _start_anew(self, role):
+        """Note that a new name gets no backlog, and begins by its own `start`."""
+        self._book.give_up(role, self._book.messages, Excuse.CONSENT)
+        if role == "parquet":  # it refuses to overwrite another sink's files, and asks for a directory of its own
+            self._audit.note_arrivals()
+            self._run.targets.empty_directory()
+
     def _complete(self, advice):
         self._follow(advice)
         for _ in range(len(self._removed_readers()) + 1):  # each ambiguous heir has a command of its own
@@ -267,7 +274,7 @@ class Round:
                 # A health problem can't know an ambiguous heir of another problem's reader, and says what that costs.
                 is_left_out = reader.full_name in heirs and reader.full_name not in dict(advice.renames)
                 if is_left_out and not self._is_refused and advice.names(reader.key):
-                    self._book.give_up(role, self._book.messages, Excuse.CONSENT)
+                    self._start_anew(role)
         self._consent(advice.words)
         if may_be_killed and self._rng.random() < 0.3:
             self._interrupt(advice.node, advice.words)

@@ -107,6 +107,12 @@ class Targets(ExitStack):
         self._arrivals.extend([(role, number) for number in numbers_in(text)])
         return True
 
+    def empty_directory(self):
+        """Take the Parquet files away. Their messages must have been noted."""
+        for path in self._files.iterdir():
+            path.unlink()
+        self._read_files.clear()
+
     def unfinished_files(self):
         return list(self._files.glob(".*"))
 
