@@ -188,7 +188,8 @@ class Consent:
     def apply(self, review: Review) -> None:
         """Put the limits of a reload in force, and store its renames. This can't fail."""
         self._held = review.held
-        self.holds.store(review.decisions)
+        if review.with_held_entries is None:  # otherwise another node may just have got consent for lower limits
+            self.holds.store(review.decisions)
         self.change_logs(LastRun.of(review.before).logs, review.settings.logs)
         if isinstance(storage := self._core.storage, Storage):
             storage.change_max_bytes(review.settings.storage.max_bytes)
