@@ -90,6 +90,23 @@ def test_a_historical_value_is_live_only_if_all_timestamps_prove_it(birth, messa
     assert [bool(reading.marks) for reading in last.readings] == are_marked
 
 
+HOUR_MS = 3_600_000
+
+
+@pytest.mark.parametrize(
+    ("since_birth_ms", "age_ms", "is_marked"),
+    [(5000, HOUR_MS, True), (5000, 66_000, True), (5000, 64_000, False), (2 * HOUR_MS, HOUR_MS, False)],
+)
+def test_a_value_from_before_the_birth_stays_historical_after_the_clock_is_corrected(since_birth_ms, age_ms, is_marked):
+    reader = SparkplugReader()
+    reader.unpack("NBIRTH/n", BIRTH)
+    corrected_ms = 24 * HOUR_MS
+    (reading,) = reader.unpack(
+        "NDATA/n", payload(old(corrected_ms - age_ms), time=corrected_ms), since_birth_ms
+    ).readings
+    assert bool(reading.marks) == is_marked
+
+
 @pytest.mark.parametrize("cause", ["seek", "retry"])
 def test_a_message_out_of_order_keeps_its_marks(cause):
     reader = SparkplugReader()
@@ -106,8 +123,8 @@ def test_a_message_out_of_order_keeps_its_marks(cause):
 def test_live_changes_are_recognised_after_an_interrupted_flush(site, interruption):  # noqa: F811  the fixture
     """Behind a gateway, an edge node notices neither interruption, so it sends no new birth."""
 
-    def send(kind, device, value, step, mark=b""):
-        message = payload(metric("p", INT16, value, time=start_ms + step) + mark, time=start_ms + step)
+    def send(kind, device, value, step, mark=b"", age_ms=0):
+        message = payload(metric("p", INT16, value, time=start_ms + step - age_ms) + mark, time=start_ms + step)
         with RawClient.connected(site.running.port, "gateway") as client:
             client.publish(f"spBv1.0/g/{kind}/n/{device}", message)
 
@@ -118,6 +135,7 @@ def test_live_changes_are_recognised_after_an_interrupted_flush(site, interrupti
     EdgeNode(site).birth()
     for device in "abcd":
         send("DBIRTH", device, 1, 0)
+    send("DBIRTH", "e", 1, -24 * HOUR_MS)  # its clock is corrected afterwards
     send("DDATA", "c", 2, 20)
     send("DDATA", "d", 3, 20, HISTORICAL)
     unpacked(site, "plant")
@@ -127,9 +145,10 @@ def test_live_changes_are_recognised_after_an_interrupted_flush(site, interrupti
     else:
         site.write(topics=topics, sinks={"plant": PLANT["sinks"]["plant"] | {"topics": ["spBv1.0/g/#"]}})
         site.command("reload")
+    send("DDATA", "e", 9, 10, HISTORICAL, age_ms=HOUR_MS)
     for device in "abcd":
         send("DDATA", device, 9, 10, HISTORICAL)
     wait_until(lambda: stored(site)["out/n/d"][-1]["p"] == 9)
 
-    pages = (ask(site, f"values?topic=out/n/{device}") for device in "abcd")
-    assert [one["value"] for page in pages for one in page["values"] if one["field"] == "p"] == [9, 9, 2, 3]
+    pages = (ask(site, f"values?topic=out/n/{device}") for device in "abcde")
+    assert [one["value"] for page in pages for one in page["values"] if one["field"] == "p"] == [9, 9, 2, 3, 1]
