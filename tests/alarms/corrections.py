@@ -66,6 +66,14 @@ class Keys:
             return BAD
         return value if self.valid is None or self.valid[0] <= value <= self.valid[1] else BAD
 
+    def is_fault(self, payload):
+        """Return whether the payload has a number outside `valid`."""
+        content = payload["all"][0] if self.readings and "all" in payload else payload
+        sent = content.get(self.path)
+        if self.type == "text" or self.valid is None or not isinstance(sent, int | float):
+            return False
+        return not self.valid[0] <= sent * (self.scale or 1) <= self.valid[1]
+
     def violated_by(self, value):
         tests = {"equals": lambda one: value == one, "above": lambda one: value > one, "below": lambda one: value < one}
         return {kind for kind, threshold in self.limits.items() if tests[kind](threshold)}
@@ -82,6 +90,7 @@ class HeldField:
         self.messages = []
         self.value = OMITTED
         self.was_valid = False
+        self.had_fault = False
         self.only_by_former_rule = False  # it was valid only before an edit that found no value
 
     def receive(self, keys, payload, *, is_will):
@@ -91,6 +100,7 @@ class HeldField:
         if value != OMITTED and not is_ignored:
             self.value = value
             self.was_valid |= value != BAD
+            self.had_fault |= keys.is_fault(payload)
             self.only_by_former_rule &= value == BAD
 
     def is_found_again(self, keys):
@@ -105,6 +115,7 @@ class HeldField:
         if old.decoding != new.decoding or (old.readings != new.readings and has_no_value):
             messages, was_valid, was_bad = self.messages, self.was_valid, self.value == BAD
             self.messages, self.value, self.was_valid = [], OMITTED, False
+            self.had_fault = False
             for payload, is_will in messages:
                 self.receive(new, payload, is_will=is_will)
             self.only_by_former_rule = self.value == OMITTED
@@ -125,7 +136,7 @@ class HeldField:
         if self.value != BAD:
             return keys.violated_by(self.value)
         # An invalid value neither fires nor clears a threshold alarm.
-        return before | ({"missing"} if self.was_valid or keys.missing_after else set())
+        return before | ({"missing"} if self.was_valid or self.had_fault or keys.missing_after else set())
 
 
 class Corrections:

@@ -270,3 +270,60 @@ def test_older_readings_of_two_uploaded_lists_show_no_clock_reset(site):
         site.send("cold/1", {"all": [{"at": time_ms, "temp": 9}, {"at": time_ms + MINUTE, "battery": 3}]})
         site.harness.advance(900)
     assert site.changes() == []
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_backfill_that_is_sent_again_clears_no_alarm(site, restarts):
+    site.reload(cold(above=-15))
+    report(site, 0, "cold/1", temp=-3)
+    assert site.changes() == [("above", -3)]
+    for pause_s in 1, 2, 900, 2:
+        site.harness.advance(pause_s)
+        site.send("cold/1", {"at": site.yesterday_ms, "temp": -20})
+        assert site.changes() == []
+        if restarts:
+            site.run(site.values.close())
+            site.kill()
+    assert shown(site, site.polled, "cold/1") == {("cold/1", "temp"): (-3, True)}
+
+
+def orchards(**keys):
+    return cold(below=0, **{"for": "20m"}) | {"readings": "all", **keys}
+
+
+def upload(site, lead_ms, *temps):
+    """Send a list with a reading for each ten minutes, from a clock that is ahead."""
+    newest_ms = site.now_ms() + lead_ms
+    readings = [{"at": newest_ms - age * 10 * MINUTE, "temp": temp} for age, temp in enumerate(reversed(temps))]
+    site.send("cold/1", {"all": readings})
+
+
+@pytest.mark.parametrize("only_changes", [False, True])
+@pytest.mark.parametrize("lead_minutes", [0, 25, 60])
+@pytest.mark.parametrize(("temps", "expected"), [([3, -2, -2, -2, -2, 3], ["below"]), ([3, 3, -2, 3, -2, 3], [])])
+def test_a_list_from_a_clock_that_is_ahead_fires_like_any_other(site, only_changes, lead_minutes, temps, expected):
+    site.reload(orchards(only_changes=only_changes))
+    upload(site, lead_minutes * MINUTE, *temps)
+    alarms = site.alarms()
+    assert [one["state"] for one in alarms] == expected
+    assert all(one["since_ms"] <= one["time_ms"] <= site.now_ms() for one in alarms)
+
+
+def test_the_spacing_of_future_dated_readings_gives_no_all_clear(site):
+    site.reload(orchards())
+    upload(site, 120 * MINUTE, -2, -2, -2, 3, 3, 3, 3)
+    assert site.changes() == [("below", -2)]
+
+
+def test_with_arrival_a_forecast_fires_no_alarm_that_has_for(site):
+    site.reload(orchards(alarm_time="arrival"))
+    upload(site, 120 * MINUTE, *[-2] * 6)
+    assert site.changes() == []
+
+
+@pytest.mark.parametrize(("first_lead_ms", "second_lead_ms"), [(None, 60 * MINUTE), (60 * MINUTE, 10 * YEAR)])
+def test_a_missing_or_wild_timestamp_shows_no_spacing(site, first_lead_ms, second_lead_ms):
+    site.reload(orchards())
+    times = [{} if lead_ms is None else {"at": site.now_ms() + lead_ms} for lead_ms in (first_lead_ms, second_lead_ms)]
+    site.send("cold/1", {"all": [{"temp": -2, **time} for time in times]})
+    assert site.changes() == []

@@ -221,3 +221,38 @@ def test_a_correction_finds_a_dated_reading_that_only_the_history_has(tmp_path):
         assert request(broker.data / "admin.sock", "/api/v1/reload", method="POST").status == 200
         alarm = json.loads(pager.message().payload)
         assert (alarm["state"], alarm["value"]) == ("ok", 104)
+
+
+def expiring_tanks(path):
+    return tanks({"path": path}, time_field="at", retention="1h")
+
+
+def expire_messages(site):
+    for _ in range(10):
+        site.harness.advance(1800)
+    log = site.harness.storage.logs["tanks"]
+    assert log.log_start_offset == log.log_end_offset
+
+
+@by_reload_and_restart
+@pytest.mark.parametrize(("level", "alarms"), [(None, MISSING), (120, [("above", 120)])])
+@pytest.mark.parametrize("order", ["backfill, edit", "edit, backfill", "edit, restart, backfill, edit"])
+def test_after_an_edit_backfill_does_not_replace_an_expired_value(site, apply, level, alarms, order):
+    site.reload(expiring_tanks("level"))
+    report(site, {"at": site.now_ms(), "level": level})
+    assert changes_after(site, 70) == alarms
+    expire_messages(site)
+    paths = ["level"]
+    for step in order.split(", "):
+        site.run(site.watch.store())
+        if step == "backfill":
+            report(site, {"at": site.yesterday_ms, "level": 60})
+        elif step == "edit":
+            paths.append(f"level{len(paths)}")
+            apply(site, expiring_tanks(paths))
+        else:
+            site.run(site.values.close())
+            site.kill()
+        assert changes_after(site, 70) == []
+    report(site, {"at": site.now_ms(), "level": 55})
+    assert site.changes() == [("ok", 55)]

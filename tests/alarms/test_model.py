@@ -153,7 +153,7 @@ class Nights(Campaign):
         topic = self.chance.choice(self.topics)
         end_ms = self._timestamp(topic).get("at", self.site.now_ms()) - self.chance.choice([0, 30 * MINUTE])
         buffer = [{"at": end_ms - age * 2 * MINUTE, **self.fleet.measure(topic)} for age in (3, 2, 1, 0)]
-        is_list = topic not in self.future_dated and self.chance.random() < 0.5
+        is_list = self.chance.random() < 0.5
         for payload in [{"all": buffer}] if is_list else buffer:
             self._publish(topic, payload)
 

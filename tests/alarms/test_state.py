@@ -17,7 +17,7 @@ from highway.config.schema import TopicSection
 from highway.errors import StorageError
 from highway.history import backwards, last_value_cache
 from highway.history.last_value_cache import LastValueCache
-from highway.readings.quality import BAD
+from highway.readings.quality import BAD, FAULT
 from highway.readings.state import DATED, WILL
 from tests.alarms.cold_store import MINUTE_MS, WatchedSite, cold, shown
 from tests.alarms.nights import SETTLE_S, Gateway, after, doors, minutes_of
@@ -222,9 +222,12 @@ def test_a_stored_sensor_goes_on_like_one_in_memory(only_changes):
         origin = chance.choice([DATED] * 8 + [0, WILL])
         lag_ms = chance.choice([0] * 8 + [1, 9]) * MINUTE_MS if origin == DATED else 0
         stamp = arrival_ms - lag_ms, arrival_ms, arrival_ms, origin
-        values = [chance.choice([1.0] * 6 + [9.0, 9.0, BAD, None])]
+        values = [chance.choice([1.0] * 6 + [9.0, 9.0, BAD, FAULT, None])]
         stored = decode_sensor(encode_sensor(stored))
         assert decode_sensor(compress_sensor(stored)) == stored
+        _, rows, _, _, newest = json.loads(encode_sensor(stored).partition(b"\n")[0])
+        samples = filter(None, [newest, *(row[0] for row in rows.values())])
+        assert all(len(sample) == 8 for sample in samples), "release 0.17.0 refuses a longer sample"
         changes += (made := kept.add(stamp, values, entry, lambda _: 0))
         assert (stored.add(stamp, values, entry, lambda _: 0), stored) == (made, kept)
     assert {change.fires for change in changes} == {"above", "missing", None}

@@ -12,7 +12,7 @@ from highway.config.sources import Source
 from highway.descriptions import Description
 from highway.errors import ConfigError
 from highway.readings.decoding import FieldReader, units_of
-from highway.readings.quality import BAD, QualityReader
+from highway.readings.quality import BAD, FAULT, QualityReader
 from tests.harness.depth import seeds
 from tests.harness.guides import ROOT, section
 
@@ -26,7 +26,7 @@ def read(words, **keys):
     reader = QualityReader("part", described(**keys))
     contents = [{"word": word} for word in words]
     values = list(map(reader.read, contents))
-    assert reader.read_all(contents) == values
+    assert [BAD if value is FAULT else value for value in reader.read_all(contents)] == values
     return values
 
 
