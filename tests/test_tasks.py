@@ -276,6 +276,7 @@ def test_sigterm_ends_a_broker_whose_tasks_lose_cancellations(tmp_path):
         "bridge up",
         "check the values",
         "follow the alarms of gateways",
+        "reopen the forgotten alarms of gateways",
         "sink phone",
         "sink phone: URLs",
         "topic tree",

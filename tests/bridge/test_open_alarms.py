@@ -107,6 +107,22 @@ def test_a_new_gateway_clears_the_alarms_of_the_sensors_that_it_finds_normal(cen
 
 
 @pytest.mark.slow
+def test_a_forgotten_alarm_stays_away_if_the_gateway_may_not_clear_it(centre, tmp_path):
+    centre.has_from_old_gateway("secret/1", "temp", "above")
+    with centre.gateway(tmp_path) as measure:
+        measure(a=9)
+        centre.next_alarms(1)
+        centre.wait_for_comparison()
+        assert centre.open().keys() == {"secret/1", "cold/a"}
+        assert highway("devices", "--forget", "site7/#", "--data-dir", centre.broker.data_dir).code == 0
+        assert centre.open() == {}
+        for sensor in "secret/1", "cold/a":
+            centre.office.publish(f"site7/{sensor}", b"9")
+        wait_until(centre.open)
+        assert centre.open() == {"cold/a": "above"}
+
+
+@pytest.mark.slow
 def test_a_restored_gateway_brings_its_open_alarms_back_and_clears_later_ones(centre, tmp_path):
     with centre.gateway(tmp_path / "data") as measure:
         measure(a=9, b=1, same=9)
