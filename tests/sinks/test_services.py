@@ -81,6 +81,23 @@ def test_a_service_that_maps_types_to_actions_gets_each_notification(monkeypatch
         assert (is_alert, text in data, asked) == (True, True, [])
 
 
+@pytest.mark.parametrize(
+    ("query", "expected"), [("", "CRITICAL"), ("?action=info", "INFO"), ("?:info=warning", "WARNING")]
+)
+def test_splunk_on_call_opens_an_incident_unless_the_url_says_otherwise(monkeypatch, query, expected):
+    import requests
+
+    types = []
+
+    def post(_, data, **__):
+        types.append(json.loads(data)["message_type"])
+        return SimpleNamespace(status_code=200, content=b"{}")
+
+    monkeypatch.setattr(requests, "post", post)
+    assert asyncio.run(Service(1, f"splunk://route@key{query}", 10_000).send(["cold/1 is warm"])) == ""
+    assert types == [expected]
+
+
 def test_no_further_service_maps_types_to_actions():
     import apprise
 
