@@ -65,6 +65,7 @@ def test_open_and_past_alarms_are_listed_acknowledged_and_muted(alarms):
     assert acknowledged.startswith("open cold/b temp above -15 °C -2 -2 20")
     assert "urgent, acknowledged, muted until 20" in acknowledged
     assert ended.startswith("ended cold/a temp above -15 °C -9 - 20")
+    assert "acknowledged" not in ended
     assert [alarms("unmute", "cold/#").code for _ in range(2)] == [0, Exit.NOT_FOUND]
     assert listed("cold/b")[0]["muted_until_ms"] is None
 
