@@ -71,6 +71,9 @@ def test_usual_encodings_are_detected(read, encoding):
     [
         ("time,v\n01/02/2024,1\n02/02/2024,1", 2, "--time-format '%d/%m/%Y' or --time-format '%m/%d/%Y'"),
         ("time,v\n24/03/13,1", 2, "year first"),
+        ("time temp rh\n2024-03-13 21.5 60\n2024-03-14      61", 3, "write - for each missing value"),
+        ("time temp rh\r\n2024-03-13 21.5 60 \r\n2024-03-14      61 \r\n", 3, "write - for each missing value"),
+        ("time temp rh \n2024-03-13 21.5 60 \n2024-03-14  61 \n", 3, "has 2 cells, but the header in line 1 has 3"),
         ("time,v\n21.04.08 23:45,1\n21.04.09 00:00,1", 2, "--time-format '%y.%m.%d %H:%M'"),
         ("time,v\n04.09.2021 00:00,1\n04.08.2021 23:00,1", 2, "--time-format '%m.%d.%Y %H:%M'"),
         ("Date,Time,v\n3/13/2024 0:00,12:00:00,1", 2, "column 'Date' or 'Time'"),
@@ -332,6 +335,26 @@ def test_cells_become_what_the_device_would_send(read):
     assert chosen == [("2020-01-01 00:00", {"air.t": 21.5})]
     with pytest.raises(UnusableFileError, match="no column 'tmp'"):
         read(text, entry, fields=(("temp", "tmp"),))
+
+
+def test_a_checksum_that_looks_like_an_exponent_stays_text(read):
+    cells = {"9E67": "9E67", "0E12": "0E12", "12e4": "12e4", "1E+3": 1000, "1e-3": 0.001, "1.5E3": 1500, "1234": 1234}
+    text = "time,v\n" + "".join(f"2024-03-{day},{cell}\n" for day, cell in enumerate(cells, 13))
+    assert [content["v"] for _, content in read(text)] == list(cells.values())
+
+
+@pytest.mark.parametrize(
+    ("text", "content"),
+    [
+        pytest.param("time temp note\n2024-03-13 21.5", {"temp": 21.5}, id="optional remark"),
+        pytest.param("time temp note\n  2024-03-13 21.5    ", {"temp": 21.5}, id="padded"),
+        pytest.param('time state note\n2024-03-13 "a  b"', {"state": "a  b"}, id="spaces in quotes"),
+        pytest.param('time temp note\n2024-03-13   21.5 ""', {"temp": 21.5}, id="empty quotes"),
+        pytest.param("time   temp  rh  \n2024-03-13    -  61", {"rh": 61}, id="aligned, with a padded header"),
+    ],
+)
+def test_a_row_with_spaces_is_read_if_no_value_can_have_moved(read, text, content):
+    assert read(text) == [("2024-03-13 00:00", content)]
 
 
 @pytest.mark.parametrize("scale", [0.1, 0.001, 1000, 0.0625, -0.5, 3.6, 1 / 3])
