@@ -1,0 +1,109 @@
+"""Classify the drops of a counter as resets or dropouts.
+
+A dropout is one low value, however often repeated, after which the counter continues where it was, as when a meter's
+reader sends 0 after a reboot. Returning to the old value is not enough evidence: a rain gauge sends 0, 0.2, 0, 0.2. The
+counter must also have reached that value in a small step, which shows that it can't refill in one step.
+
+The SQL recipe in docs/queries.md has the same rule.
+"""
+
+from collections.abc import Generator, Iterator, Sequence
+from itertools import compress, repeat
+from operator import gt, ne
+from typing import NamedTuple
+
+# A fall below this fraction of the previous value is a drop. A smaller fall is a correction by the meter.
+_DROP_SHARE = 0.9
+_SMALL_STEP_SHARE = 0.01
+_ASSUMED_STEP = 1  # stands for the step to the counter's first known value
+_ROWS_AT_ONCE = 2000  # about 0.1 ms of work
+
+
+class _Dip(NamedTuple):
+    """A drop after which the counter returns to its previous value."""
+
+    rows: range
+    is_dropout: bool
+
+
+class Drops:
+    """Finds the resets and dropouts among a counter's values, which are sorted by time. A row is an index of a value."""
+
+    def __init__(self, values: Sequence[float]) -> None:
+        self._values = values
+        self._last_dip: _Dip | None = None
+        self.dropouts: list[range] = []
+        self.resets: list[int] = []  # the row after each reset
+        self.needs_earlier = False  # whether values before the first row might reveal or disprove a dropout
+        self.open_row: int | None = None  # the start of a last reset that a later value might turn into a dropout
+
+    def find(self) -> Iterator[None]:
+        """Fill the attributes. Yield after each short piece of work, so that the caller can pause."""
+        self.needs_earlier = yield from self._may_start_in_dropout()
+        for first in range(1, len(self._values), _ROWS_AT_ONCE):
+            part = list(self._values[first - 1 : first + _ROWS_AT_ONCE])
+            for row in compress(range(first, len(self._values)), map(gt, part, part[1:])):
+                if _is_drop(self._values[row - 1], self._values[row]):
+                    yield from self._classify(row)
+            yield
+
+    def _classify(self, row: int) -> Iterator[None]:
+        before, low = self._values[row - 1], self._values[row]
+        end = yield from self._next_change(row)
+        if end is None:
+            if (yield from self._grew_slowly_before(row)):
+                self.open_row = row
+        elif _is_return(before, self._values[end]):
+            is_dropout = yield from self._grew_slowly_before(row)
+            self._last_dip = _Dip(range(row, end), is_dropout)
+            if is_dropout:
+                self.dropouts.append(range(row, end))
+                return
+        if low >= 0:  # no counter restarts below 0
+            self.resets.append(row)
+
+    def _grew_slowly_before(self, row: int) -> Generator[None, None, bool]:
+        """Return whether the counter reached the value before a drop in a small step."""
+        before = self._values[row - 1]
+        earlier = yield from self._first_other(before, range(row - 2, -1, -1))
+        if earlier is None:
+            self.needs_earlier = True
+            return _is_small_step(_ASSUMED_STEP, before)
+        # The return from a dip says nothing about the counter's pace, so consecutive dips are all of one kind.
+        if self._last_dip is not None and earlier in self._last_dip.rows:
+            return self._last_dip.is_dropout
+        return _is_small_step(before - self._values[earlier], before)
+
+    def _may_start_in_dropout(self) -> Generator[None, None, bool]:
+        """Return whether the first change is a single jump. Two jumps in a row are a counter's start from 0."""
+        values = self._values
+        second = (yield from self._next_change(0)) if values else None
+        if second is None or not _is_drop(values[second], values[0]):
+            return False
+        third = yield from self._next_change(second)
+        return third is None or not _is_drop(values[third], values[second])
+
+    def _next_change(self, row: int) -> Generator[None, None, int | None]:
+        return self._first_other(self._values[row], range(row + 1, len(self._values)))
+
+    def _first_other(self, value: float, rows: range) -> Generator[None, None, int | None]:
+        """Return the first of `rows` that doesn't have `value`. An idle counter can repeat a value a million times."""
+        for start in range(0, len(rows), _ROWS_AT_ONCE):
+            yield
+            part = rows[start : start + _ROWS_AT_ONCE]
+            are_other = map(ne, map(self._values.__getitem__, part), repeat(value))
+            if (row := next(compress(part, are_other), None)) is not None:
+                return row
+        return None
+
+
+def _is_drop(before: float, value: float) -> bool:
+    return value < _DROP_SHARE * before
+
+
+def _is_return(before: float, after: float) -> bool:
+    return after >= before and _is_small_step(after - before, before)
+
+
+def _is_small_step(step: float, value: float) -> bool:
+    return abs(step) <= _SMALL_STEP_SHARE * value
