@@ -20,6 +20,7 @@ from unittest.mock import patch
 from tests.bridge import gateway_outages, twin_subscriber
 from tests.bridge.topologies import runs as topologies
 from tests.broker.model import runs as delivery
+from tests.history.reports import runs as reports
 from tests.server.edits import runs as edits
 from tests.server.edits.ledger import runs as edits_ledger
 from tests.sinks.unpack import random_node
@@ -36,6 +37,7 @@ KINDS = {
     "edits": edits.failure_of,
     "edits-ledger": edits_ledger.failure_of,
     "gateway": gateway_outages.failure_of,
+    "reports": reports.failure_of,
     "sparkplug": random_node.failure_of,
     "topologies": topologies.failure_of,
     "twin": twin_subscriber.failure_of,

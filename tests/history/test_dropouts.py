@@ -1,0 +1,193 @@
+"""A counter's dropout is no reset, wherever the range ends, and a real reset stays one."""
+
+import asyncio
+import json
+import random
+import re
+from array import array
+from itertools import pairwise
+
+import pytest
+
+from highway.history.search import RunSearch
+from highway.readings import dropouts
+from highway.readings.counters import Consumption
+from highway.readings.dropouts import Drops
+from highway.readings.reducers import Steps
+from highway.readings.selection import Period
+from highway.server.http.routes import history
+from tests.harness.depth import seeds
+from tests.history.answers import chart, copy_files, query
+from tests.history.held_site import FIRST_MS, HOUR_MS, running_site
+from tests.history.reports.recipes import GUIDE, daily_consumption
+from tests.history.simulated_site import LOG
+
+DAY = 24  # hours
+IN_MANUAL = re.findall(r"(?m)^\| (\d[\d,. ]+) \| a (dropout|reset).* \| ([\d.]+) \|$", GUIDE)
+
+
+def store(site, readings, topic=b"meter/a"):
+    payloads = [json.dumps({"ts": FIRST_MS + hour * HOUR_MS, "kwh": kwh}).encode() for hour, kwh in readings]
+    site.store(LOG, *payloads, topic=topic)
+
+
+def report(readings, aggregate, hours=None, **asked):
+    """Return the total and the number of resets, for readings of the form (hour, value)."""
+    if hours is not None:
+        asked |= {"from": f"@{FIRST_MS + hours[0] * HOUR_MS}", "until": f"@{FIRST_MS + hours[1] * HOUR_MS}"}
+
+    async def run():
+        async with running_site() as site:
+            store(site, readings)
+            return await chart(site, topic="meter/a", field="kwh", aggregate=aggregate, **asked)
+
+    (series,) = asyncio.run(run())["series"]
+    return sum(point["value"] for point in series["points"]), series["resets"]
+
+
+@pytest.mark.parametrize("aggregate", ["increase", "consumption"])
+def test_the_examples_of_the_manual(aggregate):
+    assert len(IN_MANUAL) == 4
+    for cells, kind, total in IN_MANUAL:
+        values = [float(cell.replace(",", "")) for cell in cells.split(", ")]
+        assert report(enumerate(values), aggregate) == (float(total), kind == "reset")
+
+
+@pytest.mark.parametrize(
+    ("values", "total", "resets"),
+    [
+        pytest.param([9000, 9001, 300, 9003], 3, 0, id="a low value that isn't 0"),
+        pytest.param([9000, 9001, -1, 9003], 3, 0, id="an error code"),
+        pytest.param([9000, 9001, 0, 9001, 0, 9001, 0, 9002], 2, 0, id="an idle meter"),
+        pytest.param([9000, 0, 9001], 1, 0, id="no earlier change"),
+        pytest.param([0.2, 0, 0.2], 0.2, 1, id="no earlier change of a small counter"),
+        pytest.param([0, 500, 0, 502, 0, 503], 1505, 2, id="one batch a day"),
+        pytest.param([999, 1000, 0, 1010], 11, 0, id="back within 1%"),
+        pytest.param([999, 1000, 0, 1011], 1012, 1, id="back above 1%"),
+        pytest.param([999, 1000, 0, 999], 1000, 1, id="back below the last value"),
+        pytest.param([999, 1000, 0], 1, 1, id="not back yet"),
+        pytest.param([2**60, 2**60 + 1, 0, 2**60 + 2], 2, 0, id="exact integers"),
+    ],
+)
+def test_only_a_drop_after_which_a_slow_counter_continues_is_a_dropout(values, total, resets):
+    assert report(enumerate(values), "increase") == (total, resets)
+
+
+@pytest.mark.parametrize("aggregate", ["increase", "consumption"])
+@pytest.mark.parametrize("low_hours", [range(23, 24), range(24, 25), range(22, 27), range(20, 70)], ids=str)
+def test_days_that_are_asked_for_one_by_one_add_up(aggregate, low_hours):
+    readings = [(hour, 300 if hour in low_hours else 24_000 + hour) for hour in range(4 * DAY + 1)]
+    days = [report(readings, aggregate, hours) for hours in pairwise(range(0, 5 * DAY + 1, DAY)) if hours[0] < 4 * DAY]
+    assert sum(total for total, _ in days) == (96 if aggregate == "consumption" else 95)
+    assert {resets for _, resets in days} == {0}
+
+
+@pytest.mark.parametrize("aggregate", ["increase", "consumption"])
+@pytest.mark.parametrize(("first", "expected"), [(499, (0, 0)), (0, (500, 1))])
+def test_the_last_change_decides_however_long_ago_it_was(aggregate, first, expected):
+    nightly = [(hour, 0 if hour % DAY == 3 else 500) for hour in range(1, 31 * DAY)]
+    assert report([(0, first), *nightly], aggregate, (29 * DAY, 30 * DAY)) == expected
+
+
+def test_a_zero_after_an_outage_is_no_start_of_an_increase():
+    readings = [(0, 24_000), (1, 24_001), (100, 0), (101, 24_101), (102, 24_102)]
+    assert report(readings, "increase", (96, 120)) == (1, 0)
+    assert report(readings, "increase", (96, 120), look_back="7d") == (101, 0)
+
+
+@pytest.mark.parametrize("aggregate", ["increase", "consumption"])
+@pytest.mark.parametrize(
+    "value_at",
+    [
+        pytest.param(lambda hour: 24_000 + hour, id="steady"),
+        pytest.param(lambda hour: 24_000, id="idle"),
+        pytest.param(lambda hour: hour % DAY, id="daily"),
+        pytest.param(lambda hour: max(0, hour - 6 * DAY) / 4, id="first rain"),
+        pytest.param(lambda hour: 24_000 + hour if hour % DAY else 0, id="0 at midnight"),
+    ],
+)
+def test_an_ordinary_counter_is_searched_once(monkeypatch, aggregate, value_at):
+    searches = []
+    monkeypatch.setattr(history, "RunSearch", lambda *given, **more: searches.append(1) or RunSearch(*given, **more))
+    report([(hour, value_at(hour)) for hour in range(10 * DAY)], aggregate, (5 * DAY, 7 * DAY))
+    assert len(searches) == 1
+
+
+class WatchedValues:
+    """Counts how many of some values are read."""
+
+    def __init__(self, values):
+        self._values = values
+        self.reads = 0
+
+    def __len__(self):
+        return len(self._values)
+
+    def __getitem__(self, rows):
+        found = self._values[rows]
+        self.reads += len(found) if isinstance(rows, slice) else 1
+        return found
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        pytest.param(range(20_000), id="steady"),
+        pytest.param([999, *[1000] * 10_000, *[0] * 10_000, 1001], id="idle, with a long dropout"),
+        pytest.param([999, *[1000, 0] * 5000], id="many dropouts"),
+    ],
+)
+def test_the_search_for_dropouts_works_in_short_pieces(values):
+    watched = WatchedValues(values)
+    reads = [watched.reads for _ in Drops(watched).find()]
+    assert max(later - earlier for earlier, later in pairwise([0, *reads, watched.reads])) < 2100
+    assert len(values) <= watched.reads < 10 * len(values)
+
+
+def test_other_tasks_run_while_a_report_searches_for_dropouts(monkeypatch):
+    turns, seen_at = [0], set()
+    monkeypatch.setattr("highway.foundations.turns._TURN_S", 0)
+    is_drop = dropouts._is_drop
+    monkeypatch.setattr(dropouts, "_is_drop", lambda *values: seen_at.add(turns[0]) or is_drop(*values))
+
+    async def count_turns():
+        while True:
+            turns[0] += 1
+            await asyncio.sleep(0)
+
+    async def run():
+        async with running_site() as site:
+            store(site, enumerate([999, *[1000, 0] * 20]))
+            counting = asyncio.create_task(count_turns())
+            await chart(site, topic="meter/a", field="kwh", aggregate="consumption")
+            counting.cancel()
+
+    asyncio.run(run())
+    assert len(seen_at) >= 20
+
+
+@pytest.mark.parametrize("row", range(1998, 2004))
+def test_a_dropout_between_two_pieces_of_work_is_found(row):
+    counter = Consumption(Steps(None), Period())
+    counter.add(range(3000), array("q", (0 if one == row else 24_000 + one for one in range(3000))))
+    list(counter.compute())
+    assert [value for value, _ in counter.points()] == [2999]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(3))
+def test_the_recipe_agrees_with_the_api_on_any_values(seed, tmp_path):
+    rng = random.Random(seed)
+    choices = [0, 0, 0, -1, 0.25, 99, 100, 899, 900, 990, 999, 1000, 1000, 1000, 1001, 1010, 1011]
+
+    async def run():
+        async with running_site() as site:
+            for number in range(100):
+                store(site, enumerate(rng.choices(choices, k=60)), b"meter/%03d" % number)
+            copy_files(site, tmp_path / "copy")
+            return await chart(site, topic="meter/+", field="kwh", aggregate="increase", step="1d")
+
+    from_api = [(one["topic"], point["value"]) for one in asyncio.run(run())["series"] for point in one["points"]]
+    rows, _ = query(tmp_path / "copy", *daily_consumption("UTC"))
+    assert len(from_api) == 300
+    assert [(topic, used) for topic, _, used in rows] == from_api
