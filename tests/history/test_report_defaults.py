@@ -7,7 +7,7 @@ import pytest
 
 from highway.config.schema import TopicSection
 from highway.server.http.problems import Problem
-from highway.server.http.routes import steps
+from highway.server.http.routes import history, steps
 from highway.server.http.routes.hold_options import entries_of
 from tests.history.answers import chart
 from tests.history.held_site import FIRST_MS, HOUR_MS, running_site
@@ -50,6 +50,12 @@ def test_too_many_held_steps_are_refused_with_a_remedy_that_works():
     with pytest.raises(Problem, match="hold=false"):
         ask_oven(step="1ms", **FIRST_DAY)
     assert ask_oven(step="1ms", hold="false", **FIRST_DAY)["series"][0]["points"][0]["value"] == 32
+
+
+def test_a_timeout_of_held_values_names_the_remedy(monkeypatch):
+    monkeypatch.setattr(history, "MAX_QUERY_S", 0)
+    with pytest.raises(Problem, match="hold=false"):
+        ask_oven(step="1d", **FIRST_DAY)
 
 
 @pytest.mark.parametrize(
