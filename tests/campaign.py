@@ -17,6 +17,7 @@ from functools import partial
 from time import monotonic, time
 from unittest.mock import patch
 
+from tests.alarms import plant
 from tests.bridge import gateway_outages, twin_subscriber
 from tests.bridge.topologies import runs as topologies
 from tests.broker.model import runs as delivery
@@ -33,6 +34,7 @@ KINDS = {
     "cluster": partial(delivery.failure_of, "cluster"),
     "untuned": partial(delivery.failure_of, "untuned"),
     "untuned-cluster": partial(delivery.failure_of, "untuned-cluster"),
+    "alarms": plant.failure_of,
     "disk": worn_disk.failure_of,
     "edits": edits.failure_of,
     "edits-ledger": edits_ledger.failure_of,
