@@ -106,11 +106,13 @@ class Meters(Reports):
         resets = {one["topic"]: one["resets"] for one in answer["series"]}
         for topic in self.meters if topic_filter == "meter/+" else [topic_filter]:
             counts = self.meters[topic]
-            if truth.is_deep_in_dropout(counts, question):
-                assert not any([*consumed[topic].values(), *increased[topic].values()]), (topic, question.parameters)
-                continue
-            compare(consumed[topic], truth.consumption(counts, question), "consumption", topic, question.parameters)
+            shared = truth.consumption(counts, question)
+            if truth.is_deep_in_dropout(counts, question, "consumption"):
+                shared = dict.fromkeys(shared, 0)
+            compare(consumed[topic], shared, "consumption", topic, question.parameters)
             used, true_resets = truth.increase(counts, question)
+            if truth.is_deep_in_dropout(counts, question, "increase"):
+                used = dict.fromkeys(truth.plain([count[:2] for count in counts], question, "max"), 0)
             compare(increased[topic], used, "increase", topic, question.parameters)
             assert resets.get(topic, 0) == true_resets, ("resets", topic, question.parameters)
 
