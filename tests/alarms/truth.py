@@ -86,25 +86,25 @@ class Order:
         self._last_backfill = self._upload_began = None
         self._resent_at = set()
 
-    def add(self, delivery, *, ends_message):
+    def add(self, delivery, *, is_latest_of_message):
         """Return whether the delivery is new, and the broker can know that."""
         step = delivery.measurement.number - (self.newest.measurement.number if self.newest else -1)
         if step > 0:
-            self._add_new(delivery, ends_message)
+            self._add_new(delivery, is_latest_of_message)
             return self.doubt is None
         self._behind_since = None
         if step < 0:
-            self.doubt = self._doubt_about_old(delivery, ends_message) or self.doubt
+            self.doubt = self._doubt_about_old(delivery, is_latest_of_message) or self.doubt
         elif not self.doubt:
             self._forget_upload()
         self._latest_date = max(self._latest_date, delivery.date)
         return False
 
-    def _add_new(self, delivery, ends_message):
+    def _add_new(self, delivery, is_latest_of_message):
         self.newest = delivery
         self._forget_upload()
         is_later = delivery.clock_problem or delivery.date > self._latest_date
-        if is_later or (ends_message and self._shows_reset(delivery)):
+        if is_later or (is_latest_of_message and self._shows_reset(delivery)):
             self.doubt = self._behind_since = None
             self.follows_will = False
             self._latest_date = delivery.date
@@ -117,10 +117,10 @@ class Order:
             first = self._behind_since = delivery
         return delivery.arrival - first.arrival >= TEN_MINUTES
 
-    def _doubt_about_old(self, delivery, ends_message):
+    def _doubt_about_old(self, delivery, is_latest_of_message):
         if delivery.date >= self.newest.date:
             return delivery.clock_problem or self.newest.clock_problem or Excuse.CLOCK_SET_BACK
-        if not ends_message:
+        if not is_latest_of_message:
             return None
         if self.follows_will:
             return Excuse.UPLOAD_AFTER_WILL
@@ -198,10 +198,12 @@ class Truth:
         self._is_known_copy = looks_resent and all(one.timestamp for one in measurements)
         if len(self._repeated) < len(measurements):
             self._signs_of_life.append(looks_resent)
+        # A list may be in any order, so only its latest timestamp shows what the device's clock says now.
+        latest = max(measurements, key=lambda one: one.timestamp or 0, default=None)
         for measurement in measurements:
             self._delivered.add(measurement)
             delivery = Delivery(measurement, now)
-            if order.add(delivery, ends_message=measurement is measurements[-1]):
+            if order.add(delivery, is_latest_of_message=measurement is latest):
                 self._add_evidence(delivery, in_same_message=measurement is not measurements[0])
             elif order.doubt:
                 self._evidence = None
