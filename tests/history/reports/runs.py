@@ -107,11 +107,12 @@ class Meters(Reports):
         for topic in self.meters if topic_filter == "meter/+" else [topic_filter]:
             counts = self.meters[topic]
             shared = truth.consumption(counts, question)
-            if truth.is_deep_in_dropout(counts, question, "consumption"):
+            # Deep in a dropout, the broker may take the meter for idle. Any other answer must be the true one.
+            if truth.is_deep_in_dropout(counts, question, "consumption") and not any(consumed[topic].values()):
                 shared = dict.fromkeys(shared, 0)
             compare(consumed[topic], shared, "consumption", topic, question.parameters)
             used, true_resets = truth.increase(counts, question)
-            if truth.is_deep_in_dropout(counts, question, "increase"):
+            if truth.is_deep_in_dropout(counts, question, "increase") and increased[topic]:
                 used = dict.fromkeys(truth.plain([count[:2] for count in counts], question, "max"), 0)
             compare(increased[topic], used, "increase", topic, question.parameters)
             assert resets.get(topic, 0) == true_resets, ("resets", topic, question.parameters)
