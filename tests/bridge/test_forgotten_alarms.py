@@ -97,6 +97,24 @@ def test_a_stale_alarm_stays_forgotten_with_the_next_gateway(site, monkeypatch, 
     site.loop.run_until_complete(run())
 
 
+def test_a_forgotten_alarm_does_not_return_with_another_kind(site):
+    async def run():
+        await site.configure(ITEMS)
+        await site.connect()
+        stale = Alarm(b"site7/$highway/alarms/cold/1", "temp", "above", 1, 1, WARM, -15)
+        publish(site.centre, stale.topic_name.decode(), encode_alarm(stale))
+        assert await listed(site) == ["cold/1"]
+        await forget(site)
+        missing = Alarm(stale.topic_name, "temp", "missing", 2, 2, None, None)
+        publish(site.centre, stale.topic_name.decode(), encode_alarm(missing))
+        assert await listed(site) == ["cold/1"]
+        assert [alarm.state async for _, alarm in site.centre.monitor.board.gateways.open_below(b"site7/")] == [
+            "missing"
+        ]
+
+    site.loop.run_until_complete(run())
+
+
 def test_ended_connections_do_not_pile_up(site):
     async def run():
         await site.configure(ITEMS)
