@@ -3,6 +3,7 @@
 A dropout is one low value, however often repeated, after which the counter continues where it was, as when a meter's
 reader sends 0 after a reboot. Returning to the old value is not enough evidence: a rain gauge sends 0, 0.2, 0, 0.2. The
 counter must also have reached that value in a small step, which shows that it can't refill in one step.
+If no step is known before the first drops, what follows them decides.
 
 The SQL recipe in docs/queries.md has the same rule.
 """
@@ -15,7 +16,7 @@ from typing import NamedTuple
 # A fall below this fraction of the previous value is a drop. A smaller fall is a correction by the meter.
 _DROP_SHARE = 0.9
 _SMALL_STEP_SHARE = 0.01
-_ASSUMED_STEP = 1  # stands for the step to the counter's first known value
+_ASSUMED_STEP = 1  # stands for the step of a counter whose pace is unknown
 _ROWS_AT_ONCE = 2000  # about 0.1 ms of work
 
 
@@ -35,7 +36,7 @@ class Drops:
         self.dropouts: list[range] = []
         self.resets: list[int] = []  # the row after each reset
         self.needs_earlier = False  # whether values before the first row might reveal or disprove a dropout
-        self.open_row: int | None = None  # the start of a last reset that a later value might turn into a dropout
+        self.open_row: int | None = None  # the first drop whose verdict a later value might change
 
     def find(self) -> Iterator[None]:
         """Fill the attributes. Yield after each short piece of work, so that the caller can pause."""
@@ -68,11 +69,32 @@ class Drops:
         earlier = yield from self._first_other(before, range(row - 2, -1, -1))
         if earlier is None:
             self.needs_earlier = True
-            return _is_small_step(_ASSUMED_STEP, before)
+            return (yield from self._opens_with_dropouts(row))
         # The return from a dip says nothing about the counter's pace, so consecutive dips are all of one kind.
         if self._last_dip is not None and earlier in self._last_dip.rows:
             return self._last_dip.is_dropout
         return _is_small_step(before - self._values[earlier], before)
+
+    def _opens_with_dropouts(self, first_row: int) -> Generator[None, None, bool]:
+        """Judge the dips that come before any other change. A counter that refills in one step has one every day."""
+        values = self._values
+        dips = rises = 0
+        row: int | None = first_row
+        while row is not None and _is_drop(values[row - 1], values[row]):
+            end = yield from self._next_change(row)
+            if end is None:
+                self.open_row = first_row
+            if end is None or not _is_return(values[row - 1], values[end]):
+                return False
+            dips += 1
+            rises += values[end] > values[row - 1]
+            row = yield from self._next_change(end)
+        if row is None:
+            self.open_row = first_row
+        elif _is_small_step(values[row] - values[row - 1], values[row]):
+            return True
+        is_refilled_repeatedly = dips > 1 and rises < dips
+        return not is_refilled_repeatedly and _is_small_step(_ASSUMED_STEP, values[0])
 
     def _may_start_in_dropout(self) -> Generator[None, None, bool]:
         """Return whether the first change is a single jump. Two jumps in a row are a counter's start from 0."""

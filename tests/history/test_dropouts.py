@@ -60,6 +60,12 @@ def test_the_examples_of_the_manual(aggregate):
         pytest.param([9000, 9001, -1, 9003], 3, 0, id="an error code"),
         pytest.param([9000, 9001, 0, 9001, 0, 9001, 0, 9002], 2, 0, id="an idle meter"),
         pytest.param([9000, 0, 9001], 1, 0, id="no earlier change"),
+        pytest.param([9000, 0, 9000], 0, 0, id="no change at all"),
+        pytest.param([9000, 0, 9000, 0, 9000, 9001], 1, 0, id="only a later change"),
+        pytest.param([9000, 0, 9001, 0, 9002], 2, 0, id="changes only during the dropouts"),
+        pytest.param([250, 0, 250, 0, 250], 500, 2, id="one dose a day, first seen full"),
+        pytest.param([250, 0, 250, 0], 250, 2, id="one dose a day, in the second night"),
+        pytest.param([500, 0, 502, 0, 500], 1002, 2, id="one batch a day, first seen full"),
         pytest.param([0.2, 0, 0.2], 0.2, 1, id="no earlier change of a small counter"),
         pytest.param([0, 500, 0, 502, 0, 503], 1505, 2, id="one batch a day"),
         pytest.param([999, 1000, 0, 1010], 11, 0, id="back within 1%"),
@@ -87,6 +93,21 @@ def test_days_that_are_asked_for_one_by_one_add_up(aggregate, low_hours):
 def test_the_last_change_decides_however_long_ago_it_was(aggregate, first, expected):
     nightly = [(hour, 0 if hour % DAY == 3 else 500) for hour in range(1, 31 * DAY)]
     assert report([(0, first), *nightly], aggregate, (29 * DAY, 30 * DAY)) == expected
+
+
+@pytest.mark.parametrize("aggregate", ["increase", "consumption"])
+@pytest.mark.parametrize("first_hour", [0, 12])
+@pytest.mark.parametrize("look_back", ["100d", "84h", "4d"])
+def test_a_daily_counter_that_fills_in_one_step_keeps_its_amount(aggregate, first_hour, look_back):
+    readings = [(hour, 250 if hour % DAY >= 7 else 0) for hour in range(first_hour, 10 * DAY)]
+    assert report(readings, aggregate, (6 * DAY + 1, 8 * DAY + 1), look_back=look_back) == (500, 2)
+
+
+@pytest.mark.parametrize("aggregate", ["increase", "consumption"])
+@pytest.mark.parametrize(("last", "expected"), [(501, (0, 0)), (500, (500, 1))])
+def test_without_an_earlier_change_the_next_one_decides(aggregate, last, expected):
+    nightly = [(hour, 0 if hour % DAY == 3 else 500) for hour in range(9 * DAY)]
+    assert report([*nightly, (9 * DAY, last)], aggregate, (0, DAY)) == expected
 
 
 def test_a_zero_after_an_outage_is_no_start_of_an_increase():
@@ -183,7 +204,11 @@ def test_the_recipe_agrees_with_the_api_on_any_values(seed, tmp_path):
     async def run():
         async with running_site() as site:
             for number in range(100):
-                store(site, enumerate(rng.choices(choices, k=60)), b"meter/%03d" % number)
+                # Many series begin with dips, which no earlier change explains.
+                opening = [value for full in sorted(rng.choices([99, 999, 1000, 1001], k=3)) for value in (full, 0)]
+                values = opening[: rng.randrange(7)] + rng.choices(choices, k=rng.choice([0, 1, 60]))
+                values = [*values, *[values[-1] if values else 0] * 60][:60]
+                store(site, enumerate(values), b"meter/%03d" % number)
             copy_files(site, tmp_path / "copy")
             return await chart(site, topic="meter/+", field="kwh", aggregate="increase", step="1d")
 

@@ -79,7 +79,7 @@ class Meters(Reports):
 
     def __init__(self, site, rng):
         super().__init__(site, rng)
-        kinds = [sensors.lifetime_meter] * 2 + [sensors.daily_counter]
+        kinds = [sensors.lifetime_meter, sensors.daily_counter] * 2
         self.meters = {f"meter/{number}": kind(rng, self.calendar.span) for number, kind in enumerate(kinds)}
         self.speeds = sensors.road(rng, self.calendar.span)
 

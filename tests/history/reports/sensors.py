@@ -6,9 +6,11 @@ The broker sees only the readings, so it can't know better in these cases. The s
 - quick refill: a slow counter that restarts, and is back within 1% at its next change, looks like a dropout;
 - shallow reset: a restart at 90% of the old value or more looks like a correction;
 - unread usage: what a counter counts between its last reading and its restart is in no reading;
+- unknown pace: dropouts before a meter's first change look like resets, unless that change is a small step;
 - open dropout: a dropout that begins or ends a series has no value to return to.
 """
 
+from itertools import pairwise
 from typing import NamedTuple
 
 MINUTE_MS = 60_000
@@ -18,6 +20,7 @@ DAY_MS = 24 * HOUR_MS
 DAILY_COUNTERS = [
     ([0] * 20 + [0.25], 8),  # a rain gauge
     ([0, 500, 500, 502], 1),  # a machine that books one batch a day
+    ([250], 1),  # a feeder that gives the same dose every day
     ([1, 1, 1, 300], 8),  # a line whose count often grows by under 1% before it restarts
 ]
 
@@ -56,7 +59,15 @@ def lifetime_meter(rng, span):
         shown = growth if is_reset else shown + growth
         used += growth
         counts.append(Count(time_ms, shown, used, is_reset))
-    return _with_dropouts(rng, counts)
+    return _with_known_pace(counts, _with_dropouts(rng, counts.copy()))
+
+
+def _with_known_pace(true_counts, counts):
+    """Undo the dropouts before a meter's first visible change, if that is a reset or never comes."""
+    for row, (earlier, later) in enumerate(pairwise(counts), 1):
+        if earlier.sent != later.sent and not (earlier.is_dropout or later.is_dropout):
+            return true_counts[:row] + counts[row:] if later.is_reset else counts
+    return true_counts
 
 
 def _with_dropouts(rng, counts):
@@ -87,7 +98,8 @@ def daily_counter(rng, span):
     """Return the readings of a counter that really restarts every day, and often reaches the same value again."""
     amounts, most_per_day = rng.choice(DAILY_COUNTERS)
     only_changes = rng.random() < 0.5
-    counts = [Count(span.start, 0, 0)]
+    first = rng.choice(amounts) if most_per_day == 1 else 0  # the series may begin when the counter is full
+    counts = [Count(span.start, first, 0)]
     for day_ms in range(span.start + DAY_MS, span.stop - DAY_MS, DAY_MS):
         counts.append(Count(day_ms, 0, counts[-1].used, is_reset=counts[-1].sent > 0))
         for number, hour in enumerate(range(2, 24, 3)):
