@@ -35,12 +35,13 @@ class Drops:
         self._last_dip: _Dip | None = None
         self.dropouts: list[range] = []
         self.resets: list[int] = []  # the row after each reset
-        self.needs_earlier = False  # whether values before the first row might reveal or disprove a dropout
-        self.open_row: int | None = None  # the first drop whose verdict a later value might change
+        # The rows, up to the last return, in which values before the first row might reveal or disprove a dropout.
+        self.doubtful = range(0)
+        self.open = range(0)  # the same for values after the last row
 
     def find(self) -> Iterator[None]:
         """Fill the attributes. Yield after each short piece of work, so that the caller can pause."""
-        self.needs_earlier = yield from self._may_start_in_dropout()
+        self.doubtful = yield from self._doubtful_start()
         for first in range(1, len(self._values), _ROWS_AT_ONCE):
             part = list(self._values[first - 1 : first + _ROWS_AT_ONCE])
             for row in compress(range(first, len(self._values)), map(gt, part, part[1:])):
@@ -52,10 +53,10 @@ class Drops:
         before, low = self._values[row - 1], self._values[row]
         end = yield from self._next_change(row)
         if end is None:
-            if (yield from self._grew_slowly_before(row)):
-                self.open_row = row
+            if (yield from self._grew_slowly_before(row, len(self._values))):
+                self.open = range(row, len(self._values) + 1)
         elif _is_return(before, self._values[end]):
-            is_dropout = yield from self._grew_slowly_before(row)
+            is_dropout = yield from self._grew_slowly_before(row, end)
             self._last_dip = _Dip(range(row, end), is_dropout)
             if is_dropout:
                 self.dropouts.append(range(row, end))
@@ -63,13 +64,15 @@ class Drops:
         if low >= 0:  # no counter restarts below 0
             self.resets.append(row)
 
-    def _grew_slowly_before(self, row: int) -> Generator[None, None, bool]:
-        """Return whether the counter reached the value before a drop in a small step."""
+    def _grew_slowly_before(self, row: int, end: int) -> Generator[None, None, bool]:
+        """Return whether the counter reached the value before a drop in a small step. The drop lasts until `end`."""
         before = self._values[row - 1]
         earlier = yield from self._first_other(before, range(row - 2, -1, -1))
         if earlier is None:
-            self.needs_earlier = True
+            self.doubtful = range(row, end + 1)
             return (yield from self._opens_with_dropouts(row))
+        if earlier + 1 in self.doubtful:
+            self.doubtful = range(self.doubtful.start, end + 1)
         # The return from a dip says nothing about the counter's pace, so consecutive dips are all of one kind.
         if self._last_dip is not None and earlier in self._last_dip.rows:
             return self._last_dip.is_dropout
@@ -78,32 +81,37 @@ class Drops:
     def _opens_with_dropouts(self, first_row: int) -> Generator[None, None, bool]:
         """Judge the dips that come before any other change. A counter that refills in one step has one every day."""
         values = self._values
-        dips = rises = 0
+        dips = rises = last_end = 0
         row: int | None = first_row
         while row is not None and _is_drop(values[row - 1], values[row]):
             end = yield from self._next_change(row)
             if end is None:
-                self.open_row = first_row
+                self.open = range(first_row, len(values) + 1)
             if end is None or not _is_return(values[row - 1], values[end]):
                 return False
             dips += 1
             rises += values[end] > values[row - 1]
+            last_end = end
             row = yield from self._next_change(end)
         if row is None:
-            self.open_row = first_row
+            self.open = range(first_row, last_end + 1)
         elif _is_small_step(values[row] - values[row - 1], values[row]):
             return True
         is_refilled_repeatedly = dips > 1 and rises < dips
         return not is_refilled_repeatedly and _is_small_step(_ASSUMED_STEP, values[0])
 
-    def _may_start_in_dropout(self) -> Generator[None, None, bool]:
-        """Return whether the first change is a single jump. Two jumps in a row are a counter's start from 0."""
+    def _doubtful_start(self) -> Generator[None, None, range]:
+        """Return the rows that may end a dropout, if the first change is a single jump. Two are a start from 0."""
         values = self._values
         second = (yield from self._next_change(0)) if values else None
         if second is None or not _is_drop(values[second], values[0]):
-            return False
+            return range(0)
         third = yield from self._next_change(second)
-        return third is None or not _is_drop(values[third], values[second])
+        if third is not None and _is_drop(values[third], values[second]):
+            return range(0)
+        # A counter grows by at most 1% during a dropout. If that is less than a step, only the jump itself matters.
+        first = 0 if _is_small_step(_ASSUMED_STEP, values[second]) else second
+        return range(first, second + 1)
 
     def _next_change(self, row: int) -> Generator[None, None, int | None]:
         return self._first_other(self._values[row], range(row + 1, len(self._values)))

@@ -124,6 +124,10 @@ def test_a_zero_after_an_outage_is_no_start_of_an_increase():
         pytest.param(lambda hour: 24_000, id="idle"),
         pytest.param(lambda hour: hour % DAY, id="daily"),
         pytest.param(lambda hour: max(0, hour - 6 * DAY) / 4, id="first rain"),
+        pytest.param(lambda hour: 0.2 * (hour > 7 * DAY + 5), id="one tip after the range"),
+        pytest.param(lambda hour: 0.2 * (hour > 5 * DAY - 5), id="one tip before the range"),
+        pytest.param(lambda hour: 0 if hour == 7 * DAY + 2 else 24_000, id="idle, with a dropout after the range"),
+        pytest.param(lambda hour: 0 if hour == 5 * DAY - 3 else 24_000, id="idle, with a dropout before the range"),
         pytest.param(lambda hour: 24_000 + hour if hour % DAY else 0, id="0 at midnight"),
     ],
 )
