@@ -1,0 +1,43 @@
+"""Readings that are dated in the future keep their points, although values hold by default."""
+
+import asyncio
+import json
+
+import pytest
+
+from tests.history.answers import chart
+from tests.history.held_site import HOUR_MS, running_site
+from tests.history.simulated_site import LOG
+
+# Readings of the form (hours from now, value).
+READINGS = {b"site/price": [(-2, 10), (-1, 20), (24, 30), (25, 60)], b"site/oven": [(-100, 80), (-1, 20)]}
+
+
+def means(first_hour, last_hour, **asked):
+    async def run():
+        async with running_site(only_changes=True) as site:
+            now_ms = site.clock.now_ms()
+            for topic, readings in READINGS.items():
+                payloads = [json.dumps({"ts": now_ms + hour * HOUR_MS, "v": v}).encode() for hour, v in readings]
+                site.store(LOG, *payloads, topic=topic)
+            period = {"from": f"@{now_ms + first_hour * HOUR_MS}", "until": f"@{now_ms + last_hour * HOUR_MS}"}
+            return await chart(site, topic="site/+", field="v", aggregate="mean", **period, **asked)
+
+    return {one["topic"]: point["value"] for one in asyncio.run(run())["series"] for point in one["points"]}
+
+
+def test_a_range_in_the_future_has_the_readings_that_are_dated_in_it():
+    assert means(24, 48) == {"site/price": 45}
+
+
+def test_in_a_range_that_has_just_begun_only_a_topic_without_future_readings_holds():
+    assert means(-4, 720) == pytest.approx({"site/price": 30, "site/oven": 65})
+
+
+def test_values_hold_in_a_range_that_is_mostly_over():
+    assert means(-100, 48) == pytest.approx({"site/price": 15, "site/oven": 79.4})
+
+
+def test_values_hold_on_request_and_never_beyond_now():
+    assert means(-4, 720, hold="true") == pytest.approx({"site/price": 15, "site/oven": 65})
+    assert means(24, 48, hold="true") == {}
