@@ -206,8 +206,14 @@ class Truth:
             if order.add(delivery, is_latest_of_message=measurement is latest):
                 self._add_evidence(delivery, in_same_message=measurement is not measurements[0])
             elif order.doubt:
-                self._evidence = None
-                self._before_message = self._before_message[0], order.doubt
+                self._note_doubt()
+        if latest is not None and latest is not measurements[-1]:  # the list's older readings look newer
+            order.doubt = Excuse.CLOCK_SET_BACK
+            self._note_doubt()
+
+    def _note_doubt(self):
+        self._evidence = None
+        self._before_message = self._before_message[0], self._order.doubt
 
     def _add_evidence(self, delivery, *, in_same_message):
         evidence = self._evidence
