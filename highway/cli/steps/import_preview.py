@@ -175,6 +175,11 @@ def _notes_on_fields(layout: RowLayout) -> Iterator[str]:
             line, value = field.first_uncharted
             what = f"{field.name} has text in {counted(field.uncharted, 'row')}, first {quoted(value)} in line {line}"
             yield f"{what}; it is stored, but charts leave it out"
+        if field.first_numeric_text is not None and field.has_numbers:
+            line, value = field.first_numeric_text
+            rows = counted(field.numeric_texts, "row")
+            what = f"{field.name} has text that looks like a number in {rows}, first {quoted(value)} in line {line}"
+            yield f"{what}; it is stored as text, but charts read it as a number"
 
 
 def _notes_on_texts(layout: RowLayout) -> Iterator[str]:

@@ -160,6 +160,12 @@ def test_the_preview_points_out_different_rows_with_the_same_time(room):
     assert "2 rows share a time but differ in their values, first in line 4" in room.run().out.decode()
 
 
+def test_the_preview_points_out_text_that_looks_like_a_number_among_numbers(room):
+    room.file.write_text("time,flow,id\n2025-01-01,1.5e3,007\n2025-01-02,2e3,007\n2025-01-03,1E5,007\n")
+    (note,) = [line for line in room.run().out.decode().splitlines() if "looks like a number" in line]
+    assert "flow has text that looks like a number in 2 rows, first '2e3' in line 3" in note
+
+
 def test_a_file_with_another_field_gets_no_advice_to_replace_the_first(room):
     room.write((1, 20))
     room.apply()

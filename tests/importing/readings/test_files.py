@@ -357,6 +357,18 @@ def test_a_row_with_spaces_is_read_if_no_value_can_have_moved(read, text, conten
     assert read(text) == [("2024-03-13 00:00", content)]
 
 
+@pytest.mark.parametrize(("rest", "temp"), [("  19.5", 19.5), ("  19.5  ", 19.5), ("   9", 9), ("  19", 19)])
+def test_an_aligned_file_may_end_in_the_middle_of_a_line(read, rest, temp):
+    text = f"time        temp  rh\n2024-03-13   1.5  40\n2024-03-14{rest}"
+    assert [content for _, content in read(text)] == [{"temp": 1.5, "rh": 40}, {"temp": temp}]
+
+
+@pytest.mark.parametrize("last_line", ["2024-03-14        41", "2024-03-14  19.5\n2024-03-15  19.5  41"])
+def test_an_aligned_row_with_a_blank_cell_is_not_taken_for_a_cut_line(read, last_line):
+    with pytest.raises(UnusableFileError, match="the row has 2 cells"):
+        read(f"time        temp  rh\n2024-03-13   1.5  40\n{last_line}")
+
+
 @pytest.mark.parametrize("scale", [0.1, 0.001, 1000, 0.0625, -0.5, 3.6, 1 / 3])
 def test_a_value_that_a_device_can_send_is_charted_unchanged(scale):
     field = DescribedField("v", "v", "float", scale=scale)
