@@ -3,7 +3,8 @@
 import json
 import re
 import shlex
-from contextlib import ExitStack
+import threading
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
@@ -15,6 +16,7 @@ from tests.harness.jobs import shown
 from tests.harness.log_reader import read_log
 from tests.harness.publisher import publish_all
 from tests.harness.raw_client import close_all
+from tests.harness.timing import PATIENCE_S
 
 TOPICS = [{"topic": "plant/#", "log": "plant"}, {"topic": "out/#", "log": "out"}]
 BACKOFF = "20ms..100ms"
@@ -128,6 +130,25 @@ def leave_backlog(site, name="old"):
     sent(site, name)
     pause(site, name)
     publish(site, 2, 3)
+
+
+@contextmanager
+def message_in_flight(site, web):
+    """Let the web server delay its answer to a new message."""
+    is_asked, may_answer = threading.Event(), threading.Event()
+
+    def answer(_):
+        is_asked.set()
+        may_answer.wait(PATIENCE_S)
+        return 200, {}
+
+    web.answer = answer
+    publish(site, 9)
+    assert is_asked.wait(PATIENCE_S)
+    try:
+        yield
+    finally:
+        may_answer.set()
 
 
 def jobs_of(site, group):

@@ -16,6 +16,7 @@ from tests.server.consent.renaming import (
     in_table,
     in_web,
     leave_backlog,
+    message_in_flight,
     new_site,  # noqa: F401  a fixture
     objection,
     pause,
@@ -30,7 +31,6 @@ from tests.server.consent.renaming import (
     to_table,
     to_web,
 )
-from tests.server.consent.test_removed_forwarders import message_in_flight
 from tests.sinks.conftest import web  # noqa: F401  a fixture
 
 # ruff: noqa: F811  the fixtures

@@ -1,8 +1,6 @@
 """Removing a bridge or sink needs consent if messages wait for it, and only then."""
 
 import json
-import threading
-from contextlib import contextmanager
 
 import pytest
 
@@ -11,7 +9,6 @@ from highway.storage.checking.directory_view import look_at
 from tests.harness.broker_process import wait_until
 from tests.harness.fault_proxy import FaultProxy
 from tests.harness.http import ask
-from tests.harness.timing import PATIENCE_S
 from tests.server.consent.renaming import (
     WAYS,
     advised,
@@ -21,6 +18,7 @@ from tests.server.consent.renaming import (
     in_log,
     in_web,
     leave_backlog,
+    message_in_flight,
     new_site,  # noqa: F401  a fixture
     objection,
     pause,
@@ -40,25 +38,6 @@ FETCH = {"from": "commands/#", "direction": "in"}
 # Release 0.17.0 passes each stored key to `Memory`, which fails for an unknown one.
 MEMORY_KEYS = """created_ms is_paused subscriptions lost counts client_ids upgraded_ms sought_ms sought_logs marked_as receipt
 peers owes_retained filter_periods seek_times_ms sought_offsets rejections"""
-
-
-@contextmanager
-def message_in_flight(site, web):
-    """Let the web server delay its answer to a new message."""
-    is_asked, may_answer = threading.Event(), threading.Event()
-
-    def answer(_):
-        is_asked.set()
-        may_answer.wait(PATIENCE_S)
-        return 200, {}
-
-    web.answer = answer
-    publish(site, 9)
-    assert is_asked.wait(PATIENCE_S)
-    try:
-        yield
-    finally:
-        may_answer.set()
 
 
 @pytest.mark.parametrize("way", WAYS)
