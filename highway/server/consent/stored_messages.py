@@ -89,6 +89,8 @@ async def _describe(storage: Engine, deletion: Deletion, *, has_history: bool) -
         text = f"retention deletes {counted(deletion.records, 'message')}, {offsets}"
         if has_history:
             text += "; the history keeps the readings that it has"
+            if storage.is_shared:
+                text += ", but a cluster's size limit doesn't wait for it to get the latest ones"
     return f"{text}; {deletion.warning}" if deletion.warning else text
 
 

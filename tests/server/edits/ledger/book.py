@@ -25,6 +25,8 @@ class Excuse(Enum):
     CONSENT = "the operator has passed --allow-trim for a loss that the advice has named, or without asking"
     SKIP = "the operator has passed --skip, or `--to latest`"
     OTHER_HEIR = "the operator has followed the advice to give a removed reader's backlog to another reader"
+    TOPIC_WAS_REMOVED = "a message is no backlog if the bridge or sink ran without its topic when it was published"
+    CLUSTER_SIZE_LIMIT = "a cluster's `retention_bytes` doesn't wait for the history, and the operator has accepted it"
     # For a repetition.
     SEEK_BACK = "the operator has asked for earlier messages"
     NEW_NAME_HAS_RUN = "after a start, a new name begins by its own `start`, and a hand-over can repeat its work"
@@ -58,6 +60,7 @@ class Book:
         self.readings = set()  # the numbers that must be in a history
         self.owed = defaultdict(set)  # by role
         self.barred = defaultdict(dict)  # by role, why each message must not arrive
+        self.started_anew = set()  # the roles whose new name may have begun with the oldest message
         self.limits = {}  # the keys of each log's entry that may delete messages
         self.max_bytes = None
         self._trace = trace
@@ -144,6 +147,9 @@ class Book:
                 age_s = (now_ms - one.time_ms) / 1000
                 is_expired = retention_s is not None and age_s >= retention_s - _SOON_S
                 is_compacted = "cleanup" in entry and newest[one.topic] != one.number
+                if self._is_cluster and "retention_bytes" in entry and one.number in self.stored & self.readings:
+                    self._trace.append(f"  (the history may lack {one.number}: {Excuse.CLUSTER_SIZE_LIMIT.name})")
+                    self.readings.discard(one.number)
                 if is_expired or is_compacted or "retention_bytes" in entry:
                     self._forget(one.number)
                 elif age_s >= BUILT_IN_RETENTION_S:

@@ -148,6 +148,8 @@ class Round:
         self._has_started = True
         for role in self._removed_readers():
             self._book.allow_repeats(role, Excuse.NEW_NAME_HAS_RUN)
+            if self._site.is_cluster and self._before.readers[role].kind in ("http", "influxdb"):
+                self._book.started_anew.add(role)  # while the other node still had the old name
 
     def _restart(self, _advice=None, *flags):
         self._note_start()
@@ -197,7 +199,11 @@ class Round:
         return self._advice_in_status()
 
     def _publish_during_hold(self, advice):
+        earlier = set(self._book.messages)
         self._run.fill(has_mailbox=self._before.has_mailbox and self._file.has_mailbox)
+        for role, numbers in self._left_out().items() if self._has_started else ():
+            if role not in self._removed_readers():
+                self._book.give_up(role, numbers - earlier, Excuse.TOPIC_WAS_REMOVED)
         if self._before.has_mailbox and not self._file.has_mailbox:
             self._site.trace.append("the devices connect")
             self._run.traffic.wake_devices()
