@@ -21,6 +21,7 @@ from highway.config.changes.plan import Change, Plan, in_force, make_plan, weake
 from highway.config.last_run import Kept, LastRun, forwarders_of
 from highway.config.topics.history import higher_limit
 from highway.errors import ReloadRefusedError
+from highway.forwarding.renames import stored_selectors
 from highway.server.bridges import Bridges
 from highway.server.cluster.shared_topics import SharedTopics
 from highway.server.group_lookups import GroupLookups
@@ -30,6 +31,7 @@ from highway.storage import LogSettings, Storage
 
 from .advice import Answer, Loss, advice, some_keys
 from .commands import endangered_mailboxes, held_mailbox, lost_mailboxes
+from .forwarded_topics import left_out_by
 from .forwarders import Edit, RemovedForwarders
 from .groups import RemovedGroups
 from .held_limits import HeldLimits
@@ -135,11 +137,21 @@ class Consent:
         changes = (*lost, *(loss.as_change() for loss in skipped), *plan.changes, *groups.changes)
         changes += tuple(self._answered(new, answer, decisions))
         warnings = (*plan.warnings, *groups.warnings, *_with_advice(waiting).values())
-        hint = advice([*(Loss(change.key, change.text) for change in lost), *skipped], waiting, answer.renames)
+        others = [*waiting, *self._at_other_nodes(before, new, answer, skipped)]
+        hint = advice([*(Loss(change.key, change.text) for change in lost), *skipped], others, answer.renames)
         harm = "repeat" if not lost and all(loss.only_repeats for loss in skipped) else "lose"
         last_rounds = [name for name, forwarder in self._bridges.by_name.items() if sends_last_round(forwarder)]
         plan = replace(plan, changes=changes, warnings=warnings)
         return Review(before, settings, answer, plan, harm, hint, decisions, held, last_rounds, narrowing.harmless)
+
+    def _at_other_nodes(self, before: Settings, new: Settings, answer: Answer, known: Sequence[Loss]) -> Iterator[Loss]:
+        """Yield the bridges and sinks that lose topics, but run elsewhere. The advice names them, because it accepts that."""
+        sections, named = {**new.file.bridges, **new.file.sinks}, {loss.key for loss in known}
+        for name, kind in forwarders_of(before).items() if self._core.storage.is_shared else ():
+            if name in self._bridges.by_name or name in dict(answer.renames) or f"{kind}s.{name}" in named:
+                continue
+            if name not in sections or left_out_by(sections[name], stored_selectors(self._core, name)):
+                yield Loss(f"{kind}s.{name}", "it may have unsent messages at another node")
 
     async def review_reload(self, before: Settings, new: Settings, answer: Answer, users: Collection[str]) -> Review:
         """Like `review`, but leave topic entries that a cluster's start has put on hold there, if they alone need consent."""
