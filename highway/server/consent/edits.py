@@ -31,7 +31,7 @@ from highway.storage import LogSettings, Storage
 
 from .advice import Answer, Loss, advice, some_keys
 from .commands import endangered_mailboxes, held_mailbox, lost_mailboxes
-from .forwarded_topics import left_out_by
+from .forwarded_topics import left_out_by, sections_of
 from .forwarders import Edit, RemovedForwarders
 from .groups import RemovedGroups
 from .held_limits import HeldLimits
@@ -146,7 +146,7 @@ class Consent:
 
     def _at_other_nodes(self, before: Settings, new: Settings, answer: Answer, known: Sequence[Loss]) -> Iterator[Loss]:
         """Yield the bridges and sinks that lose topics, but run elsewhere. The advice names them, because it accepts that."""
-        sections, named = {**new.file.bridges, **new.file.sinks}, {loss.key for loss in known}
+        sections, named = sections_of(new), {loss.key for loss in known}
         for name, kind in forwarders_of(before).items() if self._core.storage.is_shared else ():
             if name in self._bridges.by_name or name in dict(answer.renames) or f"{kind}s.{name}" in named:
                 continue

@@ -2,10 +2,16 @@
 
 from collections.abc import Iterable
 
+from highway.config import Settings
 from highway.config.forwarders.bridges import BridgeSection
 from highway.config.forwarders.sinks import SinkSection
 from highway.forwarding.filter_periods import Selector
 from highway.mqtt.topics import intersection
+
+
+def sections_of(settings: Settings) -> dict[str, BridgeSection | SinkSection]:
+    """Return the bridges and sinks of a file, by name."""
+    return {**settings.file.bridges, **settings.file.sinks}
 
 
 def sent_by(section: BridgeSection | SinkSection) -> list[Selector]:

@@ -24,7 +24,7 @@ from highway.foundations.record_fields import OFFSET, TOPIC
 from highway.server.bridges import Bridges
 
 from .advice import Answer, Loss
-from .forwarded_topics import left_out_by, sent_by
+from .forwarded_topics import left_out_by, sections_of, sent_by
 from .forwarders import Edit
 from .keeping_up import reads_promptly, sends_last_round
 from .left_backlogs import left_backlogs
@@ -58,7 +58,7 @@ class NarrowedForwarders:
 
     async def review(self, settings: Settings) -> Narrowing:
         """Raises StorageError if a backlog can't be read."""
-        sections, narrowing = _sections_of(settings), Narrowing([], [])
+        sections, narrowing = sections_of(settings), Narrowing([], [])
         for name, forwarder in list(self._bridges.by_name.items()):
             if name not in sections or not left_out_by(sections[name], forwarder.positions.selectors):
                 continue
@@ -98,7 +98,7 @@ class NarrowedForwarders:
             if old in (skips := stored_skips(self._core)):
                 store_skips(self._core, {new: [*skips.get(new, ()), *skips[old]], old: []})
         if answer.allows_trim:
-            self._give_up(_sections_of(edit.settings))
+            self._give_up(sections_of(edit.settings))
 
     def _give_up(self, sections: Mapping[str, _Section]) -> None:
         """Forget the skipped messages, except those whose topics this edit brings back."""
@@ -159,7 +159,7 @@ class NarrowedForwarders:
 
     def waiting(self, settings: Settings, renames: Mapping[str, str]) -> list[Loss]:
         """Return the skipped messages that wait for the operator, once `settings` and `renames` are in force."""
-        sections, losses = _sections_of(settings), []
+        sections, losses = sections_of(settings), []
         for name, skips in stored_skips(self._core).items():
             removed = [selector for one in skips if one.is_reported for selector in one.removed]
             section = sections.get(renames.get(name, name))
@@ -171,10 +171,6 @@ class NarrowedForwarders:
                 )
                 losses.append(Loss(f"{kind}s.{name}", text))
         return losses
-
-
-def _sections_of(settings: Settings) -> dict[str, _Section]:
-    return {**settings.file.bridges, **settings.file.sinks}
 
 
 def _filters(selectors: Iterable[Selector]) -> str:

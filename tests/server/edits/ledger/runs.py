@@ -81,9 +81,15 @@ class Run(ExitStack):
                 self.audit.check_stored()  # this also notes the broker's time of each message
                 seeks.seek(self)
                 self.fill(has_mailbox=False)
+                self._fall_behind()
             Round(self).play()
         self.drain()
         expect(not self.site.failed_tasks(), "the broker has logged a traceback", *self.site.first.stderr[-40:])
+
+    def _fall_behind(self):
+        """Wait until new messages are a backlog. After a seek, a sink may not have noticed that its target is down."""
+        behind_ms = self.site.now_ms() + _KEEPING_UP_MS
+        self.site.wait_until_gone(lambda: self.site.now_ms() <= behind_ms, "the clock stands still")
 
     def complete(self, layout):
         """Note that a layout is in force."""
