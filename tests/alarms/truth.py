@@ -22,7 +22,7 @@ class Excuse(Enum):
 
     NOT_REPORTED_YET = """The readings that show the truth weren't measured, or are still on their way. The broker
         evaluates a backlog in order, and must not wait for readings that may never come."""
-    NO_TIMESTAMP = """Without a timestamp, a resent or queued reading can't be told from a new one."""
+    NO_TIMESTAMP = """Without a timestamp, a resent or queued reading looks like a new one."""
     CLOCK_AHEAD = """A timestamp in the future orders nothing: if it did, one wild date would turn all later readings
         into backfill. So an old reading looks new, and a backlog of single messages seems to take no time."""
     CLOCK_SET_BACK = """The new readings look like backfill, and older ones look newer. Only ten minutes with a steady
@@ -37,7 +37,7 @@ class Excuse(Enum):
         never send a second reading that would confirm that."""
     NULL_FROM_THE_START = """Devices also send null for a probe that they don't have."""
     QUEUED_AT_MOSQUITTO = """mosquitto forwards no arrival times, so a queued message looks like a sign of life."""
-    SAME_AS_RETAINED = """Just after mosquitto connects, a new reading with an unchanged payload can't be told from the
+    SAME_AS_RETAINED = """Just after mosquitto connects, a new reading with an unchanged payload looks like the
         retained message that mosquitto resends."""
 
 
