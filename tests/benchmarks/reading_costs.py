@@ -3,9 +3,11 @@
 The count covers decoding a stored message and evaluating it, but not reading the log. It is the same in every run.
 """
 
+import inspect
 import json
 import sys
 import tempfile
+import threading
 from functools import partial
 from pathlib import Path
 
@@ -48,7 +50,10 @@ def _count(work):
         work()
     finally:
         sys.settrace(None)
-    return sum(count for file, _, count, _ in counter.counts() if file != __file__)
+        threading.settrace(None)
+    # The counter's own start costs more with each thread of the process.
+    own_files = (__file__, inspect.getfile(Counter))
+    return sum(count for file, _, count, _ in counter.counts() if file not in own_files)
 
 
 def _records(hour, values, *, is_list):
