@@ -2,6 +2,7 @@
 // Both include all series and points, even those that the chart omits.
 
 import { get, withQuery } from "./api.js";
+import { nowMs } from "./clock.js";
 import { download, toCsv, toTable } from "./csv.js";
 import { h, put } from "./dom.js";
 import { hasWildcard } from "./filters.js";
@@ -30,7 +31,7 @@ function columnsOf({ view, series }) {
 
 // The start of each step up to now, with or without readings, and of later steps that have readings.
 async function rowsOf({ view, series, zone, fromMs, untilMs }) {
-  const query = { from: `@${Math.max(0, fromMs)}`, until: `@${Math.min(untilMs, Date.now())}`, step: view.step, time_zone: zone, day_start: view.day_start };
+  const query = { from: `@${Math.max(0, fromMs)}`, until: `@${Math.min(untilMs, nowMs())}`, step: view.step, time_zone: zone, day_start: view.day_start };
   const { starts } = await get(withQuery("steps", query));
   const withReadings = series.flatMap(({ points }) => points.map(({ time }) => time));
   return [...new Set([...starts, ...withReadings])].sort((one, other) => one - other);

@@ -1,5 +1,7 @@
 // Formats numbers, sizes and times.
 
+import { nowMs } from "./clock.js";
+
 export function number(value) {
   return Math.round(value).toLocaleString("en-US");
 }
@@ -115,7 +117,7 @@ export function span(seconds) {
 // Like `span`, for milliseconds, and without a needless decimal: "24 h".
 export const wholeSpan = (ms) => span(ms / 1000).replace(".0 ", " ");
 
-export const ago = (ms) => `${span(Math.max(0, (Date.now() - ms) / 1000))} ago`;
+export const ago = (ms) => `${span(Math.max(0, (nowMs() - ms) / 1000))} ago`;
 
 export function time(ms) {
   const date = new Date(ms);
@@ -145,7 +147,7 @@ export function withOffset(ms) {
 
 // Formats a timestamp: only the time if it is today, otherwise with the date.
 export function moment(ms) {
-  return day(ms).slice(0, 10) === day(Date.now()).slice(0, 10) ? time(ms) : day(ms).slice(5, 16);
+  return day(ms).slice(0, 10) === day(nowMs()).slice(0, 10) ? time(ms) : day(ms).slice(5, 16);
 }
 
 const MAX_INDENT = 20;

@@ -1,7 +1,8 @@
 // Decides whether the page is current, and shows a banner on every page while it isn't.
 
+import { browserMs, toBrokerMs } from "./clock.js";
 import { put } from "./dom.js";
-import { ago, day } from "./format.js";
+import { ago, toSecond } from "./format.js";
 
 // The page counts as outdated after waiting this long for the broker.
 export const PATIENCE_MS = 15_000;
@@ -19,7 +20,7 @@ export const connection = new EventTarget();
 export const isDisconnected = () => isLost;
 
 export function noteState() {
-  lastStateMs = Date.now();
+  lastStateMs = browserMs();
   if (!isLost) return;
   isLost = false;
   connection.dispatchEvent(new Event("restored"));
@@ -41,15 +42,16 @@ export function forgetState() {
 // Values have their own requests, which can hang while the broker's state still arrives.
 export function noteWaiting(refresher, isWaiting) {
   if (!isWaiting) waitingSince.delete(refresher);
-  else if (!waitingSince.has(refresher)) waitingSince.set(refresher, Date.now());
+  else if (!waitingSince.has(refresher)) waitingSince.set(refresher, browserMs());
 }
 
 export function showFreshness() {
   const sinceMs = Math.min(lastStateMs ?? Infinity, ...waitingSince.values());
-  const isOutdated = isLost || Date.now() - sinceMs > PATIENCE_MS;
+  const isOutdated = isLost || browserMs() - sinceMs > PATIENCE_MS;
   banner.hidden = !isOutdated;
   document.body.classList.toggle("outdated", isOutdated);
   if (!isOutdated) return;
   put(reason, `This page is not up to date: ${isLost ? "no connection to the broker" : "the broker's answer is overdue"}.`);
-  put(age, lastStateMs === null ? "" : `Alarms since ${day(sinceMs).slice(0, 19)} (${ago(sinceMs)}) may be missing.`);
+  const missedSinceMs = toBrokerMs(sinceMs);
+  put(age, lastStateMs === null ? "" : `Alarms since ${toSecond(missedSinceMs)} (${ago(missedSinceMs)}) may be missing.`);
 }

@@ -1,5 +1,7 @@
 // For sensors that report only changes: the value that holds at the start of a chart, and the times when no value holds.
 
+import { nowMs } from "./clock.js";
+
 const DAY_MS = 86_400_000;
 
 // Whether a view shows actual values. Only those can be held until the next point; a step's mean can't.
@@ -58,7 +60,7 @@ export function withGaps({ from_ms: fromMs, until_ms: untilMs, series }, ask, st
   return Promise.all(series.map(async (one) => {
     const { topic, field, points, held, isState } = one;
     const firstMs = held === undefined ? points[0]?.time : fromMs;
-    const lastMs = Math.min(untilMs, Date.now());
+    const lastMs = Math.min(untilMs, nowMs());
     if (!one.only_changes || !(firstMs < lastMs)) return one;
     const answer = await ask({
       topic, field, from: `@${firstMs}`, until: `@${lastMs}`, step: `${Math.ceil((lastMs - firstMs) / stepCount)}ms`,

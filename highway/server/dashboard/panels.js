@@ -2,6 +2,7 @@
 // Each text or boolean field has a panel of its own.
 
 import { Chart } from "./chart.js";
+import { nowMs } from "./clock.js";
 import { h, put, show } from "./dom.js";
 import { fieldName, isTemperature, reading, rounded, roundedText } from "./format.js";
 import { heldPoints } from "./held.js";
@@ -37,7 +38,7 @@ function lineOf({ points, messages, missing, unconverted, isState }, stepMs) {
 
 // [seconds, values] of a sensor that reports only changes: from the start of the range to its end, and never into the future.
 function heldLineOf(one, [firstMs, lastMs]) {
-  const points = heldPoints(one, firstMs, Math.min(lastMs, Date.now()));
+  const points = heldPoints(one, firstMs, Math.min(lastMs, nowMs()));
   const seconds = [];
   for (const { time } of points) seconds.push(Math.max(time / 1000, (seconds.at(-1) ?? -1) + NUDGE_S));
   return [seconds, points.map(({ value }) => value)];
@@ -83,7 +84,7 @@ function limitsOf(group) {
 function bandsOf(group, alarms) {
   const concerns = (alarm) => group.some(({ topic, field }) => topic === alarm.topic && [field, null].includes(alarm.field));
   return alarms.filter(concerns).map(({ no_data: noData, since_ms: since, until_ms: until }) => (
-    { first: since / 1000, last: (until ?? Date.now()) / 1000, color: noData ? "warn" : "bad" }));
+    { first: since / 1000, last: (until ?? nowMs()) / 1000, color: noData ? "warn" : "bad" }));
 }
 
 // Returns the function that formats the value under the pointer.

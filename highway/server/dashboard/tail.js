@@ -1,6 +1,7 @@
 // The live tail: polls a log for the records that are new since the previous answer.
 
 import { getPromptly, isFinal, pathOf, withQuery } from "./api.js";
+import { browserMs } from "./clock.js";
 import { PATIENCE_MS } from "./freshness.js";
 import { LIVE, Refresher } from "./refresher.js";
 
@@ -15,9 +16,9 @@ export function followLog(log, filter, signal, onAnswer, onError) {
     const path = withQuery(pathOf("logs", log, "/tail"), { ...filter, ...position });
     try {
       const answer = await getPromptly(path, attempt);
-      onAnswer(answer, Date.now() - answeredMs > PATIENCE_MS);
+      onAnswer(answer, browserMs() - answeredMs > PATIENCE_MS);
       position = { offset: answer.next_offset };
-      answeredMs = Date.now();
+      answeredMs = browserMs();
     } catch (error) {
       if (attempt.aborted) return;
       position = {};
