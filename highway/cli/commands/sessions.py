@@ -225,10 +225,10 @@ def reset(client: str, to: str, data_dir: Path, *, skip: bool) -> None:
 @broker_options
 @json_option
 def skip(client: str, offset: int | None, log: str | None, topic: str | None, data_dir: Path) -> None:
-    """Drop an unacknowledged message of CLIENT, such as one that is too large for the device; by default the oldest.
+    """Drop a message that waits for CLIENT, such as a wrong command or one that is too large; by default the oldest.
 
-    The client is disconnected. After reconnecting, the client receives its other messages and a notice of the gap. The
-    message stays in the log for all other subscribers. Exit code 6 when there is nothing to skip.
+    If the message has been sent, the client is disconnected. It receives its other messages and a notice of the gap.
+    The message stays in the log for all other subscribers. Exit code 6 when there is nothing to skip.
     """
     choice = {"offset": None if offset is None else str(offset), "log": log, "topic": topic}
     found = ask(data_dir, "POST", f"sessions/{in_path(client)}/skip", **choice)

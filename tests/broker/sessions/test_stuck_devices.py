@@ -243,11 +243,11 @@ def test_a_retained_message_is_chosen_by_its_topic(tmp_path):
     ("choice", "why"),
     [
         ({"offset": 0}, "in the logs other, urgent"),
-        ({"offset": 3}, "has not been sent 6 bytes"),
+        ({"offset": 4}, "no unacknowledged message with offset 4"),
         ({"offset": 1, "log": "urgent"}, "no unacknowledged message with log 'urgent' and offset 1"),
     ],
 )
-def test_a_choice_that_names_no_single_sent_message_skips_nothing(tmp_path, choice, why):
+def test_a_choice_that_names_no_single_message_skips_nothing(tmp_path, choice, why):
     entries = (b"commands/urgent", "urgent", Durability.SAFE), (b"#", "other", Durability.FAST)
     harness = site(tmp_path, topic_filter="commands/#", entries=entries)
     publish(harness, b"!", topic="commands/urgent")
