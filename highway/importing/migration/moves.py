@@ -25,7 +25,7 @@ from .logs import Show, copy_logs, floor_before, has_holes
 from .state import copy_state, site_state
 from .verification import Moved, compare
 
-FORMAT_9 = "format 9, which Highway 0.12.0 can't open; CHANGELOG.md has the rollback, through a directory"
+FORMAT_9 = "format 9, which releases before 0.13.0 can't open; see docs/upgrading.md#formats"
 _CLOCK_WAS_SET = (
     "warning: the old broker's clock was set, so its generations stay behind: bridges and sinks may repeat their latest "
     "messages, and gateways lose their bookmarks; see docs/cluster.md#move-an-existing-broker"
