@@ -9,7 +9,7 @@ from highway.foundations import kernel_clock
 
 END_OF_TIME_MS = 2**63 - 1  # later than every Unix time
 
-# For this long after a start, the downtime before it deletes nothing: see `engine_options.settled_age_ms`.
+# For this long after a start, the downtime before it deletes nothing: see `Times.settled_age_ms`.
 SETTLING_MS = 30_000
 # A retention up to this long is meant as a deadline. It is enforced by a timer, and doesn't wait for SETTLING_MS.
 SHORT_RETENTION_MS = 600_000

@@ -3,8 +3,6 @@
 Their keys begin with `COMPARED`. `highway.jetstream.upgrades` reads them.
 """
 
-from .interface import KeyValues
-
 _VERSION_BYTES = 8
 
 
@@ -16,8 +14,3 @@ def version_of(value: bytes | None) -> int:
 def content_of(value: bytes) -> bytes:
     """Return a value without its version."""
     return value[_VERSION_BYTES:]
-
-
-def following_put(meta: KeyValues, key: bytes, content: bytes) -> tuple[bytes, bytes]:
-    """Return the put that stores `content` as the key's next version. Public API; Highway itself doesn't use it."""
-    return key, (version_of(meta.get(key)) + 1).to_bytes(_VERSION_BYTES, "big") + content

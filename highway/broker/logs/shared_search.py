@@ -19,7 +19,6 @@ from highway.broker.turns import let_others_run
 from highway.errors import OffsetNotFoundError, StorageError
 from highway.foundations.coroutines import answer_to
 from highway.storage import FLAG_QOS_MASK, Columns, Log, Record, RecordBatch
-from highway.storage_access.engine_options import load_ahead
 
 from .feed import Feed
 
@@ -31,7 +30,7 @@ async def batches_at(log: Log, offset: int, topic_filters: frozenset[bytes]) -> 
     """Return the next batches that may match the filters; none at the end of the log. Raises StorageError."""
     if (batch := log.read(offset)) is not None:
         return [batch]
-    found: list[RecordBatch] | StorageError = await answer_to(partial(load_ahead, log, offset, topic_filters))
+    found: list[RecordBatch] | StorageError = await answer_to(partial(log.scan, offset, topic_filters))
     if isinstance(found, OffsetNotFoundError):
         return []
     if isinstance(found, StorageError):

@@ -12,7 +12,6 @@ from highway.broker.special_topics import RECEIPTS
 from highway.errors import StorageError
 from highway.foundations.log_lines import about
 from highway.storage import Durability
-from highway.storage_access.engine_options import journalled_value
 
 from .command import Command, Outcome
 from .deliveries import drop_puts
@@ -93,7 +92,7 @@ class Outcomes:
                     flush()
         flush()
         for key in keys:
-            if journalled_value(self._core.storage, key) is None:
+            if self._core.storage.journalled_value(key) is None:
                 self.unstored.pop(key, None)
         return self.unstored.keys().isdisjoint(keys)
 

@@ -13,7 +13,6 @@ from highway.broker.turns import TimerHandle
 from highway.errors import StorageError
 from highway.foundations.coroutines import run
 from highway.foundations.log_lines import about
-from highway.storage_access.engine_options import watch_for_space
 
 logger = logging.getLogger("highway.broker")
 
@@ -31,7 +30,7 @@ class RefusedWills:
         self._logged: set[type[StorageError]] = set()  # the kinds of refusal since wills began to wait
         self._timer: TimerHandle | None = None
         self._is_closed = False
-        watch_for_space(core.storage, self._publish_all)
+        core.storage.watch_for_space(self._publish_all)
 
     def add(self, client_id: str, signature: bytes, error: StorageError) -> bool:
         """Let a will wait; return False if too many do."""
