@@ -86,8 +86,8 @@ def read_secret(path: Path) -> Secret:
     """Return the secret in a file, without the newline at its end. Raises SecretError."""
     try:
         text = decode_text(read_private_file(path, _MAX_BYTES), str(path))
-    except TextFileError as error:  # the original message would reveal a byte of the secret
-        raise SecretError(f"{error.mark}: this is not UTF-8; save the file as UTF-8") from None
+    except TextFileError as error:
+        raise SecretError(str(error)) from error
     value = text.removesuffix("\n").removesuffix("\r")
     if not value:
         raise SecretError(f"{path} is empty")

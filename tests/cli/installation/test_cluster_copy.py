@@ -41,6 +41,15 @@ def test_the_invalid_configuration_of_a_node_is_an_error(settings_with, files):
         settings_with(*files)
 
 
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-32"])
+def test_a_node_is_recognised_in_a_file_that_is_not_utf_8(encoding, tmp_path):
+    (tmp_path / "c.yaml").write_text("storage: {engine: jetstream", encoding)
+    with click.Context(click.Command("backup")) as context:
+        context.params = {"config_file": tmp_path / "c.yaml", "data_dir": None}
+        with pytest.raises(ConfigError):
+            settings_of(tmp_path)
+
+
 @pytest.mark.parametrize("files", [[""], [f"# {CLUSTER}"], ["", CLUSTER, SINGLE], [CLUSTER, SINGLE]])
 def test_a_single_broker_needs_no_valid_configuration(settings_with, files, tmp_path):
     (tmp_path / LAST_GOOD).write_text(CLUSTER)  # with -c and the old file, the manual reaches the old directory

@@ -61,9 +61,20 @@ def test_usual_layouts_give_the_same_readings(read, text):
     assert read(text) == SAMPLE
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32", "cp1252"])
-def test_usual_encodings_are_detected(read, encoding):
-    assert read("time,°C\n2024-03-12 13:00,21.5\n".encode(encoding)) == SAMPLE[:1]
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_a_byte_order_mark_names_the_encoding(read, encoding):
+    assert read("\ufefftime,°C\n2024-03-12 13:00,21.5\n".encode(encoding)) == SAMPLE[:1]
+
+
+@pytest.mark.parametrize(
+    ("encoding", "line"), [("cp1250", 3), ("cp852", 3), ("utf-16-le", 1), ("utf-16-be", 1), ("utf-32", 1)]
+)
+def test_another_encoding_is_refused_unless_it_is_named(read, encoding, line):
+    data = "time,note\n2024-03-12 13:00,ok\n2024-03-12 14:00,čas\n".encode(encoding)
+    with pytest.raises(UnusableFileError, match=r"as UTF-8, or name its encoding, such as --encoding") as refusal:
+        read(data)
+    assert refusal.value.line == line
+    assert read(data, encoding=encoding)[1] == ("2024-03-12 14:00", {"note": "čas"})
 
 
 @pytest.mark.parametrize(
