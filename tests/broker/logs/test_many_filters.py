@@ -26,3 +26,35 @@ def calls_of_a_further_subscription(directory, filters, topics):
 def test_a_subscription_between_messages_costs_the_same_with_many_filters(tmp_path, topics, filters):
     few, many = (calls_of_a_further_subscription(tmp_path / str(count), count, topics) for count in (100, filters))
     assert many < 1.2 * few
+
+
+def calls_of_a_return(directory, filters):
+    harness = BrokerHarness(directory, max_subscriptions=20_000)
+    topics = [f"meter/{number}" for number in range(filters)]
+    harness.connect("app", clean=False).send(packets.subscribe(1, *[(topic, 0) for topic in topics])).drop()
+    harness.connect("meters").send(b"".join(packets.publish(topic, bytes(2000)) for topic in topics[1:]))
+    got = []
+    calls = calls_of(lambda: got.extend(harness.connect("app", clean=False).drain()))
+    assert [message.topic for message in got] == topics[1:]
+    return calls
+
+
+@pytest.mark.slow
+def test_a_return_with_ten_times_the_filters_and_messages_costs_ten_times_as_much(tmp_path):
+    few, many = (calls_of_a_return(tmp_path / str(count), count) for count in (300, 3000))
+    assert many < 13 * few
+
+
+def test_a_subscribe_whose_filters_take_long_lets_others_run_after_each(tmp_path, monkeypatch):
+    harness, turns = BrokerHarness(tmp_path), []
+    read_by, sleep = harness.broker.logs.read_by, type(harness.broker.core).sleep
+
+    def read_slowly(subscription):
+        harness.clock.advance(0.02)
+        return read_by(subscription)
+
+    monkeypatch.setattr(harness.broker.logs, "read_by", read_slowly)
+    monkeypatch.setattr(type(harness.broker.core), "sleep", lambda *call: turns.append(None) or sleep(*call))
+    app = harness.connect5("app")
+    assert app.subscribe(*[(f"dev/+/{number}", 1) for number in range(10)]) == [1] * 10
+    assert len(turns) == 9
