@@ -9,15 +9,16 @@ from typing import Any
 
 from highway.readings.values import to_number, to_text
 
-_FORMULA = re.compile(r"\s*[=+\-@]")
-_NEEDS_QUOTES = re.compile(r'[",;\t\r\n]')  # some spreadsheets also split at semicolons and tabs
+FORMULA_SIGN = r"[=+\-@]"
+_FORMULA = re.compile(rf"\s*{FORMULA_SIGN}")
+NEEDS_QUOTES = re.compile(r'[",;\t\r\n]')  # some spreadsheets also split at semicolons and tabs
+EMPTY_LINE = '""'  # stands for a row of one empty cell, because CSV readers skip empty lines
 
 
 def encode_rows(rows: Iterable[Iterable[Any]], *, verbatim: bool = False) -> bytes:
     """Return lines of CSV. Unless `verbatim`, text that looks like a formula gets an apostrophe in front."""
-    lines = (",".join([_cell(value, verbatim=verbatim) for value in row]) for row in rows)
-    # A single empty cell is written as "", because CSV readers skip empty lines.
-    return "".join([(line or '""') + "\n" for line in lines]).encode()
+    lines = (",".join([encode_cell(value, verbatim=verbatim) for value in row]) for row in rows)
+    return "".join([(line or EMPTY_LINE) + "\n" for line in lines]).encode()
 
 
 def unguarded(cell: str) -> str:
@@ -25,7 +26,8 @@ def unguarded(cell: str) -> str:
     return cell[1:] if cell.startswith("'") and _FORMULA.match(cell, 1) else cell
 
 
-def _cell(value: Any, *, verbatim: bool) -> str:
+def encode_cell(value: Any, *, verbatim: bool = False) -> str:
+    """Return the text of one cell, as in `encode_rows`."""
     if value is None:
         return ""
     if type(value) in (int, float):
@@ -33,4 +35,4 @@ def _cell(value: Any, *, verbatim: bool) -> str:
     text = ("true" if value else "false") if type(value) is bool else to_text(value) or ""
     if not verbatim and _FORMULA.match(text) and to_number(text) is None:
         text = "'" + text
-    return '"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES.search(text) else text
+    return '"' + text.replace('"', '""') + '"' if NEEDS_QUOTES.search(text) else text
