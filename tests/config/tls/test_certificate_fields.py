@@ -40,3 +40,11 @@ def test_a_damaged_certificate_does_not_hide_the_next_one():
         damaged[dice.randrange(250)] = dice.randrange(256)
         cut = bytes(damaged[: dice.choice([None, dice.randrange(250)])])
         assert read_certificates(ssl.DER_cert_to_PEM_cert(cut).encode() + good)[-1:] == read_certificates(good)
+
+
+def test_a_name_in_latin_1_does_not_hide_the_dates():
+    good = trustme.CA(organization_name="Koln").cert_pem.bytes()
+    teletex = ssl.PEM_cert_to_DER_cert(good.decode()).replace(b"\x0c\x04Koln", b"\x14\x04K\xf6ln")
+    (found,) = read_certificates(ssl.DER_cert_to_PEM_cert(teletex).encode())
+    assert found.subject.startswith("serial number ")
+    assert found.end == read_certificates(good)[0].end
