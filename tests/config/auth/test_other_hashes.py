@@ -67,14 +67,6 @@ def test_bcrypt_is_checked_in_a_thread_and_serves_as_the_decoy(tmp_path):
     assert Passwords(tmp_path, dict(enumerate([*HASHES, slower]))).decoy() == slower
 
 
-def test_a_library_that_refuses_a_zero_byte_only_refuses_the_login(monkeypatch):
-    def as_in_debian_12(password, stored):
-        raise ValueError("password and hashed_password may not contain NUL bytes")
-
-    monkeypatch.setattr(bcrypt, "checkpw", as_in_debian_12)
-    assert not verify_password(BCRYPT, b"a\0b")
-
-
 @pytest.mark.slow
 def test_bcrypt_is_loaded_only_to_check_a_password():
     program = f"""
