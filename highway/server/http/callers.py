@@ -22,9 +22,7 @@ class Caller(NamedTuple):
 SOCKET = Caller("(socket)", "admin")
 LOCAL = Caller("(local)", "admin")  # over TCP, while the broker has no token, logins or rules
 
-# Request key, which is unset if the request lacks a valid token. Versions of aiohttp that have RequestKey warn about
-# string keys, which would fail the request in a program that turns warnings into errors.
-CALLER = web.RequestKey("caller", Caller) if hasattr(web, "RequestKey") else "caller"
+CALLER = web.RequestKey("caller", Caller)  # unset if the request lacks a valid token
 # Marks a request that another node of the cluster has forwarded. It is answered locally, and not forwarded again.
 FORWARDED_HEADER = "Highway-Forwarded"
 
