@@ -134,8 +134,6 @@ recovery_seconds: gauge, seconds
     Time taken to open the data directory at startup.
 recovered_records: gauge, records
     Messages recovered from the journal (write-ahead log) at startup.
-retention_deleted_bytes_total{reason}: counter, bytes
-    Size of the deleted segments. Compaction is not counted. `reason` is `age`, `size` or `order` (manual deletion).
 deleted_messages_total{log, reason}: counter, messages
     Messages deleted from disk. `reason` is `age`, `size`, `order` (manual deletion) or `compaction`. Damaged messages
     are not counted.

@@ -233,7 +233,7 @@ WITHOUT_MESSAGES = {
     "reports a state, in which a payload is at most a preview": """
         alarms list, alarms mutes, backup verify, ban list, bridge list, bridge show, devices, groups list, groups show,
         log gaps, log inspect, log list, log verify, mailbox list, retained list, retention plan, sessions list,
-        sessions show, sink list, sink show, status, topics""",
+        sessions show, sink list, sink show, status""",
     "asks the broker for one change, and the broker handles the messages": """
         alarms ack, alarms mute, alarms unmute, ban address, ban client, ban rm, ban user, bridge pause, bridge resume,
         bridge retry, bridge seek, groups seek, groups skip, mailbox withdraw, retained rm, sessions disconnect,

@@ -43,7 +43,6 @@ UNPACK = {"topics": ["state/#"], "unpack": {"to": "unpacked/{value}"}}
 WHILE_RUNNING = """
 status
 reload
-topics
 config check highway.yaml
 config diff
 config show --effective highway.yaml

@@ -63,10 +63,10 @@ def _messages(found: dict[str, Any]) -> str:
     return ", ".join(f"{number(found[f'publish_{what}'])} {what}" for what in ("received", "sent", "dropped"))
 
 
-@click.command(hidden=True)
+@click.command("list")
 @broker_options
 @json_option
-def topics(data_dir: Path) -> None:
+def list_logs(data_dir: Path) -> None:
     """List the logs of the running broker: topics, offsets, bytes, compression, rate, age, retention, history size.
 
     The bytes include the newest records, which are only in the journal. The rate is the average of the last ten seconds.

@@ -55,9 +55,6 @@ class Manifest:
     checkpoint: int
     logs: list[BackupLog] = field(default_factory=list)
     files: list[BackupFile] = field(default_factory=list)
-    # Whether a restore skips the offsets that the original broker may have used since the backup. Manifests of 0.1.0
-    # lack this key, and are read as False.
-    skip_offsets: bool = True
 
     @property
     def bytes(self) -> int:
@@ -66,7 +63,8 @@ class Manifest:
 
 def write_manifest(filesystem: FileSystem, backup: Path, manifest: Manifest) -> None:
     """Write the manifest durably, which completes the backup."""
-    head = json.dumps({"format": _FORMAT, **asdict(manifest)}).encode()[:-1]
+    # Without `skip_offsets`, 0.17.0 would restore the backup with offsets that readers have already seen.
+    head = json.dumps({"format": _FORMAT, **asdict(manifest), "skip_offsets": True}).encode()[:-1]
     replace_file(filesystem, backup / MANIFEST, head + _CRC + b'%08x"}\n' % crc32c(head))
 
 
@@ -90,5 +88,4 @@ def read_manifest(filesystem: FileSystem, backup: Path) -> Manifest:
         content["checkpoint"],
         [BackupLog(**log) for log in content["logs"]],
         [BackupFile(**file) for file in content["files"]],
-        content.get("skip_offsets", False),
     )

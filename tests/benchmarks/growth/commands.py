@@ -108,7 +108,6 @@ ROWS = [
     on_one("highway sink seek paused-unpacker --to earliest"),
     on_all("highway sink test unpacker", "unpacked/a"),
 
-    on_all("highway topics", "meters"),
     on_all("highway log list", "meters"),
     on_all("highway log list", "meters", logs=1000),
     on_all("highway log dump meters", "meter/busy"),

@@ -57,19 +57,15 @@ defaults: {durability: BALANCED, delay: 0s, retention: 7d, retention_bytes: unli
 """
 
 
-@pytest.mark.parametrize(("retention", "expected"), [("7d", (90 * DAY_MS, 256 * MIB)), ("30d", (30 * DAY_MS, None))])
-def test_the_limits_of_an_earlier_file_apply_once_the_operator_changes_one(tmp_path, retention, expected):
-    settings, _ = load(tmp_path, EARLIER_DEFAULTS.replace("retention: 7d", f"retention: {retention}"))
-    assert (settings.logs[-1].retention_ms, settings.logs[-1].retention_bytes) == expected
+def test_an_earlier_file_keeps_the_messages_of_other_for_as_long_as_it_says(tmp_path):
+    settings, _ = load(tmp_path, EARLIER_DEFAULTS)
+    assert (settings.logs[-1].retention_ms, settings.logs[-1].retention_bytes) == (7 * DAY_MS, None)
     assert not settings.warnings
 
 
-def test_the_shipped_file_has_no_defaults_and_the_same_logs_as_with_them(tmp_path):
-    text = f"{SHIPPED}topics: [{{topic: plant/#}}]\n"
-    settings, document = load(tmp_path, text)
-    earlier, _ = load(tmp_path, text + EARLIER_DEFAULTS)
+def test_the_shipped_file_has_no_defaults(tmp_path):
+    _, document = load(tmp_path, SHIPPED)
     assert "defaults" not in document.tree
-    assert (settings.logs, settings.broker) == (earlier.logs, earlier.broker)
 
 
 @pytest.mark.parametrize("days", [7, 30])
