@@ -42,7 +42,7 @@ def test_each_item_is_a_reading_with_the_fields_beside_the_list(path, content, f
 
 
 def test_a_message_that_would_grow_too_much_stays_whole(monkeypatch):
-    monkeypatch.setattr(batched_readings, "MAX_SPLIT_BYTES", 10_000)
+    monkeypatch.setattr(batched_readings, "MAX_BYTES", 10_000)
     content = {"note": "x" * 2000, "list": [1] * 10}
     assert readings(content, Description(readings="list"), "list") == [(0, [1] * 10)]
 

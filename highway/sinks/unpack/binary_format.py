@@ -25,7 +25,7 @@ class BinaryFormat(JsonFormat):
     def _decode(self, message: PackedMessage, unpacked: Unpacked) -> None:
         if len(message.payload) > MAX_PAYLOAD_BYTES:
             raise UnfitError(f"the payload has more than {MAX_PAYLOAD_BYTES:,} bytes, the limit for binary formats")
-        self._add_readings(message.topic_name, self._parse(message.payload), None, unpacked)
+        self._add_readings(message, self._parse(message.payload), None, unpacked)
 
     @abstractmethod
     def _parse(self, payload: bytes) -> Any:
