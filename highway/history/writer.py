@@ -21,10 +21,13 @@ from highway.errors import RecordTooLargeError
 from highway.foundations.log_lines import counted
 from highway.foundations.stored_keys import HISTORY_MARK
 from highway.foundations.turns import GentleTurns
+from highway.readings.bad_messages import BadMessages, may_be_caused_by_message
 from highway.readings.blocks import head_of
 from highway.readings.coverage import Coverage
+from highway.readings.decoding import as_columns
 from highway.readings.marks import MARK_TOPIC, Mark, Span, Summary, time_keys_of
-from highway.storage import CORRUPTION, SAFE, LogSettings, skip_gaps
+from highway.readings.skipped_messages import record_skipped
+from highway.storage import CORRUPTION, SAFE, Columns, LogSettings, skip_gaps
 from highway.storage_access.callbacks import result_of, scan, time_at
 
 from .ends import read_end
@@ -78,6 +81,7 @@ class Writer:
         self._seen_end = 0  # the end offset of the message log at the last call of `follow`
         self._grown_at = 0.0  # the monotonic time at which `_seen_end` last changed
         self._coverage = Coverage()
+        self._bad = BadMessages()
         self._span_start: int | None = None  # the first offset of the span that is being written, if any
         # (mark, span): a span to write again, valid only while `mark` is the history's last mark.
         self._refill: tuple[Mark, Span] | None = None
@@ -267,6 +271,16 @@ class Writer:
             self._record_loss(self.lost)  # record the loss now, because the next mark may be a day away
         if not (self._is_urgent() or self._is_worthy(self.lag_records)):
             return False
+        try:
+            return await self._write(sifts=False)
+        except Exception as error:
+            if not may_be_caused_by_message(error):
+                raise
+        # A block has many messages, and not their offsets. So write the span again, and try each message first.
+        return await self._write(sifts=True)
+
+    async def _write(self, *, sifts: bool) -> bool:
+        """Write the first mark or the next span, with `sifts` without its bad messages. Return like `write_if_due`."""
         if not await self._is_in_charge():
             return False
         async with self._one_span:
@@ -276,7 +290,7 @@ class Writer:
             self.look()
             self._span_start = self.position
             try:
-                await (self._write_first_mark() if before is None else self._write_span(before))
+                await (self._write_first_mark() if before is None else self._write_span(before, sifts=sifts))
                 await self.follow()
             finally:
                 self._span_start = None
@@ -318,7 +332,7 @@ class Writer:
         unmarked = range(self.history.log_start_offset, self.history.log_end_offset)
         await self._append_mark(Mark(self.log.log_start_offset, time_keys, (), with_cancelled((), unmarked, 0)))
 
-    async def _write_span(self, before: Mark) -> None:
+    async def _write_span(self, before: Mark, *, sifts: bool) -> None:
         # Read the coverage and the description before the first await. If the topic entry changes during the write, the
         # next span replaces this one.
         coverage, description = self._coverage, self._core.settings.description_of(self.log.name)
@@ -326,9 +340,9 @@ class Writer:
         pace = self._new_pace(lag)
         start = coverage.messages.stop
         messages = SpanMessages(description, start)
-        offsets, lost = await self._gather(messages, start, pace)
+        offsets, lost = await self._gather(messages, start, pace, sifts=sifts)
         self._topic_count = messages.topic_count
-        if not (is_urgent or messages.is_full or self._is_worthy(lag)):
+        if not (sifts or is_urgent or messages.is_full or self._is_worthy(lag)):
             return  # the span has more topics than the previous one, so its blocks would still be too small
         if offsets.stop == start and not self._must_replace(before):
             return
@@ -365,7 +379,7 @@ class Writer:
             self._core.counters, lambda: self.log.log_end_offset > crowded_end or self.wanted_end > self.position
         )
 
-    async def _gather(self, messages: SpanMessages, start: int, pace: GentleTurns) -> tuple[range, int]:
+    async def _gather(self, messages: SpanMessages, start: int, pace: GentleTurns, *, sifts: bool) -> tuple[range, int]:
         """Read one span from the log into `messages`, beginning at the offset `start`.
 
         Return the span's offset range, and the number of messages lost between `start` and the end of that range.
@@ -385,10 +399,21 @@ class Writer:
                     if messages.is_full or step_end == index:
                         return range(first, position), lost
                     lost += lost_between(log, position, columns.offsets[index])
-                    await pace.run(messages.add(columns, slice(index, step_end)))
+                    if sifts:
+                        await self._add_good(messages, columns.select(range(index, step_end)), pace)
+                    else:
+                        await pace.run(messages.add(columns, slice(index, step_end)))
                     position, index = columns.offsets[step_end - 1] + 1, step_end
         # An erasure may have left offsets without messages at the end.
         return range(first, max(position, end)), lost + lost_between(log, position, end)
+
+    async def _add_good(self, messages: SpanMessages, step: Columns, pace: GentleTurns) -> None:
+        """Add a step's messages to the span, and report the bad ones instead. Raises StorageError."""
+        trial = partial(messages.rehearse, wall_ms=self._core.time.wall_ms)
+        good, bad = self._bad.sift(self.log.name, step.records(), trial)
+        record_skipped(self._core, f"the history of log {self.log.name}", bad)
+        if good:
+            await pace.run(messages.add(as_columns(good), slice(None)))
 
     async def _append_blocks(self, blocks: Iterator[tuple[bytes, bytes] | None], pace: GentleTurns) -> int:
         """Append the blocks of a span. Return the number of readings that are too large for the log."""

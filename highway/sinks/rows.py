@@ -1,7 +1,7 @@
 """Make the rows of a sink from stored messages."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import groupby
 from typing import Any, NamedTuple
@@ -10,6 +10,7 @@ from highway.config.forwarders.sinks import SinkSection
 from highway.descriptions import UNDESCRIBED, Description
 from highway.foundations.record_fields import COMMIT_MS, OFFSET, TOPIC
 from highway.mqtt.topics import matches
+from highway.readings.bad_messages import BadMessage, BadMessages, may_be_caused_by_message
 from highway.readings.batched_readings import split
 from highway.readings.decoding import COMMIT_TIME, Column, Decoder, as_columns, path_of
 from highway.storage import Columns, Record
@@ -42,6 +43,7 @@ class Portion(NamedTuple):
 
     rows: list[Row]
     incomplete: list[tuple[str, int]]
+    bad: list[BadMessage]  # the messages that can't be decoded
 
 
 def by_message(rows: Iterable[Row]) -> list[list[Row]]:
@@ -85,6 +87,7 @@ class RowMaker:
             if not section.has_payload and self.decoder.columns[number].field != COMMIT_TIME
         ]
         self._dated = dated
+        self._bad = BadMessages()
         self._has_values = False
         self._valueless = 0
 
@@ -101,10 +104,10 @@ class RowMaker:
 
     def portions(self, records: Mapping[str, Iterable[Record]]) -> Iterator[Portion]:
         """Yield the rows for `records`, which is keyed by log, in portions of bounded size. The last may be empty."""
-        portion, size = Portion([], []), 0
+        portion, size = Portion([], [], []), 0
         for log, part in records.items():
             wanted = [record for record in part if self._is_wanted(record[TOPIC])]
-            description = self.decoder.description = self._description_of(log).timed_by(self._time_field)
+            self.decoder.description = self._description_of(log).timed_by(self._time_field)
             for start in range(0, len(wanted), _STEP_RECORDS):
                 step = wanted[start : start + _STEP_RECORDS]
                 dated = list(map(self._dated, step))
@@ -115,12 +118,14 @@ class RowMaker:
                 if self._passes_messages:  # nothing is split or copied, so the batch's limits bound the portion
                     portion.rows.extend(Row(log, record, [], *commit_times[record[OFFSET]]) for record in dated)
                     continue
-                for readings in split(as_columns(dated), description):
-                    self._add(portion, log, readings, commit_times)
-                    size += sum(map(len, readings.payloads)) + sum(map(len, readings.topics))
+                for added_bytes, added in self._good_parts(log, dated, commit_times):
+                    portion.rows.extend(added.rows)
+                    portion.incomplete.extend(added.incomplete)
+                    portion.bad.extend(added.bad)
+                    size += added_bytes
                     if len(portion.rows) >= PORTION_ROWS or size >= _PORTION_BYTES:
                         yield portion
-                        portion, size = Portion([], []), 0
+                        portion, size = Portion([], [], []), 0
         yield portion
 
     async def portions_in_thread(self, records: Mapping[str, Iterable[Record]]) -> AsyncIterator[Portion]:
@@ -129,7 +134,32 @@ class RowMaker:
         while (portion := await asyncio.to_thread(lambda: next(portions, None))) is not None:
             yield portion
 
-    def _add(self, portion: Portion, log: str, readings: Columns, commit_times: Mapping[int, tuple[int, int]]) -> None:
+    def _good_parts(
+        self, log: str, records: list[Record], commit_times: Mapping[int, tuple[int, int]]
+    ) -> Iterator[tuple[int, Portion]]:
+        """Yield the rows of some messages in small portions, each with the size of its readings."""
+        done: set[int] = set()  # offsets
+        try:
+            for readings in split(as_columns(records), self.decoder.description):
+                yield _size_of(readings), self._portion_of(log, readings, commit_times)
+                done.update(readings.offsets)
+        except Exception as error:
+            if not may_be_caused_by_message(error):
+                raise
+        else:
+            return
+        good, bad = self._bad.sift(log, [record for record in records if record[OFFSET] not in done], self._rehearse)
+        yield 0, Portion([], [], bad)
+        for readings in split(as_columns(good), self.decoder.description):
+            yield _size_of(readings), self._portion_of(log, readings, commit_times)
+
+    def _rehearse(self, records: Sequence[Record]) -> None:
+        """Decode messages without counting their faults, to see whether that raises an error."""
+        decoder = Decoder(self.decoder.columns, description=self.decoder.description)
+        for readings in split(as_columns(records), decoder.description):
+            decoder.decode(readings)
+
+    def _portion_of(self, log: str, readings: Columns, commit_times: Mapping[int, tuple[int, int]]) -> Portion:
         decoder = self.decoder
         faults_before = decoder.unconverted.total() + decoder.empty
         times, columns = decoder.decode(readings)
@@ -155,5 +185,8 @@ class RowMaker:
             self._valueless += len(set(readings.offsets) - lacking)
         if lacking and self._can_retry:  # drop the whole message, or its retry would duplicate the other readings
             rows = [row for row in rows if row.record[OFFSET] not in lacking]
-        portion.rows.extend(rows)
-        portion.incomplete.extend((log, offset) for offset in sorted(lacking))
+        return Portion(rows, [(log, offset) for offset in sorted(lacking)], [])
+
+
+def _size_of(readings: Columns) -> int:
+    return sum(map(len, readings.payloads)) + sum(map(len, readings.topics))

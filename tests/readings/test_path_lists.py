@@ -53,5 +53,5 @@ def test_the_senml_unit_is_that_of_the_present_path():
 def test_a_sink_reads_each_path():
     section = SinkSection(topics=["#"], columns={"temp": ColumnSection(type="float")})
     records = [(0, 1, 5, b"t", b"", b'{"air": {"t": 1}}'), (1, 1, 5, b"t", b"", b'{"temperature": 2}')]
-    rows, _ = next(RowMaker(section, lambda record: record, lambda _: DESCRIPTION).portions({"log": records}))
+    rows, _, _ = next(RowMaker(section, lambda record: record, lambda _: DESCRIPTION).portions({"log": records}))
     assert [row.values for row in rows] == [[1], [2]]

@@ -18,7 +18,7 @@ from .problems import HealthProblem
 
 _PREFIX = HEALTH_RECEIPT + b"\0"  # with the NUL, a cluster lists the keys without a scan
 # 0.11.0 fails at a kind that it doesn't know, so these kinds have a prefix that it doesn't read.
-_NEWER_KINDS = {ProblemKind.FULL_STORE}
+_NEWER_KINDS = {ProblemKind.FULL_STORE, ProblemKind.UNREADABLE_MESSAGE}
 _NEWER_PREFIX = HEALTH_RECEIPT + b"+\0"
 
 
