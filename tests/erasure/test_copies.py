@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 ERASED, KEPT = b"47114711", b"80158015"
 FILTERS = ["flat/7/#", "spBv1.0/flats/+/7/#", "gateway/spBv1.0/flats/+/7/#"]
 LIVE = ["#", "$sparkplug/#", "$highway/#"]
-REQUESTS = ["$replay/earliest/#", "$replay/earliest/$highway/#", "$log/earliest/flat/#"]
+REQUESTS = ["$replay/earliest/#", "$replay/earliest/$highway/#", "$log/earliest/+/flat/#"]
 ENTRIES = [
     {"topic": "flat/+/meter", "log": "meters", "history": "1y", "fields": {"kwh": {"alarm": {"above": 1}}}},
     {"topic": "flat/+/command/#", "log": "commands", "mailbox": "flat/%c/command/#", "expires_after": "1d"},
@@ -32,7 +32,7 @@ def payload_of(mark):
 
 
 @pytest.fixture
-def broker(tmp_path, replay_topics):
+def broker(tmp_path):
     """A broker that is also its own gateway: a bridge sends the birth certificates back to it, below a prefix."""
     broker = BrokerProcess(tmp_path)
     broker.tenant_port = free_port()
@@ -44,7 +44,6 @@ def broker(tmp_path, replay_topics):
                 "flats": {"port": broker.tenant_port, "topic_prefix": "flat/"},
             },
             "topics": ENTRIES,
-            "replay_topics": replay_topics,
             "sparkplug_certificates": True,
             "groups": {"billing": {"topic": "flat/#"}},
             "bridges": {
@@ -79,7 +78,7 @@ def leave_unacknowledged(broker):
     """Let a session of each kind hold messages in flight, retained ones too. Return the sessions' ports by name."""
     filters = [*LIVE, *REQUESTS, "$share/billing/flat/#", "$fetch/0/flat/7/meter"]
     readers = {f"reader-{number}": (broker.port, topic_filter) for number, topic_filter in enumerate(filters)}
-    below_prefix = ["#", "$replay/earliest/#", "$log/earliest/7/#", "$fetch/0/7/meter"]
+    below_prefix = ["#", "$replay/earliest/#", "$log/earliest/+/7/#", "$fetch/0/7/meter"]
     readers |= {f"tenant-{number}": (broker.tenant_port, one) for number, one in enumerate(below_prefix)}
     for name, (port, topic_filter) in readers.items():
         with session(port, name) as reader:
@@ -117,7 +116,7 @@ def topics_with(mark, broker, sessions):
     return {message.topic for message in received if mark in message.payload + repr(message.properties).encode()}
 
 
-@pytest.mark.parametrize(("end", "replay_topics"), [("stop", "prefixed"), ("kill", "plain")])
+@pytest.mark.parametrize("end", ["stop", "kill"])
 def test_no_file_and_no_subscription_has_an_erased_payload(broker, end):
     with publish_flat(broker, "7", ERASED), publish_flat(broker, "8", KEPT):
         assert "$sparkplug/certificates/spBv1.0/flats/NBIRTH/7" in topics_with(ERASED, broker, {})

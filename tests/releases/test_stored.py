@@ -48,8 +48,6 @@ def replayed(broker, topic_filter, count):
 
 def check_sessions(broker, publisher, release, expected, *, is_cluster=False):
     prefixes = {"replay": r"\$replay/earliest/", "offsets": r"\$log/earliest/\d+/"}
-    if release == FIRST_RELEASE:
-        prefixes = {"offsets": r"\$log/\d+/"}
     for name, (_, _, topic) in SESSIONS.items():
         with broker.client(name, clean=False) as client:
             assert client.session_present, name
@@ -110,7 +108,6 @@ def test_what_a_release_stored_opens_whole(archive, tmp_path):
         with broker, broker.client("publisher") as publisher:
             check_messages(broker)
             check_sessions(broker, publisher, release, [])
-    assert len(broker.lines("replay_topics: plain")) == (release == FIRST_RELEASE)
     if nats is None:
         output_of("log", "verify", "--data-dir", broker.data)
 

@@ -249,7 +249,6 @@ EDITED = {
     "topics": Edited(_change_entries, "log", weight=3),
     "defaults": Edited(_sets("defaults", _log_keys), "log"),
     "unmatched": Edited(_sets("unmatched", _one_of("store", "reject")), "publish"),
-    "replay_topics": Edited(_sets("replay_topics", _one_of("plain", "prefixed")), "replay"),
     "sparkplug_certificates": Edited(_sets("sparkplug_certificates", _one_of(True, False)), "birth"),
     "groups": Edited(_sets("groups.?", lambda choices: {"topic": choices.pick(["jobs/1", "jobs/2"])}), "groups"),
     "bridges": Edited(_sets("bridges.up", _bridge), "forwarded"),

@@ -25,7 +25,6 @@ KEYS = {
     "new_topics": (2,),
     "reconnect_rate": (2,),
     "catchup_bytes": (400,),
-    "plain_replays": (True,),
     "acl_denied_closes": (True,),
     "acl_grants_wide": (True,),
 }
