@@ -71,6 +71,8 @@ def test_a_group_keeps_an_alarm_for_the_offline_member_that_may_get_it(tmp_path)
 @pytest.mark.parametrize(("denied", "expected"), [("", True), (ALARM, False), ("road/1", False)])
 def test_a_plugin_decides_about_the_alarm_and_its_sensor(denied, expected):
     class Plugin:
+        follows_filters = False
+
         def decide(self, question, done):
             done(question.topic != denied.encode())
 

@@ -31,6 +31,8 @@ _RULES = (
 class DenyingPlugin(Plugin):
     """Denies the same topics as the access rules would, but no filter."""
 
+    follows_filters = False
+
     def __init__(self, decide_later, client_id):
         super().__init__(None)
         self._decide_later, self._client_id = decide_later, client_id
