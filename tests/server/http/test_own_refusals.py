@@ -3,7 +3,8 @@
 import pytest
 
 from highway.broker.devices import Devices
-from highway.broker.refusals import Refusal, refused_topic
+from highway.broker.refusals import Refusal
+from tests.broker.harness import BrokerHarness
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.http import ask, request
 
@@ -44,9 +45,14 @@ def test_a_denied_topic_marks_only_itself_and_a_ban_marks_all_topics(tmp_path):
 @pytest.mark.parametrize("denied", [b"a/b ", b"x/a/b", b"it's/b", b"a/b" * 500], ids=len)
 def test_a_refusal_does_not_concern_a_similar_topic(denied):
     devices = Devices()
-    devices.note_refusal("gateway", Refusal(0, f"denied{refused_topic(denied)}", ""))
+    devices.note_refusal("gateway", Refusal(0, "denied", "", topic=denied.decode()))
     assert not devices.refusals["gateway"].concerns(b"a/b")
 
 
-def test_a_refused_bundle_concerns_every_topic():
-    assert Refusal(0, f"publish refused{refused_topic(b'$bridge')}", "").concerns(b"a/b")
+@pytest.mark.parametrize(("topic", "concerns_others"), [(b"$bridge", True), (b"cold/1", False), (None, True)])
+def test_only_the_refusal_of_one_ordinary_topic_spares_the_others(tmp_path, topic, concerns_others):
+    harness = BrokerHarness(tmp_path)
+    harness.connect("gateway").client.note_refusal("any wording", topic)
+    refusal = harness.broker.core.devices.refusals["gateway"]
+    assert refusal.concerns(b"cold/1")
+    assert refusal.concerns(b"a/b") == concerns_others

@@ -8,8 +8,8 @@ import pytest
 from highway import Broker
 from highway.alarms.silence.device_file import StoredDevices, read_devices, write_devices
 from highway.broker.devices import Devices
-from highway.broker.publishing.denials import Denial
-from highway.broker.refusals import Refusal, refusal_reason
+from highway.broker.refusals import Refusal, RefusalKind
+from highway.broker.upgrades import refusal_of
 from highway.server.http.cluster import device_clients
 from highway.server.http.routes import devices as device_list
 from tests.harness import packets
@@ -108,18 +108,36 @@ def test_a_denial_ends_when_the_same_client_gets_a_message_accepted_on_that_topi
 
 @pytest.mark.parametrize("topic", ["a/b", 'it\'s/"b"', "gewächs\\haus/温度\u00a0", "a: topic 'b'"])
 @pytest.mark.parametrize(
-    ("what", "has_ended"),
+    ("what", "kind"),
     [
-        (Denial.RULES, True),
-        (Denial.SHORT_RULE, True),
-        (Denial.UNMATCHED, True),
-        (Denial.UNDECIDED, False),
-        ("publish refused: quota exceeded", False),
-        ("closed: the payload is not UTF-8", False),
+        ("publish denied by the access rules (user 'south')", RefusalKind.DENIAL),
+        ("closed: no topic entry matches", RefusalKind.DENIAL),
+        ("publish refused: not authorized", RefusalKind.DENIAL),
+        ("publish dropped: the plugins or auth.backend gave no answer", RefusalKind.OTHER),
+        ("publish refused: quota exceeded", RefusalKind.OTHER),
     ],
 )
-def test_only_a_denial_ends_with_a_newer_message(what, has_ended, topic):
-    devices, refusal = Devices(), Refusal(2000, refusal_reason(what, "user", topic.encode()), "")
+def test_the_sentence_that_an_earlier_release_stored_gives_the_kind_and_the_topic(what, kind, topic):
+    assert refusal_of([1, f"{what}: topic {topic!r}", "", False])[-2:] == (kind, topic)
+
+
+@pytest.mark.parametrize(
+    ("reason", "kind"),
+    [
+        ("connection refused: wrong password", RefusalKind.LOGIN),
+        ("closed: user 'south' is banned", RefusalKind.LOGIN),
+        ("subscription to 'home' refused: no right to subscribe 'home'", RefusalKind.SUBSCRIPTION),
+        ("publish refused: too large: topic '$bridge'", RefusalKind.OTHER),
+    ],
+)
+def test_other_sentences_of_an_earlier_release_concern_no_single_topic(reason, kind):
+    assert refusal_of([1, reason, "", False])[-2:] == (kind, "")
+
+
+@pytest.mark.parametrize("kind", RefusalKind)
+def test_only_a_denial_ends_with_a_newer_message_whatever_its_wording(kind):
+    devices, topic, has_ended = Devices(), "a/b", kind is RefusalKind.DENIAL
+    refusal = Refusal(2000, "publish denied: topic 'c'", "", kind=kind, topic=topic)
     for time_ms in (1000, 2000):
         devices.note_dated(topic.encode(), "north", time_ms)
         assert not devices.has_denial_ended("north", refusal)
@@ -156,32 +174,30 @@ def test_a_search_for_a_user_finds_the_refusals_of_clients_whose_id_the_broker_c
         assert reasons("north") == ["publish denied by the access rules: topic 'home'"]
 
 
-@pytest.mark.parametrize("ban", ["the client id", "user 'south'", "address 192.0.2.0/24"])
-def test_the_reason_of_a_ban_keeps_the_form_that_earlier_releases_recognise(ban):
-    assert refusal_reason(f"closed: {ban} is banned", "south", None) == f"closed: {ban} is banned"
-
-
 def test_a_login_counts_for_the_id_that_its_user_name_replaces():
     devices = Devices()
-    devices.note_refusal("sent", Refusal(0, "connection refused: wrong password", "192.0.2.1:1"))
+    devices.note_refusal(
+        "sent", Refusal(0, "connection refused: wrong password", "192.0.2.1:1", kind=RefusalKind.LOGIN)
+    )
     devices.note_login("user", "sent", "192.0.2.1:2")
     assert devices.refusals["sent"].has_logged_in
 
 
 def test_a_refused_login_without_a_client_id_outlasts_the_logins_of_others_at_its_address():
     devices = Devices()
-    devices.note_refusal("", Refusal(0, "connection refused: wrong password", "192.0.2.1:1"))
+    devices.note_refusal("", Refusal(0, "connection refused: wrong password", "192.0.2.1:1", kind=RefusalKind.LOGIN))
     devices.note_login("neighbour", "neighbour", "192.0.2.1:2")
     assert not devices.refusals["192.0.2.1"].has_logged_in
     devices.note_login("assigned", "", "192.0.2.1:3")
     assert devices.refusals["192.0.2.1"].has_logged_in
 
 
-def test_earlier_releases_get_the_three_fields_that_they_know(harness, tmp_path):
+def test_the_last_release_gets_the_fields_that_it_knows_and_this_one_all(harness, tmp_path):
     refusals = harness.broker.core.devices.refusals
-    refusals["a"] = Refusal(1, "why", "where", has_logged_in=True)
-    assert asyncio.run(device_clients.refusals(harness.broker, None)) == {"a": (1, "why", "where")}
-    assert asyncio.run(device_clients.refusals(harness.broker, 4)) == refusals
+    refusals["a"] = Refusal(1, "why", "where", True, RefusalKind.DENIAL, "a/b")
+    assert asyncio.run(device_clients.refusals(harness.broker, 4)) == {"a": (1, "why", "where", True)}
+    sent = json.dumps(asyncio.run(device_clients.refusals(harness.broker, len(Refusal._fields))))
+    assert refusal_of(json.loads(sent)["a"]).kind is RefusalKind.DENIAL
     write_devices(path := tmp_path / "list", StoredDevices(refusals=refusals))
     assert json.loads(path.read_text().splitlines()[-1])["refusals"] == [["a", 1, "why", "where"]]
     assert read_devices(path).refusals == refusals

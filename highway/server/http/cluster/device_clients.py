@@ -9,9 +9,9 @@ from highway.server.http.measurements.lags import BRIEF_WAIT_S, summaries_of
 from highway.storage_access.callbacks import result_of
 
 
-async def refusals(broker: Broker, fields: int | None) -> dict[str, tuple[object, ...]]:
-    """Return the first `fields` fields of each client's last refusal. Earlier releases ask with None, and take three."""
-    return {name: refusal[: fields or 3] for name, refusal in broker.core.devices.refusals.items()}
+async def refusals(broker: Broker, fields: int) -> dict[str, tuple[object, ...]]:
+    """Return the first `fields` fields of each client's last refusal. 0.17.0 asks for four."""
+    return {name: refusal[:fields] for name, refusal in broker.core.devices.refusals.items()}
 
 
 async def publishers(broker: Broker, topics: list[str]) -> dict[str, tuple[str, str | None]]:
