@@ -33,7 +33,7 @@ class Gateway:
 
     def __init__(self, site, client_id="site7"):
         self.site = site
-        self.client = site.harness.connect5(client_id, user_property=("bridge", "2"))
+        self.client = site.harness.connect5(client_id, user_property=[("bridge", "2"), ("bridge", "3")])
 
     def forward(self, topic, payload, age_s=0, mark=b""):
         properties = mark + Trail(1, self.site.now_ms() - age_s * 1000).encode()

@@ -26,7 +26,7 @@ from tests.harness.simulated_time import SimulatedLoop
 ALARM_ITEM = {"from": "$highway/alarms/#", "to": "site7/%t"}
 NORMAL, WARM = -20, -3
 SETTLE_S = 6  # the centre sends its list after 2 s, and the bridge compares once a second
-_TIMED = ("bridge.bridge", "bridge.connection", "forwarding.forwarder", "forwarding.policy")
+_TIMED = ("bridge.bridge", "forwarding.forwarder", "forwarding.policy")
 
 
 def _entries(*, is_per_topic):

@@ -1,6 +1,5 @@
 """Commands have the policy of readings: the gateway owns its position, and what it doesn't store is counted."""
 
-import math
 import shutil
 from dataclasses import replace
 
@@ -185,7 +184,9 @@ async def test_a_bookmark_from_before_the_retained_commands_brings_them(gateway,
 @pytest.mark.parametrize("user", ["first", "second"])
 def test_a_bookmark_serves_only_the_owner_of_its_session(centre, user):
     def subscribe(owner, *properties):
-        client = centre.connect5(f"{owner} {len(properties)}", user_property=[("bridge", "2"), ("bridge-visit", "1")])
+        client = centre.connect5(
+            f"{owner} {len(properties)}", user_property=[("bridge", "2"), ("bridge", "3"), ("bridge-visit", "1")]
+        )
         session = centre.broker.sessions[f"{owner} {len(properties)}"]
         session.owner = owner
         client.send(packets5.subscribe(1, ("commands/#", 1), user_property=list(properties)))
@@ -204,8 +205,8 @@ def test_a_bookmark_serves_only_the_owner_of_its_session(centre, user):
 @in_loop
 async def test_a_refused_command_that_cannot_wait_at_the_centre_is_a_dead_letter(gateway, centre, on_refused):
     settings = {"on_refused": "stop"} if on_refused == "stop" else {}
-    bridge = await new_bridge(gateway, topics=['commands/# in 0 $SYS/ ""'], **settings)
-    connection = Fetching(gateway, bridge, centre, has_version_3=False)
+    bridge = await new_bridge(gateway, topics=['commands/# in 0 $SYS/ ""'], clean_session=True, **settings)
+    connection = Fetching(gateway, bridge, centre)
     await connection.begin()
     command(centre, "a", b"1", b"2")
     await connection.flow()
@@ -326,7 +327,7 @@ async def test_a_changed_bookmark_gives_no_history_and_the_loss_is_shown(gateway
 async def test_a_bookmark_gives_no_history_of_another_filter(gateway, centre):
     bookmarks = (await fetch(gateway, centre, PRESS))._bookmarks.of(centre.broker.core.generation)
     command(centre, "door", b"secret")
-    other = centre.connect5("other", user_property=[("bridge", "2"), ("bridge-visit", "1")])
+    other = centre.connect5("other", user_property=[("bridge", "2"), ("bridge", "3"), ("bridge-visit", "1")])
     other.subscribe(("#", 1), user_property=[(BOOKMARK, bookmarks["commands/press/#"])])
     assert other.messages() == []
 
@@ -343,18 +344,6 @@ async def test_a_lost_session_of_a_broker_without_bookmarks_is_shown_until_the_o
     assert bridge.status()["error"].startswith("the other broker has lost the session")
     await settled(gateway, bridge.retry())
     assert (bridge.status()["error"], losses(bridge)) == (None, {"sessions_lost": 1})
-
-
-@in_loop
-async def test_with_an_earlier_centre_the_old_filter_ends_when_no_more_commands_come(gateway, centre):
-    await fetch(gateway, centre, PRESS)
-    connection = Fetching(gateway, await new_bridge(gateway, topics=[ALL]), centre, clock_ms=None)
-    await connection.begin()
-    subscriptions = centre.broker.sessions["up-data"].subscriptions.ordinary
-    assert b"commands/press/#" in subscriptions.subscriptions
-    connection.packet_at = math.inf
-    await connection.flow()
-    assert b"commands/press/#" not in subscriptions.subscriptions
 
 
 @pytest.mark.parametrize("gateway_ahead_s", [0, 86_400])

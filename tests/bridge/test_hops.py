@@ -32,7 +32,7 @@ class Site(BrokerHarness):
         return await new_bridge(self, name, addresses=[address], topics=list(topics), start="stored", **settings)
 
     async def send(self, bridge, other):
-        await forward(self, bridge, other, Peer(highway=other.name, is_current=True))
+        await forward(self, bridge, other, Peer(highway=other.name))
 
     async def fetch(self, bridge, other):
         connection = Fetching(self, bridge, other)
@@ -290,7 +290,7 @@ def test_every_message_of_a_third_partys_mqtt_5_bridge_is_flagged(tmp_path, list
     for qos_levels in [1], [1], [0, 1, 2, 1]:  # with checks, as a single plain message, and as a run of them
         bridge.send(b"".join(packets5.publish("t", b"x", qos=qos, packet_id=qos + 1) for qos in qos_levels))
     assert len(bridge.acks()) == 5
-    reader = site.connect5("gateway", user_property=[("bridge", "2")])
+    reader = site.connect5("gateway", user_property=[("bridge", "2"), ("bridge", "3")])
     reader.subscribe(("$replay/earliest/#", 2))
     assert [dict(pairs_of(one))["highway-via"][0] for one in reader.messages()] == ["*"] * 6
 
@@ -349,7 +349,7 @@ def test_only_a_third_partys_bridge_misses_what_was_relayed_from_a_third_party(s
             client.drop()
     trail = Trail(2, 1_800_000_000_000, via=Via(("0123abcd",), third_party=third_party))
     packet = encode_publish(V5, b"t", b"x", qos=1, packet_id=1, properties=trail.encode())
-    gateway = a.connect5("gateway", user_property=[("bridge", "2")]).send(packet * count)
+    gateway = a.connect5("gateway", user_property=[("bridge", "2"), ("bridge", "3")]).send(packet * count)
     assert len(gateway.acks()) == count
     if not is_live:
         clients = {name: a.connect5(name, will=will, **session) for name, will in wills.items()}

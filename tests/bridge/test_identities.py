@@ -20,7 +20,7 @@ from tests.broker.harness import BrokerHarness
 from tests.harness import packets, packets5
 from tests.harness.timing import PATIENCE_S
 
-CENTRE = Peer(highway="first", is_current=True)
+CENTRE = Peer(highway="first")
 
 
 def test_two_bridges_store_the_same_command_under_each_of_their_names(tmp_path):
@@ -67,7 +67,7 @@ async def forward(gateway, positions, link):
 
 def test_a_seek_makes_dead_letters_of_what_an_earlier_release_may_have_skipped(tmp_path_factory):
     gateway, centre = (BrokerHarness(tmp_path_factory.mktemp(name)) for name in ("gateway", "centre"))
-    link = centre.connect5("up", user_property=[("bridge", "2")])
+    link = centre.connect5("up", user_property=[("bridge", "2"), ("bridge", "3")])
     # That release skipped denied messages, which left more gaps than the centre remembers.
     for sequence in range(10, 6000, 200):
         identity = [("producer", "up/old/other/0"), ("sequence", str(sequence))]

@@ -22,7 +22,7 @@ MESSAGES = [
 @pytest.mark.parametrize("is_bundled", [False, True])
 def test_forwarded_wills_and_retained_deletions_are_no_signs_of_life(tmp_path, is_bundled):
     harness = BrokerHarness(tmp_path)
-    gateway = harness.connect5("gateway", user_property=[("bridge", "2")])
+    gateway = harness.connect5("gateway", user_property=[("bridge", "2"), ("bridge", "3")])
     now_ms = harness.clock.now_ms()
     for number, (topic, is_will, retain, payload) in enumerate(MESSAGES, 1):
         pairs = [("producer", "gateway"), ("sequence", str(number))]

@@ -20,7 +20,7 @@ from tests.harness.clock import ManualClock
 from tests.harness.simulated_time import SimulatedLoop
 from tests.harness.unsynced_disk import UnsyncedDisk
 
-_TIMED = ("bridge.bridge", "bridge.connection", "bridge.suspect_messages", "forwarding.forwarder", "forwarding.policy")
+_TIMED = ("bridge.bridge", "bridge.suspect_messages", "forwarding.forwarder", "forwarding.policy")
 
 
 class Site(ExitStack):

@@ -120,7 +120,9 @@ def test_a_door_alarms_by_the_clock_at_whichever_node_its_gateway_is(new_node):
         pager = stack.enter_context(one.client("pager"))
         pager.subscribe(("$highway/alarms/#", 1))
         for name, node in {"away": two, "one": one, "two": two}.items():
-            gateway = stack.enter_context(RawClient5.connected(node.port, name, user_property=("bridge", "2")))
+            gateway = stack.enter_context(
+                RawClient5.connected(node.port, name, user_property=[("bridge", "2"), ("bridge", "3")])
+            )
             trail = Trail(1, time.time_ns() // 1_000_000).encode()
             gateway.send(encode_publish(V5, f"door/{name}".encode(), b"open", qos=0, properties=trail))
             if name == "away":

@@ -112,7 +112,7 @@ def test_the_packets_for_a_highway_gateway_share_records(broker, transport):
     prefix = f"gateway-{transport}"
     publish_burst(broker, prefix, retain=True)
     with Device(broker, transport) as gateway:
-        gateway.send(packets5.connect(prefix, user_property=[("bridge", "1")]))
+        gateway.send(packets5.connect(prefix, user_property=[("bridge", "2"), ("bridge", "3")]))
         gateway.send(packets5.subscribe(1, (f"{prefix}/#", 0)))
         gateway.read(PUBLISH, len(SIZES))
     assert max(gateway.packet_counts) > 1

@@ -232,7 +232,9 @@ def end(site):
 
 def bridge(site):
     for name in "aba":  # equal producers and sequences
-        site.tenant(name, user_property=[("bridge", "2")]).send(bundles.bundle_of([name.encode()], topic=b"up"))
+        site.tenant(name, user_property=[("bridge", "2"), ("bridge", "3")]).send(
+            bundles.bundle_of([name.encode()], topic=b"up")
+        )
     assert seen(site.operator) == [("t/a/up", "a"), ("t/b/up", "b")]
 
 

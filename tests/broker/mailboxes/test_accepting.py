@@ -115,7 +115,7 @@ def test_a_full_mailbox_acknowledges_the_resend_of_a_command_that_it_has(tmp_pat
 
 def test_a_full_mailbox_holds_up_no_other_topic_of_a_bundle(tmp_path):
     site = Site(tmp_path, max_mailbox_bytes=10_000)
-    gateway = site.connect5("gateway", user_property=[("bridge", "2")])
+    gateway = site.connect5("gateway", user_property=[("bridge", "2"), ("bridge", "3")])
     topics = [b"cmd/many/x", b"cmd/many/y"] * 5 + [b"cmd/few/x", b"readings"]
     gateway.send(bundles.bundle_of([b"%d" % number for number in range(12)], topics=topics))
     assert (site.waiting(), bundles.stored(site, "other")) == ([*"012345", "10"], [b"11"])
@@ -123,7 +123,10 @@ def test_a_full_mailbox_holds_up_no_other_topic_of_a_bundle(tmp_path):
 
 def test_a_backlog_larger_than_its_mailbox_arrives_in_parts_and_nothing_in_flight_overtakes_it(tmp_path):
     site = Site(tmp_path, max_mailbox_bytes=10_000)
-    gateway, payloads = site.connect5("gateway", user_property=[("bridge", "2")]), [b"%d" % n for n in range(10)]
+    gateway, payloads = (
+        site.connect5("gateway", user_property=[("bridge", "2"), ("bridge", "3")]),
+        [b"%d" % n for n in range(10)],
+    )
     gateway.send(bundles.bundle_of(payloads[:8], topic=b"cmd/d1/x"))
     device = site.wake("d1")
     assert got(device) == list("012345")

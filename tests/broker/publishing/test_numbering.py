@@ -56,7 +56,7 @@ def test_binary_data_that_looks_like_the_numbering_stays(harness, reader):
 
 
 def test_a_message_from_a_bridge_loses_its_publishers_numbering(harness, reader):
-    gateway = harness.connect5("gateway", user_property=[("bridge", "2")])
+    gateway = harness.connect5("gateway", user_property=[("bridge", "2"), ("bridge", "3")])
     gateway.send(message(b"single", 5, own=NUMBERING))
     gateway.send(bundle_of([b"bundled"], block=b"".join(user_property(*pair) for pair in [*NUMBERING, *TRAIL])))
     assert list(map(pairs_of, reader.drain())) == [TRAIL, TRAIL]

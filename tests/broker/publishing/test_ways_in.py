@@ -62,7 +62,9 @@ class Site:
 
     def connect(self):
         self.sensor = self.harness.connect("sensor", listener=self.listener)
-        self.gateway = self.harness.connect5("gateway", listener=self.listener, user_property=[("bridge", "2")])
+        self.gateway = self.harness.connect5(
+            "gateway", listener=self.listener, user_property=[("bridge", "2"), ("bridge", "3")]
+        )
         self.sensor.send(packets.publish(self.topic, b"first", qos=1, packet_id=1)).take()
         in_a_bundle(self, [b"second"])
 

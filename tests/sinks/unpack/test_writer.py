@@ -56,7 +56,7 @@ def test_only_a_fresh_local_message_gets_no_trail_while_the_clock_is_doubted(har
 
 
 def test_a_bridge_that_fetches_a_reading_gets_its_time_also_in_the_origin(harness):
-    fetching = harness.connect5("centre", user_property=[("bridge", "2")])
+    fetching = harness.connect5("centre", user_property=[("bridge", "2"), ("bridge", "3")])
     fetching.subscribe(("a", 1))
     dispatcher = harness.broker.dispatcher
     dispatcher.add_reading(dispatcher.route(b"a"), 1, Trail(0, 1_700_000_000_000).encode(), b"1", "sink", None)
