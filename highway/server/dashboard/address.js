@@ -28,16 +28,23 @@ export const groupAddress = (group) => `#/groups/${encodeURIComponent(group)}`;
 export const forwarderAddress = (name) => `#/forwarding/${encodeURIComponent(name)}`;
 export const sensorsAddress = (search) => `#/sensors?${new URLSearchParams({ search })}`;
 
-// The list that has the topic of an alarm: Gateways for a health problem or a connection state, otherwise Sensors.
-export function alarmedAddress({ topic, problem, gateway }) {
+// Where an alarm leads: to Gateways for a health problem or a connection state, otherwise to its sensor's page. A topic
+// without a log has only its row on Sensors.
+export function alarmedAddress({ topic, log, problem, gateway }) {
   const search = problem ? /([^/]*)\/?\$SYS\/health$/.exec(topic)?.[1] : gateway;
-  return search === undefined ? sensorsAddress(topic) : `#/gateways?${new URLSearchParams({ search })}`;
+  if (search !== undefined) return `#/gateways?${new URLSearchParams({ search })}`;
+  return log ? topicAddress(log, topic) : sensorsAddress(topic);
+}
+
+// The address of the current page with other settings, of which empty ones are left out.
+export function listAddress(settings) {
+  const query = new URLSearchParams(Object.entries(settings).filter(([, value]) => value));
+  return `${currentAddress().path}?${query}`.replace(/\?$/, "");
 }
 
 // Saves a list's search, filters, order and page in the URL, so that Back from a sensor's page restores them.
 export function keepList(settings) {
-  const query = new URLSearchParams(Object.entries(settings).filter(([, value]) => value));
-  history.replaceState(null, "", `${currentAddress().path}?${query}`.replace(/\?$/, ""));
+  history.replaceState(null, "", listAddress(settings));
 }
 
 // A view has the SETTINGS, and `series`: [{topic, field}]. An empty text stands for the default.

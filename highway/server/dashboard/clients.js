@@ -6,8 +6,9 @@ import { getPage } from "./api.js";
 import { h, put, show } from "./dom.js";
 import { counted, number, span } from "./format.js";
 import { needsNote } from "./guard.js";
-import { Outcome, clientLink, muted, tabsOf, timeAgo, waitingCount } from "./parts.js";
+import { Outcome, clientLink, muted, timeAgo, waitingCount } from "./parts.js";
 import { clientState, groupState } from "./readers.js";
+import { Tabs } from "./search.js";
 import { ROWS, Table, pageOf, plainRow } from "./table.js";
 import { usersTab } from "./users.js";
 
@@ -55,11 +56,11 @@ const TABS = {
   }),
 
   groups: () => ({
-    name: "stacked groups", placeholder: "Group or topic",
+    name: "stacked groups", placeholder: "Group, topic or filter",
     columns: [{ title: "Group", sort: "group" }, { title: "State" }, { title: "Members online", class: "right" }, { title: "Unacknowledged", class: "right" }, { title: "Oldest", sort: "age", isDescending: true, class: "right" }, WAITING],
     async load(query, signal) {
       const orders = { waiting: (one) => -one.waiting, group: (one) => one.group, age: (one) => -one.oldest_age_seconds };
-      return pageOf(await getPage("groups", {}, signal), query, (one) => one.group, orders);
+      return pageOf(await getPage("groups", {}, signal), query, (one) => one.group, orders, (one) => one.topic);
     },
     keyOf: ({ group }) => group,
     createRow: plainRow((group) => [
@@ -87,11 +88,12 @@ const TABS = {
 export class ClientsPage {
   constructor(page) {
     document.title = "Clients · Highway";
-    const tabs = tabsOf({ clients: "Sessions", refusals: "Refusals", groups: "Groups", bans: "Bans", users: "Users" });
+    const tabs = new Tabs({ clients: "Sessions", refusals: "Refusals", groups: "Groups", bans: "Bans", users: "Users" });
     const status = h("span", { class: "muted", id: "status" });
     const outcome = new Outcome(() => this.table.reload());
     const options = TABS[tabs.current](outcome, (text) => put(status, text));
     this.table = new Table(options);
+    tabs.follow(this.table.search);
     show(page, h("section", { class: "card" },
       h("div", { class: "head" }, h("h1", {}, "Clients"), tabs.element, status, h("span", { class: "spacer" }), options.controls ?? options.filters?.state, this.table.search),
       this.table.problem, options.needs, this.table.element, outcome.element));

@@ -1,4 +1,5 @@
 // The number of topics in each state. Each count is a button that filters the list.
+// A hot sensor that has gone silent counts under both `alarm` and `silent`.
 
 import { h, put } from "./dom.js";
 import { number } from "./format.js";
@@ -21,11 +22,12 @@ export class StateCounts {
     this.filter.dispatchEvent(new Event("change"));
   }
 
-  // `counts` has the number of topics by state.
-  set(counts) {
-    const total = Object.values(counts).reduce((sum, count) => sum + count, 0);
+  // `states` has the number of topics by state, and `withAlarms` that of all topics with an alarm on a value.
+  set(states, withAlarms) {
+    const total = Object.values(states).reduce((sum, count) => sum + count, 0);
+    const counts = { ...states, [ALL]: total, alarm: withAlarms };
     for (const button of this.buttons) {
-      const count = button.value === ALL ? total : counts[button.value];
+      const count = counts[button.value];
       put(button.firstChild, number(count));
       button.classList.toggle("none", !count);
       button.ariaPressed = String(button.value === this.filter.value);

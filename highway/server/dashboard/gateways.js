@@ -30,7 +30,7 @@ export class GatewaysPage {
   constructor(page) {
     document.title = "Gateways · Highway";
     this.table = new Table({
-      name: "stacked gateways", columns: COLUMNS, placeholder: "Name or topic",
+      name: "stacked gateways", columns: COLUMNS, placeholder: "Name, topic or filter",
       load: (query, signal) => this.load(query, signal),
       keyOf: ({ gateway }) => gateway,
       createRow: (...parts) => this.createRow(...parts),
@@ -46,8 +46,9 @@ export class GatewaysPage {
 
   async load(query, signal) {
     this.desk.refresh();
-    const { gateways, total, with_alarms: troubled } = await getPage("gateways", { ...query, limit: ROWS }, signal);
-    put(this.status, `${counted(total, "gateway")}${troubled ? `, ${number(troubled)} with a problem` : ""}`);
+    const { gateways, total, offline, with_alarms: troubled } = await getPage("gateways", { ...query, limit: ROWS }, signal);
+    const counts = [counted(total, "gateway"), offline && `${number(offline)} offline`, troubled && `${number(troubled)} with a problem`];
+    put(this.status, counts.filter(Boolean).join(", "));
     return { rows: gateways, total };
   }
 

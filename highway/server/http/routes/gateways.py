@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from aiohttp import web
 
@@ -14,12 +14,20 @@ from highway.server.http.api import Api
 from highway.server.http.lists.listing import PAGING, Listing, searching, sorting
 from highway.server.http.lists.name_order import order_key
 from highway.server.http.lists.row_alarms import RowAlarms
-from highway.server.http.measurements.lags import BRIEF_WAIT_S, summaries_of
+from highway.server.http.lists.topic_search import FILTER_NOTE, topic_finder
 from highway.server.http.openapi import json_of, operation
 
 from .devices import last_refusals, summaries_elsewhere
 
 _ORDERS = ("state", "gateway")
+
+
+class _Connection(NamedTuple):
+    """Whether a gateway is connected, and since which Unix time. Both are None if that is unknown."""
+
+    online: bool | None
+    since_ms: int | None
+    has_session: bool
 
 
 async def _senders(api: Api, alarm_topics: list[bytes]) -> dict[bytes, str]:
@@ -54,30 +62,46 @@ async def _find(api: Api, alarms: RowAlarms) -> dict[str, list[bytes]]:
     return found
 
 
-def _last_state(api: Api, name: str) -> tuple[bool | None, int | None]:
-    """Return whether a gateway's retained state says that it is connected, and since which Unix time."""
+def _last_state(api: Api, name: str) -> _Connection:
+    """Return what a gateway's retained state says."""
     core = api.broker.core
     message = core.retained.get(state_topic_of(core.settings.prefixes, name))
     if message is None:
-        return None, None
-    return message.payload == b"1", core.storage.time.wall_ms(message.stored_ms)
+        return _Connection(None, None, has_session=False)
+    return _Connection(message.payload == b"1", core.storage.time.wall_ms(message.stored_ms), has_session=False)
 
 
-async def _describe(api: Api, page: list[tuple[str, list[bytes]]], alarms: RowAlarms) -> list[models.Gateway]:
-    names = {name for name, _ in page}
-    sessions = await summaries_of(api.broker, names, BRIEF_WAIT_S)
-    sessions |= await summaries_elsewhere(api, list(names - sessions.keys()))
+async def _connections(api: Api, names: list[str]) -> dict[str, _Connection]:
+    """Return the connection of each gateway.
+
+    A session is more reliable than the retained state, which a gateway may lack the permission to publish.
+    """
+    sessions, wall_ms = api.broker.sessions, api.broker.core.storage.time.wall_ms
+    elsewhere = await summaries_elsewhere(api, [name async for name in in_turns(names) if sessions.get(name) is None])
+    found = {}
+    async for name in in_turns(names):
+        if (session := sessions.get(name)) is not None:
+            found[name] = _Connection(session.connection is not None, wall_ms(session.since_ms), has_session=True)
+        elif (summary := elsewhere.get(name)) is not None:
+            found[name] = _Connection(summary["online"], summary["since_ms"], has_session=True)
+        else:
+            found[name] = _last_state(api, name)
+    return found
+
+
+async def _describe(
+    api: Api, page: list[tuple[str, list[bytes]]], connections: dict[str, _Connection], alarms: RowAlarms
+) -> list[models.Gateway]:
     refusals = await last_refusals(api)
     rows: list[models.Gateway] = []
     async for name, topics in in_turns(page):
-        session, refusal = sessions.get(name), refusals.get(name)
-        # The session is more reliable than the state, which a gateway may lack the permission to publish.
-        online, since_ms = _last_state(api, name) if session is None else (session["online"], session["since_ms"])
+        connection = connections[name]
+        refusal = refusals.get(name)
         row: models.Gateway = {
             "gateway": name,
-            "online": online,
-            "since_ms": since_ms,
-            "has_session": session is not None,
+            "online": connection.online,
+            "since_ms": connection.since_ms,
+            "has_session": connection.has_session,
             "refusal": None,
             "topics": [
                 {"topic": topic.decode(), "alarms": alarms.on_values(topic), "silence": alarms.silence(topic)}
@@ -94,36 +118,41 @@ async def _describe(api: Api, page: list[tuple[str, list[bytes]]], alarms: RowAl
     "get",
     "/api/v1/gateways",
     json_of("Gateways"),
-    searching("name or alarm topic"),
+    searching("name or alarm topic", FILTER_NOTE),
     *sorting(_ORDERS),
     *PAGING,
 )
 async def gateways(api: Api, request: web.Request) -> web.Response:
     """List the gateways with their connection and their open alarms.
 
-    Those with an unacknowledged urgent alarm come first, then those with any alarm, and then the offline ones.
+    Those with an unacknowledged urgent alarm come first, then those with any unacknowledged alarm, those with
+    acknowledged ones, and the offline ones.
     """
     listing = Listing.of(request, _ORDERS)
     await api.monitor.devices.complete()
     alarms = await RowAlarms.now(api)
+    finds = topic_finder(listing.search)
+    found = [
+        (name, topics)
+        async for name, topics in in_turns((await _find(api, alarms)).items())
+        if listing.search in name.casefold() or any(map(finds, topics))
+    ]
+    connections = await _connections(api, [name for name, _ in found])
+    unacknowledged = await alarms.unacknowledged()
 
     def by_state(row: tuple[str, list[bytes]]) -> tuple[Any, ...]:
         name, topics = row
-        is_online, _ = _last_state(api, name)
-        return not any(map(alarms.is_pressing, topics)), not topics, bool(is_online), order_key(name.encode())
+        urgency = not any(map(alarms.is_pressing, topics)), unacknowledged.isdisjoint(topics), not topics
+        return *urgency, bool(connections[name].online), order_key(name.encode())
 
     keys: dict[str, Callable[[tuple[str, list[bytes]]], Any]] = {
         "state": by_state,
         "gateway": lambda row: order_key(row[0].encode()),
     }
-    found = [
-        (name, topics)
-        async for name, topics in in_turns((await _find(api, alarms)).items())
-        if listing.search in "\n".join([name, *map(bytes.decode, topics)]).casefold()
-    ]
     answer: models.Gateways = {
         "total": len(found),
         "with_alarms": sum(bool(topics) for _, topics in found),
-        "gateways": await _describe(api, await listing.page(found, keys[listing.sort]), alarms),
+        "offline": sum(connection.online is False for connection in connections.values()),
+        "gateways": await _describe(api, await listing.page(found, keys[listing.sort]), connections, alarms),
     }
     return web.json_response(answer)
