@@ -88,7 +88,7 @@ class Calls:
     async def call(self, node: str, name: str, argument: object, seconds: float) -> Any:
         """Call a handler at another node, and return its result. Raises StorageError on failure or after `seconds`."""
         data = await self._ask(node, self._encode([name, argument]), seconds)
-        answer = self._decode(data) if data else {"error": "it has an earlier version"}
+        answer = self._decode(data)
         if "parts" in answer:
             parts = [await self._ask(node, _PART + part.encode(), seconds) for part in answer["parts"]]
             answer = self._decode(b"".join(parts)) if all(parts) else {"error": "it took too long"}

@@ -49,7 +49,7 @@ def devices(search: str | None, limit: int | None, forget: str | None, data_dir:
     rows, page = _first_rows(ask_page, limit)
     is_cut = len(rows) == limit < page["total"]
     rows = _with_latest_refusals(rows, ask_page, is_cut=is_cut)
-    has_alarms = any(row.get("alarms") for row in rows)  # older brokers don't report `alarms`
+    has_alarms = any(row["alarms"] for row in rows)
     print_objects(rows, partial(_row, has_alarms=has_alarms), _nothing_found(search, silent=silent))
     if is_cut:
         say(f"highway: these are {len(rows):,} of {page['total']:,}; --limit shows more", err=True)
@@ -121,7 +121,7 @@ def _forget(data_dir: Path, topic_filter: str) -> None:
 
 def _row(device: Row, *, has_alarms: bool) -> dict[str, str]:
     refusal = device["refusal"]
-    alarms = [f"{describe_alarm(alarm)} for {age(alarm['since'])}" for alarm in device.get("alarms", ())]
+    alarms = [f"{describe_alarm(alarm)} for {age(alarm['since'])}" for alarm in device["alarms"]]
     return {
         "STATE": device["state"],
         "TOPIC": device["topic"] or "-",

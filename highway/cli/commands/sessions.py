@@ -50,13 +50,8 @@ def _row(session: dict[str, Any]) -> dict[str, str]:
         "OLDEST UNACKED": _where(session["oldest_unacked"]),
         "WINDOW FULL": age(session["window_full_since_ms"]),
         "EXPIRES": _expiry(session),
-        "WAITING": _bound(session) + number(_waiting(session)),
+        "WAITING": _bound(session) + number(session["waiting_messages"]),
     }
-
-
-def _waiting(session: dict[str, Any]) -> int:
-    """Return the number of waiting messages. Older brokers report only its two parts."""
-    return int(session.get("waiting_messages", session["lag"] + session.get("unacknowledged", 0)))
 
 
 def _where(unacked: dict[str, Any] | None) -> str:
@@ -107,17 +102,17 @@ def _facts(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
     since = age(found["since_ms"])
     where = f", connected for {since} from {found['peer']}" if found["online"] else f" for {since}, {_end(found)}"
     yield "state", f"{found['state']}{where}"
-    yield "waits for", f"{_bound(found)}{counted(_waiting(found), 'message')}"
+    yield "waits for", f"{_bound(found)}{counted(found['waiting_messages'], 'message')}"
     yield "lag", f"{_bound(found)}{counted(found['lag'], 'message')}, {span(found['lag_seconds'])}"
     oldest = f", the oldest in {_where(found['oldest_unacked'])}" if found["inflight"] else ""
     yield "unacked", f"{number(found['inflight'])}{oldest}"
     yield "window full", _window(found)
-    if stuck := found.get("stuck"):  # older brokers report neither `stuck` nor `waiting`
+    if stuck := found["stuck"]:
         yield "stuck", f"{stuck['connections']} connections in a row ended without acknowledging {stuck['text']}"
-        if largest := stuck.get("largest"):
+        if largest := stuck["largest"]:
             yield "largest", largest["text"]
         yield "remedy", stuck["remedies"]
-    for item in found.get("waiting", ()):
+    for item in found["waiting"]:
         yield "waiting", item["text"] + (", sent and unacknowledged" if item["sent"] else "")
     for item in found["history"]:
         times = f" ({item['count']} times)" if item["count"] > 1 else ""
@@ -129,7 +124,7 @@ def _facts(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
         yield "members", f"{name}: {', '.join(group['clients'])}" + (f" and {more} more" if more else "")
     for gap in found["missed"]:
         label = "unused" if gap["reason"] == "unclean-stop" else "missed"
-        why = _WHY_MISSED.get(gap["reason"]) or gap.get("meaning", gap["reason"])
+        why = _WHY_MISSED.get(gap["reason"], gap["meaning"])
         yield label, f"{gap['log']} {gap['from']} to {gap['to']}: {why}"
     for item in found["skipped"]:
         last = f"; the last in log {item['log']} at offset {item['offset']}" if item["log"] else ""
@@ -164,7 +159,7 @@ def _subscription(subscription: dict[str, Any], *, online: bool) -> str:
     text = f"{subscription['filter']} (QoS {subscription['qos']}{no_local}{begun})"
     if not subscription["paused"]:
         return text
-    if subscription.get("revoked"):  # an older broker lacks this field
+    if subscription["revoked"]:
         return f"{text}, paused: revoked by a change of the user's claims"
     text += ", paused: the client may not read this topic" if online else ", paused when its client was last connected"
     waiting = [
@@ -270,4 +265,4 @@ def drop(client: str | None, user: str | None, data_dir: Path, *, apply_it: bool
 
 def _bound(row: dict[str, Any]) -> str:
     """Return the prefix "<=" if the row's lag is only an upper bound, or ""."""
-    return "<=" if row.get("lag_is_upper_bound", row["lag"]) else ""
+    return "<=" if row["lag_is_upper_bound"] else ""

@@ -32,11 +32,10 @@ def status(data_dir: Path) -> None:
         ("retained", f"{number(found['retained'])}, including $SYS"),
         ("at risk", f"{size(found['unsynced_bytes'])} not synced, {size(found['backlog_bytes'])} not written yet"),
         ("configuration", _configuration(found["configuration"])),
-        # Older brokers don't report `speedups` or `history`.
-        *([("C module", speedups.describe(found["speedups"]["reason"]))] if "speedups" in found else []),
-        *(("history", _history(history)) for history in found.get("history", ())),
+        ("C module", speedups.describe(found["speedups"]["reason"])),
+        *(("history", _history(history)) for history in found["history"]),
         *(("attention", item["text"]) for item in found["attention"]),
-        *([("subscribers", "still counting who is behind; ask again in a moment")] if found.get("counting") else []),
+        *([("subscribers", "still counting who is behind; ask again in a moment")] if found["counting"] else []),
     ]
     print_object(found, [f"{label:<14} {text}" for label, text in lines])
 
@@ -83,11 +82,11 @@ def _row(log: dict[str, Any]) -> dict[str, str]:
         "START": str(log["log_start_offset"]),
         "END": str(log["high_watermark"]),
         "RECORDS": number(log["records"]) + (f" and {number(log['delayed'])} delayed" if log["delayed"] else ""),
-        "BYTES": size(log["bytes"] + log.get("journal_bytes", 0)),
+        "BYTES": size(log["bytes"] + log["journal_bytes"]),
         "RATIO": "-" if log["ratio"] is None else f"{log['ratio']:.1f}",
         "RATE": f"{log['rate']:,.0f}/s",
         "OLDEST": age(log["oldest_ms"]),
         "NEWEST": age(log["newest_ms"]),
-        "RETENTION": log.get("retention", "-"),  # older brokers don't report `retention`
-        "HISTORY": "-" if log.get("history_bytes") is None else size(log["history_bytes"]),
+        "RETENTION": log["retention"],
+        "HISTORY": "-" if log["history_bytes"] is None else size(log["history_bytes"]),
     }

@@ -18,13 +18,11 @@ const PAGES = {
   group: { addressOf: groupAddress, list: "#/clients?tab=groups" },
   client: { addressOf: clientAddress, list: "#/clients" },
 };
-// By the kind of a problem without a subject, as from a cluster node of an earlier release.
-const LISTS = { stuck: "#/clients?state=behind", behind: "#/clients?state=behind", missed: "#/clients" };
 
 // The page on which an operator can act on a problem, if there is one.
-function pageFor({ kind, subject }) {
+function pageFor({ subject }) {
   const pages = PAGES[subject?.kind];
-  if (!pages) return LISTS[kind];
+  if (!pages) return undefined;
   return subject.name === null ? pages.list : pages.addressOf(subject.name);
 }
 

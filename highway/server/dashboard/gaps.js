@@ -10,10 +10,9 @@ const levelOf = (gap) => (gap.reason === "corruption" ? "error" : gap.may_be_los
 // An item for a list of the class `attention`.
 export function gapLine(gap) {
   const offsets = gap.from === gap.to ? `offset ${number(gap.from)}` : `offsets ${number(gap.from)} to ${number(gap.to)}`;
-  const meaning = gap.meaning ?? gap.reason; // a node of an earlier release has no words for it
   return h("li", { class: levelOf(gap) },
     h("b", {}, TITLES[gap.reason] ?? gap.reason),
-    h("span", {}, `${meaning[0].toUpperCase()}${meaning.slice(1)} `, h("small", { class: "muted" }, `(${gap.log ? `log ${gap.log}, ` : ""}${offsets})`)),
+    h("span", {}, `${gap.meaning[0].toUpperCase()}${gap.meaning.slice(1)} `, h("small", { class: "muted" }, `(${gap.log ? `log ${gap.log}, ` : ""}${offsets})`)),
     gap.when_ms ? h("span", { class: "when" }, toMinute(gap.when_ms)) : null);
 }
 

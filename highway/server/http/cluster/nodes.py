@@ -83,7 +83,6 @@ class NodeSampler(Sampler):
         await stop_tasks(self._counting)
 
     async def _own_counters(self, _: None) -> dict[str, Any]:
-        # The session state has no request of its own, because a 0.13.0 node would seem silent to an unknown one.
         core = self._broker.core
         return {name: getattr(core.counters, name) for name in COUNTERS} | {"sessions": session_state(core)}
 
@@ -91,7 +90,7 @@ class NodeSampler(Sampler):
         return await self._compute_state() | {"ordered_groups": ordered_nodes.report_of(self._broker)}
 
     def _compare(self, overviews: dict[str, Any]) -> Iterable[HealthFinding]:
-        reports = {node: overview.get("ordered_groups", {}) for node, overview in overviews.items()}  # 0.11.0 has none
+        reports = {node: overview["ordered_groups"] for node, overview in overviews.items()}
         reports[self._broker.core.storage.node] = ordered_nodes.report_of(self._broker)
         return ordered_nodes.findings(reports, self.health.describe_node)
 
@@ -151,7 +150,7 @@ class OtherNodes:
         joined = own | {name: sum(node[name] for node in nodes) for name in _SUMMED if name in own}
         joined |= {name: own[name] + self.counted[name] for name in COUNTERS}
         joined["nodes"] = len(nodes)
-        joined["counting"] = any(node.get("counting") for node in nodes)  # a 0.11.0 node lacks it
+        joined["counting"] = any(node["counting"] for node in nodes)
         missing = [
             HealthFinding(ProblemKind.MISSING_FIGURES, f"Figures are missing: {why}").as_json() for why in silent
         ]
