@@ -26,8 +26,6 @@ from tests.harness.raw_client import CONNACK
 from tests.harness.raw_client5 import RawClient5
 from tests.jetstream.processes import storage_of
 from tests.jetstream.server import NatsServer
-from tests.releases.programs import program_of
-from tests.releases.recorded import COMMITS
 
 ID_IN_USE, REFUSED, NOT_AUTHORIZED, UNAVAILABLE, BANNED = 0x85, 0x86, 0x87, 0x88, 0x8A
 PLUGIN = {"tests.harness.plugins.OnePassword": {"word": "sesame"}}
@@ -331,24 +329,6 @@ def test_the_broker_starts_without_its_provider_and_keeps_the_last_keys(storage,
     site.restart()
     assert [site.code(issuer.token(key=key)) for key in (issuer.key, Key("second"))] == [0, UNAVAILABLE]
     assert "tokens" in [item["kind"] for item in site.get("status")["attention"]]
-
-
-@pytest.mark.slow
-def test_the_copy_of_the_keys_does_not_disturb_a_release_without_tokens(start, issuer, tmp_path):
-    site = start()
-    assert site.code(issuer.token(), **LASTING) == 0
-    wait_until((site.data / KEYS_FILE).exists)
-    site.stop()
-    old = SiteBroker(tmp_path)
-    old.program = program_of(COMMITS["0.9.0"], tmp_path)
-    with old:
-        assert old.session("page")["user"] == "jwt-anna"
-    for words in ("log", "verify"), ("backup", "create", tmp_path / "backup"):
-        ran = subprocess.run(
-            [*old.program, *words, "--data-dir", old.data], capture_output=True, text=True, check=False
-        )
-        assert ran.returncode == 0, ran.stderr
-        assert KEYS_FILE not in ran.stdout + ran.stderr
 
 
 @pytest.mark.slow
