@@ -15,9 +15,9 @@ RECORDED = {
     "three fields": 742,
     "list": 684,
     "out of range": 676,
-    "null": 928,
-    "fault": 876,
-    "omitted": 921,
+    "null": 901,
+    "fault": 848,
+    "omitted": 893,
     "checkpoint": 123,
 }
 NOISE = 0.01  # the builds of Python 3.11 differ a little
