@@ -10,6 +10,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import timedelta
 from functools import lru_cache
+from itertools import chain
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -21,6 +22,7 @@ from .result_values import as_duckdb_errors, plain, python_values
 # Tables are gathered up to either size, because one Arrow call costs as much as converting hundreds of values.
 _GATHERED_ROWS = 16_384
 _GATHERED_BYTES = 2 * 1024 * 1024
+_REPEATED_KEY_BYTES = 8 * 1024 * 1024  # the most in one piece of JSON output
 _TEXT = pa.large_string()  # the lines of one table may have more than the 2 GiB of a `pa.string()` array
 _NULL = pa.scalar(None, _TEXT)
 _FIXED_FROM, _FIXED_BELOW = 1e-4, 1e16  # Python writes floats of other magnitudes with an exponent
@@ -54,13 +56,15 @@ def csv_lines(names: Sequence[str], tables: Iterable[pa.Table]) -> Iterator[byte
 
 def json_lines(keys: Sequence[str], tables: Iterable[pa.Table]) -> Iterator[bytes]:
     """Yield the rows as JSON objects. Raises duckdb.Error."""
-    labels = [f"{', ' if index else '{'}{json.dumps(key)}: " for index, key in enumerate(keys)]
+    labels = [_text((", " if index else "{") + json.dumps(key) + ": ") for index, key in enumerate(keys)]
+    # Every line repeats the keys, which can make the text far larger than the table.
+    step = max(1, _REPEATED_KEY_BYTES // sum(label.as_buffer().size for label in labels))
     with as_duckdb_errors():
         for columns in _gathered(tables):
-            parts = []
-            for label, column in zip(labels, columns, strict=True):
-                parts += [label, _cells(column, _JSON)]
-            yield _as_bytes(_joined(*parts, "}\n"))
+            cells = [_cells(column, _JSON) for column in columns]
+            for start in range(0, len(cells[0]), step):
+                members = zip(labels, (column.slice(start, step) for column in cells), strict=True)
+                yield _as_bytes(_joined(*chain.from_iterable(members), "}\n"))
 
 
 def _gathered(tables: Iterable[pa.Table]) -> Iterator[list[pa.Array]]:
@@ -200,7 +204,7 @@ def _text(text: str) -> pa.Scalar:
     return pa.scalar(text, _TEXT)
 
 
-def _joined(*parts: pa.Array | str) -> pa.Array:
+def _joined(*parts: pa.Array | pa.Scalar | str) -> pa.Array:
     """Concatenate texts row by row. The result is NULL where any part is."""
     return pc.binary_join_element_wise(*(_text(part) if isinstance(part, str) else part for part in parts), _text(""))
 

@@ -1,14 +1,18 @@
 """The guess of a column's type or field never changes an answer silently."""
 
+import json
+import re
+from itertools import product
 from types import SimpleNamespace
 
 import pytest
 
 from highway.descriptions import UNDESCRIBED, DescribedField, Description
-from highway.exporting.columns import SqlError
+from highway.exporting import sql
+from highway.exporting.columns import MAX_FOUND_COLUMNS, SqlError
 from highway.exporting.rows import parse_columns
 from highway.exporting.sql import run_query
-from highway.readings.decoding import as_columns, parse_payload
+from highway.readings.decoding import Decoder, as_columns, parse_payload
 from highway.readings.selection import Part
 
 
@@ -238,3 +242,46 @@ def test_only_a_statement_that_may_need_other_fields_pays_for_a_census(statement
     census = iter([(UNDESCRIBED, {"rare": 1})])
     ask(statement, with_v(1), census=census)
     assert (not list(census)) == is_taken
+
+
+LONG_KEY = "k" * 20_000
+WITH_LONG_KEY = [json.dumps({LONG_KEY: {"a": 1, "b": 2}, "t": 3})]
+
+
+def test_fields_with_very_long_names_are_omitted_with_a_warning():
+    rows, warnings = ask("select count(columns('^k|^t$')) from readings", WITH_LONG_KEY)
+    assert rows == [(1,)]
+    assert f"the table omits fields with names of over 1,024 characters, such as {'k' * 40}...;" in warnings
+    assert ask("select t from readings", WITH_LONG_KEY) == ([(3,)], "")
+
+
+def test_a_field_with_a_very_long_name_can_be_chosen():
+    assert ask("select b from readings", WITH_LONG_KEY, fields=[f"b={LONG_KEY}.b"]) == ([(2,)], "")
+
+
+def test_no_pattern_is_compiled_for_a_name_that_the_statement_lacks(monkeypatch):
+    escaped, escape = [], re.escape
+    monkeypatch.setattr(re, "escape", lambda text: escaped.append(text) or escape(text))
+    assert ask("select T from readings", ['{"t": 1, "unused": 2}']) == ([(1,)], "")
+    assert "t" in escaped
+    assert "unused" not in escaped
+
+
+def test_thousands_of_spellings_of_a_name_do_not_all_become_columns():
+    spellings = ["".join(letters) for letters in product(*zip("TEMPERATURE", "temperature", strict=True))]
+    payloads = [json.dumps({name: number for number, name in enumerate(spellings)})]
+    assert ask("select temperature from readings", payloads) == ([(len(spellings) - 1,)], "")
+    (row,), warnings = ask("select temperature, * from readings", payloads)
+    assert len(row) < MAX_FOUND_COLUMNS + 20
+    assert "the table is limited to 500 fields, and omits" in warnings
+    with pytest.raises(SqlError, match="and more apart") as caught:
+        ask("select temperature, Temperature from readings", payloads)
+    assert len(str(caught.value)) < 500
+
+
+def test_a_part_with_many_cells_is_read_in_several_batches(monkeypatch):
+    monkeypatch.setattr(sql, "_BATCH_CELLS", 6)
+    sizes, decode = [], Decoder.decode
+    monkeypatch.setattr(Decoder, "decode", lambda self, part: sizes.append(len(part.offsets)) or decode(self, part))
+    rows, _ = ask("select a, b from readings", [f'{{"a": {number}, "b": 1}}' for number in range(7)])
+    assert (rows, sizes) == ([(number, 1) for number in range(7)], [3, 3, 1])
