@@ -15,8 +15,7 @@ _MARK_BYTES = 3  # the length of UTF-8's byte order mark; UTF-16's is shorter
 _PROGRESS_LINES = 4096
 _UNDECODED = re.compile("[\udc80-\udcff]")
 _HINT = (
-    "save it as UTF-8, or name its encoding, such as --encoding cp1252 (Western Europe and the Americas) "
-    "or cp1250 (Central Europe)"
+    "save it as UTF-8, or name its encoding, such as --encoding cp1252 in Western Europe, or cp1250 in Central Europe"
 )
 _ZERO_BYTES_HINT = "save the file as UTF-8, or name its encoding, such as --encoding utf-16-le, utf-32 or utf-8"
 
