@@ -156,6 +156,7 @@ async def _forget_everywhere(cluster: Cluster, request: web.Request, handler: Ha
     # topics and the refusal may be on different nodes.
     queries = [{key: request.query[key]} for key in ("topic", "client") if key in request.query]
     deleted = 0
+    headers: dict[str, str] = {}
     for part in [request.clone(rel_url=request.rel_url.with_query(query)) for query in queries] or [request]:
         own = await answer_problems(part, handler)
         if own.status != HTTPStatus.OK:
@@ -166,7 +167,9 @@ async def _forget_everywhere(cluster: Cluster, request: web.Request, handler: Ha
             raise Problem(503, "a node doesn't answer", f"{silent[0]}; the others have done it, so repeat it later")
         texts: list[Any] = [own.text, *(one["text"] for one in answers.values() if one["status"] == HTTPStatus.OK)]
         deleted += max(json.loads(text)["deleted"] for text in texts)
-    return web.json_response({"deleted": deleted})
+        if "Warning" in own.headers:  # this node was the first, so the alarms were still open when it counted them
+            headers["Warning"] = own.headers["Warning"]
+    return web.json_response({"deleted": deleted}, headers=headers)
 
 
 def _rows_of(lists: list[Any]) -> list[dict[str, Any]]:

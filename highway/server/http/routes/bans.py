@@ -7,8 +7,10 @@ from aiohttp import web
 from highway.broker.access.bans import KINDS, checked_name
 from highway.foundations.turns import in_turns
 from highway.server.http.api import Api
-from highway.server.http.openapi import json_of, list_of, operation, query
+from highway.server.http.openapi import FLAG, json_of, list_of, operation, query
 from highway.server.http.problems import Problem
+
+from .records import parse_flag
 
 logger = logging.getLogger("highway.server")
 
@@ -22,16 +24,34 @@ async def bans(api: Api, _: web.Request) -> web.Response:
     return web.json_response([ban async for ban in in_turns(api.broker.admission.bans)])
 
 
-@operation("post", "/api/v1/bans", json_of("Ban"), _KIND, _NAME, query("reason", "A note for other operators"))
+@operation(
+    "post",
+    "/api/v1/bans",
+    json_of("Ban"),
+    _KIND,
+    _NAME,
+    query("reason", "A note for other operators"),
+    query("keep", "If the ban exists, keep its reason", FLAG),
+)
 async def add_ban(api: Api, request: web.Request) -> web.Response:
-    """Refuse a user, client id or address, and close its connections; its sessions stay."""
+    """Refuse a user, client id or address, and close its connections; its sessions stay.
+
+    An existing ban keeps its date, and its reason unless the request has a new one.
+    """
     kind, name = _subject_of(request)
-    admission, reason, now_ms = api.broker.admission, request.query.get("reason", ""), api.broker.core.clock.now_ms()
-    admission.bans.add(kind, name, reason, now_ms)
-    logger.info("banned: %s=%r reason=%r", kind, name, reason)
+    admission = api.broker.admission
+    ban = {"kind": kind, "name": name, "reason": request.query.get("reason", "")}
+    since_ms = api.broker.core.clock.now_ms()
+    if (former := admission.bans.get(kind, name)) is not None:
+        since_ms = former["since_ms"]
+        ban["former_reason"] = former["reason"]
+        if parse_flag(request, "keep") or not ban["reason"]:
+            ban["reason"] = former["reason"]
+    admission.bans.add(kind, name, ban["reason"], since_ms)
+    logger.info("banned: %s=%r reason=%r", kind, name, ban["reason"])
     count = admission.disconnect_banned()
     await api.synced()
-    return web.json_response({"kind": kind, "name": name, "reason": reason, "since_ms": now_ms, "disconnected": count})
+    return web.json_response({**ban, "since_ms": since_ms, "disconnected": count})
 
 
 @operation("delete", "/api/v1/bans", None, _KIND, _NAME)

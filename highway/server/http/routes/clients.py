@@ -13,7 +13,7 @@ from highway.server.http import models
 from highway.server.http.api import Api
 from highway.server.http.cluster import device_clients
 from highway.server.http.lists import client_ranks
-from highway.server.http.lists.device_bans import ban_for
+from highway.server.http.lists.device_bans import ban_for, bans_against
 from highway.server.http.lists.listing import PAGING, Listing, parse_choice, searching, sorting
 from highway.server.http.lists.name_order import name_key
 from highway.server.http.openapi import json_of, operation, query
@@ -96,10 +96,13 @@ async def refusals(api: Api, request: web.Request) -> web.Response:
 def _describe(api: Api, client_id: str, refusal: Refusal) -> models.ClientRefusal:
     session = api.broker.sessions.get(client_id)
     user = user_of(session) if session is not None and api.broker.core.settings.checks_names else None
-    return {
+    row: models.ClientRefusal = {
         "client": client_id,
         "when_ms": refusal.when_ms,
         "reason": refusal.reason,
         "peer": refusal.peer,
         "ban": ban_for(user, client_id, refusal.peer),
     }
+    if banned := bans_against(api.broker.admission.bans, user, client_id, refusal.peer, refusal):
+        row["banned"] = banned
+    return row
