@@ -12,12 +12,41 @@ const REACTION_MS = 1000;
 const BUTTONS = "[data-action]";
 const SUSPENDED = { pointerEvents: "none", borderStyle: "dashed", borderColor: "currentColor" };
 
+const pending = new Set(); // the actions that wait for the broker's answer
 let places = []; // {button, action, box} of each button that is shown
 let vacated = []; // {action, box, untilMs} of the places that buttons have just left
 
 // Returns the attributes of a button that does `verb` to `target`. A screen reader reads the target after the label.
 export function aimedAt(verb, target) {
-  return { "data-action": `${verb} ${target}`, "aria-description": target };
+  const action = `${verb} ${target}`;
+  return { "data-action": action, "aria-description": target, "aria-disabled": pending.has(action) && "true" };
+}
+
+// Unlike `disabled`, `aria-disabled` leaves the keyboard focus on the button.
+function setPending(action, isPending) {
+  if (isPending) pending.add(action);
+  else pending.delete(action);
+  for (const button of document.querySelectorAll(BUTTONS)) {
+    if (button.dataset.action !== action) continue;
+    if (isPending) button.setAttribute("aria-disabled", "true");
+    else button.removeAttribute("aria-disabled");
+  }
+}
+
+// Returns an event handler that calls `act`, unless the promise of an earlier call is still pending. That holds for all
+// buttons with the same verb and target, because a refresh may draw a button anew.
+export function once(verb, target, act) {
+  const action = `${verb} ${target}`;
+  return async (event) => {
+    event.preventDefault();
+    if (pending.has(action)) return;
+    setPending(action, true);
+    try {
+      await act();
+    } finally {
+      setPending(action, false);
+    }
+  };
 }
 
 function measure() {
@@ -62,8 +91,9 @@ function checkClick(event) {
   }
 }
 
+// In a form's field, Enter presses the form's button.
 function ignoreHeldEnter(event) {
-  if (event.repeat && event.key === "Enter" && event.target.closest(BUTTONS)) event.preventDefault();
+  if (event.repeat && event.key === "Enter" && event.target.closest(`${BUTTONS}, form`)) event.preventDefault();
 }
 
 export function guardClicks() {

@@ -1,19 +1,36 @@
 // The page of the clients, with tabs for their refusals, the groups, the bans and the stored users.
 
-import { BANS, banButton, disconnectButton, dismissButton, liftButton } from "./actions.js";
+import { BANS, banButton, banText, disconnectButton, dismissButton, liftButton } from "./actions.js";
 import { groupAddress } from "./address.js";
 import { getPage } from "./api.js";
 import { h, put, show } from "./dom.js";
 import { counted, number, span } from "./format.js";
 import { needsNote } from "./guard.js";
-import { Outcome, clientLink, muted, timeAgo, waitingCount } from "./parts.js";
+import { Outcome } from "./outcome.js";
+import { clientLink, muted, pill, timeAgo, waitingCount } from "./parts.js";
 import { clientState, groupState } from "./readers.js";
 import { Tabs } from "./search.js";
+import { isSteady } from "./steady.js";
 import { ROWS, Table, pageOf, plainRow } from "./table.js";
 import { usersTab } from "./users.js";
 
 const ACTIONS = { title: "", class: "actions" };
 const WAITING = { title: "Waiting", sort: "waiting", isDescending: true, isDefault: true, class: "right" };
+
+// Returns the function that draws a refusal. A new ban's text waits while the page is steady, because it adds a line.
+function refusalRow(cells, outcome) {
+  let shownBans = null;
+  const cellsOf = ({ client, peer, reason, when_ms: whenMs, ban, banned = [] }) => {
+    if (!isSteady() || shownBans === null) shownBans = banned;
+    return [
+      [clientLink(client), h("small", { class: "muted" }, peer)],
+      [reason, ...shownBans.map((one) => h("small", { class: "warned" }, banText(one)))],
+      timeAgo(whenMs),
+      [dismissButton(outcome, client), banned.length ? pill("banned", "warn") : banButton(outcome, ban)],
+    ];
+  };
+  return plainRow(cellsOf)(cells);
+}
 
 // Each function returns the options of a tab's Table, with `needs`, the note about its buttons, and `controls`, if its
 // filters need labels. `say` shows a status.
@@ -49,9 +66,7 @@ const TABS = {
       return { rows: refusals, total };
     },
     keyOf: ({ client }) => client,
-    createRow: plainRow(({ client, peer, reason, when_ms: whenMs, ban }) => [
-      [clientLink(client), h("small", { class: "muted" }, peer)], reason, timeAgo(whenMs), [dismissButton(outcome, client), banButton(outcome, ban)],
-    ]),
+    createRow: (cells) => refusalRow(cells, outcome),
     whyEmpty: ({ search }) => (search ? "No refusal matches the search." : "The broker has refused no connection, publish or subscription."),
   }),
 

@@ -5,7 +5,8 @@ import { h, put } from "./dom.js";
 import { number } from "./format.js";
 import { hiddenIfStopped } from "./guard.js";
 import { nameInQuestion, visibleName } from "./names.js";
-import { Outcome, muted, pill, timeAgo } from "./parts.js";
+import { Outcome } from "./outcome.js";
+import { muted, pill, timeAgo } from "./parts.js";
 import { Refresher } from "./refresher.js";
 import { showSteadily } from "./steady.js";
 
@@ -27,6 +28,15 @@ function payloadOf({ payload, bytes }) {
 function outcomeOf({ withdrawn, may_have_arrived: mayHaveArrived }) {
   if (!withdrawn) return "Nothing was withdrawn: the command no longer waits. Its device may have got it.";
   return mayHaveArrived ? "The command is withdrawn, but it was sent before, so its device may have it." : "The command is withdrawn.";
+}
+
+// `content` describes the command in the question.
+export function withdrawButton(outcome, { id, topic }, content) {
+  const onclick = async () => {
+    if (!confirm(`Withdraw this command? It is never sent to its device again.\n\n${nameInQuestion(topic)}\n${content}`)) return;
+    await outcome.send("DELETE", "mailbox", { topic, id }, outcomeOf);
+  };
+  return h("span", { class: "when" }, hiddenIfStopped("Withdraw", `${topic} ${id}`, { onclick }));
 }
 
 export class WaitingCommands {
@@ -82,15 +92,11 @@ export class WaitingCommands {
   }
 
   line(command) {
-    const { id, topic, published_ms: publishedMs, may_have_arrived: mayHaveArrived } = command;
-    const onclick = () => {
-      if (!confirm(`Withdraw this command? It is never sent to its device again.\n\n${nameInQuestion(topic)}\n${payloadOf(command)}`)) return;
-      this.outcome.send("DELETE", "mailbox", { topic, id }, outcomeOf);
-    };
+    const { topic, published_ms: publishedMs, may_have_arrived: mayHaveArrived } = command;
     return h("li", {},
       h("b", { class: "mono" }, visibleName(topic)), h("span", { class: "mono" }, payloadOf(command)), muted(timeAgo(publishedMs)),
       mayHaveArrived ? pill("may have arrived", "warn") : null,
-      h("span", { class: "when" }, hiddenIfStopped("Withdraw", `${topic} ${id}`, { onclick })));
+      withdrawButton(this.outcome, command, payloadOf(command)));
   }
 
   close() {

@@ -4,7 +4,8 @@ import { messageAddress } from "./address.js";
 import { Problem, getPage } from "./api.js";
 import { h, put, show, showChanged } from "./dom.js";
 import { number } from "./format.js";
-import { Outcome, card, factsOf, muted } from "./parts.js";
+import { Outcome } from "./outcome.js";
+import { card, factsOf, muted } from "./parts.js";
 import { Refresher } from "./refresher.js";
 import { showSteadily } from "./steady.js";
 
@@ -29,9 +30,10 @@ export function listCard(title, items, partsOf, ifNone = null) {
 export const messageLink = (log, offset) => h("a", { href: messageAddress(log, offset), title: "Show this message" }, `offset ${offset} of log ${log}`);
 
 // The topic, size and place of a waiting message. A deleted message has only the broker's words.
-export function messageParts({ topic, payload_bytes: bytes, log, offset, text }) {
+export function messageParts({ topic, payload_bytes: bytes, log, offset, text, command }) {
   if (topic === null) return [h("span", {}, text)];
-  return [h("span", { class: "mono" }, topic), muted([`${number(bytes)} B, `, log === null ? "retained" : messageLink(log, offset)])];
+  const place = log === null ? (command ? "command" : "retained") : messageLink(log, offset);
+  return [h("span", { class: "mono" }, topic), muted([`${number(bytes)} B, `, place])];
 }
 
 // A subclass has `load(signal)`, which returns its data, and `describe(data)`, which returns

@@ -6,7 +6,8 @@ import { DetailPage, getIfKnown, listCard } from "./detail.js";
 import { h, show } from "./dom.js";
 import { counted, number, rate, sizeText, span } from "./format.js";
 import { actionButton, needsNote } from "./guard.js";
-import { Outcome, card, muted, pill } from "./parts.js";
+import { Outcome } from "./outcome.js";
+import { card, muted, pill } from "./parts.js";
 import { Table, pageOf, plainRow } from "./table.js";
 
 const COLUMNS = [
@@ -36,9 +37,17 @@ const trafficOf = (one) => (hasTraffic(one) ? `${sizeText(one.bytes_sent + one.b
 // The broker's word `waiting` would be mistaken for waiting messages.
 const stateOf = ({ state, error }) => pill(state === "waiting" ? "not connected" : state, state === "connected" && error ? "warn" : PILLS[state]);
 
+function retryOutcome({ bridge, waiting, state }) {
+  const messages = counted(waiting, "message");
+  if (!waiting) return `Nothing is sent again: ${bridge} has no rejected message or dead letter that its topics match.`;
+  if (state === "paused" || state === "stopped") return `${bridge} is ${state}, so nothing is sent yet. Press Resume, and it retries ${messages}.`;
+  if (state !== "connected") return `${bridge} is not connected, so nothing is sent yet. It retries ${messages} once it has connected.`;
+  return `${bridge} sends ${messages} again.`;
+}
+
 function buttonsOf({ bridge, state, set_aside: deadLetters, waiting }, outcome) {
   const send = (verb, done) => () => outcome.send("POST", pathOf("bridges", bridge, `/${verb}`), {}, done);
-  const retry = send("retry", (answer) => `${bridge} sends ${counted(answer.waiting, "message")} again.`);
+  const retry = send("retry", retryOutcome);
   return [
     deadLetters + waiting > 0 && actionButton("Retry", bridge, { onclick: retry, title: "Send the rejected messages and dead letters again" }),
     state === "paused" || state === "stopped"

@@ -72,7 +72,7 @@ export class GatewaysPage {
   // The open alarms on one topic of a gateway.
   block(topic) {
     const open = new OpenAlarms(this.desk, topic);
-    open.element.append(forgetButton(this.desk.outcome, topic));
+    open.element.append(forgetButton(this.desk.outcome, topic, open));
     const element = h("div", { class: "notes" }, h("small", { class: "muted mono" }, visibleName(topic)), open.element);
     return { element, set: (row) => open.set(row) };
   }

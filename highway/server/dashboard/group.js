@@ -68,9 +68,9 @@ export class GroupPage extends DetailPage {
   }
 
   skipButton({ log, offset, text }) {
-    const onclick = () => {
+    const onclick = async () => {
       if (!confirm(`Drop this message for the whole group? No member will get it again.\n\n${text}`)) return;
-      this.outcome.send("POST", pathOf("groups", this.name, "/skip"), { log, offset }, skipOutcome);
+      await this.outcome.send("POST", pathOf("groups", this.name, "/skip"), { log, offset }, skipOutcome);
     };
     return h("span", { class: "when" }, actionButton("Skip", text, { onclick }));
   }
