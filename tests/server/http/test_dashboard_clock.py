@@ -37,7 +37,7 @@ def test_ages_follow_the_clock_of_the_broker(page, ahead_s):
     for address, age, expected in [
         ("sensors", ".sensors td.age", HALF_AN_HOUR),
         ("log/cold/cold%2Ffish", "#values button > :last-child", HALF_AN_HOUR),
-        ("topics", "[data-topic='cold/fish'] .age", JUST_NOW),  # the age of the message, not of its reading
+        ("topics?search=fish", "[data-topic='cold/fish'] .age", JUST_NOW),  # the age of the message, not of its reading
         ("clients", "td[data-label=Since]", JUST_NOW),
     ]:
         page.goto(f"/#/{address}")
