@@ -23,7 +23,7 @@ _NODES = COMPARED + b"node\0"
 _GROUPS = COMPARED + b"group\0"
 
 
-def came_too_late(state: State, key: bytes, value: bytes | None) -> bool:
+def is_failed_update(state: State, key: bytes, value: bytes | None) -> bool:
     """Return whether a state change is a failed compare-and-set update of release 0.1.0."""
     return key.startswith(COMPARED) and value is not None and version_of(value) != version_of(state.get(key)) + 1
 

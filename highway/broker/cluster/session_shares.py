@@ -12,7 +12,7 @@ from highway.broker.core import Core
 from highway.errors import StorageError
 from highway.foundations.stored_keys import WILL
 from highway.foundations.turns import Turns
-from highway.storage import Cluster, Wish
+from highway.storage import Cluster, TakeoverRequest
 
 from .handover import Handover
 
@@ -99,4 +99,4 @@ class SessionShares:
                 answer(refusals.count(None))
 
         for client_id in client_ids:
-            self._handover.take(Wish(client_id, is_for_offline=True), ended)
+            self._handover.take(TakeoverRequest(client_id, is_for_offline=True), ended)
