@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from pydantic_core import from_json, to_json
 
-from highway.broker.access.urgent_state import UrgentState
+from highway.broker.access.synced_keys import SyncedKeys
 from highway.broker.core import Core
 from highway.broker.topic_tables import TopicMap
 from highway.errors import HighwayError
@@ -52,7 +52,7 @@ class Mutes:
 
     def __init__(self, core: Core) -> None:
         self._clock = core.clock
-        self._state = UrgentState(core.storage, MUTE + b"\0")
+        self._state = SyncedKeys(core.storage, MUTE + b"\0")
         self.watchers: set[Callable[[], None]] = set()  # called when this node or another node changes a mute
         core.peers.follow(MUTE, lambda _: self._announce())
 

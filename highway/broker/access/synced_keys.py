@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from highway.storage import Durability, Engine
 
 
-class UrgentState:
+class SyncedKeys:
     """Access to the stored keys that have one prefix. The methods take and return keys without the prefix."""
 
     def __init__(self, storage: Engine, prefix: bytes) -> None:
