@@ -2,7 +2,7 @@
 
 import pytest
 
-from highway.broker.mailboxes.takers import Takers
+from highway.broker.mailboxes.subscribers import MailboxSubscribers
 from tests.broker.mailboxes.mailbox_site import Site, got
 from tests.harness import packets
 
@@ -135,8 +135,10 @@ def test_commands_that_a_device_cannot_get_are_not_searched_for_each_message(sit
     device = site.wake("d1", "cmd/d1/pump")
     device.subscribe(("all", 0))
     site.send("cmd/d1/other", "waits")
-    searches, chosen_for = [], Takers.chosen_for
-    monkeypatch.setattr(Takers, "chosen_for", lambda self, one: searches.append(one) or chosen_for(self, one))
+    searches, chosen_for = [], MailboxSubscribers.chosen_for
+    monkeypatch.setattr(
+        MailboxSubscribers, "chosen_for", lambda self, one: searches.append(one) or chosen_for(self, one)
+    )
     send(site, ["all:1", "all:2"])
     assert (got(device), searches) == (["all:1", "all:2"], [])
 
