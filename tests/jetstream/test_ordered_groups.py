@@ -7,7 +7,7 @@ import pytest
 
 from highway.broker.access.authorisation import AclRule, Permission
 from highway.broker.cluster import group_cursor
-from highway.broker.cluster.sole_service import CONFIRMED_S
+from highway.broker.cluster.exclusive_delivery import CONFIRMED_S
 from highway.jetstream import clients
 from tests.broker.workers import GROUP, NAMED, configure, finish, group, leave, publish, worker
 from tests.jetstream.nodes import SESSION, add_log, take_over
