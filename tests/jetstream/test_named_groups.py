@@ -302,7 +302,7 @@ def test_a_skipped_job_does_not_return_from_a_member_at_another_node(nodes, end)
 def test_skipping_a_later_job_loses_none_of_those_that_the_node_is_claiming(nodes, monkeypatch):
     (node,) = nodes.add()
     publish(node, range(20))
-    claims, slow = node.storage.cluster.claims, []
+    claims, slow = node.storage.cluster.owners, []
     with monkeypatch.context() as patch:
         patch.setattr(claims, "change", lambda *arguments: slow.append(arguments))
         member = worker(node, receive_maximum=3)

@@ -105,7 +105,7 @@ def test_a_job_that_a_session_has_stored_before_the_key_was_set_comes_first(node
 
 def test_a_node_sends_nothing_until_the_servers_confirm_its_old_claims(nodes, monkeypatch):
     holder, job, _ = hold_first(nodes)
-    claims, delayed = nodes[0].storage.cluster.claims, []
+    claims, delayed = nodes[0].storage.cluster.owners, []
     with monkeypatch.context() as patch:
         patch.setattr(claims, "change", lambda *update: delayed.append(update))
         nodes[0].clock.ahead_s += math.ceil(CONFIRMED_S)

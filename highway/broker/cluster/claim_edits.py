@@ -70,7 +70,7 @@ class ClaimEdits(PositionEdits):
 
     async def _edit(self, edit: Callable[[Claims], Claims]) -> bool:
         """Change the stored claims; return False if they need no change."""
-        cursor, values = self._cursor, self._cluster.claims
+        cursor, values = self._cursor, self._cluster.owners
         for _ in range(_EDIT_ATTEMPTS):
             claims = cursor.claims() or Claims(cursor.next_offset, [], cursor.history_until, {})
             changed = edit(claims)

@@ -17,7 +17,7 @@ from highway.storage import Cluster, Durability
 from highway.storage_access.callbacks import result_of
 
 _TASK = "=users"  # the name of the cluster-wide claim; no bridge or sink can have this name
-_CLAIM_S = 25.0  # how long to wait for the claim; longer than the lease of a node that has died during a change
+_LOCK_S = 25.0  # how long to wait for the claim; longer than the lease of a node that has died during a change
 _RETRY_S = 0.1
 
 
@@ -44,8 +44,8 @@ async def _among_nodes(cluster: Cluster | None, lock: asyncio.Lock) -> AsyncIter
         yield
         return
     try:
-        deadline = time.monotonic() + _CLAIM_S
-        while not await cluster.claim(_TASK):  # a successful claim also loads the previous holder's changes
+        deadline = time.monotonic() + _LOCK_S
+        while not await cluster.try_lock(_TASK):  # taking the lock also loads the previous holder's changes
             if time.monotonic() > deadline:
                 raise Problem(503, "another node is busy", "another node is changing users; try again")
             await asyncio.sleep(_RETRY_S)
@@ -54,16 +54,16 @@ async def _among_nodes(cluster: Cluster | None, lock: asyncio.Lock) -> AsyncIter
         await result_of(partial(cluster.ask_any, "catch_up", None))
     finally:
         try:
-            await cluster.resign(_TASK)
+            await cluster.unlock(_TASK)
         except StorageError:
-            cluster.start(_resign_later(cluster, lock))
+            cluster.start(_unlock_later(cluster, lock))
 
 
-async def _resign_later(cluster: Cluster, lock: asyncio.Lock) -> None:
-    """Retry releasing the claim until the NATS servers answer, so that other nodes can change users again."""
+async def _unlock_later(cluster: Cluster, lock: asyncio.Lock) -> None:
+    """Retry releasing the lock until the NATS servers answer, so that other nodes can change users again."""
     while True:
         await asyncio.sleep(1)
         with suppress(StorageError):
             async with lock:
-                await cluster.resign(_TASK)
+                await cluster.unlock(_TASK)
             return

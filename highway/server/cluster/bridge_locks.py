@@ -1,4 +1,4 @@
-"""The bridges and sinks of a cluster: each runs on the node that claims it first. Owner: the event loop."""
+"""The bridges and sinks of a cluster: each runs on the node that locks it first. Owner: the event loop."""
 
 import asyncio
 from collections.abc import Mapping
@@ -13,14 +13,14 @@ from highway.server.bridges import Bridges
 from highway.storage import Cluster
 from highway.tasks import stop_tasks
 
-# The timeout for releasing claims. Without it, a node that can't reach NATS would keep waiting, and not notice that its
+# The timeout for releasing locks. Without it, a node that can't reach NATS would keep waiting, and not notice that its
 # lease has expired.
-_RESIGN_S = 5.0
+_UNLOCK_S = 5.0
 _ASK_S = 2.0
 _HAS_NAME = "has bridge or sink"
 
 
-class ClaimedBridges(Bridges):
+class ClusterBridges(Bridges):
     """The bridges and sinks that this node runs."""
 
     def __init__(self, cluster: Cluster, broker: Broker, data_name: str, *, is_isolated: bool = False) -> None:
@@ -30,13 +30,13 @@ class ClaimedBridges(Bridges):
         self._sections: Mapping[str, BridgeSection | SinkSection] = {}
         # Bridge or sink name -> the commit time at which this node loaded its current configuration.
         self._loaded_ms: dict[str, int] = {}
-        self._claimed: set[str] = set()
-        # The bridges and sinks that this node has tried to claim. A claim may have succeeded even though the reply was
+        self._locked: set[str] = set()
+        # The bridges and sinks that this node has tried to lock. An attempt may have succeeded even though the reply was
         # lost, so it must still be released.
         self._asked: set[str] = set()
-        # Prevents a reload from claiming a bridge or sink while its claim is being released.
+        # Prevents a reload from locking a bridge or sink while its lock is being released.
         self._asking = asyncio.Lock()
-        self._claimer: asyncio.Task[None] | None = None
+        self._locker: asyncio.Task[None] | None = None
         cluster.handlers[_HAS_NAME] = self._has_name
 
     async def _apply(self, sections: Mapping[str, BridgeSection | SinkSection]) -> None:
@@ -47,9 +47,9 @@ class ClaimedBridges(Bridges):
         }
         self._sections = sections
         if sections:
-            await self._claim()
-            if self._claimer is None:
-                self._claimer = self._tasks.keep("claim the bridges and sinks", self._keep_claiming)
+            await self._lock_wanted()
+            if self._locker is None:
+                self._locker = self._tasks.keep("lock the bridges and sinks", self._keep_locking)
         await self._start_and_stop()
 
     def _new(self, name: str, section: BridgeSection | SinkSection) -> Forwarder:
@@ -61,66 +61,66 @@ class ClaimedBridges(Bridges):
         return forwarder
 
     def _wanted(self) -> set[str]:
-        """Return the names to claim: those of the file that weren't renamed, and the old names that they wait for."""
+        """Return the names to lock: those of the file that weren't renamed, and the old names that they wait for."""
         names = self._sections.keys() - self.renames.by_old_name().keys()
-        return names | {old for old, new in self.renames.incomplete().items() if new in names & self._claimed}
+        return names | {old for old, new in self.renames.incomplete().items() if new in names & self._locked}
 
     def _has_stopped(self, name: str) -> bool:
-        return name in self._claimed
+        return name in self._locked
 
     async def is_at_other_node(self, name: str) -> bool:
-        # The claim can't tell, because it outlives a killed node. A node that doesn't answer counts as lacking the name.
+        # The lock can't tell, because it outlives a killed node. A node that doesn't answer counts as lacking the name.
         calls = [self._cluster.call(node, _HAS_NAME, name, _ASK_S) for node in self._cluster.others()]
         return any(answer is True for answer in await asyncio.gather(*calls, return_exceptions=True))
 
     async def _has_name(self, name: str) -> bool:
         return name in self._sections
 
-    async def _claim(self) -> None:
-        """Claim the bridges and sinks that no other node runs."""
+    async def _lock_wanted(self) -> None:
+        """Lock the bridges and sinks that no other node runs."""
         async with self._asking:
-            with suppress(StorageError):  # `_keep_claiming` retries periodically
-                await self._claim_each(self._wanted() - self._claimed)
-                await self._claim_each(self._wanted() - self._claimed - self._sections.keys())  # their old names
+            with suppress(StorageError):  # `_keep_locking` retries periodically
+                await self._lock_each(self._wanted() - self._locked)
+                await self._lock_each(self._wanted() - self._locked - self._sections.keys())  # their old names
 
-    async def _claim_each(self, names: set[str]) -> None:
+    async def _lock_each(self, names: set[str]) -> None:
         for name in names:
             self._asked.add(name)
-            if await self._cluster.claim(name):
-                self._claimed.add(name)
+            if await self._cluster.try_lock(name):
+                self._locked.add(name)
 
-    async def _resign(self) -> None:
-        """Release the claims on bridges and sinks that a reload has removed here, so that other nodes can run them."""
+    async def _unlock_removed(self) -> None:
+        """Release the locks on bridges and sinks that a reload has removed here, so that other nodes can run them."""
         async with self._asking:
             removed = self._asked - self._wanted() - self.by_name.keys()
-            self._claimed -= removed
-            with suppress(StorageError, TimeoutError):  # `_keep_claiming` retries periodically
-                async with asyncio.timeout(_RESIGN_S):
+            self._locked -= removed
+            with suppress(StorageError, TimeoutError):  # `_keep_locking` retries periodically
+                async with asyncio.timeout(_UNLOCK_S):
                     for name in removed:
-                        await self._cluster.resign(name)
+                        await self._cluster.unlock(name)
                         self._asked.discard(name)
 
-    async def _keep_claiming(self) -> None:
+    async def _keep_locking(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
             if self._cluster.has_lease:
-                await self._claim()
+                await self._lock_wanted()
             else:  # this node's lease has expired, so another node is about to take over its bridges and sinks
-                self._claimed.clear()
+                self._locked.clear()
             await self._start_and_stop()
             # Other nodes change the descriptions of the bridges that they run.
             self._broker.core.links.load(name for name, one in self._sections.items() if isinstance(one, BridgeSection))
-            await self._resign()
+            await self._unlock_removed()
 
     async def _start_and_stop(self) -> None:
         async with self._changing:
             # A new name must not start before the old one has stopped, and stored its last positions.
             waiting = {new for old, new in self.renames.incomplete().items() if not self._has_stopped(old)}
-            names = self._claimed - self.renames.by_old_name().keys() - (waiting - self.by_name.keys())
+            names = self._locked - self.renames.by_old_name().keys() - (waiting - self.by_name.keys())
             await self._run_only({name: one for name, one in self._sections.items() if name in names})
 
     async def close(self) -> None:
-        if self._claimer is not None:
+        if self._locker is not None:
             async with self._changing:  # take the lock, so that the task isn't cancelled while it closes a bridge
-                await stop_tasks(self._claimer)
+                await stop_tasks(self._locker)
         await super().close()
