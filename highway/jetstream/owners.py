@@ -1,4 +1,4 @@
-"""The bucket `HW_owners`, which holds the cluster membership and the claims of shared subscriptions.
+"""The bucket `HW_owners`, which holds the cluster membership and the acquisitions of shared subscriptions.
 
 Each node caches all values, and the servers republish each change. A cached value may be stale. That is safe, because
 every update is a compare-and-set on the key's revision.

@@ -3,7 +3,7 @@
 Up to release 0.2.0, client keys were part of the shared state. The oldest node takes over those clients in the same way
 as the clients of a dead node. The bucket `HW_clients`, which mapped clients to nodes, is deleted.
 
-Release 0.1.0 kept membership and group claims in the state, under the prefix `c/`. They are now in the bucket
+Release 0.1.0 kept membership and group acquisitions in the state, under the prefix `c/`. They are now in the bucket
 `HW_owners`. That release also left failed compare-and-set updates in the stream, which must be skipped during replay.
 """
 
@@ -35,13 +35,13 @@ def earlier_nodes(state: State) -> set[str]:
 
 
 def read_groups(state: State, owners: Owners) -> None:
-    """Make the group claims of release 0.1.0 readable through `owners`, without writing to the bucket."""
+    """Make the group acquisitions of release 0.1.0 readable through `owners`, without writing to the bucket."""
     for key, value in state.items(_GROUPS):
         owners.assume(key, content_of(value))
 
 
 async def move_groups(state: State, owners: Owners) -> list[Put]:
-    """Copy old group claims to the bucket, and return the changes that delete the old keys. Safe to repeat."""
+    """Copy old group acquisitions to the bucket, and return the changes that delete the old keys. Safe to repeat."""
     for key, value in state.items(_GROUPS):
         await owners.put(key, content_of(value), 0)
     return [(key, None) for prefix in (_NODES, _GROUPS) for key, _ in state.items(prefix)]

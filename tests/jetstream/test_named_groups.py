@@ -7,7 +7,7 @@ from highway.broker.operations import groups
 from highway.broker.operations.lag import lag_in
 from highway.storage import LogSettings
 from tests.broker.workers import GROUP, NAMED, configure, finish, group, leave, numbers, publish, shown, worker
-from tests.jetstream.nodes import SESSION, add_log, claims_at, run_until, take_over
+from tests.jetstream.nodes import SESSION, acquisitions_at, add_log, run_until, take_over
 from tests.jetstream.services import Nodes
 
 
@@ -145,7 +145,7 @@ def test_a_reload_that_removes_the_name_ends_the_group_at_all_nodes_with_one_lin
     nodes.settle()
     (line,) = ends(nodes, caplog)
     assert "and 7 messages will not" in line
-    assert [(one.broker.sessions.groups, claims_at(one)) for one in nodes] == [({}, [])] * 3
+    assert [(one.broker.sessions.groups, acquisitions_at(one)) for one in nodes] == [({}, [])] * 3
     assert nodes.work(worker(other)) == [[]]
 
 
@@ -166,7 +166,7 @@ def test_removing_the_name_leaves_the_group_to_a_member_at_another_node(nodes, c
     assert nodes.work(busy) == [[*range(5)]]
     leave(busy)
     assert ends(nodes, caplog) == []
-    assert claims_at(node) == []
+    assert acquisitions_at(node) == []
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -215,7 +215,7 @@ def test_the_end_of_an_ordinary_group_is_logged_once_and_only_after_its_last_mem
         take_over(node, other)
     (line,) = ends(nodes, caplog)
     assert f"group {GROUP} has ended, and 30 messages" in line
-    assert claims_at(third) == []
+    assert acquisitions_at(third) == []
 
 
 def test_the_end_of_an_ordinary_group_with_a_restart_of_all_nodes_is_logged_once(nodes, caplog):
@@ -299,12 +299,12 @@ def test_a_skipped_job_does_not_return_from_a_member_at_another_node(nodes, end)
     assert nodes.work(worker(node)) == [[0, 2]]
 
 
-def test_skipping_a_later_job_loses_none_of_those_that_the_node_is_claiming(nodes, monkeypatch):
+def test_skipping_a_later_job_loses_none_of_those_that_the_node_is_acquiring(nodes, monkeypatch):
     (node,) = nodes.add()
     publish(node, range(20))
-    claims, slow = node.storage.cluster.owners, []
+    acquisitions, slow = node.storage.cluster.owners, []
     with monkeypatch.context() as patch:
-        patch.setattr(claims, "change", lambda *arguments: slow.append(arguments))
+        patch.setattr(acquisitions, "change", lambda *arguments: slow.append(arguments))
         member = worker(node, receive_maximum=3)
     assert nodes.skip(node, offset=10).offset == 10
     ((_, _, answer),) = slow

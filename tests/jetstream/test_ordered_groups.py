@@ -103,15 +103,15 @@ def test_a_job_that_a_session_has_stored_before_the_key_was_set_comes_first(node
     assert one_by_one(nodes, worker(node, "spare")) == [0, 1]
 
 
-def test_a_node_sends_nothing_until_the_servers_confirm_its_old_claims(nodes, monkeypatch):
+def test_a_node_sends_nothing_until_the_servers_confirm_its_old_acquisitions(nodes, monkeypatch):
     holder, job, _ = hold_first(nodes)
-    claims, delayed = nodes[0].storage.cluster.owners, []
+    acquisitions, delayed = nodes[0].storage.cluster.owners, []
     with monkeypatch.context() as patch:
-        patch.setattr(claims, "change", lambda *update: delayed.append(update))
+        patch.setattr(acquisitions, "change", lambda *update: delayed.append(update))
         nodes[0].clock.ahead_s += math.ceil(CONFIRMED_S)
         finish(holder, job)
         assert not holder.messages()
-    claims.change(*delayed.pop())
+    acquisitions.change(*delayed.pop())
     assert one_by_one(nodes, holder) == [1, 2, 3]
 
 

@@ -125,7 +125,7 @@ class Cluster(Configuration):
         self.world.seems_full = self.world.streams.is_full = False
 
     def elect_at_write(self, number, seconds, *, is_of_all_streams):
-        """Begin an election at one of the next writes to a log, to the state, or to a group's claims."""
+        """Begin an election at one of the next writes to a log, to the state, or to a group's acquisitions."""
         streams, writes = self.world.streams, iter(range(number, -1, -1))
 
         def count(name, subject):

@@ -99,11 +99,11 @@ def test_a_group_continues_soon_when_nobody_wants_its_history_any_more(site, mon
 def test_offline_groups_cost_no_writes_at_a_takeover(site):
     for step in (*SLEEPING_WORKER, ("stop", "restart", "NOTHING", 2), ("wait", 1.1)):
         site.do(*step)
-    claims = site.harness.world.streams["KV_HW_owners"]
-    before = [one for one in claims.messages.values() if b"[" in one.data]
+    acquisitions = site.harness.world.streams["KV_HW_owners"]
+    before = [one for one in acquisitions.messages.values() if b"[" in one.data]
     site.do("stop", "restart", "NOTHING", 2)
     assert before
-    assert [one for one in claims.messages.values() if b"[" in one.data] == before
+    assert [one for one in acquisitions.messages.values() if b"[" in one.data] == before
 
 
 @pytest.mark.parametrize("route", [(0, 0, 0, 1), (0, 1, 0, 1), (1, 1, 0, 0)])

@@ -2,7 +2,7 @@
 
     reason          the message                                      enters by        leaves by
     queued          comes before new ones: a member has returned     `add`, `extend`  `pass_to`, once it is given to a
-                    it, its wait is over, or this node has claimed                    member, skipped, or set aside
+                    it, its wait is over, or this node has acquired                   member, skipped, or set aside
                     it
     HELD_BACK       may be read only by an offline member            `set_aside`      `requeue`, when members or their
                                                                                       permissions change

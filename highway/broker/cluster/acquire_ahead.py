@@ -1,8 +1,8 @@
-"""Decide how many messages a node claims beyond the free windows of its group members.
+"""Decide how many messages a node acquires beyond the free windows of its group members.
 
-Each claim is a write to the NATS servers. With a window of 20 and writes of 70 ms, claiming only the free window would
-limit a member to 285 messages a second. The node therefore also claims as many messages as each member has finished in
-the last second. That number doubles with each claim while the writes hold the member back.
+Each acquisition is a write to the NATS servers. With a window of 20 and writes of 70 ms, acquiring only the free window would
+limit a member to 285 messages a second. The node therefore also acquires as many messages as each member has finished in
+the last second. That number doubles with each acquisition while the writes hold the member back.
 
 A fixed multiple of the window would be simpler, but a slow member would then hold work that other nodes could do.
 """
@@ -12,7 +12,7 @@ from highway.broker.delivery.groups.work_ahead import MessageRate
 from highway.clock import Clock
 
 
-class ClaimAhead:
+class AcquireAhead:
     """The rates at which the members at this node take the messages of one log."""
 
     __slots__ = ("_clock", "_rates")
@@ -27,7 +27,7 @@ class ClaimAhead:
         self._rates[member].count(messages, self._clock.monotonic())
 
     def forget(self, member: OnlineMember) -> None:
-        """Stop claiming for a member that has gone offline."""
+        """Stop acquiring for a member that has gone offline."""
         self._rates.pop(member, None)
 
     def messages(self) -> int:

@@ -1,15 +1,15 @@
-"""A node claims ahead for group members that keep acknowledging, and releases what they don't take."""
+"""A node acquires ahead for group members that keep acknowledging, and releases what they don't take."""
 
 import random
 
 import pytest
 
 from highway.broker.cluster import fair_delivery
-from highway.broker.cluster.claim_ahead import ClaimAhead
+from highway.broker.cluster.acquire_ahead import AcquireAhead
 from tests.harness import packets
 from tests.harness.clock import ManualClock
 from tests.harness.depth import seeds
-from tests.jetstream.nodes import SESSION, claims_at, join
+from tests.jetstream.nodes import SESSION, acquisitions_at, join
 
 WINDOW = 20
 
@@ -39,13 +39,13 @@ class Worker:
 def stall(monkeypatch):
     """Stop time for the rates and the stall timer. Return a function that lets it pass for a node."""
     clock = ManualClock()
-    monkeypatch.setattr(fair_delivery, "ClaimAhead", lambda _: ClaimAhead(clock))
+    monkeypatch.setattr(fair_delivery, "AcquireAhead", lambda _: AcquireAhead(clock))
     monkeypatch.setattr(fair_delivery, "FULL_S", 1000)
 
     def stall(node):
         clock.advance(fair_delivery.STUCK_S)
         node.follow()
-        for _ in range(2):  # the first timer may belong to an earlier claim
+        for _ in range(2):  # the first timer may belong to an earlier acquire
             node.run_timers()
 
     return stall
@@ -73,7 +73,7 @@ def test_a_member_with_a_small_window_catches_up_in_few_writes(pair, qos):
     assert writes(node) - before < 25
 
 
-def test_nothing_is_claimed_ahead_for_a_member_that_never_acknowledges(pair):
+def test_nothing_is_acquired_ahead_for_a_member_that_never_acknowledges(pair):
     node, other = pair
     store_backlog(node, 200)
     Worker(node, "a")
@@ -83,13 +83,13 @@ def test_nothing_is_claimed_ahead_for_a_member_that_never_acknowledges(pair):
 
 
 @pytest.mark.parametrize("event", ["stalls", "leaves", "leaves a stalled neighbour"])
-def test_the_unsent_claims_of_a_member_go_to_another_node_in_few_writes(pair, stall, event):
+def test_the_unsent_acquisitions_of_a_member_go_to_another_node_in_few_writes(pair, stall, event):
     node, other = pair
     store_backlog(node, 600)
     kept = Worker(node, "neighbour").unacknowledged() if "neighbour" in event else []
     first = Worker(node, "a")
     first.acknowledge(windows=10)
-    assert claims_at(node)[0].next > len(first.done) + 5 * WINDOW
+    assert acquisitions_at(node)[0].next > len(first.done) + 5 * WINDOW
     second = Worker(other, "b")
     second.acknowledge()
     node.follow()
