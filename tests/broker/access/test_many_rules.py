@@ -23,6 +23,22 @@ def test_a_new_topic_costs_the_same_with_ten_times_the_rules(denied):
     assert calls_with(1000) < 1.1 * calls_with(100)
 
 
+def test_the_login_of_a_user_with_own_rules_and_claims_costs_the_same_with_ten_times_the_common_rules():
+    def calls_with(count):
+        common = [AclRule(False, EVERYTHING, b"site/%d/secret" % number) for number in range(count)]
+        own = [AclRule(True, EVERYTHING, b"%{home}/#", fills_claims=True), AclRule(True, EVERYTHING, b"%c", user="a")]
+        index = RuleIndex([*common, *own])
+
+        def log_in(user, client_id):
+            permissions = index.permissions_of(user, client_id, claims={"home": "site"})
+            assert [permissions.may(Permission.PUBLISH, b"site/1/%b" % one) for one in (b"t", b"secret")] == [1, 0]
+
+        log_in("first", "first")
+        return calls_of(lambda: log_in("a", "no/level"))
+
+    assert calls_with(1000) < 1.1 * calls_with(100)
+
+
 def random_filter(chance, levels):
     topic_filter = [chance.choice(levels) for _ in range(chance.randint(1, 3))]
     return b"/".join([*topic_filter[: chance.randint(0, 2)], b"#"] if chance.random() < 0.2 else topic_filter)
@@ -33,17 +49,25 @@ def test_the_index_changes_no_decision(seed, monkeypatch):
     chance, plain = random.Random(seed), [b"a", b"b", b"", b"$a", b"5%", b"$SYS"]
     filters = [random_filter(chance, [*plain, b"+", b"%c", b"%u", b"$%c", b"x%u"]) for _ in range(25)]
     rules = [
-        AclRule(chance.random() < 0.5, frozenset(chance.sample(list(Permission), 2)), topic_filter)
+        AclRule(
+            chance.random() < 0.5,
+            frozenset(chance.sample(list(Permission), 2)),
+            topic_filter,
+            user=chance.choice([None, None, None, "a"]),
+            listener=chance.choice([None, None, None, "x", "y"]),
+            anonymous=chance.choice([None, None, None, True, False]),
+        )
         for topic_filter in [*filters, b"$#", b"#"]
     ]
     names = [
         (chance.choice([None, "a", "b/a", "$a", "+"]), chance.choice(["a", "b", "a+", "5%", "#"])) for _ in range(6)
     ]
-    topics = [random_filter(chance, [*plain, b"+", b"xa", b"$b"]) for _ in range(40)]
+    topics = [random_filter(chance, [*plain, b"+", b"xa", b"$b"]) for _ in range(15)]
 
     def decisions(few_rules):
         monkeypatch.setattr(authorisation, "_FEW_RULES", few_rules)
-        clients = [RuleIndex(rules).permissions_of(user, client_id) for user, client_id in names]
+        index = RuleIndex(rules)
+        clients = [index.permissions_of(*name, listener) for name in names for listener in ("", "x", "z")]
         return [
             (client.deciding_rule(permission, topic), client.denies_all(permission, topic))
             for client in clients
