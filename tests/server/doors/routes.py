@@ -43,6 +43,7 @@ ROUTES = {
     "GET /api/v1/mailbox": Route(READ),
     "GET /api/v1/openapi.json": Route(READ),
     "GET /api/v1/overview": Route(READ),
+    "GET /api/v1/published": Route(READ, f"{_ABOUT_TOPIC}&field=."),
     "GET /api/v1/refusals": Route(READ),
     "GET /api/v1/retained": Route(READ),
     "GET /api/v1/retention": Route(READ),
