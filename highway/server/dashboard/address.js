@@ -1,8 +1,9 @@
 // The addresses of the pages, and the view of a chart that they keep:
-// #/log/LOG/TOPIC?period=&from=&until=&step=&aggregate=&equals=&time_zone=&day_start=&topic=&field=&topic=&field=
+// #/log/LOG/TOPIC?period=&from=&until=&step=&aggregate=&equals=&time_zone=&day_start=&decimal=&topic=&field=&topic=&field=
 
 // These URL parameters match those of the history API. `period`, such as last-month, replaces `from` and `until`.
-const SETTINGS = ["period", "from", "until", "step", "aggregate", "equals", "time_zone", "day_start"];
+// `decimal` is the decimal mark of a downloaded table: point or comma.
+const SETTINGS = ["period", "from", "until", "step", "aggregate", "equals", "time_zone", "day_start", "decimal"];
 
 function decoded(part) {
   try {

@@ -2,10 +2,13 @@
 /* global uPlot */
 
 import { color, h, show } from "./dom.js";
-import { day, rate, tickLabels, time } from "./format.js";
-import { drawBands, drawBarValues, drawLimits, within } from "./marks.js";
-import { bars, lanes } from "./shapes.js";
+import { rate, tickLabels, time } from "./format.js";
+import { drawLanes } from "./lanes.js";
+import { drawBands, drawBarValues, drawLimits, drawPartialBars, within } from "./marks.js";
+import { bars } from "./shapes.js";
+import { sharesTip } from "./shares.js";
 import { drawUnknown, highestStack, unknownText } from "./unknown.js";
+import { OWN_ZONE, exactText, shortText } from "./zone.js";
 
 const FONT = "12px system-ui, sans-serif";
 const DIGIT_PX = 7.5;
@@ -77,8 +80,8 @@ function tip(colors, text) {
         const { idxs, left, top } = plot.cursor;
         const rows = colors.map((name, line) => {
           const at = idxs?.[line + 1];
-          const value = plot.data[line + 1][at];
-          return isPoint(value) && h("div", {}, colors.length > 1 ? h("i", { class: `swatch ${name}` }) : null, text(plot.data[0][at], value, line));
+          const words = text(line, plot.data[0][at], plot.data[line + 1][at], plot.posToVal(left, "x"));
+          return words && h("div", {}, colors.length > 1 ? h("i", { class: `swatch ${name}` }) : null, words);
         });
         box.hidden = left < 0 || !rows.some(Boolean);
         if (box.hidden) return;
@@ -107,10 +110,10 @@ function valueRange(min, max, limits) {
 
 // What depends on the kind of a chart: the `range` and the `axis` of its values, its `timeAxis`, the `timeText` of its tooltip, and
 // uPlot's `series`.
-function lineLook({ seconds, holds, directions, limits }) {
+function lineLook({ seconds, holds, directions, limits, zone }) {
   return {
     range: (_, min, max) => (seconds ? [0, max * 1.12 || 1] : valueRange(min, max, limits)),
-    timeText: seconds ? (ms) => time(ms).slice(0, 8) : day,
+    timeText: seconds ? (ms) => time(ms).slice(0, 8) : (ms) => exactText(ms, zone),
     series: (stroke, line) => ({
       stroke,
       ...(holds[line] ? { paths: uPlot.paths.stepped({ align: 1 }) } : {}),
@@ -133,22 +136,22 @@ function shiftTicks({ data: [times] }, _axis, _first, _last, spacing) {
   return ticks;
 }
 
-function barLook({ colors, barSeconds }) {
+function barLook({ barSeconds, zone }) {
   return {
     timeAxis: SHIFT_SECONDS.includes(barSeconds) ? { splits: shiftTicks, space: 80 } : {},
     range: (_, min, max) => (min || max ? [Math.min(0, min) * 1.1, Math.max(0, max) * 1.1] : [0, 1]),
-    timeText: (ms) => day(ms).replace(/( 00:00)?:00\.000$/, ""),
-    series: (fill, line) => ({ fill, width: 0, paths: bars(barSeconds, line, colors.length), points: { show: false } }),
+    timeText: (ms) => shortText(ms, zone),
+    series: (fill) => ({ fill, width: 0, paths: bars(barSeconds), points: { show: false } }),
   };
 }
 
-function stateLook({ states }) {
+function stateLook({ states, zone }) {
   const label = (text = "") => (text.length > MAX_STATE_CHARS ? `${text.slice(0, MAX_STATE_CHARS - 1)}\u2026` : text).replace(/\s/g, " ");
   return {
     range: () => [-0.5, states.length - 0.5],
-    timeText: day,
+    timeText: (ms) => exactText(ms, zone),
     axis: { space: LANE_LABEL_PX, incrs: [1, 2, 5, 10, 20, 50, 100, 200], values: (_, splits) => splits.map((lane) => label(states[lane])) },
-    series: (fill) => ({ fill, width: 0, paths: lanes(), points: { show: false } }),
+    series: () => ({ paths: () => null, points: { show: false } }),
   };
 }
 
@@ -163,11 +166,12 @@ export class Chart {
   // it is drawn as steps. `limits` are those of `drawLimits`. With `barSeconds`, each point is the bar of a step of that length.
   // `stepSeconds` is the length of the steps whose unknown time `set` gets.
   // With `states`, each value is the index of one of these texts. `directions` tells for each line whether only its points are drawn.
-  constructor(box, { colors, labels, seconds = 0, format = rate, onZoom = null, holds = [], directions = [], limits = [], barSeconds = 0, stepSeconds = 0, states = null }) {
+  // Times are shown in `zone`.
+  constructor(box, { colors, labels, seconds = 0, format = rate, onZoom = null, holds = [], directions = [], limits = [], barSeconds = 0, stepSeconds = 0, states = null, zone = OWN_ZONE }) {
     this.box = box;
-    this.settings = { colors, labels, seconds, format, onZoom, holds, directions, limits, barSeconds, stepSeconds, states };
+    this.settings = { colors, labels, seconds, format, onZoom, holds, directions, limits, barSeconds, stepSeconds, states, zone };
     this.bands = [];
-    this.unknown = [];
+    this.details = [];
     this.data = [[], ...colors.map(() => [])];
     this.build = this.build.bind(this);
     this.sizes = new ResizeObserver(() => this.plot && this.plot.setSize(this.size()));
@@ -183,7 +187,7 @@ export class Chart {
 
   build() {
     if (this.plot) this.plot.destroy();
-    const { colors, labels, seconds, format, onZoom, holds, limits, barSeconds, stepSeconds, states } = this.settings;
+    const { colors, seconds, onZoom, holds, barSeconds, stepSeconds, states, zone } = this.settings;
     const look = lookOf(this.settings);
     const hasLines = !barSeconds && !states;
     const axis = { stroke: color("muted"), font: FONT, ticks: { show: false } };
@@ -200,36 +204,63 @@ export class Chart {
       if (holds[line - 1] && isInGap(plot, line, near, at)) return null;
       return nearestPoint(plot, line, near, at, holds[line - 1] || !hasLines);
     };
-    const range = (plot, min, max) => look.range(plot, min, barSeconds ? Math.max(max, highestStack(this.unknown)) : max);
+    const unknown = () => this.details.map((line) => line.unknown);
+    const range = (plot, min, max) => look.range(plot, min, barSeconds ? Math.max(max, highestStack(unknown())) : max);
     const drawBehind = (plot) => {
       drawBands(plot, this.bands);
-      within(plot, () => drawUnknown(plot, this.unknown, { colors, stepSeconds, hasBars: barSeconds > 0 }));
-    };
-    const tipText = (at, value, line) => {
-      const unknown = this.unknown[line]?.get(at);
-      return `${look.timeText(Math.round(at * 1000))}   ${labels[line]}: ${format(value)}${unknown ? `, ${unknownText(unknown.ms)}` : ""}`;
+      within(plot, () => drawUnknown(plot, unknown(), { colors, stepSeconds, hasBars: barSeconds > 0 }));
     };
     const options = {
       ...this.size(),
       padding: [8, seconds ? 30 : 36, 0, 0], // half of the widest time label fits on the right
       cursor: { y: false, drag: { setScale: false, x: Boolean(onZoom) }, points: { size: hasLines ? 7 : 0 }, dataIdx: pointAt },
       legend: { show: false },
+      ...(zone !== OWN_ZONE && { tzDate: (second) => uPlot.tzDate(new Date(second * 1000), zone) }),
       scales: { x, y: { range } },
       axes: [
         { ...axis, grid: { show: false }, size: seconds ? 26 : 42, space: seconds ? 70 : 84, values: timeLabels(!seconds), ...look.timeAxis },
         { ...axis, grid, size: labelWidth, values: (_, splits) => tickLabels(splits), ...look.axis },
       ],
       series: [{}, ...colors.map(color).map(look.series)],
-      hooks: { drawClear: [drawBehind], draw: [(plot) => (barSeconds ? drawBarValues(plot, barSeconds) : drawLimits(plot, limits))] },
-      plugins: [tip(colors, tipText), ...(onZoom ? [zoom(onZoom)] : [])],
+      hooks: { drawClear: [drawBehind], draw: [(plot) => this.drawOver(plot)] },
+      plugins: [tip(colors, (...point) => this.tipText(look, ...point)), ...(onZoom ? [zoom(onZoom)] : [])],
     };
     this.plot = new uPlot(options, this.data, this.box);
   }
 
+  drawOver(plot) {
+    const { colors, limits, barSeconds, states } = this.settings;
+    if (barSeconds) {
+      const partial = this.details.map((line) => line.partial);
+      drawPartialBars(plot, barSeconds, partial);
+      drawBarValues(plot, barSeconds, partial);
+    } else if (states) {
+      drawLanes(plot, this.details[0]?.spans ?? [], colors[0]);
+    } else {
+      drawLimits(plot, limits);
+    }
+  }
+
+  // Returns the tooltip of a line's point at the second `at`, or "" for none. The pointer is at the second `pointerAt`.
+  tipText(look, line, at, value, pointerAt) {
+    const { labels, format, zone } = this.settings;
+    const { unknown, partial, since, shares } = this.details[line] ?? {};
+    if (shares) return sharesTip(shares, pointerAt * 1000, zone);
+    if (!isPoint(value)) return "";
+    const when = since?.has(at) ? `since ${look.timeText(since.get(at))}` : look.timeText(Math.round(at * 1000));
+    const remarks = [partial?.has(at) && "partial step", unknown?.has(at) && unknownText(unknown.get(at).ms)];
+    return [`${when}   ${labels[line]}: ${format(value)}`, ...remarks].filter(Boolean).join(", ");
+  }
+
   // `lines`: [ascending seconds, values] of each. `range`: the first and the last second to show, unless it shows a rate.
-  // `unknown`: the `unknownSteps` of each line.
-  set(lines, range = null, unknown = []) {
-    this.unknown = unknown;
+  // `details` has for each line:
+  //   unknown   its `unknownSteps`
+  //   partial   a Set with the first seconds of its partial steps
+  //   since     a Map from the second of each point that only continues a value to the ms of that value's reading
+  //   spans     what `drawLanes` draws, for states
+  //   shares    the `shares` of downsampled states
+  set(lines, range = null, details = []) {
+    this.details = details;
     this.range = range;
     this.data = lines.length > 1 ? uPlot.join(lines, lines.map(() => [0, NULL_EXPAND])) : lines[0];
     this.plot.setData(this.data);

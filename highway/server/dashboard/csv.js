@@ -2,24 +2,27 @@
 
 import { h } from "./dom.js";
 import { inHours } from "./unknown.js";
+import { localText, offsetIfRepeated } from "./zone.js";
 
 const FORMULA = /^[\s\x1c-\x1f\x85]*[=+\-@]/;
 const NEEDS_QUOTES = /[",;\t\r\n]/; // some spreadsheets also split at semicolons and tabs
 const MAX_CELLS = 5_000_000; // the broker limits the values, but not the empty cells between them
 const UNKNOWN_DECIMALS = 6; // of hours; a smaller number would get an exponent
+const PART_ROWS = 10_000; // a large file is built in parts, because a browser limits the length of a text
 const KEEP_MS = 60_000; // how long a download's object URL stays valid, so that the browser can save it
 
 const quoted = (text) => (NEEDS_QUOTES.test(text) ? `"${text.replaceAll('"', '""')}"` : text);
 const cell = (text) => quoted(FORMULA.test(text) ? `'${text}` : text);
 
-// A point has a number as `value`, or a state as `text`.
-function valueCell({ value, text }, decimalMark = ".") {
-  return text === undefined ? quoted(String(value).replace(".", decimalMark)) : cell(text);
+// A point has an aggregate as `value`, or else a published `number` or `text`.
+function valueCell({ value, number = value, text }, decimalMark = ".") {
+  return text === undefined ? quoted(String(number).replace(".", decimalMark)) : cell(text);
 }
 
-// The Swedish locale gives a format that spreadsheets everywhere read as a date: 2026-10-25 14:30:00.
-function localFormat(timeZone, withTime = true) {
-  return new Intl.DateTimeFormat("sv-SE", { timeZone, dateStyle: "short", timeStyle: withTime ? "medium" : undefined });
+// A table's header has one unit for each column, so a SenML value in another unit must name its own.
+function tableCell(point, unit, decimalMark) {
+  const hasOtherUnit = point.unit !== undefined && point.unit !== unit;
+  return hasOtherUnit ? cell(`${point.number ?? point.text} ${point.unit}`) : valueCell(point, decimalMark);
 }
 
 // Parses an answer of the broker, and keeps each value as it is written, because a Number rounds long integers.
@@ -29,12 +32,13 @@ export function parseExactly(text) {
 
 // `column` names the values. `local_time` is in `timeZone`.
 export function toCsv(series, column, timeZone) {
-  const local = localFormat(timeZone);
-  const rows = series.flatMap(({ topic, field, unit, points }) => {
+  const parts = [`time,local_time,topic,field,${cell(column)},unit\n`];
+  for (const { topic, field, unit, points } of series) {
     const names = `${cell(topic)},${cell(field ?? "")}`;
-    return points.map((point) => `${new Date(point.time).toISOString()},${local.format(point.time)},${names},${valueCell(point)},${cell(unit ?? "")}\n`);
-  });
-  return `time,local_time,topic,field,${cell(column)},unit\n${rows.join("")}`;
+    const row = (point) => `${new Date(point.time).toISOString()},${localText(point.time, timeZone)},${names},${valueCell(point)},${cell(point.unit ?? unit ?? "")}\n`;
+    for (let at = 0; at < points.length; at += PART_ROWS) parts.push(new Blob([points.slice(at, at + PART_ROWS).map(row).join("")]));
+  }
+  return parts;
 }
 
 // The unknown time of a series, as a series of hours.
@@ -47,18 +51,19 @@ function unknownOf({ topic, field, unknown }) {
 export function toTable(values, times, { aggregate, timeZone, hasWholeDays, decimalMark }) {
   const series = [...values.map((one) => ({ ...one, aggregate })), ...values.filter(({ unknown }) => unknown).map(unknownOf)];
   if (series.length * times.length > MAX_CELLS) throw new Error("The table would be too large. Choose a longer step, a shorter range or fewer sensors.");
-  const local = localFormat(timeZone, !hasWholeDays);
+  const label = (time) => (hasWholeDays ? localText(time, timeZone).slice(0, 10) : localText(time, timeZone) + offsetIfRepeated(time, timeZone));
   const titles = series.map((one) => [one.topic, one.field !== "." && one.field, one.aggregate, one.unit && `(${one.unit})`].filter(Boolean).join(" "));
   const header = [`${hasWholeDays ? "date" : "time"} (${timeZone})`, ...titles].map(cell);
-  const columns = series.map(({ points }) => new Map(points.map((point) => [point.time, valueCell(point, decimalMark)])));
-  const rows = times.map((time) => [local.format(time), ...columns.map((cells) => cells.get(time) ?? "")]);
+  const columns = series.map(({ points, unit }) => new Map(points.map((point) => [point.time, tableCell(point, unit, decimalMark)])));
+  const rows = times.map((time) => [label(time), ...columns.map((cells) => cells.get(time) ?? "")]);
   const separator = decimalMark === "," ? ";" : ",";
-  return [header, ...rows].map((cells) => `${cells.join(separator)}\n`).join("");
+  return [header, ...rows].map((cells) => `${cells.join(separator)}\n`);
 }
 
-export function download(name, text) {
+// `parts` are the result of `toCsv` or `toTable`.
+export function download(name, parts) {
   // Without a byte order mark, Excel garbles a unit such as °C.
-  const href = URL.createObjectURL(new Blob(["\ufeff", text], { type: "text/csv" }));
+  const href = URL.createObjectURL(new Blob(["\ufeff", ...parts], { type: "text/csv" }));
   h("a", { href, download: `${name.replace(/[^\p{L}\p{N}-]+/gu, "_").slice(0, 100)}.csv` }).click();
   setTimeout(() => URL.revokeObjectURL(href), KEEP_MS);
 }

@@ -9,24 +9,21 @@ import { hasWildcard } from "./filters.js";
 import { number } from "./format.js";
 import { adviceForText } from "./held.js";
 import { isDrawn } from "./panels.js";
+import { partialStepsNote, partialTotalsNote } from "./partial.js";
 import { aggregateName } from "./steps.js";
+import { decimalMarkOf, localText } from "./zone.js";
 
 const DAY_MS = 86_400_000;
 const MAX_NAMED = 10; // series that the note about resets lists
 const DECIMAL_MARKS = [[".", "point: 1.5"], [",", "comma: 1,5"]];
 
-// Exports a text field as its texts, but a boolean field as 1 and 0, so that a spreadsheet can calculate with it.
-function withTexts(one) {
-  const isSwitch = one.points.length > 0 && !one.unconverted && one.points.every(({ value }) => /^[01]$/.test(value));
-  return one.states && !isSwitch ? { ...one, points: one.states } : one;
-}
-
 // Returns the table's columns. Wildcard matches without the field are omitted; an explicitly named topic is always
 // included.
 function columnsOf({ view, series }) {
+  const isFirst = ({ topic, field }, at) => view.series.findIndex((one) => one.topic === topic && one.field === field) === at;
   const lacksColumn = ({ topic }) => !hasWildcard(topic) && !series.some((one) => one.topic === topic);
   const belongs = (one) => one.points.length > 0 || one.unknown_ms > 0 || one.missing < one.messages || view.series.some(({ topic }) => topic === one.topic);
-  return [...series.filter(belongs), ...view.series.filter(lacksColumn).map((one) => ({ ...one, points: [] }))];
+  return [...series.filter(belongs), ...view.series.filter(isFirst).filter(lacksColumn).map((one) => ({ ...one, points: [] }))];
 }
 
 // The start of each step up to now, with or without readings, and of later steps that have readings.
@@ -47,12 +44,13 @@ function resetsNote(series) {
 }
 
 export class Downloads {
-  // `loadAll` returns {view, series, zone, stepMs, fromMs, untilMs, warning}. `fail` gets an error. Insert `element` and `note`.
-  constructor(loadAll, fail) {
+  // `loadAll` returns {view, series, zone, stepMs, fromMs, untilMs, warning}. `fail` gets an error, and `changeDecimal`
+  // the view's new `decimal`. Insert `element` and `note`.
+  constructor(loadAll, fail, changeDecimal) {
     this.loadAll = loadAll;
     this.fail = fail;
-    this.mark = h("select", { id: "decimal-mark" }, DECIMAL_MARKS.map(([value, label]) => h("option", { value }, label)));
-    this.mark.value = (1.5).toLocaleString(navigator.language).includes(",") ? "," : ".";
+    const onchange = () => changeDecimal(this.mark.value === "," ? "comma" : "point");
+    this.mark = h("select", { id: "decimal-mark", onchange }, DECIMAL_MARKS.map(([value, label]) => h("option", { value }, label)));
     const button = (label, title, write) => h("button", { type: "button", title, onclick: (event) => this.save(event.target, write) }, label);
     this.note = h("div", { class: "note", id: "download-note", role: "status" });
     this.element = h("div", { class: "controls downloads" },
@@ -61,8 +59,9 @@ export class Downloads {
       button("Download CSV", "A row for each value, for programs", () => this.saveList()));
   }
 
-  setView({ step }) {
-    this.hasSteps = Boolean(step);
+  setView(view) {
+    this.hasSteps = Boolean(view.step);
+    this.mark.value = decimalMarkOf(view);
     put(this.note, "");
   }
 
@@ -78,9 +77,10 @@ export class Downloads {
 
   async load(label, hasContent = ({ points }) => points.length > 0) {
     const found = await this.loadAll();
-    const series = found.series.map(withTexts);
-    put(this.note, found.warning || resetsNote(series));
-    if (series.some(hasContent)) return { ...found, series };
+    const { series, stepMs, zone } = found;
+    const notes = [found.warning, resetsNote(series), partialStepsNote(series, zone), partialTotalsNote(series, stepMs, zone)];
+    put(this.note, notes.filter(Boolean).join(" "));
+    if (series.some(hasContent)) return found;
     throw new Error(adviceForText(series, found.view) || `${label} needs readings. Choose a range that has some.`);
   }
 
@@ -96,7 +96,7 @@ export class Downloads {
     const rows = await rowsOf(found);
     const hasWholeDays = stepMs % DAY_MS === 0 && !view.day_start;
     const form = { aggregate: aggregateName(view), timeZone: zone, hasWholeDays, decimalMark: this.mark.value };
-    const firstDay = new Date(rows[0]).toLocaleDateString("sv-SE", { timeZone: zone });
+    const firstDay = localText(rows[0], zone).slice(0, 10);
     download(`${firstDay} ${view.series[0].topic} ${form.aggregate}`, toTable(columnsOf(found), rows, form));
   }
 }

@@ -1,6 +1,7 @@
 // For sensors that report only changes: the value that holds at the start of a chart, and the times when no value holds.
 
 import { nowMs } from "./clock.js";
+import { outages, outagesOf } from "./outages.js";
 
 const DAY_MS = 86_400_000;
 
@@ -15,7 +16,19 @@ export function adviceForText(series, view) {
   return 'For the values of a text field, set "Of each step" to last, or Step to none.';
 }
 
-// Returns the series of a response, adding `held`: the earlier value that is still valid at the start of the range.
+// Whether a series is blank between changes because its topic entry may lack `only_changes`. A sensor that reports at
+// intervals mostly repeats its state. `lastMs` is the end of the chart.
+export function mayLackOnlyChanges(one, lastMs) {
+  const { points } = one;
+  const isSwitch = one.isState || (points.length > 1 && points.every(({ value }) => value === 0 || value === 1));
+  if (one.only_changes || !isSwitch || !points.length) return false;
+  const repeats = points.filter(({ value }, at) => value === points[at - 1]?.value).length;
+  const endsBlank = outages([...points.map(({ time }) => time), lastMs]).at(-1);
+  return repeats < points.length / 2 && (endsBlank || outagesOf(one).includes(true));
+}
+
+// Returns the series of a response, adding `held`: the earlier value that is still valid at the start of the range, and
+// `heldMs`, the time of its reading.
 // `ask` repeats the query for the same topic and field with other parameters.
 export async function withHeldValues({ from_ms: fromMs, series }, ask) {
   if (fromMs === null) return series;
@@ -36,7 +49,8 @@ export async function withHeldValues({ from_ms: fromMs, series }, ask) {
     .map((one) => ({ ...one, points: [], messages: 0, missing: 0, unconverted: 0 }));
   return [...series, ...unchanged].map((one) => {
     const before = held.get(one.topic);
-    return before?.field === one.field && before.isState === one.isState ? { ...one, held: before.points[0].value } : one;
+    const isSameField = before?.field === one.field && before.isState === one.isState;
+    return isSameField ? { ...one, held: before.points[0].value, heldMs: before.points[0].time } : one;
   });
 }
 
@@ -54,30 +68,45 @@ export function gapsOf(steps, fromMs, untilMs) {
   return gaps;
 }
 
+// Returns [first, last] ms of the time for which a series of an answer may have a value.
+export function knownRange({ points, held, only_changes: onlyChanges }, { from_ms: fromMs, until_ms: untilMs }) {
+  const lastMs = onlyChanges ? untilMs : points.at(-1).time + 1;
+  return [held === undefined ? points[0]?.time : fromMs, Math.min(lastMs, nowMs())];
+}
+
+// Asks for the hours and the unknown time of a series, in about `stepCount` steps.
+export function askHours({ topic, field, held }, [firstMs, lastMs], ask, stepCount, parameters) {
+  return ask({
+    topic, field, from: `@${firstMs}`, until: `@${lastMs}`, step: `${Math.ceil((lastMs - firstMs) / stepCount)}ms`,
+    aggregate: "hours", unknown: true,
+    look_back: held === undefined ? "0s" : `${Math.ceil(firstMs / DAY_MS)}d`, // as far as the search for `held`
+    ...parameters,
+  });
+}
+
 // Returns the series of `withHeldValues`, adding `gaps`: when a held value is unknown, as after a Last Will. The broker
 // owns that rule, and tells the result for about `stepCount` steps. `ask` repeats the query with other parameters.
-export function withGaps({ from_ms: fromMs, until_ms: untilMs, series }, ask, stepCount) {
-  return Promise.all(series.map(async (one) => {
-    const { topic, field, points, held, isState } = one;
-    const firstMs = held === undefined ? points[0]?.time : fromMs;
-    const lastMs = Math.min(untilMs, nowMs());
-    if (!one.only_changes || !(firstMs < lastMs)) return one;
-    const answer = await ask({
-      topic, field, from: `@${firstMs}`, until: `@${lastMs}`, step: `${Math.ceil((lastMs - firstMs) / stepCount)}ms`,
-      aggregate: "hours", unknown: true,
-      equals: isState ? points[0]?.value ?? held : "", // a text is valid only if it is compared; with what doesn't matter
-      look_back: held === undefined ? "0s" : `${Math.ceil(firstMs / DAY_MS)}d`, // as far as the search for `held`
-    });
-    return { ...one, gaps: gapsOf(answer.series[0]?.unknown ?? [], firstMs, lastMs) };
+export function withGaps(answer, ask, stepCount) {
+  return Promise.all(answer.series.map(async (one) => {
+    if (!one.only_changes) return one;
+    const [firstMs, lastMs] = knownRange(one, answer);
+    if (!(firstMs < lastMs)) return one;
+    const equals = one.isState ? one.points[0]?.value ?? one.held : ""; // a text is valid only if it is compared; with what doesn't matter
+    const hours = await askHours(one, [firstMs, lastMs], ask, stepCount, { equals });
+    return { ...one, gaps: gapsOf(hours.series[0]?.unknown ?? [], firstMs, lastMs) };
   }));
 }
 
 // Returns the points of a held line from `firstMs` to `lastMs`, with a null value in each of its gaps. The gaps are only
-// as exact as their steps, so a reading within one stays, as a point of its own.
-export function heldPoints({ points, held, gaps = [] }, firstMs, lastMs) {
-  const changes = held === undefined || points[0]?.time <= firstMs ? points : [{ time: firstMs, value: held }, ...points];
+// as exact as their steps, so a reading within one stays, as a point of its own. A point that only continues a value
+// has `sinceMs`, the time of the value's reading, because nothing changed at its own time.
+export function heldPoints({ points, held, heldMs, gaps = [] }, firstMs, lastMs) {
+  const changes = held === undefined || points[0]?.time <= firstMs ? points : [{ time: firstMs, value: held, sinceMs: heldMs }, ...points];
   if (!changes.length) return [];
-  const heldAt = (time) => ({ time, value: changes.findLast((change) => change.time <= time).value });
+  const heldAt = (time) => {
+    const before = changes.findLast((change) => change.time <= time);
+    return { time, value: before.value, sinceMs: before.sinceMs ?? before.time };
+  };
   const piece = (fromMs, untilMs) => {
     const within = changes.filter(({ time }) => fromMs <= time && time <= untilMs);
     return [...(within[0]?.time === fromMs ? [] : [heldAt(fromMs)]), ...within, heldAt(untilMs)];

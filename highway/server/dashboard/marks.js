@@ -1,12 +1,13 @@
 // What a chart draws beside its lines: the limits of alarms, a band for the time of each alarm, and the values of bars.
 
 import { color } from "./dom.js";
-import { barEdges } from "./shapes.js";
+import { barEdges, barRectangle } from "./shapes.js";
 
 const FONT_PX = 12;
 const DASH_PX = 6;
 const LEAST_BAND_PX = 2; // a short alarm stays visible in the chart of a year
 const BAND_OPACITY = 0.14;
+const PARTIAL_OPACITY = 0.6; // of the page's colour over the bar of a partial step
 const LEAST_FONT_PX = 8; // the days of a month fit on a phone
 const HALO_PX = 3; // keeps a value legible on a bar or on hatching
 export const BAR_VALUE = new Intl.NumberFormat("en-US", { maximumFractionDigits: 2, maximumSignificantDigits: 2, roundingPriority: "morePrecision" });
@@ -55,13 +56,24 @@ export function drawLimits(plot, limits) {
   });
 }
 
+// Makes the bars of partial steps pale. `partial` has a Set for each series, with the first seconds of those steps.
+export function drawPartialBars(plot, stepSeconds, partial) {
+  within(plot, (canvas) => {
+    Object.assign(canvas, { fillStyle: color("surface"), globalAlpha: PARTIAL_OPACITY });
+    partial.forEach((starts, place) => {
+      for (const start of starts) canvas.fillRect(...barRectangle(plot, stepSeconds, place, plot.data[0].indexOf(start)));
+    });
+  });
+}
+
 // Returns {text, middle, top} of each bar, in the pixels of the canvas.
-function barLabels(plot, stepSeconds) {
+function barLabels(plot, stepSeconds, partial) {
   const [times, ...lines] = plot.data;
   return lines.flatMap((values, place) => values.flatMap((value, at) => {
     if (typeof value !== "number") return [];
     const [left, right] = barEdges(times[at], stepSeconds, place, lines.length);
-    return { text: BAR_VALUE.format(value), middle: plot.valToPos((left + right) / 2, "x", true), top: plot.valToPos(Math.max(0, value), "y", true) };
+    const text = `${BAR_VALUE.format(value)}${partial[place].has(times[at]) ? "*" : ""}`;
+    return { text, middle: plot.valToPos((left + right) / 2, "x", true), top: plot.valToPos(Math.max(0, value), "y", true) };
   }));
 }
 
@@ -73,11 +85,11 @@ function barPitch(plot, stepSeconds) {
 }
 
 // Writes each bar's value above it, because a phone has no pointer for the tooltip. On narrow bars, the values stand upright.
-export function drawBarValues(plot, stepSeconds) {
+export function drawBarValues(plot, stepSeconds, partial) {
   within(plot, (canvas, { top: ceiling }, ratio) => {
     const pitch = barPitch(plot, stepSeconds);
     if (!(pitch >= LEAST_FONT_PX * ratio)) return; // a chart without data has no scale
-    const labels = barLabels(plot, stepSeconds);
+    const labels = barLabels(plot, stepSeconds, partial);
     const fontPx = Math.min(FONT_PX * ratio, pitch);
     canvas.font = `${fontPx}px system-ui, sans-serif`;
     const isUpright = labels.some(({ text }) => canvas.measureText(text).width > pitch - HALO_PX * ratio);

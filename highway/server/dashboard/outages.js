@@ -2,6 +2,7 @@
 //
 // A pause is compared with the pauses around it, not with those of the whole chart, because a sensor may change its interval.
 
+export const POINTS = 2000; // the most points per series: about two for each pixel
 const NEIGHBOURS = 10; // a pause is compared with this many pauses on each side
 const USUAL_SHARE = 0.75; // the usual pause is this quantile; a median would be too short for irregular senders
 const USUAL_PAUSES = 3; // a pause longer than this many usual ones is an outage, as for an overdue device
@@ -23,7 +24,7 @@ export function outages(times, leastMs = 0) {
 }
 
 // Like `outages`, for aggregated steps. If a working sensor fills every step, each empty step is an outage.
-export function outagesOfSteps(times, stepMs, fillsEveryStep) {
+function outagesOfSteps(times, stepMs, fillsEveryStep) {
   if (!fillsEveryStep) return outages(times, MAX_STEPS * stepMs);
   return times.map((time, at) => at > 0 && time - times[at - 1] > MAX_STEPS * stepMs);
 }
@@ -32,4 +33,16 @@ export function outagesOfSteps(times, stepMs, fillsEveryStep) {
 // times 2 because intervals may be twice as long as needed, times 2 because a gap can span two intervals.
 export function thinningMs(times, most) {
   return (8 * (times.at(-1) - times[0])) / most;
+}
+
+const readingsOf = ({ messages, missing, unconverted }) => messages - missing - unconverted;
+
+export const isThinned = (one) => one.points.length < readingsOf(one);
+
+// Returns `outages` for the points of a chart's series. `stepMs` is the length of its steps, if it has any.
+export function outagesOf(one, stepMs) {
+  const times = one.points.map(({ time }) => time);
+  if (stepMs) return outagesOfSteps(times, stepMs, readingsOf(one) >= 2 * times.length);
+  const mostPoints = one.isState ? (2 * POINTS) / 3 : POINTS; // for states, a third of the points are the last of their intervals
+  return outages(times, isThinned(one) ? thinningMs(times, mostPoints) : 0);
 }

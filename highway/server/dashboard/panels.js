@@ -6,28 +6,25 @@ import { nowMs } from "./clock.js";
 import { h, put, show } from "./dom.js";
 import { fieldName, isTemperature, reading, rounded, roundedText } from "./format.js";
 import { heldPoints } from "./held.js";
+import { spansOf } from "./lanes.js";
 import { BAR_VALUE } from "./marks.js";
-import { outages, outagesOfSteps, thinningMs } from "./outages.js";
+import { outagesOf } from "./outages.js";
+import { partialSteps, whyPartial } from "./partial.js";
 import { BARS_END } from "./shapes.js";
 import { unknownEntry, unknownSteps } from "./unknown.js";
 
-export const POINTS = 2000; // the most points per series: about two for each pixel
 const FEW_STATES = 5; // up to this many states fit into a low panel
 const NUDGE_S = 1e-6; // separates equal timestamps, because uPlot keeps one value for each time
 
 // [seconds, values], with a null in each outage.
-function lineOf({ points, messages, missing, unconverted, isState }, stepMs) {
-  const times = points.map(({ time }) => time);
-  const readings = messages - missing - unconverted;
-  const isThinned = points.length < readings;
-  const mostPoints = isState ? (2 * POINTS) / 3 : POINTS; // for states, a third of the points are the last of their intervals
-  const fillsEveryStep = readings >= 2 * points.length;
-  const breaks = stepMs ? outagesOfSteps(times, stepMs, fillsEveryStep) : outages(times, isThinned ? thinningMs(times, mostPoints) : 0);
+function lineOf(one, stepMs) {
+  const { points } = one;
+  const breaks = outagesOf(one, stepMs);
   const seconds = [];
   const values = [];
   points.forEach(({ time, value }, at) => {
     if (breaks[at]) {
-      seconds.push((times[at - 1] + time) / 2000);
+      seconds.push((points[at - 1].time + time) / 2000);
       values.push(null);
     }
     seconds.push(Math.max(time / 1000, (seconds.at(-1) ?? -1) + NUDGE_S));
@@ -36,18 +33,20 @@ function lineOf({ points, messages, missing, unconverted, isState }, stepMs) {
   return [seconds, values];
 }
 
-// [seconds, values] of a sensor that reports only changes: from the start of the range to its end, and never into the future.
+// [seconds, values, since] of a sensor that reports only changes: from the start of the range to its end, and never into
+// the future. `Chart.set` explains `since`.
 function heldLineOf(one, [firstMs, lastMs]) {
   const points = heldPoints(one, firstMs, Math.min(lastMs, nowMs()));
   const seconds = [];
   for (const { time } of points) seconds.push(Math.max(time / 1000, (seconds.at(-1) ?? -1) + NUDGE_S));
-  return [seconds, points.map(({ value }) => value)];
+  const since = new Map(points.flatMap(({ sinceMs }, at) => (sinceMs === undefined ? [] : [[seconds[at], sinceMs]])));
+  return [seconds, points.map(({ value }) => value), since];
 }
 
 // The texts of a series of states, in the order of their lanes; null for numbers.
-function statesOf({ isState, points, held }) {
+function statesOf({ isState, points, held, shares = [] }) {
   if (!isState) return null;
-  const texts = new Set([held, ...points.map(({ value }) => value)]);
+  const texts = new Set([held, ...points.map(({ value }) => value), ...shares.map(({ text }) => text)]);
   texts.delete(undefined);
   return [...texts].sort(new Intl.Collator("en", { numeric: true }).compare);
 }
@@ -59,13 +58,16 @@ function stepsOf({ points, unknown = [] }) {
   return [times.map((time) => time / 1000), times.map((time) => values.get(time) ?? null)];
 }
 
-// Returns [seconds, numbers] for any series. A state is represented by its lane index.
+// Returns the `line` and the `details` of any series, as `Chart.set` takes them. A state is represented by its lane index.
 function dataOf(one, range, stepMs) {
-  if (one.isTotal || one.unknown) return stepsOf(one);
-  const [seconds, values] = one.only_changes ? heldLineOf(one, range) : lineOf(one, stepMs);
-  if (!one.isState) return [seconds, values];
+  const details = { unknown: unknownSteps(one), partial: new Set(partialSteps(one).map((start) => start / 1000)) };
+  if (one.isTotal || one.unknown) return { line: stepsOf(one), details };
+  const [seconds, values, since] = one.only_changes ? heldLineOf(one, range) : lineOf(one, stepMs);
+  if (!one.isState) return { line: [seconds, values], details: { ...details, since } };
   const lanes = new Map(statesOf(one).map((text, lane) => [text, lane]));
-  return [seconds, values.map((text) => lanes.get(text) ?? null)];
+  const line = [seconds, values.map((text) => lanes.get(text) ?? null)];
+  const spanOf = ({ text, fromMs, untilMs, ms }) => ({ lane: lanes.get(text), first: fromMs / 1000, last: untilMs / 1000, share: ms / (untilMs - fromMs) });
+  return { line, details: { ...details, since, shares: one.shares, spans: one.shares?.map(spanOf) ?? spansOf(line) } };
 }
 
 function panelKey({ isState, color, unit, field }) {
@@ -93,9 +95,12 @@ function tipFormat(unit, limits) {
   return isTemperature(unit) ? (value) => rounded(value, { unit, thresholds }) : reading;
 }
 
-function totalOf({ points }) {
+function totalOf({ points }, isPartial) {
   const total = points.reduce((sum, { value }) => sum + value, 0);
-  return [h("span", { class: "muted" }, "total"), h("b", { class: "total", title: "The sum of the bars" }, points.length ? BAR_VALUE.format(total) : "\u2013")];
+  return [
+    isPartial ? h("span", { class: "warned" }, "partial total") : h("span", { class: "muted" }, "total"),
+    h("b", { class: "total", title: "The sum of the bars" }, points.length ? BAR_VALUE.format(total) : "\u2013"),
+  ];
 }
 
 function lastValueOf({ last, unit, limits, isState }, isFirst) {
@@ -103,10 +108,11 @@ function lastValueOf({ last, unit, limits, isState }, isFirst) {
   return h("b", { id: isFirst ? "last-value" : null, title: "The last reading in this range" }, text);
 }
 
-function legendEntry(one, isFirst) {
+// `lack` says why the total is partial, if it is.
+function legendEntry(one, isFirst, lack) {
   return h("span", {}, h("i", { class: `swatch ${one.color}` }), h("span", {}, one.label),
-    one.isTotal ? totalOf(one) : lastValueOf(one, isFirst), one.unit ? h("span", { class: "muted" }, one.unit) : null,
-    one.unknown_ms ? unknownEntry(one) : null);
+    one.isTotal ? totalOf(one, Boolean(lack)) : lastValueOf(one, isFirst), one.unit ? h("span", { class: "muted" }, one.unit) : null,
+    lack ? h("span", { class: "warned" }, lack) : null, one.unknown_ms ? unknownEntry(one) : null);
 }
 
 export const isDrawn = ({ points, held, unknown_ms: unknownMs }) => points.length > 0 || held !== undefined || unknownMs > 0;
@@ -128,22 +134,23 @@ export class Panels {
   }
 
   // `range`: the first and the last ms. `why` is shown if there is no point.
-  set(series, range, stepMs, why) {
+  set(series, range, stepMs, zone, why) {
     const groups = new Map();
     const drawn = series.filter(isDrawn);
     for (const one of drawn) {
       const key = panelKey(one);
       groups.set(key, [...(groups.get(key) ?? []), one]);
     }
-    this.arrange([...groups.values()], stepMs);
+    this.arrange([...groups.values()], stepMs, zone);
     // The bar of a step that isn't over reaches beyond the range.
     const barEnds = drawn.filter(({ isTotal }) => isTotal).map((one) => 1000 * stepsOf(one)[0].at(-1) + BARS_END * stepMs);
     put(this.empty, why);
     [...groups.values()].forEach((group, at) => {
       const { legend, chart } = this.panels[at];
       this.panels[at].group = group;
-      show(legend, group.map((one) => legendEntry(one, one === drawn[0])));
-      chart.set(group.map((one) => dataOf(one, range, stepMs)), [range[0] / 1000, Math.max(range[1], ...barEnds) / 1000], group.map(unknownSteps));
+      show(legend, group.map((one) => legendEntry(one, one === drawn[0], whyPartial(one, stepMs, zone))));
+      const lines = group.map((one) => dataOf(one, range, stepMs));
+      chart.set(lines.map(({ line }) => line), [range[0] / 1000, Math.max(range[1], ...barEnds) / 1000], lines.map(({ details }) => details));
     });
   }
 
@@ -153,8 +160,8 @@ export class Panels {
   }
 
   // Makes new charts only if the series have changed, so that a refresh doesn't interrupt the pointer.
-  arrange(groups, stepMs) {
-    const layout = JSON.stringify(groups.map((group) => group.map((one) => [one.color, one.label, one.only_changes, one.circular, one.limits, one.isTotal, stepMs, statesOf(one)])));
+  arrange(groups, stepMs, zone) {
+    const layout = JSON.stringify(groups.map((group) => group.map((one) => [one.color, one.label, one.only_changes, one.circular, one.limits, one.isTotal, stepMs, zone, statesOf(one)])));
     if (layout === this.layout) return;
     this.close();
     this.layout = layout;
@@ -171,7 +178,7 @@ export class Panels {
       const onZoom = (first, last) => this.onZoom(first * 1000, last * 1000);
       const [colors, holds] = [group.map(({ color }) => color), group.map((one) => one.only_changes)];
       const directions = group.map(({ circular }) => circular);
-      return { legend, chart: new Chart(box, { colors, labels: group.map(({ label }) => label), holds, directions, limits, barSeconds, stepSeconds: stepMs / 1000, states, format: states ? (lane) => states[lane] : tipFormat(group[0].unit, limits), onZoom }) };
+      return { legend, chart: new Chart(box, { colors, labels: group.map(({ label }) => label), holds, directions, limits, barSeconds, stepSeconds: stepMs / 1000, states, format: states ? (lane) => states[lane] : tipFormat(group[0].unit, limits), onZoom, zone }) };
     });
   }
 

@@ -8,9 +8,27 @@ import { fieldName } from "./format.js";
 export const MAX_SERIES = 8; // the number of series colours
 const SUGGESTIONS = 20;
 const TYPING_MS = 200;
+// Where the field of a row comes from: its select, "Add a series", or the topic that the row had before.
+const [CHOSEN, PROPOSED, CARRIED] = ["chosen", "proposed", "carried"];
+
+const lacksField = ({ points, held, messages, missing }) => messages > 0 && missing === messages && !points.length && held === undefined;
+
+// Returns the broker's answers for the rows, without the series that an earlier row has too, as `hall/north` and `hall/+`
+// would. An answer that loses all its series gets `isRepeat`. An answer may be missing.
+export function withoutRepeats(answers) {
+  const seen = new Set();
+  const isNew = ({ topic, field }) => {
+    const key = JSON.stringify([topic, field]);
+    return !seen.has(key) && seen.add(key);
+  };
+  return answers.map((answer) => {
+    const series = answer?.series.filter(isNew);
+    return answer && { ...answer, series, isRepeat: answer.series.length > 0 && !series.length };
+  });
+}
 
 export class SeriesControls {
-  // `change` gets the new list of {topic, field}, and `fail` a sentence. `widen` is `change` for "Show all sensors".
+  // `change(series, replaces)` gets the new list of {topic, field}, and `fail` a sentence. `widen` is `change` for "Show all sensors".
   constructor(change, fail, widen) {
     this.widen = widen;
     this.change = change;
@@ -66,17 +84,45 @@ export class SeriesControls {
     select.value = charted;
   }
 
+  // Another topic keeps the field, so that sensors can be compared. A row that still has the field that `addOne`
+  // proposed for the old topic takes that of the row above.
+  changeTopic(at, topic) {
+    const row = this.rows[at];
+    const { field } = this.series[row.origin === PROPOSED ? at - 1 : at];
+    if (row.origin !== CHOSEN) row.origin = CARRIED;
+    this.edit(at, { topic, field });
+  }
+
+  changeField(at, field) {
+    this.rows[at].origin = CHOSEN;
+    this.edit(at, { field });
+  }
+
+  // Gives a row the default field if none of its new sensors has the field that it brought along, which nobody chose.
+  // `found` are the row's series. Returns whether the view has changed.
+  dropAbsentField(at, found) {
+    const row = this.rows[at];
+    if (row.origin !== CARRIED) return false;
+    row.origin = null;
+    const isAbsent = Boolean(this.series[at].field) && found.length > 0 && found.every(lacksField);
+    if (isAbsent) this.edit(at, { field: "" }, true);
+    return isAbsent;
+  }
+
+  edit(at, values, replaces = false) {
+    this.change(this.series.map((one, place) => (place === at ? { ...one, ...values } : one)), replaces);
+  }
+
   addRow(at) {
-    const edit = (values) => this.change(this.series.map((one, place) => (place === at ? { ...one, ...values } : one)));
     const topic = h("input", {
       id: at ? null : "plot-topic", class: "mono", list: this.topics.id, "aria-label": `Topic of series ${at + 1}`, spellcheck: "false", autocomplete: "off",
       oninput: () => this.suggest(topic.value),
-      onchange: () => edit({ topic: topic.value, field: "" }),
+      onchange: () => this.changeTopic(at, topic.value),
     });
-    const field = h("select", { id: at ? null : "field", "aria-label": `Field of series ${at + 1}`, onchange: () => edit({ field: field.value }) });
+    const field = h("select", { id: at ? null : "field", "aria-label": `Field of series ${at + 1}`, onchange: () => this.changeField(at, field.value) });
     const remove = h("button", { type: "button", "aria-label": `Remove series ${at + 1}`, title: "Remove", onclick: () => this.removeOne(at) }, "\u00d7");
     const element = h("div", { class: "group" }, topic, field, remove);
-    this.rows.push({ element, topic, field, remove });
+    this.rows.push({ element, topic, field, remove, origin: null });
     this.list.append(element);
   }
 
@@ -90,10 +136,12 @@ export class SeriesControls {
     const offered = [...this.rows.at(-1).field.options].map(({ value }) => value);
     const unused = offered.find((name) => !this.series.some((one) => one.topic === topic && one.field === name));
     this.change([...this.series, { topic, field: unused ?? field }]);
+    this.rows.at(-1).origin = PROPOSED;
     this.rows.at(-1).topic.focus();
   }
 
   removeOne(at) {
+    for (const row of this.rows) row.origin = null; // the later series move to other rows
     this.change(this.series.filter((_, place) => place !== at));
     this.add.focus();
   }
