@@ -26,7 +26,7 @@ ROWS = [
     on_one("highway config schema", "listeners"),
     on_one("highway completion bash", "highway"),
     on_all("highway acl import acl", "site/1/#", before=steps.files_of_mosquitto),
-    on_all("highway acl test user-1 subscribe owned/pump-1/flow", "allow"),
+    on_all("highway acl test user-1 subscribe owned/user-1/flow", "allow"),
 
     on_one("highway pub -p {port} -t new/{n} -m 1 -q 1"),
     on_all("highway pub -p {port} -t lines -l -q 1 < names", before=steps.spare_names),

@@ -53,10 +53,13 @@ def connect(site):
 
 
 @operation(ONE)
-def connect_with_a_secret(site):
+@operation(ONE, common_rules=500)
+def connect_with_a_secret_and_a_claim(site):
+    names = _new_names(site)
+    logins = site.add_users(names)
     with site.timing():
-        for number, name in enumerate(_new_names(site)):
-            site.client(name, **site.login_of(site.number * TIMES + number))
+        for name in names:
+            _subscriber(site, f"owned/{name}/#", client_id=name, **logins[name])
 
 
 @operation(ONE)
@@ -243,7 +246,7 @@ def publish_to_new_topics(site):
     _time_deliveries(site, "site/#", _new_names(site, "site/new"))
 
 
-@operation(ONE, rules=500)
+@operation(ONE, common_rules=500)
 def publish_to_10000_new_topics(site):
     with site.timing():
         site.publish(f"site/{number}/{site.number}" for number in range(10_000))

@@ -27,7 +27,8 @@ class Sizes(NamedTuple):
     logs: int = 100  # dev/N/t, of an entry with `per_topic`
     sessions: int = 1000  # device-N, each with a missed message. A tenth are online, a tenth in groups, a tenth banned
     filters: int = 1000  # of the session `app`
-    rules: int = 500  # access rules, before those that allow everything
+    rules: int = 500  # access rules, each for one user
+    common_rules: int = 10  # that deny a topic to all clients, before the rule that allows everything
     users: int = 1000  # user-N, which are stored and have a claim; and as many in the password file
     retained: int = 2000  # state/N/power
     commands: int = 1000  # commands/box-N/set, which wait in mailboxes
@@ -39,22 +40,19 @@ def tenth_of(count):
 
 
 def settings_of(sizes, port, central_port):
-    rules = [
-        {"deny": "publish", "topic": f"site/{number}/secret"}
-        if number % 2
-        else {"allow": "subscribe", "user": f"user-{number}", "topic": f"site/{number}/#"}
-        for number in range(sizes.rules)
-    ]
+    rules = [{"allow": "subscribe", "user": f"user-{n}", "topic": f"site/{n}/#"} for n in range(sizes.rules)]
+    rules += [{"deny": "publish", "topic": f"site/{n}/secret"} for n in range(sizes.common_rules)]
     rules.append({"allow": "subscribe", "topic": "owned/%{stored.devices}/#"})
     rules.append({"allow": ["publish", "subscribe", "replay", "fetch"], "topic": "#"})
     rules.append({"allow": "subscribe", "topic": "$highway/alarms/#"})
     rules.append({"allow": "publish", "topic": "$SYS/broker/connection/+/state"})
     unlimited = dict.fromkeys(["new_topics", "reconnect_rate", "connect_rate_per_address"], "unlimited")
+    limits = {"max_subscriptions": 2 * sizes.filters + 100, "max_retained": 10**7, "connect_timeout": "5m"}
     central = {"addresses": [f"127.0.0.1:{central_port}"]}
     health = {"from": "$highway/alarms/$SYS/health", "to": "site/%t"}
     return {
         "listeners": {"local": {"port": port}},
-        "limits": unlimited | {"max_subscriptions": 2 * sizes.filters + 100, "max_retained": 10**7},
+        "limits": unlimited | limits,
         "auth": {"anonymous": True, "password_file": "passwd", "stored_claims": ["devices"], "acl": rules},
         "topics": [
             {"topic": "meter/+", "log": "meters", "time_field": "time", "history": "10y", "fields": {"kwh": {}}},
@@ -88,7 +86,7 @@ class Site:
         self.socket = folder / "highway-data" / "admin.sock"
         self.now_ms = int(time.time() * 1000)
         self.number = 0
-        self._secrets = {}
+        self._logins = {}
         self._online = []
         (folder / "central").mkdir(parents=True)
         self.broker = MeteredBroker(launcher, folder)
@@ -133,9 +131,14 @@ class Site:
         client.login(client_id, keep_alive=0, **settings)
         return client
 
-    def login_of(self, number):
-        name = f"user-{number % self.sizes.users}"
-        return {"username": name, "password": self._secrets[name].encode()}
+    def add_users(self, names):
+        """Store users whose claim `devices` is their own name, and return the login of each."""
+        logins = {}
+        for part in _parts_of(names):
+            body = json.dumps([{"name": name, "claims": {"devices": [name]}} for name in part])
+            for user in json.loads(self.ask("POST", "users", body.encode())):
+                logins[user["name"]] = {"username": user["name"], "password": user["secret"].encode()}
+        return logins
 
     def publish(self, topics, payload=b"1", **flags):
         """Publish to each topic with QoS 1. `payload` may be a function of the message's number."""
@@ -184,7 +187,7 @@ class Site:
         self.broker.start()
         self.do("POST bridges/paused-uplink/pause")
         self.do("POST bridges/paused-unpacker/pause")
-        self._add_users()
+        self._logins = self.add_users([f"user-{number}" for number in range(self.sizes.users)])
         self._add_sessions()
         self._add_messages()
         for payload in WARM, COLD, WARM:
@@ -213,13 +216,8 @@ class Site:
             self._online.pop().close()
 
     def _device(self, number):
-        return f"device-{number}", self.login_of(number), f"fleet/{number}/#"
-
-    def _add_users(self):
-        users = [{"name": f"user-{n}", "claims": {"devices": [f"pump-{n}"]}} for n in range(self.sizes.users)]
-        for part in _parts_of(users):
-            created = json.loads(self.ask("POST", "users", json.dumps(part).encode()))
-            self._secrets |= {user["name"]: user["secret"] for user in created}
+        login = self._logins[f"user-{number % self.sizes.users}"]
+        return f"device-{number}", login, f"fleet/{number}/#"
 
     def _add_sessions(self):
         some = tenth_of(self.sizes.sessions)

@@ -53,7 +53,7 @@ def a_password(site):
 
 
 def a_claim(site):
-    site.write("body", [{"name": "user-1", "claims": {"devices": ["pump-1", site.fill_in("new-{n}")]}}])
+    site.write("body", [{"name": "user-1", "claims": {"devices": ["user-1", site.fill_in("new-{n}")]}}])
 
 
 def a_secret(site):
@@ -79,8 +79,7 @@ def a_changed_rule(site):
 
 
 def spare_sessions(site):
-    user = json.loads(site.do("POST users?name=owner-{n}"))
-    login = {"username": user["name"], "password": user["secret"].encode()}
+    (login,) = site.add_users([site.fill_in("owner-{n}")]).values()
     site.leave_sessions((f"spare-{number}", login, "spare") for number in tenth_of(site.sizes.sessions))
 
 
