@@ -18,7 +18,7 @@ from aiohttp.typedefs import Middleware
 from yarl import URL
 
 from highway.broker.core import Core
-from highway.errors import HighwayError
+from highway.errors import HighwayError, NoSessionError
 from highway.foundations.process import socket_address
 from highway.server.http.callers import FORWARDED_HEADER
 from highway.server.http.names_in_query import with_name_in_path
@@ -34,7 +34,6 @@ from .nodes import ask_others
 _SESSIONS, _CLIENTS, _DEVICES, _BRIDGES = (f"/api/v1/{name}" for name in ("sessions", "clients", "devices", "bridges"))
 _OF_ONE_NODE = re.compile(r"/api/v1/(?:sessions|bridges|disconnect)(?:[/?]|$)")
 _FORGET = ("DELETE", _DEVICES)
-_NO_SESSION = "there is no session"  # the start of the error of `administration.session_of`
 _ANSWER_S = 10.0
 
 
@@ -94,7 +93,7 @@ def _has_session(answer: web.StreamResponse) -> bool:
     if answer.status != HTTPStatus.NOT_FOUND:
         return True
     assert isinstance(answer, web.Response)
-    return not json.loads(answer.text or "{}").get("detail", "").startswith(_NO_SESSION)
+    return not json.loads(answer.text or "{}").get("detail", "").startswith(NoSessionError.START)
 
 
 async def _ask_for_session(cluster: Cluster, request: web.Request, handler: Handler) -> web.StreamResponse:
