@@ -53,7 +53,7 @@ def import_readings(path: Path, options: Options, data_dir: Path, *, applies: bo
         file = _check(path, options, data_dir, spool)
         plan = ImportPlan(file, file_id, spool)
         _compare(plan, file, data_dir)
-        _check_space(plan, file)
+        _check_space(plan, file, data_dir)
         preview = preview_of(file, plan, spool)
         _show(preview)
         if applies:
@@ -136,12 +136,12 @@ def _locked(path: Path, options: Options) -> Iterator[bytes]:
 
 def _target_of(data_dir: Path, topic: str) -> TargetEntry:
     try:
-        found = ask(data_dir, "GET", "imports/target", topic=topic)
+        found = ask(data_dir, "GET", "imports/target", topic=topic, space="false")
     except CommandError as error:
         if error.exit_code not in (Exit.NOT_FOUND, Exit.REFUSED):
             raise
         raise UnusableFileError(error.message) from error
-    return TargetEntry(found["log"], Description.from_json(found["description"]), found["free_bytes"])
+    return TargetEntry(found["log"], Description.from_json(found["description"]))
 
 
 def _check(path: Path, options: Options, data_dir: Path, spool: Spool) -> CheckedFile:
@@ -179,14 +179,16 @@ def _filter_for(topics: list[str]) -> str:
     return "/".join([*(names[0] for names in common), "#"])
 
 
-def _check_space(plan: ImportPlan, file: CheckedFile) -> None:
+def _check_space(plan: ImportPlan, file: CheckedFile, data_dir: Path) -> None:
     """Raise CommandError if the import would exceed a history's size limit.
 
     The limit deletes what was stored first, so the imported old readings would displace recent ones.
     """
-    for log, layout in file.layouts.items():
+    # Ask once for each log, because the broker measures all histories for an answer.
+    topic_by_log = {sensor.layout.target.log: sensor.topic for sensor in file.sensors.values()}
+    for log, topic in topic_by_log.items():
         needed = plan.bytes_by_log[log]
-        free = layout.target.free_bytes
+        free = ask(data_dir, "GET", "imports/target", topic=topic)["free_bytes"]
         if free is not None and needed > free:
             what = f"the readings take {size(needed)}, but the history of log {log} has only {size(free)} left"
             hint = "raise its history_bytes, or storage.max_bytes"

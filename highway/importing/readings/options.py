@@ -28,4 +28,3 @@ class TargetEntry(NamedTuple):
 
     log: str
     description: Description
-    free_bytes: int | None = None  # importing more bytes than this would make a size limit delete other readings

@@ -381,6 +381,19 @@ def test_a_file_that_would_displace_other_readings_is_refused(room):
     assert (ran.code, "raise its history_bytes" in ran.err) == (Exit.REFUSED, True)
 
 
+def test_the_broker_measures_free_space_once_for_all_topics_of_a_log(room, monkeypatch):
+    answers, ask = [], import_readings.ask
+
+    def ask_and_note(*given, **options):
+        answers.append(ask(*given, **options))
+        return answers[-1]
+
+    monkeypatch.setattr(import_readings, "ask", ask_and_note)
+    room.file.write_text("time,topic,t\n" + "".join(f"2019-01-01,small/many-{number},1\n" for number in range(5)))
+    assert room.broker.run("import", "readings", room.file).code == 0
+    assert [answer["free_bytes"] is not None for answer in answers] == [False] * 5 + [True]
+
+
 def test_a_backup_has_the_imports_and_a_query_finds_their_fields(room, broker, tmp_path):
     room.file.write_text("time,co2\n2019-01-01,400\n")
     room.apply()
