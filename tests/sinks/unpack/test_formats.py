@@ -70,7 +70,8 @@ def test_a_payload_without_the_placeholders_field_gives_no_reading(sent, name):
         ({"values": []}, "no list or object `vals`"),
         ("text", "no list or object `vals`"),
         ({"vals": [{"id": 1}] * 10_001}, "more than 10,000 readings"),
-        ({"note": "x" * 500_000, "vals": [{"id": 1}] * 9000}, "twice `limits.max_packet`"),
+        ({"note": "x" * 500_000, "vals": [{"id": 1}] * 9000}, "repeats too much"),
+        ({"note": "x" * 1000, "vals": [{"id": 1}] * 9000}, "twice `limits.max_packet`"),
         ({**dict.fromkeys(range(50_000), 0), "vals": [0] * 9000}, "twice `limits.max_packet`"),
     ],
 )
