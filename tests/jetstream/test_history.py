@@ -1,6 +1,7 @@
 """The history of a topic entry in a cluster."""
 
 import asyncio
+import json
 import random
 import re
 
@@ -10,7 +11,7 @@ from highway.jetstream.stream import EntryStream
 from highway.storage import LogSettings
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.commands import highway
-from tests.harness.http import ask
+from tests.harness.http import ask, request
 from tests.harness.publisher import publish_all
 from tests.history.stored_readings import stored_contents
 from tests.jetstream.harness import JetStreamHarness
@@ -40,6 +41,9 @@ def test_one_node_writes_the_history_another_one_goes_on_and_a_migration_keeps_i
     publish(two, range(8296, 8300))
     assert ask(two, "logs/plant")["log_start_offset"] > 0
     assert [point["value"] for point in ask(two, "history?topic=plant/1&aggregate=sum")] == [sum(range(8300))]
+    lines = request(two.data / "admin.sock", "/api/v1/published?topic=plant/1&field=.").body.splitlines()
+    numbers = [int(value["number"]) for line in lines for value in json.loads(line).get("values", ())]
+    assert sorted(numbers) == list(range(8300))
     ran = highway("query", "select sum(value) as sum from readings", "--log=plant", "--format=csv", "-c", two.config)
     assert ran.out.split() == [b"sum", b"%.1f" % sum(range(8300))], ran.err
     two.stop()

@@ -5,7 +5,7 @@ import { within } from "./marks.js";
 
 const LANE_SHARE = 0.6; // a lane's height, as a share of the distance between lanes
 const COLUMN_PX = 2; // shorter states are added up in columns of this width
-const ALONE_PX = 12; // a narrow mark without neighbours this near is filled, so that a single short opening stays visible
+const ALONE_PX = 12; // a narrow mark with at most one neighbour this near on each side is filled, so that it stays visible
 const PALE_OPACITY = 0.16; // of the rest of a lane's height, which shows that the state occurred
 
 // Returns the spans of a line of lane indexes: each state lasts until the next point, unless an outage follows.
@@ -37,8 +37,8 @@ function inColumns(marks, columnPx, lastColumn) {
 
 function isAlone(marks, at, alonePx) {
   const { left, right } = marks[at];
-  const gapBefore = left - (marks[at - 1]?.right ?? -Infinity);
-  const gapAfter = (marks[at + 1]?.left ?? Infinity) - right;
+  const gapBefore = left - (marks[at - 2]?.right ?? -Infinity);
+  const gapAfter = (marks[at + 2]?.left ?? Infinity) - right;
   return right - left < alonePx / 2 && Math.min(gapBefore, gapAfter) > alonePx;
 }
 
