@@ -55,7 +55,7 @@ ACTIONS = [
     Action("Dismiss", "sensors", "sensors", "sensors", (("state", "refused"),)),
     Action("Disconnect", "clients", "clients", "clients", (("online", True),)),
     Action("Dismiss", "clients?tab=refusals", "refusals", "refusals"),
-    Action("Ban", "clients?tab=refusals", "refusals", "refusals"),
+    Action("Ban", "clients?tab=refusals", "refusals", "refusals", (("banned", []),)),
     Action("Lift ban", "clients?tab=bans", "bans", None),
     Action("Skip", "clients/valve-3", "sessions/valve-3", "waiting"),
     Action("Skip", "groups/workers", "groups/workers", "next"),
