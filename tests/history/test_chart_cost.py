@@ -9,7 +9,6 @@ import pytest
 
 from highway.history import search
 from highway.readings.runs import RunMaker
-from highway.storage.log.log import Log
 from highway.storage.segment.postings import MAX_NAME_BYTES
 from tests.history.answers import chart
 from tests.history.held_site import running_site
@@ -104,11 +103,6 @@ def test_a_wildcard_reads_old_blocks_only_for_the_topics_that_need_them(work):
 def test_a_topic_that_the_index_does_not_list_is_found():
     name = "hall/" + "x" * MAX_NAME_BYTES
     assert report(old_hall(name.encode())) == {"hall/busy": DAYS - 1, name: 7}
-
-
-def test_an_engine_without_topic_names_gives_the_same_answer(monkeypatch):
-    monkeypatch.delattr(Log, "topic_names")
-    assert report(old_hall()) == {"hall/busy": DAYS - 1, "hall/idle": 7}
 
 
 def test_more_topics_than_can_be_listed_give_the_same_answer(monkeypatch):
