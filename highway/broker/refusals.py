@@ -27,13 +27,14 @@ class Refusal(NamedTuple):
     has_logged_in: bool = False  # whether the client has logged in since
     kind: RefusalKind = RefusalKind.OTHER
     topic: str = ""  # the only topic that the refusal affects; "" if there is none
+    banned_user: str = ""  # the user of a client that a ban has stopped, be it of the user or not
 
     def concerns(self, topic_name: bytes) -> bool:
         """Return whether the refusal affects the client's messages on a topic, as a refused login does for all topics."""
         return self.kind is not RefusalKind.SUBSCRIPTION and self.topic.encode() in (b"", topic_name)
 
 
-def refusal_reason(what: str, user: str | None, topic_name: bytes | None) -> str:
+def refusal_reason(what: str, user: str, topic_name: bytes | None) -> str:
     """Return the reason for a refusal, with the user name by which an operator can search for it."""
     who = f" (user {hide_tokens(user)!r})" if user else ""
     where = "" if topic_name is None else f": topic {topic_name.decode(errors='replace')!r}"

@@ -118,7 +118,7 @@ def test_a_denial_ends_when_the_same_client_gets_a_message_accepted_on_that_topi
     ],
 )
 def test_the_sentence_that_an_earlier_release_stored_gives_the_kind_and_the_topic(what, kind, topic):
-    assert refusal_of([1, f"{what}: topic {topic!r}", "", False])[-2:] == (kind, topic)
+    assert refusal_of([1, f"{what}: topic {topic!r}", "", False])[-3:] == (kind, topic, "")
 
 
 @pytest.mark.parametrize(
@@ -131,7 +131,7 @@ def test_the_sentence_that_an_earlier_release_stored_gives_the_kind_and_the_topi
     ],
 )
 def test_other_sentences_of_an_earlier_release_concern_no_single_topic(reason, kind):
-    assert refusal_of([1, reason, "", False])[-2:] == (kind, "")
+    assert refusal_of([1, reason, "", False])[-3:] == (kind, "", "south" if "banned" in reason else "")
 
 
 @pytest.mark.parametrize("kind", RefusalKind)
