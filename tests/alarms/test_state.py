@@ -204,7 +204,7 @@ def test_an_idle_check_sleeps_until_a_message_comes(site, monkeypatch, keys):
     async def wait(*temps):
         if temps:
             asyncio.get_running_loop().call_later(0.01, site.temps, *temps)
-        await asyncio.wait_for(site.values._wait_for_work(site.values._duty), 30)
+        await asyncio.wait_for(site.values._wait_for_work(site.values._state), 30)
         return "awake"
 
     site.values._wake.clear()

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from math import inf
 from typing import NamedTuple
 
-from highway.alarms.duty import first_store_at
+from highway.alarms.scheduling import first_store_at
 from highway.broker.core import Core
 from highway.foundations.record_fields import COMMIT_MS
 from highway.foundations.stored_keys import VALUE_ALARMS

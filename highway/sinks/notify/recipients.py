@@ -21,8 +21,8 @@ from operator import attrgetter
 
 from highway.alarms.alarm import Alarm, Subject
 from highway.alarms.board import Board
-from highway.alarms.duty import STEP_ALARMS
 from highway.alarms.mutes import Mute, MutedSensors
+from highway.alarms.scheduling import STEP_ALARMS
 from highway.broker.core import Core
 from highway.config.forwarders.sinks import NotifySection
 from highway.foundations.turns import in_steps
