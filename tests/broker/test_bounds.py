@@ -173,15 +173,15 @@ def test_deep_names_count_for_the_bytes_of_retained_messages(tmp_path: Path) -> 
     assert sum(name.encode() in harness.broker.core.retained for name in names) == 2
 
 
-def test_deep_filters_and_long_bundles_take_several_turns(tmp_path: Path) -> None:
+def test_many_filters_and_long_bundles_take_several_turns(tmp_path: Path) -> None:
     harness = broker(tmp_path)
     subscriber, gateway = harness.connect5("c"), harness.connect5("gateway", username="gateway")
-    subscriber.feed(packets5.subscribe(1, *((f"{number}{'/' * 200}", 0) for number in range(11))))
+    subscriber.feed(packets5.subscribe(1, *((str(number), 0) for number in range(101))))
     gateway.feed(bundle_of([b"1"] * 1000, topics=[b"t/%d" % (number // 2) for number in range(1000)]))
     log, router = harness.storage.logs["other"], harness.broker.router
-    assert (router.subscriptions, log.log_end_offset) == (10, 200)
+    assert (router.subscriptions, log.log_end_offset) == (100, 200)
     harness.advance(1)
-    assert (router.subscriptions, log.log_end_offset, len(gateway.acks())) == (11, 1000, 1)
+    assert (router.subscriptions, log.log_end_offset, len(gateway.acks())) == (101, 1000, 1)
 
 
 def cached_names(client: FakeClient5) -> int:
