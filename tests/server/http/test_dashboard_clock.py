@@ -18,9 +18,9 @@ JUST_NOW = re.compile(r"(?<![\d.])([1-9][\d.]* m?s|\d min)")
 
 @pytest.fixture(scope="module")
 def broker(tmp_path_factory, http_port):
-    process = BrokerProcess(tmp_path_factory.mktemp("clock"), topics=TOPICS, http={"port": http_port})
-    with process, process.client("sensor", keep_alive=0) as sensor:
-        sensor.publish("cold/fish", json.dumps({"ts": time.time() - 1800, "temp": -20}).encode())
+    with BrokerProcess(tmp_path_factory.mktemp("clock"), topics=TOPICS, http={"port": http_port}) as process:
+        with process.client("sensor", clean=False) as sensor:
+            sensor.publish("cold/fish", json.dumps({"ts": time.time() - 1800, "temp": -20}).encode())
         yield process
 
 

@@ -45,14 +45,11 @@ def broker(tmp_path_factory, http_port):
             sensors.publish("cold/again", b'{"temp": 0}')
             wait_until(lambda: ask(process, "alarms")["total"] == 8)
         # The state of `crashed` still says 1, but its session knows better.
-        for name, state, is_clean in ("gone", b"0", True), ("crashed", b"1", False):
+        for name, state, is_clean in ("gone", b"0", True), ("crashed", b"1", False), ("able", b"1", True):
             with process.client(name, clean=is_clean) as gateway:
                 gateway.publish(STATE.format(name), state, retain=True)
                 gateway.ping()
-        with process.client("able", keep_alive=0) as gateway:
-            gateway.publish(STATE.format("able"), b"1", retain=True)
-            gateway.ping()
-            yield process
+        yield process
 
 
 pytestmark = pytest.mark.usefixtures("broker")
