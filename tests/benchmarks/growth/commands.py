@@ -50,7 +50,7 @@ ROWS = [
     on_all("highway import readings readings.csv -t meter/new-{n} --apply", "imported", before=steps.a_file_of_readings),
     on_all("highway import mosquitto mosquitto.conf --to scratch", before=steps.files_of_mosquitto),
 
-    on_all("highway devices", "meter/"),
+    on_all("highway devices", "cold/"),
     on_all("highway devices meter/busy", "meter/busy"),
     on_all("highway alarms list", "cold/"),
     on_one("highway alarms list cold/1 --open", "cold/1"),

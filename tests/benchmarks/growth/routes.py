@@ -10,7 +10,7 @@ _DAY = "from=@{day_ago_ms}&until=@{now_ms}"
 ROWS = [
     on_one("GET /", "<html"),
     on_one("GET /livez"),
-    on_one("GET /readyz"),
+    on_all("GET /readyz", "ready"),  # with the health problems of all clients and logs
     on_all("GET /metrics", "highway_"),
     on_all("GET /metrics", "highway_", logs=1000),
     on_one("GET openapi.json", "paths"),
@@ -41,7 +41,7 @@ ROWS = [
     on_all("GET tree?parent=meter", "meter/"),
     on_all("GET tree?search=busy", "meter/busy"),
 
-    on_all("GET devices", "meter/"),
+    on_all("GET devices", "cold/"),
     on_one("GET devices?topic=meter/1", "meter/1"),
     on_one("DELETE devices?topic=new/{n}", before=steps.a_retained_message),
     on_all("GET sensors", "cold/"),
