@@ -54,6 +54,7 @@ ROWS = [
     on_all(f"GET history?topic=meter/busy&field=kwh&{_DAY}", "value"),
     on_one(f"GET series?topic=meter/1&field=kwh&{_DAY}", "meter/1"),
     on_all(f"GET series?topic=meter/busy&field=kwh&{_DAY}&step=1h&aggregate=mean", "meter/busy"),
+    on_all(f"GET published?topic=meter/busy&field=kwh&{_DAY}", "meter/busy"),
     on_one("GET imports/target?topic=meter/1", "meters"),
     on_one("POST imports?log=meters < body", before=steps.a_record_of_an_import),
 
