@@ -26,7 +26,6 @@ TICK_S = 0.01  # of the probe in the broker's loop, and so the resolution of a p
 PATIENCE_S = 600
 _UNUSUAL = ("HIGHWAY__", "PYTHONDONTWRITEBYTECODE", "PYTHONUNBUFFERED")  # variables that would change the costs
 _PRELOADED = (
-    "highway.cli.clients.paho_client",
     "highway.server.daemon",
     "highway.server.http.application",
     "highway.sinks.creation",

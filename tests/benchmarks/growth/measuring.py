@@ -54,26 +54,32 @@ def call(row, site):
 
 
 def measure(row, sites):
-    """Return the Result of a row. The two sites take turns, so that a change of the machine's speed affects both."""
-    costs = [[] for _ in sites]
-
-    def add_calls():
-        spent_s = 0
-        for _ in range(MAX_CALLS):
-            for site, found in zip(sites, costs, strict=True):
-                found.append(call(row, site))
-                spent_s += found[-1].cpu_s
-            if spent_s > ENOUGH_S:
-                break
-        return Result(row, *map(_typical, costs))
-
-    result = add_calls()
-    # A timer or a checkpoint may have fallen into the calls, so a miss has to be confirmed.
-    return add_calls() if "growth" in result.misses else result
+    """Return the Result of a row."""
+    pairs = list(_pairs_of_calls(row, sites))
+    if "growth" in _typical(pairs).misses:  # a timer or a checkpoint may have fallen into the calls
+        pairs += _pairs_of_calls(row, sites)
+    return _typical(pairs)
 
 
-def _typical(costs):
-    """Return the median CPU time, and the largest memory and pause."""
-    median = sorted(costs, key=lambda cost: cost.cpu_s)[(len(costs) - 1) // 2]
-    added_bytes = max(cost.added_bytes for cost in costs)
-    return replace(median, added_bytes=added_bytes, pause_s=max(cost.pause_s for cost in costs))
+def _pairs_of_calls(row, sites):
+    """Yield the Results of a call on each site. The two calls meet the same machine speed, and equally used caches."""
+    spent_s = 0
+    for _ in range(MAX_CALLS):
+        pair = Result(row, *(call(row, site) for site in sites))
+        yield pair
+        spent_s += pair.usual.cpu_s + pair.tenfold.cpu_s
+        if spent_s > ENOUGH_S:
+            return
+
+
+def _typical(pairs):
+    """Return the pair with the median ratio, but with the largest memory and pause of all pairs."""
+    median = sorted(pairs, key=lambda pair: pair.ratio)[(len(pairs) - 1) // 2]
+    usual = _with_peaks(median.usual, [pair.usual for pair in pairs])
+    tenfold = _with_peaks(median.tenfold, [pair.tenfold for pair in pairs])
+    return Result(median.row, usual, tenfold)
+
+
+def _with_peaks(cost, costs):
+    added_bytes = max(other.added_bytes for other in costs)
+    return replace(cost, added_bytes=added_bytes, pause_s=max(other.pause_s for other in costs))
