@@ -71,7 +71,12 @@ def test_acknowledging_and_muting_keep_the_focus_in_the_row(broker, show, path, 
 def test_other_problems_have_local_times_and_links(broker, show):
     items = [
         {"level": "warning", "kind": "bridge", "text": "Down since 2025-06-01T12:00:00.000Z: refused"},
-        {"level": "warning", "kind": "missed", "text": "The last was a, in log b: highway sessions show a"},
+        {
+            "level": "warning",
+            "kind": "missed",
+            "text": "The last was a, in log b: highway sessions show a",
+            "subject": {"kind": "client", "name": "a"},
+        },
     ]
     draw = """async items => {
       const list = new (await import("./dashboard/attention.js")).AttentionList();
@@ -82,6 +87,6 @@ def test_other_problems_have_local_times_and_links(broker, show):
     page.evaluate(draw, items)
     local = time.strftime("%Y-%m-%d %H:%M", time.localtime(1_748_779_200))
     expect(page.locator("[data-kind=bridge] span")).to_have_text(f"Down since {local}: refused")
-    expect(page.locator("[data-kind=missed] span:has(a[href='#/clients'])")).to_have_text(
+    expect(page.locator("[data-kind=missed] span:has(a[href='#/clients/a'])")).to_have_text(
         "The last was a, in log b Show"
     )
