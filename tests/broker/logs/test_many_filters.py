@@ -3,6 +3,7 @@
 import pytest
 
 from highway.broker.logs.next_messages import MANY_FILTERS
+from highway.broker.sessions.retained_snapshot import RetainedSnapshot
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
@@ -58,3 +59,20 @@ def test_a_subscribe_whose_filters_take_long_lets_others_run_after_each(tmp_path
     app = harness.connect5("app")
     assert app.subscribe(*[(f"dev/+/{number}", 1) for number in range(10)]) == [1] * 10
     assert len(turns) == 9
+
+
+def test_the_retained_messages_of_a_wildcard_are_compared_in_several_turns(tmp_path, monkeypatch):
+    harness, compared = BrokerHarness(tmp_path), []
+    topics = [f"dev/{number}/{'state' if number % 400 == 7 else 'other/state'}" for number in range(1000)]
+    harness.connect("office").send(b"".join(packets.publish(topic, b"on", retain=True) for topic in topics))
+    next_message = RetainedSnapshot.next
+
+    def count_next(*arguments):
+        found = []
+        compared.append(calls_of(lambda: found.append(next_message(*arguments))))
+        return found[0]
+
+    monkeypatch.setattr(RetainedSnapshot, "next", count_next)
+    app = harness.connect("app").send(packets.subscribe(1, ("dev/+/state", 0)))
+    assert [message.topic for message in app.drain()] == ["dev/7/state", "dev/407/state", "dev/807/state"]
+    assert max(compared) < sum(compared) / 2

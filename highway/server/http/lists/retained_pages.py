@@ -7,13 +7,12 @@ date, so listing all messages takes one pass over the table.
 import heapq
 from bisect import bisect_left, bisect_right
 from functools import partial
-from itertools import takewhile
 
 from highway.broker.core import Core
 from highway.broker.message import Message
 from highway.broker.turns import TimerHandle
 from highway.foundations.turns import Turns, in_turns
-from highway.mqtt.topics import has_wildcard, matches
+from highway.mqtt.topics import matches
 
 _KEPT_S = 30  # for how long a list waits for the request of its next page
 _MAX_LISTS = 4
@@ -21,9 +20,7 @@ _MAX_LISTS = 4
 
 async def retained_messages(core: Core, topic_filter: bytes) -> list[Message]:
     """Return the retained messages that match a filter and have not expired, in no order."""
-    # Look up only the levels before the first wildcard, because comparing the further ones would block the event loop.
-    start = takewhile(lambda level: not has_wildcard(level), topic_filter.split(b"/"))
-    nearby = core.retained.find(b"/".join([*start, b"#"]) if has_wildcard(topic_filter) else topic_filter)
+    nearby = core.retained.find(topic_filter, is_exact=False)
     found: list[Message] = []
     async for part in Turns().parts_of(nearby):
         found += filter(None, [_message_of(core, topic_filter, topic_name) for topic_name in part])
