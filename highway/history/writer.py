@@ -410,7 +410,7 @@ class Writer:
     async def _add_good(self, messages: SpanMessages, step: Columns, pace: GentleTurns) -> None:
         """Add a step's messages to the span, and report the bad ones instead. Raises StorageError."""
         trial = partial(messages.rehearse, wall_ms=self._core.time.wall_ms)
-        good, bad = self._bad.sift(self.log.name, step.records(), trial)
+        good, bad = self._bad.sift(self.log.name, step.records(), trial, messages.description)
         record_skipped(self._core, f"the history of log {self.log.name}", bad)
         if good:
             await pace.run(messages.add(as_columns(good), slice(None)))

@@ -148,7 +148,8 @@ class RowMaker:
                 raise
         else:
             return
-        good, bad = self._bad.sift(log, [record for record in records if record[OFFSET] not in done], self._rehearse)
+        left = [record for record in records if record[OFFSET] not in done]
+        good, bad = self._bad.sift(log, left, self._rehearse, self.decoder.description, self.decoder.columns)
         yield 0, Portion([], [], bad)
         for readings in split(as_columns(good), self.decoder.description):
             yield _size_of(readings), self._portion_of(log, readings, commit_times)

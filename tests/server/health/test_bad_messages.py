@@ -78,14 +78,27 @@ def test_the_alarm_check_skips_a_message_whose_evaluation_fails(site, monkeypatc
     task_failures.clear()
 
 
-def test_the_alarm_check_skips_nothing_while_every_message_fails(site, poison, task_failures):
-    poison.add(b"{")
+@pytest.mark.parametrize("word", [b"{", b"kwh"], ids=["any payload", "any reading"])
+def test_the_alarm_check_skips_nothing_while_every_message_fails(site, poison, task_failures, word):
+    poison.add(word)
     site.start(topics=[WITH_ALARM])
     site.publish({"kwh": 9})
-    wait_until(lambda: site.found(ProblemKind.FAILED_TASK))
+    wait_until(lambda: site.found(ProblemKind.FAILED_TASK) or reports(site))
+    assert reports(site) == []
     poison.clear()
     wait_until(lambda: open_alarms(site) == 1)
+    task_failures.clear()
+
+
+def test_a_history_skips_nothing_while_every_number_fails(site, poison, task_failures):
+    poison.add(b".5")
+    site.start(topics=[WITH_HISTORY])
+    site.publish({"kwh": 7.5}, {"kwh": 8.5})
+    site.pass_time(1801)  # half of the log's retention
+    site.call(site.reloader.histories.wake)
+    wait_until(lambda: site.call(site.reloader.histories.status)[0]["error"] or reports(site))
     assert reports(site) == []
+    poison.clear()
     task_failures.clear()
 
 
