@@ -8,7 +8,7 @@ import pytest
 
 from highway.broker.operations import administration
 from highway.broker.operations.lag import session_lag
-from highway.broker.operations.waiting import Choice, NothingToSkipError, skip_unacknowledged, waiting_detail
+from highway.broker.operations.waiting import MAX_LISTED, Choice, NothingToSkipError, skip_unacknowledged, waiting_detail
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
@@ -104,6 +104,17 @@ def test_a_choice_that_names_no_single_message_of_the_client_skips_nothing(tmp_p
     with pytest.raises(NothingToSkipError, match=why):
         skip(harness, **choice)
     assert len(waiting(harness)) == 3
+
+
+@pytest.mark.parametrize("before", [0, 1])
+def test_a_topic_chooses_nothing_if_further_messages_may_have_it_too(tmp_path, before):
+    harness = site(tmp_path)
+    publish(harness, *[b"right"] * before, topic="cmd/valve")
+    publish(harness, *[b"other"] * MAX_LISTED)
+    publish(harness, b"wrong", topic="cmd/valve")
+    with pytest.raises(NothingToSkipError, match="add --offset"):
+        skip(harness, topic="cmd/valve")
+    assert session_lag(harness.broker.sessions["pump"]).messages == before + MAX_LISTED + 1
 
 
 def test_a_skip_holds_when_a_replay_replaces_the_subscription(tmp_path):
