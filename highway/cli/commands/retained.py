@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from highway.cli.clients.admin_socket import ask, check_topic_filter
+from highway.cli.clients.admin_socket import ask, check_can_confirm, check_topic_filter
 from highway.cli.console.exits import CommandError, Exit
 from highway.cli.console.nouns import Noun
 from highway.cli.console.output import Row, age, json_option, print_object, print_objects, remark, size
@@ -58,6 +58,7 @@ def rm(topic_filter: str, data_dir: Path, *, apply_it: bool) -> None:
 
 def _delete_confirmed(data_dir: Path, topic_filter: str) -> Row:
     """Ask the user, and delete only the messages that the question has counted."""
+    check_can_confirm(data_dir)
     ids = [message["id"] for message in _matching(data_dir, topic_filter) if message["can_delete"]]
     matching = counted(len(ids), "retained message")
     if not sys.stdin.isatty() or not click.confirm(f"Delete {matching}?", err=True):
