@@ -8,7 +8,13 @@ import pytest
 
 from highway.broker.operations import administration
 from highway.broker.operations.lag import session_lag
-from highway.broker.operations.waiting import MAX_LISTED, Choice, NothingToSkipError, skip_unacknowledged, waiting_detail
+from highway.broker.operations.waiting import (
+    MAX_LISTED,
+    Choice,
+    NothingToSkipError,
+    skip_unacknowledged,
+    waiting_detail,
+)
 from highway.storage import Durability
 from tests.broker.harness import BrokerHarness
 from tests.harness import packets
