@@ -285,3 +285,11 @@ def test_a_part_with_many_cells_is_read_in_several_batches(monkeypatch):
     monkeypatch.setattr(Decoder, "decode", lambda self, part: sizes.append(len(part.offsets)) or decode(self, part))
     rows, _ = ask("select a, b from readings", [f'{{"a": {number}, "b": 1}}' for number in range(7)])
     assert (rows, sizes) == ([(number, 1) for number in range(7)], [3, 3, 1])
+
+
+@pytest.mark.parametrize("keys", [499, 500, 20_000])
+def test_one_message_with_many_keys_crowds_out_no_frequent_field(keys):
+    payloads = [json.dumps({f"k{number}": 0 for number in range(keys)}), *['{"temp": 2, "level": 3}'] * 2]
+    rows, warnings = ask("select * from readings", payloads)
+    assert rows[-1][-2:] == (2, 3)
+    assert "the table is limited to 500 fields, and omits k" in warnings
