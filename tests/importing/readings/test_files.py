@@ -407,3 +407,11 @@ def test_a_time_without_leading_zeros_is_read_by_the_flag_or_by_the_entry(read):
     assert [time for time, _ in read(text, time_format=entry.time_format)] == expected
     assert [time for time, _ in read(text, entry)] == expected
     assert read("time,v\n2024-04-29 10:00,1", entry) == [("2024-04-29 10:00", {"v": 1})]
+
+
+def test_a_very_long_column_name_is_not_repeated_in_each_row(read):
+    name = "n" * 1025
+    data = f"time,{name}\n2024-03-12 13:00,1\n"
+    with pytest.raises(UnusableFileError, match="has more than 1,024 characters"):
+        read(data)
+    assert read(data, fields=[("short", name)]) == [("2024-03-12 13:00", {"short": 1})]
