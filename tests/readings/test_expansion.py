@@ -187,8 +187,18 @@ def decoded(description, content, field):
         (LISTED, {"note": "x" * 20_000, "list": [1] * 200}, "value", 200),
         (LISTED, {"note": "x" * 200, "id": 7, "list": [1] * 20_000}, "value", 20_000),
         (LISTED, {"note": "x" * 4000, "list": [{"time": NOW_MS, "temp": 1}] * 1440}, "temp", 1440),
+        (LISTED, dict.fromkeys(["list", "other"], [{"time": NOW_MS, "temp": 1}] * 288), "temp", 288),
+        (LISTED, {**{f"setting_{n}": "standard" for n in range(80)}, "list": [1] * 1440}, "value", 1440),
     ],
-    ids=["many records", "long base name", "large header", "waveform", "a day's readings"],
+    ids=[
+        "many records",
+        "long base name",
+        "large header",
+        "waveform",
+        "a day's readings",
+        "two lists",
+        "plain numbers",
+    ],
 )
 def test_large_messages_within_the_limit_are_read(description, content, field, count):
     assert decoded(description, content, field) == ([1] * count, (0, ""))
@@ -199,7 +209,7 @@ def test_large_messages_within_the_limit_are_read(description, content, field, c
     [
         (PLAIN, pack_of({"bn": "b" * 10_000}, 1000)),
         (SENML, pack_of({"bu": "b" * 10_000}, 1000)),
-        (LISTED, {"note": "x" * 10_000, "list": [{"first": 1}] * 1000}),
+        (LISTED, {"note": "x" * 20_000, "list": [{"first": 1}] * 1000}),
     ],
     ids=["base name", "base unit", "list"],
 )
