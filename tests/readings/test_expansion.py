@@ -10,7 +10,7 @@ import msgpack
 import pytest
 
 from highway.config.forwarders.unpack import UnpackSection
-from highway.descriptions import Description
+from highway.descriptions import DescribedField, Description
 from highway.readings import senml
 from highway.readings.batched_readings import split
 from highway.readings.block_encoding import encode_block
@@ -162,6 +162,24 @@ def test_last_values_go_through_a_pack_a_few_times_and_not_for_each_field(wrap):
     record = record_of(encoded(wrap(pack)))
     assert len(last_values_of(record, PLAIN)) == 200
     assert lines_run(partial(last_values_of, record, PLAIN)) < 10 * lines_run(partial(senml.values_of, pack))
+
+
+@pytest.mark.parametrize("readings", [None, "senml"])
+def test_a_pack_is_resolved_once_for_all_configured_fields(monkeypatch, readings):
+    fields = tuple(DescribedField(name, name, "float") for name in ("1", "dev:2", "absent", "missing"))
+    (part,) = stamped_readings(
+        [record_of(encoded(pack_of({"bn": "dev:"}, 9)))], Description(fields, readings=readings), int
+    )
+    resolved, resolve = [], senml._resolve
+    monkeypatch.setattr(senml, "_resolve", lambda pack: resolved.append(pack) or resolve(pack))
+    values = [QualityReader(field.name, Description(fields)).read_all(part.contents)[0] for field in fields]
+    LastValues(Description(fields), NOW_MS + 1).add(part.contents[0], part.stamps[0], NOW_MS)
+    assert (values, len(resolved)) == ([1, 1, None, None], 1)
+
+
+def test_the_last_value_of_an_ambiguous_name_is_the_one_that_queries_find():
+    content = {"a.b": 1, "a": {"b": [7]}}
+    assert last_values_of(record_of(encoded(content)), PLAIN)["a.b"].good.value == value_at(content, ("a", "b"))
 
 
 def test_a_base_number_in_a_long_text_is_converted_once(monkeypatch):

@@ -48,7 +48,7 @@ def test_a_senml_pack_is_resolved_once_for_all_its_fields(monkeypatch, is_stored
     contents = [[{"n": str(number), "v": -number} for number in range(50)]]
     paths = [(str(number),) for number in range(50)]
     block = Block(encode_block([1], contents))
-    resolved, values_of = [], senml.values_of
-    monkeypatch.setattr(senml, "values_of", lambda pack: resolved.append(pack) or values_of(pack))
+    resolved, resolve = [], senml._resolve
+    monkeypatch.setattr(senml, "_resolve", lambda pack: resolved.append(pack) or resolve(pack))
     found = block.values_of_each(paths) if is_stored else list(values_at_each(contents, paths).values())
     assert (found, len(resolved)) == ([[-number] for number in range(50)], 1)

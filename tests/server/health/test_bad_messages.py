@@ -1,12 +1,13 @@
 """In a whole broker, a message at which a reader keeps failing is skipped and reported, and the others are read."""
 
 import json
+import threading
 
 import pytest
 
 from highway.alarms.values.sensor import Sensor
 from highway.history.writer import Writer
-from highway.readings import decoding
+from highway.readings import decoding, senml
 from highway.readings.blocks import head_of
 from highway.server.health.kinds import ProblemKind
 from tests.harness.broker_process import wait_until
@@ -106,6 +107,16 @@ def test_last_values_come_from_the_message_before_a_bad_one(site, poison):
     site.start()
     site.publish({"kwh": 1}, BAD)
     assert '"value": 1' in json.dumps(ask(site, "values?topic=meter/1"))
+
+
+def test_last_values_resolve_a_large_pack_once_and_outside_the_event_loop(site, monkeypatch):
+    threads, resolve = [], senml._resolve
+    site.start()
+    site.publish([{"n": f"meter{number}", "v": number} for number in range(3000)])
+    monkeypatch.setattr(senml, "_resolve", lambda pack: threads.append(threading.get_ident()) or resolve(pack))
+    assert ask(site, "values?topic=meter/1")["values"][7]["value"] == 7
+    assert len(threads) == 1
+    assert site.call(threading.get_ident) not in threads
 
 
 def test_a_history_has_the_messages_around_a_bad_one(site, poison, monkeypatch):
