@@ -169,3 +169,19 @@ def test_a_route_republishes_the_messages_around_a_bad_one(site, poison):
     wait_until(lambda: ask(site, "bridges/up")["acknowledged"] == 2)
     assert [one["from"] for one in ask(site, "bridges/up")["set_aside_offsets"]] == [1]
     assert_reported(site, "Sink up")
+
+
+def test_a_route_goes_on_after_a_message_whose_readings_it_cannot_sort(site, monkeypatch):
+    def to_times_ms(found, *others, convert=decoding.to_times_ms):
+        if "poison" in found:
+            raise KeyError
+        return convert(found, *others)
+
+    monkeypatch.setattr(decoding, "to_times_ms", to_times_ms)
+    route = {"topics": ["meter/+"], "unpack": {"each": "list", "to": "out/{id}"}, "start": "earliest"}
+    out = {"topic": "out/+", "log": "out", "time_field": "ts", "alarm_time": "arrival"}
+    site.start(topics=[METERS, out], sinks={"up": route})
+    site.publish(*({"id": 1, "list": [{"ts": time}, {"ts": time}]} for time in (1, "poison", 3)))
+    wait_until(lambda: ask(site, "bridges/up")["acknowledged"] == 2)
+    assert [one["from"] for one in ask(site, "bridges/up")["set_aside_offsets"]] == [1]
+    assert_reported(site, "Sink up")
