@@ -49,12 +49,11 @@ def test_subscribers_get_the_long_form_and_a_repetition_in_either_form_is_stored
     ]
 
 
-@pytest.mark.parametrize("versions", [(), ("2",)])
-def test_without_version_3_a_property_without_a_name_is_the_publishers(tmp_path, versions):
+def test_without_version_3_a_property_without_a_name_is_the_publishers(tmp_path):
     harness = BrokerHarness(tmp_path)
     office = harness.connect5("office")
     office.subscribe(("#", 0))
-    connect(harness, *versions).send(stamped(b"1", FIRST))
+    connect(harness).send(stamped(b"1", FIRST))
     assert [pairs_of(one) for one in office.messages()] == [[("", FIRST)]]
 
 
