@@ -31,6 +31,7 @@ class _Reach(NamedTuple):
     last_ms: int
     slack_before_ms: int
     slack_after_ms: int
+    awaited_ms: int = 0  # for so long, a later reading may still complete the total; the last step lacks it meanwhile
 
 
 def partial_of(series: Series, aggregate: str, steps: Steps, ends: Ends) -> tuple[list[int], Period | None]:
@@ -51,10 +52,10 @@ def partial_of(series: Series, aggregate: str, steps: Steps, ends: Ends) -> tupl
         partial.add(first_step_ms)
     last_step_ms = steps.start_of(reach.last_ms)
     next_due_ms = reach.last_ms + reach.slack_after_ms
-    ends_early = next_due_ms < until_ms
-    if ends_early and steps.start_of(next_due_ms) == last_step_ms:
+    if next_due_ms < until_ms and steps.start_of(next_due_ms) == last_step_ms:
         partial.add(last_step_ms)
 
+    ends_early = next_due_ms + reach.awaited_ms < until_ms
     starts_late = 0 < from_ms < latest_start_ms
     has_times = bool(ends.period.from_ms) or ends.period.until_ms != NO_END  # otherwise, the readings are the range
     lacks_readings = has_times and (starts_late or ends_early)
@@ -81,8 +82,8 @@ def _reach_of(series: Series, steps: Steps, ends: Ends) -> _Reach | None:
     reducer = series.reduced
     if isinstance(reducer, Consumption):
         covered = reducer.covered
-        is_current = ends.period.until_ms >= ends.now_ms  # the reading that completes the range may still come
-        return _Reach(covered.start, covered.stop, 0, due_ms if is_current else 0) if covered else None
+        is_current = ends.period.until_ms >= ends.now_ms
+        return _Reach(covered.start, covered.stop, 0, 0, due_ms if is_current else 0) if covered else None
     if series.last is None:
         return None
     if isinstance(reducer, Increase):  # the growth before a counter's first reading is unknown

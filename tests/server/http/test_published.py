@@ -1,6 +1,7 @@
 """The stream of published values, the shares of states and the partial steps, in the API."""
 
 import json
+import time
 
 import pytest
 
@@ -87,6 +88,17 @@ def test_a_step_is_partial_only_if_something_of_it_is_missing(get, query, partia
     (series,) = get(f"/api/v1/series?field=v&step=1d&{query}").json()["series"]
     with_points = [point["time"] for point in series["points"] if point["time"] in series["partial_steps"]]
     assert [(start_ms // 1000 - START) // DAY for start_ms in with_points] == partial_days
+    assert ("covered" in series) == is_total_partial
+
+
+@pytest.mark.parametrize(("silent_days", "is_total_partial"), [(1, False), (5, True)])
+def test_the_consumption_of_a_day_is_partial_until_the_next_daily_reading(broker, get, silent_days, is_total_partial):
+    last_day = int(time.time()) // DAY - silent_days
+    readings = [{"ts": day * DAY + 18 * 3600, "v": day} for day in range(last_day - 20, last_day + 1)]
+    publish_all(broker.port, f"water/{silent_days}", [json.dumps(reading).encode() for reading in readings])
+    query = f"topic=water/{silent_days}&field=v&step=1d&aggregate=consumption&from=@{(last_day - 9) * DAY * 1000}"
+    (series,) = get(f"/api/v1/series?{query}").json()["series"]
+    assert [point["value"] for point in series["points"] if point["time"] in series["partial_steps"]] == [0.75]
     assert ("covered" in series) == is_total_partial
 
 
