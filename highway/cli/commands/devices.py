@@ -32,7 +32,7 @@ _OVERLAP = 0.05  # the part of a page that the next one repeats
 def devices(search: str | None, limit: int | None, forget: str | None, data_dir: Path, *, silent: bool) -> None:
     """List the topics and clients of the running broker, silent ones first.
 
-    SEARCH is text to find in a topic, a client id or the reason for a refusal.
+    SEARCH is a topic filter, or text to find in a topic, a client id or the reason for a refusal.
 
     A topic is `silent` if it has received no message for its `silent_after` duration. Without that key, a topic that
     reports regularly is `overdue` after three of its usual intervals. `alarm` means that a value alarm is firing. The
@@ -98,16 +98,16 @@ def _with_latest_refusals(rows: list[Row], ask_page: Callable[..., Row], *, is_c
 
 
 def _nothing_found(search: str | None, *, silent: bool) -> str:
-    """Return the text for an empty list. SEARCH may have been meant as a verb, an option or a topic filter."""
+    """Return the text for an empty list. SEARCH may have been meant as a verb or an option, or be a wrong filter."""
     if not search:
         return "no topic is silent" if silent else "no device found"
     if option := nearest(search, ["--silent", "--forget", "--help"], likeness=0.9):
         advice = f"did you mean {option}?"
     elif not set(search).isdisjoint("+#*"):
-        advice = "SEARCH is plain text, without wildcards"
+        advice = "write wildcards as in 'hall/+/air' or 'hall/#'; a filter must match the whole topic"
     else:
         advice = f"to list all, run `highway devices{' --silent' if silent else ''}` without it"
-    return f"no {'silent topic' if silent else 'device'} contains the search text {search!r}; {advice}"
+    return f"no {'silent topic' if silent else 'device'} matches the search {search!r}; {advice}"
 
 
 def _forget(data_dir: Path, topic_filter: str) -> None:
