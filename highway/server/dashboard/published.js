@@ -2,6 +2,7 @@
 
 import { jsonLines, withQuery } from "./api.js";
 import { number } from "./format.js";
+import { isCounted } from "./period.js";
 
 const MAX_VALUES = 5_000_000; // about 500 MB in the browser, and five times what a spreadsheet opens
 const ATTEMPTS = 3;
@@ -60,8 +61,10 @@ export async function withPublished(answers, asked, range, signal) {
     // Without a chosen field, each topic of a filter has its own default.
     for (const field of new Set(answer.series.map((one) => one.field).filter(Boolean))) {
       const series = answer.series.filter((one) => one.field === field);
-      const topics = series.map(({ topic }) => topic);
-      const found = await load({ ...range, topic: topics.length > 1 ? asked[at].topic : topics[0], field }, topics, valuesLeft, signal);
+      const topics = series.map((one) => one.topic);
+      // One topic is less to read than its filter, but "last 100" counts the messages of the whole filter.
+      const topic = topics.length > 1 || isCounted(range) ? asked[at].topic : topics[0];
+      const found = await load({ ...range, topic, field }, topics, valuesLeft, signal);
       valuesLeft -= found.count;
       damaged = Math.max(damaged, found.damaged);
       for (const one of series) {

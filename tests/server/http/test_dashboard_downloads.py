@@ -136,6 +136,12 @@ def test_a_sensor_that_two_series_select_is_there_once(berlin):
     assert [row[4] for row in download_rows(berlin, "Download CSV")[1:]] == ["20", "21", "18"]
 
 
+def test_a_download_of_the_last_messages_counts_them_as_the_chart_does(berlin):
+    chart(berlin, "from=-26&topic=meter/b&field=kwh&topic=meter/%2B&field=kwh")
+    expect(berlin.locator("#plot-note")).to_contain_text("meter/a · kwh: 2 messages")
+    assert [row[2] for row in download_rows(berlin, "Download CSV")[1:]] == ["meter/b"] * 24 + ["meter/a"] * 2
+
+
 @pytest.mark.parametrize("chooses", [True, False])
 def test_the_field_stays_when_a_topic_is_typed(berlin, chooses):
     chart(berlin, f"from=earliest&until=@{(SEPTEMBER + DAY) * 1000}&step=1d&aggregate=sum&topic=meter/a&field=kwh")
