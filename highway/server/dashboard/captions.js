@@ -10,7 +10,7 @@ import { sharesNote } from "./shares.js";
 import { OWN_ZONE, zoneOf } from "./zone.js";
 
 export const NEEDS_STATE = 'A text field needs a state under "While value equals".';
-const ONLY_CHANGES = "a blank means a long time without a reading. If this sensor reports only changes, set `only_changes: true` in its topic entry.";
+const ONLY_CHANGES = "If this sensor reports only changes, set `only_changes: true` in its topic entry.";
 
 const told = (faults) => faults.filter(([count]) => count).map(([count, what]) => `${number(count)} ${what}`);
 
@@ -46,6 +46,7 @@ export function whyEmpty(series, view) {
   if (advice) return `No numbers in this range. ${advice}`;
   if (view.aggregate === "consumption") return "No part of this range lies between two readings. Choose a longer one, or another field.";
   if (view.step && view.aggregate === "hours") return `No value is known in this range. Choose another range or field. ${NEEDS_STATE}`;
+  if (series.some(({ isState, messages }) => isState && !messages)) return `No readings in this range. Choose a longer one. ${ONLY_CHANGES}`;
   const hasText = series.some(({ unconverted }) => unconverted);
   return `No numbers in this range${hasText ? ", and no states that a chart can show. Choose another range" : ". Choose a longer one"}, or another field.`;
 }
@@ -65,5 +66,5 @@ export function explain(series, view, range) {
     return [partial && `${partial}${series[0].isTotal ? " Their bars are pale, and their values have a *." : ""}`];
   }
   const hints = series.filter((one) => mayLackOnlyChanges(one, range[1])).map(({ label }) => label);
-  return [...series.map(sharesNote), hints.length && `${hints.join(", ")}: ${ONLY_CHANGES}`, zone !== OWN_ZONE && `The chart's times are in ${zone}.`];
+  return [...series.map(sharesNote), hints.length && `${hints.join(", ")}: a blank means a long time without a reading. ${ONLY_CHANGES}`, zone !== OWN_ZONE && `The chart's times are in ${zone}.`];
 }

@@ -28,7 +28,7 @@ export function mayLackOnlyChanges(one, lastMs) {
 }
 
 // Returns the series of a response, adding `held`: the earlier value that is still valid at the start of the range, and
-// `heldMs`, the time of its reading.
+// `heldMs`, the time of its reading. An empty range gets an empty series for an earlier state that doesn't hold.
 // `ask` repeats the query for the same topic and field with other parameters.
 export async function withHeldValues({ from_ms: fromMs, series }, ask) {
   if (fromMs === null) return series;
@@ -44,7 +44,8 @@ export async function withHeldValues({ from_ms: fromMs, series }, ask) {
       if (one.only_changes && one.points.length) held.set(one.topic, one);
     }
   }
-  const unchanged = [...held.values()]
+  const unheld = known.filter((one) => one.isState && !one.only_changes && one.points[0].time < fromMs);
+  const unchanged = [...held.values(), ...unheld]
     .filter(({ topic }) => !series.some((one) => one.topic === topic))
     .map((one) => ({ ...one, points: [], messages: 0, missing: 0, unconverted: 0 }));
   return [...series, ...unchanged].map((one) => {

@@ -1,6 +1,7 @@
 """A chart doesn't mislead about durations, changes or partial steps: in a headless Chromium, with a real broker."""
 
 import json
+import re
 from datetime import UTC, datetime
 
 import pytest
@@ -48,6 +49,7 @@ READINGS = {
     "plain/busy": [*openings(0, 10), *openings(21, 31)],
     "door/quiet": states((-5 * DAY, "closed"), (20 * DAY, "open")),
     "plain/long": states(*((60 * n, ["closed", "open"][n % 2]) for n in range(8)), (9 * HOUR, "closed")),
+    "plain/quiet": states((-5 * DAY, "open"), (-4 * DAY, "closed")),
     "plain/regular": states(*((60 * n, "closed") for n in range(8)), (9 * HOUR, "open")),
     "meter/whole": meter(-24, 32 * 24),
     "meter/late": meter(9 * 24 + 12, 20 * 24 + 6),
@@ -107,6 +109,12 @@ def test_only_a_sensor_that_sends_nothing_but_changes_gets_a_hint_at_the_key(pag
     expect(hint).to_contain_text(["plain/long · door: a blank"])
     expect(hint).not_to_contain_text("regular")
     expect(hint).not_to_contain_text("quiet")
+
+
+def test_a_door_that_has_not_changed_within_the_range_gets_the_hint_too(page):
+    expect(chart(page, "topic=plain/quiet").locator("#plot")).to_contain_text("set `only_changes: true`")
+    for query, days in ("topic=plain/quiet&field=absent", 31), ("topic=meter/late", 1):
+        expect(chart(page, query, days).locator("#plot")).to_have_text(re.compile(r"^No numbers in this range[^`]*$"))
 
 
 @pytest.mark.parametrize("query", ["field=total&aggregate=consumption", "field=kwh&aggregate=sum"])
