@@ -10,6 +10,7 @@ import { PATIENCE_MS, connection, isDisconnected } from "./freshness.js";
 const QUICK_MS = 500; // an answer within this time needs no word of waiting
 const IN_VIEW_MS = 20_000; // then a success stops covering the list; a refusal stays in view
 const READING_MS = 10_000; // a doubt is shown at least this long, and until the broker is back
+const OWN_WARNING = /199 highway ("(?:[^"\\]|\\.)*")/; // a proxy may add warnings of its own
 const WAITING = "Waiting for the broker\u2026";
 const OVERDUE = "Still waiting for the broker. The action may not have happened yet; don't repeat it.";
 const UNANSWERED = "The broker didn't answer, so this action may not have happened. Check before you repeat it.";
@@ -20,7 +21,7 @@ const isUnanswered = (error) => error instanceof NoAnswer || (error instanceof P
 // Returns the answer's JSON, if it has any, and the text of its `Warning` header, if it has one.
 async function change(method, path, body) {
   const response = await request(path, { method, body });
-  const quoted = response.headers.get("Warning")?.match(/".*"$/)?.[0];
+  const quoted = response.headers.get("Warning")?.match(OWN_WARNING)?.[1];
   const answer = response.status === 204 ? null : await response.json().catch(() => Promise.reject(new NoAnswer()));
   return { answer, warning: quoted && JSON.parse(quoted) };
 }

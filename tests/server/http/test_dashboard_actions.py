@@ -8,6 +8,7 @@ import socket
 import pytest
 from playwright.sync_api import expect
 
+from highway.broker.sessions.inflight import STUCK_CONNECTIONS
 from tests.harness import packets
 from tests.harness.access import SiteBroker
 from tests.harness.broker_process import free_port, wait_until
@@ -293,6 +294,22 @@ def test_a_mailboxes_command_is_called_a_command_and_can_be_withdrawn(broker, sh
     assert ask(broker, "mailbox") == []
 
 
+def test_a_stuck_command_can_be_withdrawn(broker, show):
+    subscribe_and_leave(broker, "flap", "mail/flap/#")
+    publish_all(broker.port, "mail/flap/set", [b"open"])
+    for _ in range(STUCK_CONNECTIONS):
+        with broker.client("flap", clean=False) as device:
+            device.read_packet()
+    page = show("#/clients/flap")
+    stuck = page.locator(".card", has=page.get_by_role("heading", name="Stuck"))
+    expect(stuck).to_contain_text("withdraw it")
+    expect(stuck.get_by_role("button")).to_have_text(["Withdraw"])
+    button(stuck, "Withdraw").press("Enter")
+    expect(page.locator("#outcome")).to_contain_text("The command is withdrawn, but it was sent before")
+    expect(stuck).to_have_count(0)
+    assert ask(broker, "mailbox?client=flap") == []
+
+
 def test_an_action_at_a_stopped_broker_may_not_have_happened_and_the_doubt_clears_later(broker, show):
     page = show("#/topics")
     fill_publish(page, "lost")
@@ -311,6 +328,15 @@ def test_after_a_proxys_timeout_an_action_may_not_have_happened(show):
     page.route("**/bans?*", lambda route: route.fulfill(status=504, body="Gateway Timeout"))
     button(page, "Ban").press("Enter")
     expect(page.locator("#outcome")).to_contain_text("this action may not have happened")
+
+
+def test_a_proxys_warning_is_not_taken_for_the_brokers(show):
+    page = show("#/topics")
+    headers = {"Warning": '214 proxy "Transformation applied" "Sat, 25 Aug 2012 23:34:45 GMT"'}
+    page.route("**/publish?*", lambda route: route.fulfill(response=route.fetch(), headers=headers))
+    fill_publish(page, "proxied")
+    page.keyboard.press("Enter")
+    expect(page.locator("#publish p")).to_have_text("Published on proxied.")
 
 
 def test_the_tree_lists_a_retained_message_that_has_outlasted_its_log(broker, show):
