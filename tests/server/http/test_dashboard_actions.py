@@ -374,6 +374,14 @@ def test_errors_have_no_clause_numbers(broker, show):
     assert "[MQTT-4.7.1-2]" in ask(broker, "retained?topic=a/%23/b")["detail"]
 
 
+def test_a_failed_reload_has_no_clause_numbers(tmp_path, show):
+    port = free_port()
+    with SiteBroker(tmp_path, http={"port": port}) as broker:
+        broker.write_config({"topics": [{"topic": "a/#/b"}], "http": {"port": port}})
+        broker.process.send_signal(signal.SIGHUP)
+        expect(show("#/", port=port).locator("li[data-kind=reload]")).to_contain_text("in the last level; write")
+
+
 def test_errors_have_no_parameter_names(broker, show):
     set_temperature(broker, "eggs", -20)
     page = show("#/log/cold/cold%2Feggs")
