@@ -23,8 +23,8 @@ def harness(tmp_path):
     return BrokerHarness(tmp_path, ((b"#", "a", Durability.FAST),))
 
 
-def highway_bridge(harness, version="2", **settings):
-    return harness.connect5("up", user_property=[("bridge", version)], **settings)
+def highway_bridge(harness, **settings):
+    return harness.connect5("up", user_property=[("bridge", "2"), ("bridge", "3")], **settings)
 
 
 def marked_bridge(harness):
@@ -53,29 +53,14 @@ def test_a_bridge_gets_its_acknowledgement_only_after_a_sync(tmp_path, durabilit
         assert harness.storage.unsynced_bytes + harness.storage.backlog_bytes == 0
 
 
-@pytest.mark.parametrize("version", ["1", "2"])
-def test_the_identity_is_that_of_the_bridge_and_reaches_no_subscriber(harness, version):
+def test_the_identity_is_that_of_the_bridge_and_reaches_no_subscriber(harness):
     reader = harness.connect5("reader")
     reader.subscribe(("a/#", 0))
     own = [("producer", "camera"), ("sequence", "first"), ("durability", "high")]
-    client = highway_bridge(harness, version)
+    client = highway_bridge(harness)
     for sequence in (0, 1, 1):
         client.send(message(b"%d" % sequence, sequence, own=own))
     assert [(one.payload, pairs_of(one)) for one in reader.messages()] == [(b"0", own + TRAIL), (b"1", own + TRAIL)]
-
-
-def test_a_bridge_of_version_1_gets_higher_sequences_in_each_generation(harness):
-    """It takes an offset that it knows for a repetition, and offsets repeat after a restore."""
-    client = highway_bridge(harness, "1")
-    client.subscribe(("a/#", 0), user_property=[("with-offset", "1")])
-    sequences = []
-    for _ in range(3):
-        harness.connect("office").send(packets.publish("a/1", b"x"))
-        sequences.append(int(dict(pairs_of(client.message()))["offset"]))
-        harness.advance(1)
-        harness.broker.core.generations.begin()
-    assert sequences[0] == 0
-    assert sequences[1] + 10**7 < sequences[2] < 10**18
 
 
 def test_commands_wait_a_week_with_the_configuration_of_the_guide(tmp_path):

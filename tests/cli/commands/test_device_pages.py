@@ -51,7 +51,7 @@ def test_the_client_that_was_refused_last_comes_first(highway, monkeypatch, tmp_
     rows += [{"state": "ok", "topic": None, "client": name} for name in ("pump", "valve")]
 
     def ask(*_, skip, limit, state, **__):
-        found = [row for row in rows if state in (None, row["state"])]
+        found = [{**row, "alarms": []} for row in rows if state in (None, row["state"])]
         return {"total": len(found), "complete": True, "devices": found[int(skip) :][: int(limit)]}
 
     monkeypatch.setattr(import_module("highway.cli.commands.devices"), "ask", ask)
