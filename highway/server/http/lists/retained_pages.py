@@ -20,7 +20,9 @@ _MAX_LISTS = 4
 
 async def retained_messages(core: Core, topic_filter: bytes) -> list[Message]:
     """Return the retained messages that match a filter and have not expired, in no order."""
-    nearby = core.retained.find(topic_filter, is_exact=False)
+    # A filter such as `state/#` may match most of the table, which is much quicker to copy than to walk in one turn.
+    is_wide = any(map(has_wildcard, topic_filter.split(b"/")[:2]))
+    nearby = core.retained if is_wide else core.retained.find(topic_filter, is_exact=False)
     found: list[Message] = []
     async for part in Turns().parts_of(nearby):
         found += filter(None, [_message_of(core, topic_filter, topic_name) for topic_name in part])
