@@ -12,7 +12,7 @@ from highway.broker.core import Core
 from highway.broker.message import Message
 from highway.broker.turns import TimerHandle
 from highway.foundations.turns import Turns, in_turns
-from highway.mqtt.topics import matches
+from highway.mqtt.topics import has_wildcard, matches
 
 _KEPT_S = 30  # for how long a list waits for the request of its next page
 _MAX_LISTS = 4
