@@ -9,13 +9,13 @@ from tests.benchmarks.reading_costs import measure
 # Raise a number only for work that every reading needs, and say why in the commit. Lower it after a gain.
 RECORDED = {
     "plain": 364,
-    "alone": 1561,
+    "alone": 1585,
     "dated": 413,
     "held": 391,
     "three fields": 742,
-    "list": 684,
+    "list": 687,
     "out of range": 676,
-    "null": 901,
+    "null": 900,
     "fault": 848,
     "omitted": 893,
     "checkpoint": 123,

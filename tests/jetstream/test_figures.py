@@ -58,7 +58,7 @@ def test_a_node_reports_no_recovery_of_a_journal(node):
 def test_a_problem_that_all_nodes_see_is_listed_once_and_errors_come_first():
     def status(*items):
         attention = [{"level": level, "kind": kind, "text": text} for level, kind, text in items]
-        return dict.fromkeys(COUNTERS, 0) | {"attention": attention}
+        return dict.fromkeys(COUNTERS, 0) | {"attention": attention, "counting": False}
 
     def seen_by(node):
         return [
