@@ -163,6 +163,7 @@ PARAMETERS = {
     "before": "1",
     "bridge": "up",
     "client": "valve",
+    "field": "kw",
     "for": "2h",
     "from": "7d",
     "group": "workers",
