@@ -79,6 +79,12 @@ function suspendDisplacingButtons() {
   }
 }
 
+// The operator expects the moves of scrolling and resizing, and aims anew. Buttons that are suspended stay so.
+function forgetPlaces() {
+  vacated = [];
+  measure();
+}
+
 // `event.detail` counts the clicks of a double click, and is 0 for the keyboard.
 function checkClick(event) {
   const button = event.target.closest(BUTTONS);
@@ -98,9 +104,8 @@ function ignoreHeldEnter(event) {
 
 export function guardClicks() {
   new MutationObserver(suspendDisplacingButtons).observe(document.body, { subtree: true, childList: true, attributeFilter: ["hidden"] });
-  // The operator expects these two moves.
-  addEventListener("scroll", measure, { capture: true });
-  addEventListener("resize", measure);
+  addEventListener("scroll", forgetPlaces, { capture: true });
+  addEventListener("resize", forgetPlaces);
   addEventListener("click", checkClick, { capture: true });
   addEventListener("keydown", ignoreHeldEnter, { capture: true });
 }
