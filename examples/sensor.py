@@ -13,7 +13,8 @@ import time
 
 import paho.mqtt.client as mqtt
 
-signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C prints no traceback
+if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:  # a background job keeps ignoring Ctrl-C
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C prints no traceback
 host, port, count = [*sys.argv[1:], *["127.0.0.1", "1883", "10"][len(sys.argv) - 1 :]]
 answers = queue.Queue()  # paho calls back on its own thread, which can't exit the program
 

@@ -46,5 +46,6 @@ async def main():
                     writer.close()
 
 
-signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C prints no traceback
+if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:  # a background job keeps ignoring Ctrl-C
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C prints no traceback
 asyncio.run(main())

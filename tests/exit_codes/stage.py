@@ -27,7 +27,18 @@ _FULL_AT_BYTES = 1 << 30
 class Copy:
     """A process of the program. Its output and errors go to files in `folder`."""
 
-    def __init__(self, words, folder, work, *, is_unbuffered=False, is_closed=False, free_bytes=None, file_bytes=None):
+    def __init__(
+        self,
+        words,
+        folder,
+        work,
+        *,
+        is_unbuffered=False,
+        is_closed=False,
+        free_bytes=None,
+        file_bytes=None,
+        sigint=signal.SIG_DFL,
+    ):
         """`is_closed` and `free_bytes` apply to standard output. `file_bytes` limits the size of each file."""
         self.is_closed = is_closed
         self.is_interrupted = False  # by the test's Ctrl-C
@@ -43,7 +54,7 @@ class Copy:
             environment["PYTHONDONTWRITEBYTECODE"] = "1"  # Python would leave cut-off bytecode files behind
 
         def prepare():
-            signal.signal(signal.SIGINT, signal.SIG_DFL)  # a shell's background job, such as this test, ignores it
+            signal.signal(signal.SIGINT, sigint)  # a shell's background job, such as this test, ignores it
             if limit is not None:
                 resource.setrlimit(resource.RLIMIT_FSIZE, (limit, limit))
 
@@ -142,16 +153,17 @@ class Stage(ExitStack):
             shutil.copy(ROOT / "examples" / name, self.folder)
         return ["node", self.folder / name]
 
-    def start_and_hold(self):
+    def start_and_hold(self, **options):
         """Start the program, and return when it is held in the middle of its job."""
         number, step = self.program.held_at
         if step == "message":
             self.relay.hold_at(TO_BROKER if "publishes" in self.program.does else TO_PROGRAM, number)
-            copy = self.start()
+            copy = self.start(**options)
             self.wait(lambda: copy.code is not None or self.relay.held, "never reaches the place to hold it")
             assert self.relay.held, f"it has ended before the place to hold it: {copy}"
         else:
-            copy = self.start(sys.executable, "-P", Path(__file__).with_name("suspended.py"), str(number), step)
+            launcher = sys.executable, "-P", Path(__file__).with_name("suspended.py"), str(number), step
+            copy = self.start(*launcher, **options)
             self.wait(lambda: copy.code is not None or copy.is_suspended(), "never reaches the place to hold it")
             assert copy.code is None, f"it has ended before the place to hold it: {copy}"
             self._is_suspended = True

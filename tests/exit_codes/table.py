@@ -25,6 +25,8 @@ class Program:
 
     def __post_init__(self):
         self.does = set(self.does.split())
+        if self.command.split()[0].endswith(".py"):
+            self.does.add("python-example")
 
 
 @dataclass
@@ -75,6 +77,7 @@ TROUBLES = {
     "full disk": Trouble("writes", troubles.full_disk, _FULL),
     "link to standard output": Trouble("-o", troubles.linked_output),
     "Ctrl-C": Trouble("all", troubles.ctrl_c),
+    "Ctrl-C in the background": Trouble("python-example", troubles.ctrl_c_in_background),
     "second copy": Trouble("all", troubles.second_copy),
 }
 

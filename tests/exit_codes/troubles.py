@@ -103,6 +103,14 @@ def ctrl_c(stage):
     copy.process.send_signal(signal.SIGINT)
 
 
+def ctrl_c_in_background(stage):
+    """A script's background jobs ignore SIGINT, so that a Ctrl-C ends only the program in the foreground."""
+    copy = stage.start_and_hold(sigint=signal.SIG_IGN)
+    copy.process.send_signal(signal.SIGINT)
+    stage.finish()
+    stage.expect(copy.has_succeeded, "a Ctrl-C for another program has ended it")
+
+
 def second_copy(stage):
     """Start a second copy while the first one is held. It may have to wait for the first one's messages or lock."""
     stage.start_and_hold()
