@@ -11,6 +11,7 @@ import functools
 import typing
 import weakref
 
+from highway.errors import HighwayError
 from tests.speedups.source import FUNCTIONS, ancestors, enclosing, last_name, qualified_name, run_by, waits_in
 
 RULES = []
@@ -255,8 +256,12 @@ def weak_references(source):
             yield node, annotation_of(source, getattr(node.args[0], "value", None))
         elif used is weakref.ref or used not in containers:
             yield node, annotation_of(source, node.args[0])
-        elif not any(isinstance(annotation_of(source, target), ast.Subscript) for target in targets_of(node.parent)):
+        elif not any(has_parameters(annotation_of(source, target)) for target in targets_of(node.parent)):
             yield node, None
+
+
+def has_parameters(annotation):
+    return annotation is not None and any(isinstance(part, ast.Subscript) for part in ast.walk(annotation))
 
 
 def targets_of(statement):
@@ -318,11 +323,17 @@ def no_generator_expression(sources):
 @rule
 def no_loop_that_replaces_its_sequence(sources):
     for source, loop in compiled_nodes(sources, ast.For):
-        stored = {
-            node.id for node in run_by([loop.target, *loop.body]) if isinstance(node, ast.Name) and is_stored(node)
-        }
+        names = [node for node in run_by([loop.target, *loop.body]) if isinstance(node, ast.Name)]
+        stored = {node.id for node in names if is_stored(node) and not ends_loop(node)}
         for name in stored & read_in_each_round(loop.iter):
             yield source, loop, f"the loop would go on with the new value of `{name}`; assign another variable"
+
+
+def ends_loop(node):
+    """Return whether the innermost block around `node` ends by leaving the loop."""
+    statement = enclosing(node, ast.stmt)
+    blocks = [block for _, block in ast.iter_fields(statement.parent) if isinstance(block, list) and statement in block]
+    return not isinstance(statement, ast.For) and isinstance(blocks[0][-1], ast.Break | ast.Return | ast.Raise)
 
 
 def read_in_each_round(iterable):
@@ -366,7 +377,7 @@ def no_cause_that_is_read(sources):
             handler = enclosing(node, ast.ExceptHandler)
             if node.attr == "__cause__" and not is_stored(node) and handler:
                 read += filter(None, map(source.resolve, getattr(handler.type, "elts", [handler.type])))
-    read = [kind for kind in read if kind is not Exception]  # those handlers look at the errors of libraries
+    read = [kind for kind in read if kind not in (Exception, HighwayError)]  # these wait for a library's error
     for source, statement in compiled_nodes(sources, ast.Raise):
         raised = source.resolve(getattr(statement.exc, "func", statement.exc))
         if isinstance(statement.cause, ast.Name) and isinstance(raised, type) and issubclass(raised, tuple(read)):
