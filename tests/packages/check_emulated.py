@@ -45,9 +45,9 @@ def output_of(root: Path, script: str) -> list[str]:
     return (root / "srv" / "output").read_text().splitlines()
 
 
-def test_the_c_module_runs_on_the_emulated_cpu(root: Path) -> None:
+def test_compiled_code_runs_on_the_emulated_cpu(root: Path) -> None:
     cpu, _version, module = output_of(root, "uname -m; highway --version 2>&1")
-    assert (cpu, module) == ({"armhf": "armv7l", "arm64": "aarch64"}[ARCH], "C module: in use")
+    assert (cpu, module) == ({"armhf": "armv7l", "arm64": "aarch64"}[ARCH], "compiled code: in use")
 
 
 def test_the_example_of_the_readme(root: Path) -> None:

@@ -32,7 +32,7 @@ def status(data_dir: Path) -> None:
         ("retained", f"{number(found['retained'])}, including $SYS"),
         ("at risk", f"{size(found['unsynced_bytes'])} not synced, {size(found['backlog_bytes'])} not written yet"),
         ("configuration", _configuration(found["configuration"])),
-        ("C module", speedups.describe(found["speedups"]["reason"])),
+        ("compiled code", speedups.describe(found["speedups"]["reason"])),
         *(("history", _history(history)) for history in found["history"]),
         *(("attention", item["text"]) for item in found["attention"]),
         *([("subscribers", "still counting who is behind; ask again in a moment")] if found["counting"] else []),

@@ -1,0 +1,51 @@
+"""pip, pipx and uv install compiled code, from a wheel and from a git URL. `make packages` runs this file."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.packages.small_source import copy_with_one_compiled_module
+
+pytestmark = pytest.mark.timeout(1800)  # each installation downloads the libraries
+
+INSTALLERS = {
+    "pip": '"$PYTHON" -m venv . && bin/pip install --no-compile "$SOURCE"',
+    "pipx": 'PIPX_HOME=$PWD/pipx PIPX_BIN_DIR=$PWD/bin PIPX_MAN_DIR=$PWD/man "$TOOLS/pipx" install --python "$PYTHON" "$SOURCE"',
+    "uv": 'UV_TOOL_DIR=$PWD/uv UV_TOOL_BIN_DIR=$PWD/bin "$TOOLS/uv" tool install --python "$PYTHON" "$SOURCE"',
+}
+
+
+@pytest.fixture(scope="module")
+def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A repository with a wheel in dist/, and with pipx and uv in .venv."""
+    clone = copy_with_one_compiled_module(tmp_path_factory.mktemp("clone"))
+    script = """
+        git init --quiet && git add . && git -c user.name=test -c user.email=test@localhost commit --quiet --message test
+        make dist PYTHON="$0"
+        .venv/bin/pip install --quiet pipx uv
+    """
+    subprocess.run(["sh", "-ec", script, sys.executable], cwd=clone, check=True)
+    return clone
+
+
+def version_after_installing(installer: str, source: str, clone: Path, folder: Path, **variables: str) -> str:
+    variables |= {"PYTHON": sys.executable, "SOURCE": source, "TOOLS": str(clone / ".venv" / "bin")}
+    subprocess.run(["sh", "-c", INSTALLERS[installer]], cwd=folder, env=os.environ | variables, check=True)
+    return subprocess.run(
+        [folder / "bin/highway", "--version"], cwd="/", capture_output=True, text=True, check=True
+    ).stderr
+
+
+@pytest.mark.parametrize("kind", ["wheel", "git"])
+@pytest.mark.parametrize("installer", INSTALLERS)
+def test_an_installation_runs_compiled_code(clone: Path, tmp_path: Path, installer: str, kind: str) -> None:
+    source = str(*clone.glob("dist/*.whl")) if kind == "wheel" else f"git+{clone.as_uri()}"
+    assert version_after_installing(installer, source, clone, tmp_path) == "compiled code: in use\n"
+
+
+def test_an_installation_with_a_failing_compiler_works_and_says_so(clone: Path, tmp_path: Path) -> None:
+    printed = version_after_installing("pip", str(clone), clone, tmp_path, CC="false")
+    assert printed == "compiled code: not in use, because compiling has failed; build and install Highway again\n"
