@@ -25,7 +25,7 @@ _Steps = Iterator[tuple[KeyPath, str]]
 
 _OTHER_WITHOUT_SIZE = (
     "now applies to the log `other` too, which then has no size limit; delete `retention` and `retention_bytes` here, "
-    'or end `topics` with {topic: "#", log: other, retention_bytes: 256MiB}'
+    'or add {topic: "#", log: other, retention_bytes: 256MiB} after all topic entries, including those of conf.d'
 )
 _WAITING = (
     "has no `retention`, so messages that sessions or groups wait for now outlast its seven days; "
@@ -67,7 +67,7 @@ def upgrade_steps(source: Source, data_dir: Path) -> list[str]:
     file = settings.file
     written_count = len(document.tree.get("topics") or ())
     written, built_in = file.topics[:written_count], file.topics[written_count:]
-    found = [step for entry in built_in for step in _of_other_log(entry, last)]
+    found = [step for entry in built_in for step in _of_other_log(entry, last, written_count)]
     found += [*_of_entries(written, document), *_of_readers(file, written), *_of_sinks(file)]
     places: dict[str, list[KeyPath]] = {}
     for path, text in found:
@@ -79,7 +79,7 @@ def upgrade_steps(source: Source, data_dir: Path) -> list[str]:
     return lines
 
 
-def _of_other_log(now: TopicSection, last: LastRun) -> _Steps:
+def _of_other_log(now: TopicSection, last: LastRun, written_count: int) -> _Steps:
     before = last.logs.get(OTHER_LOG)
     if before is None:
         return
@@ -88,7 +88,9 @@ def _of_other_log(now: TopicSection, last: LastRun) -> _Steps:
     elif now.has_built_in_retention and now.retention and before.retention_ms not in (None, now.retention):
         what = f"messages on topics without an entry now stay for {format_duration(now.retention)}"
         entry = '{topic: "#", log: other, retention: 1d, retention_bytes: 256MiB}'
-        yield ("topics",), f"{what}; if they must be deleted as before, end `topics` with {entry}"
+        # The filter "#" would hide the entries after it, such as those of conf.d.
+        place: KeyPath = ("topics", written_count - 1) if written_count else ("topics",)
+        yield place, f"{what}; if they must be deleted as before, add {entry} here, as the last topic entry"
 
 
 def _of_entries(written: list[TopicSection], document: Document) -> _Steps:

@@ -110,3 +110,10 @@ def test_a_new_or_upgraded_site_gets_no_steps(steps_of, tmp_path):
     assert steps_of(text) == []
     (tmp_path / "data" / "LAST_RUN").unlink()
     assert steps_of(text) == []
+
+
+def test_the_entry_for_other_goes_after_those_of_conf_d_which_it_would_hide(steps_of, tmp_path):
+    (tmp_path / "conf.d").mkdir()
+    (tmp_path / "conf.d" / "jobs.yaml").write_text("topics: [{topic: jobs, retention: 7d}]")
+    (step,) = steps_of("topics: [{topic: a, retention: 7d}]")
+    assert step.startswith("conf.d/jobs.yaml:1:10: topics[1]: ")
