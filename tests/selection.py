@@ -9,6 +9,8 @@ The short part leaves out:
 - all seeds of a test but the first, and most combinations of its parameters.
 
 The mark `smoke` brings back a test that its folder or a fixture would leave out.
+
+`--part=interpreted` is the tests of the rest that have the mark `interpreted`, which a run with compiled code skips.
 """
 
 import re
@@ -29,11 +31,15 @@ LARGE_IMPORT = re.compile(r"^(from|import) (numpy|pandas|playwright|schemathesis
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", choices=("short", "rest"), help="run only the tests of `make test`, or only the others")
+    parser.addoption("--part", choices=("short", "rest", "interpreted"), help="see tests/selection.py")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    if config.option.part == "short" and collection_path.match("test_*.py") and not is_collected(collection_path):
+    if not collection_path.match("test_*.py"):
+        return None
+    if config.option.part == "short" and not is_collected(collection_path):
+        return True
+    if config.option.part == "interpreted" and "interpreted" not in collection_path.read_text("utf-8"):
         return True
     return None
 
@@ -44,6 +50,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
         return
     short = set(few_combinations(filter(is_short, items)))
     chosen = short if config.option.part == "short" else set(items) - short
+    if config.option.part == "interpreted":
+        chosen = {item for item in chosen if item.get_closest_marker("interpreted")}
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
     items[:] = [item for item in items if item in chosen]
 

@@ -12,6 +12,11 @@ FILES = {
 def test_plain(): ...
 @pytest.mark.slow
 def test_marked(): ...
+@pytest.mark.slow
+@pytest.mark.interpreted("counts")
+def test_counting(): ...
+@pytest.mark.interpreted("patches")
+def test_patching(): ...
 from tests.harness.machine import needs_ipv6, needs_root
 @needs_root
 def test_owner(): ...
@@ -43,6 +48,9 @@ def test_the_rest_has_exactly_what_the_short_part_leaves_out(tmp_path):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"import pytest\n{code}")
     (tmp_path / "pandas.py").write_text("raise ImportError")
-    assert collected(tmp_path, "short") == "plain seeded[0] combined[4-1] combined[4-2] combined[5-1] kill"
+    assert collected(tmp_path, "short") == "plain patching seeded[0] combined[4-1] combined[4-2] combined[5-1] kill"
     (tmp_path / "pandas.py").write_text("")
-    assert collected(tmp_path, "rest") == "marked owner six browser seeded[1] combined[5-2] frames campaign disk"
+    assert (
+        collected(tmp_path, "rest") == "marked counting owner six browser seeded[1] combined[5-2] frames campaign disk"
+    )
+    assert collected(tmp_path, "interpreted") == "counting"
