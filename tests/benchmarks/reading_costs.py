@@ -17,7 +17,7 @@ from highway.alarms.values.rules import EntryRules, rules_as_json
 from highway.alarms.values.sensor_format import compress_sensor
 from highway.alarms.values.sensors import Sensors
 from highway.config.schema import TopicSection
-from tests.benchmarks.bytecode_counter import Counter
+from tests.benchmarks.bytecode_counter import Counter, interpret
 from tests.broker.harness import BrokerHarness
 
 TOPICS = 200
@@ -89,5 +89,6 @@ def measure(directory):
 
 
 if __name__ == "__main__":
+    interpret()
     with tempfile.TemporaryDirectory() as folder:
         print(json.dumps(measure(Path(folder))))  # noqa: T201

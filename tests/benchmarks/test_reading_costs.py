@@ -23,6 +23,7 @@ RECORDED = {
 NOISE = 0.01  # the builds of Python 3.11 differ a little
 
 
+@pytest.mark.interpreted("counts bytecodes")
 @pytest.mark.slow
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="each version of Python has other bytecodes")
 def test_the_counted_bytecodes_are_those_that_are_recorded(tmp_path):

@@ -138,6 +138,7 @@ SHAPES = {
 }
 
 
+@pytest.mark.interpreted("counts lines")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2))
 @pytest.mark.parametrize("shape", SHAPES)
@@ -156,6 +157,7 @@ def test_memory_and_work_are_proportional_to_the_payload(shape, seed):
     assert lines < MAX_LINES * size
 
 
+@pytest.mark.interpreted("counts lines")
 @pytest.mark.parametrize("wrap", [list, lambda pack: {"e": pack}])
 def test_last_values_go_through_a_pack_a_few_times_and_not_for_each_field(wrap):
     pack = pack_of({"bn": "dev:", "bu": "Cel"}, 300)

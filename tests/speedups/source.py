@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, cached_property
 from importlib import import_module
+from importlib.util import resolve_name
 from pathlib import Path
 
 import highway
@@ -44,6 +45,12 @@ class Source:
         """Return the node and the imported class of each class of the module."""
         defined = vars(import_module(self.name))
         return [(node, defined[node.name]) for node in self.nodes(ast.ClassDef) if node.name in defined]
+
+    def imported_by(self, statement):
+        """Return the module of Highway that `from ... import` reads, or None for another library."""
+        package = self.name if self.path.name == "__init__.py" else self.name.rpartition(".")[0]
+        name = resolve_name("." * statement.level + (statement.module or ""), package)
+        return source_of(name) if name.partition(".")[0] == "highway" else None
 
     def resolve(self, node):
         """Return what a name, with or without dots, means in the module. Return None if it isn't global there."""

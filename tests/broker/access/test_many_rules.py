@@ -12,6 +12,7 @@ from tests.harness.timing import calls_of
 EVERYTHING = frozenset(Permission)
 
 
+@pytest.mark.interpreted("counts calls")
 @pytest.mark.parametrize("denied", [b"site/%d/secret", b"site/+/secret%d", b"+/%d/secret/#", b"%%c/%d/secret"])
 def test_a_new_topic_costs_the_same_with_ten_times_the_rules(denied):
     def calls_with(count):
@@ -23,6 +24,7 @@ def test_a_new_topic_costs_the_same_with_ten_times_the_rules(denied):
     assert calls_with(1000) < 1.1 * calls_with(100)
 
 
+@pytest.mark.interpreted("counts calls")
 def test_the_login_of_a_user_with_own_rules_and_claims_costs_the_same_with_ten_times_the_common_rules():
     def calls_with(count):
         common = [AclRule(False, EVERYTHING, b"site/%d/secret" % number) for number in range(count)]

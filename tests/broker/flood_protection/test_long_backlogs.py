@@ -227,6 +227,7 @@ def test_dropping_an_abandoned_session_frees_its_copies_and_marks(harness, caplo
     assert [key for prefix in (b"k/", b"K/") for key, _ in harness.storage.meta.items(prefix)] == [b"K/other"]
 
 
+@pytest.mark.interpreted("counts calls")
 def test_untouched_copies_cost_no_calls(tmp_path):
     def idle_calls(count):
         harness = start(tmp_path / str(count), retention_ms=86_400_000)

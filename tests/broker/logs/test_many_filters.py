@@ -22,6 +22,7 @@ def calls_of_a_further_subscription(directory, filters, topics):
     return calls
 
 
+@pytest.mark.interpreted("counts calls")
 @pytest.mark.parametrize("topics", [["a/0"], ["a/0", "b/1", "a/2", "b/3"]], ids=["one log", "two logs"])
 @pytest.mark.parametrize("filters", [1000, MANY_FILTERS + 1])
 def test_a_subscription_between_messages_costs_the_same_with_many_filters(tmp_path, topics, filters):
@@ -40,6 +41,7 @@ def calls_of_a_return(directory, filters):
     return calls
 
 
+@pytest.mark.interpreted("counts calls")
 @pytest.mark.slow
 def test_a_return_with_ten_times_the_filters_and_messages_costs_ten_times_as_much(tmp_path):
     few, many = (calls_of_a_return(tmp_path / str(count), count) for count in (300, 3000))
@@ -61,6 +63,7 @@ def test_a_subscribe_whose_filters_take_long_lets_others_run_after_each(tmp_path
     assert len(turns) == 9
 
 
+@pytest.mark.interpreted("counts calls")
 def test_the_retained_messages_of_a_wildcard_are_compared_in_several_turns(tmp_path, monkeypatch):
     harness, compared = BrokerHarness(tmp_path), []
     topics = [f"dev/{number}/{'state' if number % 400 == 7 else 'other/state'}" for number in range(1000)]

@@ -147,6 +147,7 @@ def test_a_held_topic_costs_another_subscription_neither_its_copies_nor_a_notice
     assert [message.payload for message in peer.drain()] == [b"open", b"1", b"2"]
 
 
+@pytest.mark.interpreted("counts lines")
 @with_each_reader
 def test_a_message_on_another_topic_costs_the_same_however_many_former_logs_wait(tmp_path, topic_filter):
     def lines_for(count):

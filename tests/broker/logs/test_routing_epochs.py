@@ -92,6 +92,7 @@ def test_a_topic_that_loses_its_own_log_is_followed_to_the_log_behind_its_full_e
     assert (peer.payloads() if is_online else wake(harness)[0]) == [b"1"]
 
 
+@pytest.mark.interpreted("counts lines")
 def test_a_change_of_entries_costs_almost_nothing_for_offline_sessions(tmp_path):
     harness = start(tmp_path)
     own = harness.settings.entries
@@ -103,6 +104,7 @@ def test_a_change_of_entries_costs_almost_nothing_for_offline_sessions(tmp_path)
     assert lines_run(lambda: harness.broker.reconfigure(replace(harness.settings, entries=(OTHER,)))) < alone + 3 * 300
 
 
+@pytest.mark.interpreted("counts lines")
 def test_the_start_of_a_subscription_costs_the_same_with_many_entries(tmp_path):
     def lines_for(count):
         entries = tuple((b"door/%d/#" % number, "door", Durability.FAST) for number in range(count))

@@ -285,6 +285,7 @@ def test_too_many_overlapping_filters_are_refused_only_while_the_session_is_behi
     assert peer.subscribe(("plant/#", 1)) == [1]
 
 
+@pytest.mark.interpreted("counts lines")
 @pytest.mark.slow
 @pytest.mark.parametrize("is_repeated", [False, True])
 def test_pausing_and_resuming_subscriptions_costs_in_proportion_to_their_number(tmp_path, is_repeated):

@@ -35,6 +35,7 @@ def calls_of_a_listing(directory, count):
     return calls
 
 
+@pytest.mark.interpreted("counts calls")
 @pytest.mark.slow
 def test_listing_ten_times_the_messages_costs_ten_times_as_much(tmp_path):
     few, many = (calls_of_a_listing(tmp_path / str(count), count) for count in (200, 2000))

@@ -140,6 +140,7 @@ def another_comes_and_goes(harness, _):
     join(harness, "third", is_persistent=False).drop()
 
 
+@pytest.mark.interpreted("counts lines")
 @pytest.mark.parametrize("options", [{}, {"user_property": [("replay-until", "@9999999999999")]}], ids=["", "until"])
 @pytest.mark.parametrize("work", [one_message, checkpoint, only_member_returns, another_comes_and_goes])
 def test_idle_logs_cost_nothing(tmp_path, work, options):
@@ -154,6 +155,7 @@ def test_idle_logs_cost_nothing(tmp_path, work, options):
     assert cost(300) < cost(5) + 200
 
 
+@pytest.mark.interpreted("counts lines")
 @pytest.mark.slow
 def test_an_acknowledgement_costs_the_same_however_many_logs_wait(tmp_path):
     def cost(count):
@@ -200,6 +202,7 @@ def with_absent(directory, count, own_filter):
     return harness, join(harness, "online")
 
 
+@pytest.mark.interpreted("counts lines")
 @pytest.mark.slow
 @pytest.mark.parametrize("own_filter", ["t/m{}/#", "t/#"])
 def test_offline_members_and_their_rules_cost_nothing(tmp_path, own_filter):

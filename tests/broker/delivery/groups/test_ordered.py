@@ -211,6 +211,7 @@ def test_a_window_counts_as_full_once_a_job_waits_for_it(harness):
     assert inflight.full_since_ms is not None
 
 
+@pytest.mark.interpreted("counts calls")
 @pytest.mark.slow
 @pytest.mark.parametrize("topics", [1, 300], ids=["idle workers", "saturated workers"])
 def test_a_job_costs_the_same_with_200_workers(tmp_path, topics):
