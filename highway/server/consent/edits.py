@@ -89,7 +89,7 @@ class Consent:
     async def start(self, last: LastRun, settings: Settings, *, allows_trim: bool) -> None:
         """Keep what the start's edit would skip. Call this before clients connect, and before bridges and sinks run."""
         self.change_logs(last.logs, settings.logs)
-        edit, answer = Edit(last.forwarders, settings), Answer(allows_trim)
+        edit, answer = Edit(last.forwarders, last.targets, settings), Answer(allows_trim)
         self._narrowed.prepare(edit, answer)
         self._forwarders.prepare(edit, answer)
         await self._forwarders.settle(edit, answer, unproven=edit.removed)
@@ -117,7 +117,7 @@ class Consent:
         decisions = await self.holds.decide(new.logs, allows_trim=answer.allows_trim)
         histories = stored_histories(storage, self._core.settings.descriptions)
         groups = await self._groups.plan(before.broker.named_groups, new.broker.named_groups, answer)
-        removed = await self._forwarders.losses(Edit(forwarders_of(before), new), answer)
+        removed = await self._forwarders.losses(Edit.between(before, new), answer)
         narrowing = await self._narrowed.review(new)
         skipped = [*groups.losses, *removed, *narrowing.losses]
         stored = logs_with_messages(storage)
@@ -238,7 +238,7 @@ class Consent:
 
 
 def _edit_of(review: Review) -> Edit:
-    return Edit(forwarders_of(review.before), review.settings)
+    return Edit.between(review.before, review.settings)
 
 
 def _with_advice(waiting: Sequence[Loss]) -> dict[Loss, str]:

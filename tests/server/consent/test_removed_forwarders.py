@@ -112,16 +112,28 @@ def test_a_message_in_flight_needs_a_flag_only_if_a_successor_appears(new_site, 
         apply_quietly(site, "reload", sinks={"unrelated": to_web(web, topics=["out/#"])})
 
 
-def test_a_sink_without_a_backlog_is_renamed_only_with_a_flag(new_site, web):
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("other_keys", [{}, {"timeout": "2m"}])
+def test_a_sink_without_a_backlog_is_renamed_only_with_a_flag(new_site, web, way, other_keys):
     site = new_site(sinks={"old": to_web(web)})
     publish(site, 0)
     sent(site, "old")
-    refused = refusal(site, sinks={"new": to_web(web)})
-    assert "it would repeat messages" in refused
-    follow(site, refused)
+    text = objection(site, way, sinks={"new": to_web(web) | other_keys})
+    assert ("it would repeat messages" if way == "reload" else "it would write everything again") in text
+    follow(site, text)
     publish(site, 1)
     wait_until(lambda: in_web(web)[-1] == 1)
     assert in_web(web) == [0, 1]
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_new_name_with_another_target_is_no_rename(new_site, web, way):
+    site = new_site(sinks={"old": to_web(web)})
+    publish(site, 0)
+    sent(site, "old")
+    apply_quietly(site, way, sinks={"new": to_web(web) | {"http": {"url": f"{web.url}/other"}}})
+    sent(site, "new")
+    assert in_web(web) == [0, 0]
 
 
 def test_a_sink_that_fails_or_has_dead_letters_does_not_keep_up(new_site, web):
