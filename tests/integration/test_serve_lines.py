@@ -46,7 +46,7 @@ def serve_lines(text, *, names_command=False):
     """Return the arguments of each `highway serve` in a page's code blocks, and then of those in its prose."""
     code = [block.replace("\\\n", " ") for _, _, block in CODE_BLOCK.findall(text)]
     spans = [" ".join(span.split()) for span in re.findall(r"`([^`]+)`", CODE_BLOCK.sub("", text))]
-    names = {"highway serve", "highway serve [OPTIONS]"} if names_command else set()
+    names = {"highway serve"} if names_command else set()
     return [line.strip() for part in code + [one for one in spans if one not in names] for line in SERVE.findall(part)]
 
 
