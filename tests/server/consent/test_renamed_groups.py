@@ -150,3 +150,14 @@ def test_a_group_that_ran_beside_the_old_one_is_not_advised(new_site, way):
     site.edit(groups={"beside": ALL, "new": ALL, "old": {"topic": "#"}})
     ran = site.run("reload")
     assert advised(ran.out.decode() + ran.err) == ["reload", "--rename", OLD, "$share/old/#"]
+
+
+@pytest.mark.parametrize("is_ordered", [True, False])
+def test_a_group_on_hold_keeps_its_ordering_across_starts(new_site, is_ordered):
+    section = ALL | {"ordered": is_ordered}
+    site = new_site(groups={"old": section})
+    publish(site, 0, 1)
+    objection(site, "start", groups={"new": section})
+    assert shown(site, OLD)["ordered"] == is_ordered
+    site.restart()
+    assert shown(site, OLD)["ordered"] == is_ordered
