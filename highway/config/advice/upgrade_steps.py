@@ -6,7 +6,6 @@ directory's last run is that of an earlier release.
 
 from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 
 from highway.broker.special_topics import is_reserved
 from highway.config.files.secret_files import SecretError
@@ -14,7 +13,7 @@ from highway.config.files.units import format_duration
 from highway.config.files.yaml_loader import Document
 from highway.config.forwarders.bridges import rules_of
 from highway.config.forwarders.sinks import NotifySection
-from highway.config.last_run import LastRun, read_run_of_earlier_release
+from highway.config.last_run import LastRun
 from highway.config.problems import KeyPath, Problem
 from highway.config.schema import ConfigFile, TopicSection
 from highway.config.sources import Source, load_document
@@ -58,11 +57,8 @@ _SPLUNK = "Splunk On-Call now gets an incident for every notification; for timel
 _SLACK = "Slack now gets no attachment, unless its URL has blocks=yes; programs that read the channel must read `text`"
 
 
-def upgrade_steps(source: Source, data_dir: Path) -> list[str]:
+def upgrade_steps(source: Source, last: LastRun) -> list[str]:
     """Return a line for each step, with the first place that calls for it. Raises ConfigError."""
-    last = read_run_of_earlier_release(data_dir)
-    if last is None:
-        return []
     settings, document = load_document(source)
     file = settings.file
     written_count = len(document.tree.get("topics") or ())

@@ -6,6 +6,9 @@ import pytest
 
 from highway.config import Source
 from highway.config.last_run import record_run
+from tests.sinks.mail_server import IGNORE_PGPY
+
+pytestmark = IGNORE_PGPY
 
 # What 0.17.0 records of a broker without topic entries.
 EARLIER_RUN = {"file": None, "max_bytes": None, "logs": {"other": [86_400_000, 256 << 20, "delete"]}}
@@ -117,3 +120,12 @@ def test_the_entry_for_other_goes_after_those_of_conf_d_which_it_would_hide(step
     (tmp_path / "conf.d" / "jobs.yaml").write_text("topics: [{topic: jobs, retention: 7d}]")
     (step,) = steps_of("topics: [{topic: a, retention: 7d}]")
     assert step.startswith("conf.d/jobs.yaml:1:10: topics[1]: ")
+
+
+@pytest.mark.slow
+def test_a_notification_url_that_the_sink_now_refuses_is_named_without_its_text(steps_of, tmp_path):
+    (tmp_path / "slack").write_text("ntfy://127.0.0.1/alarms\nntfy://my-server?to=hidden-topic\n")
+    (step,) = steps_of(entries() + NOTIFY % "slack")
+    assert step.startswith("sinks.phone.notify.urls: line 2 (ntfy): ")
+    assert "mode=cloud" in step
+    assert "hidden-topic" not in step
