@@ -54,6 +54,7 @@ def test_a_flood_of_alarms_is_appended_in_parts_that_end_with_a_reading(site, ap
     assert [count for count, _ in appends] == [20, 20, 10]
 
 
+@pytest.mark.interpreted("plants a fault in compiled code")
 def test_a_refused_topic_neither_loses_nor_repeats_the_alarms_of_another(site, monkeypatch):
     add_own = Dispatcher.add_own
 

@@ -5,7 +5,6 @@ test_waits.py finds out by itself where a scenario waits. For a new `await` in a
 
 from dataclasses import replace
 from functools import partial
-from types import SimpleNamespace
 
 from highway.broker.access.authentication import Identity
 from highway.broker.access.token_bucket import Rate
@@ -14,7 +13,7 @@ from highway.broker.turns import STEP_ITEMS, TURN_S
 from highway.foundations.coroutines import run, wait_for
 from highway.mqtt.publish import MAX_ALIASED_TOPIC_BYTES
 from tests.broker.harness import SMALL, BrokerHarness
-from tests.broker.permissions import TopicAuthoriser
+from tests.broker.permissions import TopicAuthoriser, observer_with
 from tests.harness import packets
 from tests.harness.authenticator import EveryoneAuthenticator
 from tests.harness.clock import ManualClock
@@ -70,8 +69,7 @@ class Site(BrokerHarness):
         return authenticator
 
     def ask_plugin(self):
-        events = dict.fromkeys(("connected", "disconnected", "subscribed", "unsubscribed"), ignore)
-        self.log_in_as(Identity(observer=SimpleNamespace(authoriser=self.plugin, **events)))
+        self.log_in_as(Identity(observer=observer_with(self.plugin)))
 
     def join_cluster(self, answers=0):
         self.broker.core.peers = SlowPeers(self.held, answers)

@@ -18,7 +18,7 @@ from highway.mqtt.topics import intersection
 from tests.broker.access.customer_site import OWN_DEVICES, Site, got, rule
 from tests.broker.access_rules import ALL_OF_OPS, NOT_AUTHORIZED
 from tests.broker.flood_protection.awaited_messages import flood
-from tests.broker.permissions import TopicAuthoriser
+from tests.broker.permissions import TopicAuthoriser, observer_with
 from tests.harness import packets5
 
 WILL = ("d/p1/state", b"gone", 1, False)
@@ -131,7 +131,7 @@ def test_a_will_is_checked_with_the_current_claims(site, removed, published):
 
 def test_a_connect_that_awaits_a_plugin_notices_a_change(site):
     plugin = TopicAuthoriser()
-    site.broker.admission.authenticator.observer = Mock(authoriser=plugin)
+    site.broker.admission.authenticator.observer = observer_with(plugin)
     anna = site.app("anna", will=WILL)
     site.change("anna", remove=["p1"])
     plugin.answer(site)

@@ -309,6 +309,7 @@ def test_a_changed_prefix_disconnects_and_the_old_session_waits_for_its_return(s
     assert not site.operator.link.closed
 
 
+@pytest.mark.interpreted("watches the calls of a compiled function")
 def test_a_plugin_refreshes_its_own_client_and_no_namesake(site, monkeypatch):
     refreshed = []
     monkeypatch.setattr(site.broker.admission, "_refresh_permissions_of", lambda one: refreshed.append(one.client_id))

@@ -118,6 +118,7 @@ def test_a_stopped_log_holds_up_no_message_of_other_logs(harness, is_unacknowled
     assert numbers(device.drain()) == [1, 2, 3, 6]
 
 
+@pytest.mark.interpreted("plants a fault in compiled code")
 def test_an_error_in_storing_one_session_holds_up_no_qos_2_message_of_another(harness, monkeypatch):
     broken, healthy = wake(harness, "broken"), wake(harness, "healthy")
     for device in (broken, healthy):

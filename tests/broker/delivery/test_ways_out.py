@@ -179,6 +179,7 @@ def test_the_table_names_every_method_that_makes_packets():
     assert methods | {"send_whole"} == {name for _, *names in WAYS.values() for name in names}
 
 
+@pytest.mark.interpreted("watches the calls of a compiled function")
 @every_way
 def test_each_way_makes_its_packets_where_the_table_says(tmp_path, monkeypatch, name):
     way, function, _ = WAYS[name]
@@ -189,6 +190,7 @@ def test_each_way_makes_its_packets_where_the_table_says(tmp_path, monkeypatch, 
     assert not examined
 
 
+@pytest.mark.interpreted("watches the calls of a compiled function")
 @every_way
 def test_an_option_that_the_shortcuts_do_not_know_has_every_message_examined(tmp_path, monkeypatch, name):
     way, _, function = WAYS[name]

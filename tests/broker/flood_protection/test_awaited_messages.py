@@ -258,6 +258,7 @@ def test_a_message_that_is_larger_than_all_copies_may_be_takes_no_capacity_from_
     assert wake(harness) == ([b"2"], True)
 
 
+@pytest.mark.interpreted("watches the calls of a compiled function")
 @pytest.mark.parametrize("topic_filter", ["door/lock", "$share/g/door/lock"])
 def test_keeping_in_the_log_of_one_topic_examines_no_session_of_other_topics(tmp_path, monkeypatch, topic_filter):
     harness = BrokerHarness(tmp_path, ((b"#", "own", Durability.SAFE),), per_topic={"own": 10})

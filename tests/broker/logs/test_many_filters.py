@@ -48,6 +48,7 @@ def test_a_return_with_ten_times_the_filters_and_messages_costs_ten_times_as_muc
     assert many < 13 * few
 
 
+@pytest.mark.interpreted("watches the calls of a compiled function")
 def test_a_subscribe_whose_filters_take_long_lets_others_run_after_each(tmp_path, monkeypatch):
     harness, turns = BrokerHarness(tmp_path), []
     read_by, sleep = harness.broker.logs.read_by, type(harness.broker.core).sleep

@@ -22,6 +22,7 @@ REFUSED = ["fleet/denied/{}", "unmatched/{}", "$SYS/{}"]
 CLOSING = ["fleet/+/{}", "fleet/\0{}", "", "fleet" + "/{0}" * 20]
 
 
+@pytest.mark.interpreted("watches the calls of a compiled function")
 def test_first_messages_are_plain(tmp_path, monkeypatch):
     monkeypatch.setattr(Publisher, "on_publish", lambda *_: pytest.fail("a message was decoded by itself"))
     harness = BrokerHarness(tmp_path, ENTRIES, acl=RULES)
@@ -72,6 +73,7 @@ def effects_of(directory, codec, reads):
     return stored(harness, "fleet"), gateway.link.written, reader.link.written, set(harness.broker.core.devices.topics)
 
 
+@pytest.mark.interpreted("switches off a compiled shortcut")
 @pytest.mark.parametrize("codec", [packets, packets5], ids=["3.1.1", "5"])
 @pytest.mark.parametrize("seed", seeds(8))
 def test_checking_topics_early_changes_nothing(tmp_path, monkeypatch, codec, seed):

@@ -174,6 +174,7 @@ def harness(tmp_path):
     return BrokerHarness(tmp_path, ((b"a/#", "a", Durability.BALANCED),), topic_prefixes={"prefixed": PREFIX})
 
 
+@pytest.mark.interpreted("watches the calls of a compiled function")
 @every_way
 @pytest.mark.parametrize("listener", ["", "prefixed"])
 def test_each_way_adds_its_messages_where_the_table_says(harness, monkeypatch, way, listener):
@@ -222,6 +223,7 @@ class EntryOfTomorrow(TopicEntry):
     skips: bytes = b""
 
 
+@pytest.mark.interpreted("adds a rule to a compiled method")
 @every_way
 @pytest.mark.parametrize("since", ["a reload", "a restart"])
 def test_a_key_that_the_shortcuts_do_not_know_sends_every_message_the_checked_way(harness, monkeypatch, way, since):

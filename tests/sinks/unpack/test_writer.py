@@ -43,6 +43,7 @@ def test_a_failed_append_is_made_up_for_also_if_the_other_log_once_had_its_topic
     assert [feeds[name].log.log_end_offset for name in ("old", "new")] == [1, 1]
 
 
+@pytest.mark.interpreted("replaces a compiled property")
 def test_only_a_fresh_local_message_gets_no_trail_while_the_clock_is_doubted(harness, monkeypatch):
     core, forwarded = harness.broker.core, Trail(1, 1_700_000_000_000).encode()
     commit_ms = core.time.now_ms()
