@@ -40,7 +40,7 @@ def lines_that_wait(scenario, directory):
     for task in tasks:
         try:
             task.throw(Probe())
-        except (Probe, RuntimeError, StopIteration) as error:  # the last two: it has ended with its caller
+        except (Probe, Exception) as error:  # noqa: BLE001  one that has ended with its caller fails in many ways
             lines |= {(ROOT / entry.filename, entry.lineno) for entry in traceback.extract_tb(error.__traceback__)}
     return {(path, line) for path, line in lines if path.is_relative_to(ROOT / "highway")}
 
