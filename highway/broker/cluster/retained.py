@@ -12,7 +12,8 @@ from collections.abc import Mapping
 from itertools import takewhile
 
 from highway.broker.core import Core, Puts
-from highway.broker.logs.feed import Batch, Feed
+from highway.broker.logs.batch import Batch
+from highway.broker.logs.feed import Feed
 from highway.broker.message import Message
 from highway.broker.publishing.retained import Retained
 from highway.broker.publishing.retained_table import RetainedTable

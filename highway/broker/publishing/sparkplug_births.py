@@ -9,7 +9,7 @@ one. The specification's "Sparkplug Aware MQTT Server" retains a copy below `$sp
 
 from collections.abc import Iterator
 
-from highway.broker.logs.feed import Batch
+from highway.broker.logs.batch import Batch
 from highway.broker.message import split_publisher
 from highway.mqtt import PublishPacket, publish_first_byte
 from highway.mqtt.topics import MAX_TOPIC_BYTES
