@@ -226,17 +226,17 @@ def test_a_decision_that_left_the_cache_is_asked_for_again(tmp_path: Path, monke
 
 
 def test_bundles_that_wait_for_the_list_of_devices_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(devices, "MAX_BUNDLED_BYTES", 100_000)
+    monkeypatch.setattr("highway.broker.bundled_topics.MAX_BUNDLED_BYTES", 100_000)
     known, begun = devices.Devices(), []
     for part in range(50):
-        known.add_bundle([b"%d/%d" % (part, number) for number in range(100)], [b""] * 100, "gateway", 1)
-        begun.append(taking := known.take_bundles())
+        known.bundles.add([b"%d/%d" % (part, number) for number in range(100)], [b""] * 100, "gateway", 1)
+        begun.append(taking := known.bundles.take())
         if (first := next(taking, None)) is not None:
             known.note_dated(*first)
     waiting = [found for taking in begun for found in taking]
     assert len(waiting) <= 600
     assert len(waiting) + len(known.topics) == 5000
-    assert known.waiting_bytes == 0
+    assert known.bundles.waiting_bytes == 0
 
 
 def test_the_list_of_devices_keeps_no_dropped_routes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

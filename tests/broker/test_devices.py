@@ -36,8 +36,8 @@ def test_the_usual_interval_ignores_outages_repetitions_and_a_clock_that_is_set_
 def test_a_backlog_after_a_live_message_does_not_make_a_topic_older():
     known = Devices()
     for original_ms in (90_000, 1000):
-        known.add_bundle([b"a"], [Trail(1, original_ms).encode()], "gateway", 90_005)
-    for found in known.take_bundles():
+        known.bundles.add([b"a"], [Trail(1, original_ms).encode()], "gateway", 90_005)
+    for found in known.bundles.take():
         known.note_dated(*found)
     assert known.topics[b"a"].last_ms == 90_000
 
