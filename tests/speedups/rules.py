@@ -32,7 +32,7 @@ SHALLOW = {
     "CommitTime._read_both_clocks",  # three attempts
     "Inflight._forget_cursors",  # leaves no cursor to forget
     "Publisher.on_publish",  # again only after a wait
-    "standard_options",  # asks a new subscription for its options, without the cache
+    "combine_options",  # once more, without the subscriptions that have No Local
     "Recipient._has_granted_filter",  # asks with `selects`, which doesn't lead here
     "Recipient._write_ready",  # resumes OUTBOX, and only ANSWER leads here
 }
