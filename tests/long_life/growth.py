@@ -59,6 +59,7 @@ def _items_in(value, seen):
 
 def _attributes_of(found):
     slots = [name for kind in type(found).__mro__ for name in vars(kind).get("__slots__", ())]
+    slots += getattr(found, "__mypyc_attrs__", ())  # a compiled class has no `__slots__`
     return {name: getattr(found, name, None) for name in slots if name != "__weakref__"} | getattr(
         found, "__dict__", {}
     )

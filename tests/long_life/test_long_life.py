@@ -6,8 +6,9 @@ import sys
 
 import pytest
 
+from highway.storage.segment.name_lists import NameLists
 from tests.harness.broker_process import ROOT
-from tests.long_life.growth import find_leaks
+from tests.long_life.growth import _attributes_of, find_leaks
 from tests.long_life.ledger import Ledger
 
 
@@ -43,3 +44,9 @@ def test_the_ledger_finds_a_fault(received, fault):
 def test_only_steady_growth_is_a_leak(sizes, is_leak):
     samples = [{"Core.names": size, "Route": 2 * size} for size in sizes]
     assert find_leaks(samples, apart_days=14) == ({"Core.names": sizes} if is_leak else {})
+
+
+def test_the_census_sees_the_fields_of_a_compiled_class():
+    lists = NameLists()
+    lists.create(b"a", 0)
+    assert [*_attributes_of(lists)] == ["_lists"]

@@ -66,6 +66,9 @@ def test_a_patch_by_name_is_checked_too(monkeypatch):
 def test_a_patch_that_takes_effect_is_allowed(monkeypatch):
     monkeypatch.setattr(wire, "FIXED_FLAGS", {reason_codes.PacketType.PINGREQ: 5})
     assert wire.packet_bytes(reason_codes.PacketType.PINGREQ, b"") == b"\xc5\x00"
+    for number in (1, 2):
+        monkeypatch.setattr(wire.FieldReader, "__hash__", lambda _, number=number: number)
+        assert hash(wire.FieldReader(b"", 0, 0)) == number
 
 
 @pytest.mark.usefixtures("guarded")
