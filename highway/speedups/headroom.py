@@ -59,10 +59,11 @@ def _left_in_control_groups(root: Path) -> Iterator[int]:
             for limit in limits:
                 # A container sees only some of the groups, and a group without a limit has the word "max".
                 with suppress(OSError, KeyError, ValueError):
+                    allowed = int((folder / limit).read_text())
                     statistics = _numbers(folder / "memory.stat")
                     page_cache = statistics[f"{prefix}active_file"] + statistics[f"{prefix}inactive_file"]
                     used = int((folder / usage).read_text()) - page_cache
-                    yield int((folder / limit).read_text()) - used
+                    yield allowed - used
 
 
 def _numbers(path: Path) -> dict[str, int]:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-CHECK_SECONDS = 0.2  # in this time, mypy or the C compiler takes a few dozen MiB at most
+CHECK_SECONDS = 1  # in this time, a build grows by less than the memory that `headroom.TO_GO_ON` keeps free
 
 
 def volunteer_for_oom_killer() -> None:

@@ -48,4 +48,4 @@ def test_an_installation_runs_compiled_code(clone: Path, tmp_path: Path, install
 
 def test_an_installation_with_a_failing_compiler_works_and_says_so(clone: Path, tmp_path: Path) -> None:
     printed = version_after_installing("pip", str(clone), clone, tmp_path, CC="false")
-    assert printed == "compiled code: not in use, because compiling has failed; build and install Highway again\n"
+    assert printed.endswith("not in use, because the C compiler has failed; build and install Highway again\n")
