@@ -9,6 +9,7 @@ import logging
 import sys
 import traceback
 from collections.abc import Coroutine
+from types import GeneratorType
 
 import pytest
 
@@ -23,7 +24,14 @@ class Probe(BaseException):
 
 
 def new_coroutines():
-    return [thing for thing in gc.get_objects(generation=0) if issubclass(type(thing), Coroutine)]
+    """Return them with each caller before its callee."""
+    return [thing for thing in gc.get_objects(generation=0) if is_coroutine(thing)]
+
+
+def is_coroutine(thing):
+    if type(thing) is GeneratorType:  # one of Highway's may drive a coroutine
+        return thing.gi_code.co_filename.startswith(str(ROOT / "highway"))
+    return issubclass(type(thing), Coroutine)
 
 
 def lines_that_wait(scenario, directory):
