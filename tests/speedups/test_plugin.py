@@ -108,3 +108,12 @@ def test_a_broker_that_does_not_load_the_build_fails_a_compiled_run(tmp_path):
     broker.environment["PYTHONPATH"] = str(tmp_path)
     with pytest.raises(AssertionError, match="the broker is interpreted"):
         broker.start()
+
+
+@pytest.mark.slow
+@needs_build
+def test_a_compiled_run_fails_if_the_source_changes_meanwhile(tmp_path):
+    (tmp_path / "test_b.py").write_text("from highway import speedups\nspeedups.build_name = lambda: 'built-0'")
+    ran = run_pytest(tmp_path, "--compiled")
+    assert ran.returncode == 1
+    assert "the source was edited during the run" in ran.stdout + ran.stderr
