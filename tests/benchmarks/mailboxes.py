@@ -26,9 +26,9 @@ RECEIPTS = {"topic": "$highway/receipts/#", "log": "receipts"}
 PROBED_BROKER = """
 import asyncio, os, runpy, time
 from highway.broker import Broker
-from highway.broker.core import Core
+from highway.broker import core
 
-build, unexpired, added_ms = Broker.__init__, Core.unexpired, [0]
+build, remaining, added_ms = Broker.__init__, core.remaining, [0]
 
 def probe(before):
     if (spent := time.thread_time() - before) > 0.005:
@@ -42,7 +42,7 @@ def built(*arguments, **options):
 
 turns = open({turns!r}, "a")
 Broker.__init__ = built
-Core.unexpired = lambda core, properties, ms, **options: unexpired(core, properties, ms - added_ms[0], **options)
+core.remaining = lambda properties, ms, *more, **options: remaining(properties, ms - added_ms[0], *more, **options)
 runpy.run_module("highway", run_name="__main__")
 """
 

@@ -33,7 +33,7 @@ _SIZE_UNITS = {
     "GiB": 1024**3,
     "TiB": 1024**4,
 }
-_RATE_LETTERS = {1: "s", 60: "m", 3600: "h"}
+_RATE_LETTERS: dict[float, str] = {1: "s", 60: "m", 3600: "h"}
 
 _BYTES = {unit.lower(): size for unit, size in _SIZE_UNITS.items()} | {"byte": 1, "bytes": 1}
 
