@@ -10,7 +10,7 @@ The short part leaves out:
 
 The mark `smoke` brings back a test that its folder or a fixture would leave out.
 
-`--part=interpreted` is the tests of the rest that have the mark `interpreted`, which a run with compiled code skips.
+`--part=interpreted` is the tests that have the mark `interpreted`, which a run with compiled code skips.
 """
 
 import re
@@ -49,9 +49,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
     if config.option.part is None:
         return
     short = set(few_combinations(filter(is_short, items)))
-    chosen = short if config.option.part == "short" else set(items) - short
-    if config.option.part == "interpreted":
-        chosen = {item for item in chosen if item.get_closest_marker("interpreted")}
+    marked = {item for item in items if item.get_closest_marker("interpreted")}
+    chosen = {"short": short, "rest": set(items) - short, "interpreted": marked}[config.option.part]
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
     items[:] = [item for item in items if item in chosen]
 

@@ -53,4 +53,4 @@ def test_the_rest_has_exactly_what_the_short_part_leaves_out(tmp_path):
     assert (
         collected(tmp_path, "rest") == "marked counting owner six browser seeded[1] combined[5-2] frames campaign disk"
     )
-    assert collected(tmp_path, "interpreted") == "counting"
+    assert collected(tmp_path, "interpreted") == "counting patching"
