@@ -39,8 +39,10 @@ class Delays:
         self._core = core
         configured = {entry.log: entry.delay_ms for entry in core.settings.entries}
         stored = core.storage.meta.get(KEY)
-        spans: dict[str, list[list[int]]]
-        before, spans = (configured, {}) if stored is None else json.loads(stored)
+        before = configured
+        spans: dict[str, list[list[int]]] = {}
+        if stored is not None:
+            before, spans = json.loads(stored)
         heads = {_head(name) for name in core.storage.logs}
         self._of_entry: dict[str, int] = {head: ms for head, ms in before.items() if head in heads} | configured
         self._earlier: dict[str, list[Span]] = {}
