@@ -43,6 +43,7 @@ def test_the_operator_learns_which_defaults_apply(tmp_path):
     assert settings.logs[0].durability == Durability.SAFE
     (warning,) = settings.warnings
     assert "c.yaml:3:14: defaults.retention: doesn't lower the 1d of the log other" in warning
+    assert warning.endswith("after all topic entries, including those of conf.d")  # it would hide the later ones
     found = {path[-1]: origin for path, _, origin in origins(settings, document) if path[0] == "topics"}
     assert found["durability"].endswith("c.yaml:2:3")
     assert found["retention"].startswith("built in")
