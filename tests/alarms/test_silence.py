@@ -142,7 +142,7 @@ def test_the_backlog_of_a_gateway_ends_the_alarm_only_if_it_is_recent(site):
     site.wait(15)
     assert len(site.alarms()) == 2
     blocks = [Trail(1, began_ms + 2000).encode(), Trail(1, began_ms + 9000).encode()]
-    devices.add_bundle([b"road/1", b"road/2"], blocks, "gateway", site.clock.now_ms())
+    devices.bundles.add([b"road/1", b"road/2"], blocks, "gateway", site.clock.now_ms())
     site.harness.broker.dispatcher.note_bundles()
     site.wait(1)
     assert site.states() == [("road/2", "ok")]
@@ -153,7 +153,7 @@ def test_a_backlog_that_passes_the_time_of_the_alarm_does_not_repeat_it(site):
     site.send("road/1")
     site.wait(60)
     for taken_s in range(5, 80, 5):
-        devices.add_bundle([b"road/1"], [Trail(1, began_ms + taken_s * 1000).encode()], "gateway", site.clock.now_ms())
+        devices.bundles.add([b"road/1"], [Trail(1, began_ms + taken_s * 1000).encode()], "gateway", site.clock.now_ms())
         site.harness.broker.dispatcher.note_bundles()
         site.wait(1)
     assert site.states() == [("road/1", "silent"), ("road/1", "ok")]

@@ -75,6 +75,8 @@ def all_sources():
     """Import every module that the installed extras allow, so that each class knows its subclasses."""
     found = []
     for module in pkgutil.walk_packages(highway.__path__, "highway."):
+        if module.name == "highway.speedups.translation":  # a script of the build, whose setuptools may warn
+            continue
         with suppress(ImportError):
             import_module(module.name)
             found.append(source_of(module.name))
