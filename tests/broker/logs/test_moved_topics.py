@@ -161,6 +161,7 @@ def test_a_message_on_another_topic_costs_the_same_however_many_former_logs_wait
         assert peer.payloads() == [b"fire"]
         return lines
 
+    lines_for(1)  # fills the caches of the process
     assert lines_for(200) < 1.5 * lines_for(10)
 
 
