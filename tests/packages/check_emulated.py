@@ -61,3 +61,48 @@ def test_the_example_of_the_readme(root: Path) -> None:
             script.append(command)
             expected += output
     assert output_of(root, "\n".join(script)) == expected
+
+
+# On a 32-bit CPU, compiled code takes another path for integers from 2**30: times, checksums, and these intervals.
+TRAFFIC = r"""
+sleeper='mosquitto_sub -V 5 -i sleeper -c -x 4294967295 -q 2 -t highway/# -W 300 -D subscribe subscription-identifier 268435455'
+old_sleeper='mosquitto_sub -V 311 -i old -c -q 1 -t highway/+/telemetry -W 300'
+worker='mosquitto_sub -V 5 -i worker -c -x 1073741824 -q 1 -t $share/jobs/highway/+/control -W 300'
+stop() { kill $broker; wait $broker; ! grep -E 'Traceback|ERROR' log >&2; }
+replay() { mosquitto_sub -q 1 -t "\$replay/$1/highway/A1/telemetry" -C 5000 -W 300 | cmp - readings; }
+seq -f '{"n":%.0f}' 4294965000 4294969999 >readings
+head -c 500000 /dev/urandom >firmware
+began=$(date +%s%3N)
+
+serve; broker=$!
+highway status | grep -o 'compiled code.*'
+$sleeper -E; $old_sleeper -E; $worker -E
+mosquitto_pub -q 1 -t highway/A1/telemetry -l <readings
+mosquitto_pub -q 1 -t firmware -r -f firmware
+kill -9 $broker; wait $broker || test $? = 137
+
+serve; broker=$!
+$old_sleeper -C 5000 | cmp - readings
+mosquitto_pub -V 5 -q 2 -t highway/A1/control -m open -D publish message-expiry-interval 2000009999 \
+    -D publish correlation-data 17 -D publish user-property by me
+$sleeper -C 5001 -F '%t %q %S %D %P %p' | grep control
+stop
+
+serve; broker=$!
+$worker -C 1 -F %E
+mosquitto_sub -t firmware -C 1 -N -W 300 | cmp - firmware
+for start in earliest 0 -5000 1y "@$began"; do replay $start; done
+stop
+highway log verify >&2
+
+HIGHWAY_NO_SPEEDUPS=1 serve; broker=$!
+replay "@$began"
+stop
+"""
+
+
+def test_compiled_code_delivers_and_replays_across_a_kill_and_a_restart(root: Path) -> None:
+    state, command, expiry = output_of(root, TRAFFIC)
+    assert state.split() == ["compiled", "code", "in", "use"]
+    assert command == "highway/A1/control 2 268435455 17 by:me open"
+    assert 2_000_000_000 < int(expiry) <= 2_000_009_999
