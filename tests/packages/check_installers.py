@@ -20,11 +20,11 @@ INSTALLERS = {
 
 @pytest.fixture(scope="module")
 def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A repository with a wheel in dist/, and with pipx and uv in .venv."""
+    """A repository that compiles one module, with pipx and uv in .venv."""
     clone = copy_with_one_compiled_module(tmp_path_factory.mktemp("clone"))
     script = """
         git init --quiet && git add . && git -c user.name=test -c user.email=test@localhost commit --quiet --message test
-        make dist PYTHON="$0"
+        "$0" -m venv .venv
         .venv/bin/pip install --quiet pipx uv
     """
     subprocess.run(["sh", "-ec", script, sys.executable], cwd=clone, check=True)
@@ -41,8 +41,10 @@ def version_after_installing(installer: str, source: str, clone: Path, folder: P
 
 @pytest.mark.parametrize("kind", ["wheel", "git"])
 @pytest.mark.parametrize("installer", INSTALLERS)
-def test_an_installation_runs_compiled_code(clone: Path, tmp_path: Path, installer: str, kind: str) -> None:
-    source = str(*clone.glob("dist/*.whl")) if kind == "wheel" else f"git+{clone.as_uri()}"
+def test_an_installation_runs_compiled_code(
+    wheel: Path, clone: Path, tmp_path: Path, installer: str, kind: str
+) -> None:
+    source = str(wheel) if kind == "wheel" else f"git+{clone.as_uri()}"
     assert version_after_installing(installer, source, clone, tmp_path) == "compiled code: in use\n"
 
 
