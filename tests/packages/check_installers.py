@@ -11,9 +11,10 @@ from tests.packages.small_source import copy_with_one_compiled_module
 
 pytestmark = pytest.mark.timeout(1800)  # each installation downloads the libraries
 
+# By default, pipx would run uv, which would then take its own test's build from the cache.
 INSTALLERS = {
     "pip": '"$PYTHON" -m venv . && bin/pip install --no-compile "$SOURCE"',
-    "pipx": 'PIPX_HOME=$PWD/pipx PIPX_BIN_DIR=$PWD/bin PIPX_MAN_DIR=$PWD/man "$TOOLS/pipx" install --python "$PYTHON" "$SOURCE"',
+    "pipx": 'PIPX_HOME=$PWD/pipx PIPX_BIN_DIR=$PWD/bin PIPX_MAN_DIR=$PWD/man "$TOOLS/pipx" install --backend pip --python "$PYTHON" "$SOURCE"',
     "uv": 'UV_TOOL_DIR=$PWD/uv UV_TOOL_BIN_DIR=$PWD/bin "$TOOLS/uv" tool install --python "$PYTHON" "$SOURCE"',
 }
 
@@ -42,9 +43,9 @@ def version_after_installing(installer: str, source: str, clone: Path, folder: P
 @pytest.mark.parametrize("kind", ["wheel", "git"])
 @pytest.mark.parametrize("installer", INSTALLERS)
 def test_an_installation_runs_compiled_code(
-    wheel: Path, clone: Path, tmp_path: Path, installer: str, kind: str
+    request: pytest.FixtureRequest, clone: Path, tmp_path: Path, installer: str, kind: str
 ) -> None:
-    source = str(wheel) if kind == "wheel" else f"git+{clone.as_uri()}"
+    source = str(request.getfixturevalue("wheel")) if kind == "wheel" else f"git+{clone.as_uri()}"
     assert version_after_installing(installer, source, clone, tmp_path) == "compiled code: in use\n"
 
 
