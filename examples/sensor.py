@@ -45,7 +45,6 @@ for number in range(int(count)):
     reading = {"number": number, "speed_kmh": round(random.gauss(82, 5), 1), "time": time.time()}
     client.publish("highway/A1/telemetry", json.dumps(reading), qos=1)
     wait_for("reading")
-    if number + 1 < int(count):
-        time.sleep(1)
+    time.sleep(1 if number + 1 < int(count) else 0)
 client.disconnect()
 client.loop_stop()

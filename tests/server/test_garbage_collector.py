@@ -24,7 +24,7 @@ from tests.server.manual_loop import Loop
 AT_START = 300_000
 MIB = 1024 * 1024
 
-pytestmark = pytest.mark.skipif(sys.version_info >= (3, 14), reason="an incremental collector has other generations")
+pytestmark = pytest.mark.skipif(not gc.get_threshold()[2], reason="an incremental collector has other generations")
 
 
 class Cycle:

@@ -1,7 +1,5 @@
 """A single broker, or two cluster nodes with a NATS server, as an operator sees them. Each has its own process."""
 
-import os
-import sys
 import time
 from contextlib import ExitStack
 from functools import cache
@@ -24,7 +22,7 @@ STEP_S = 61  # a skip after which a checkpoint and a round of retention are due
 @cache
 def _fork_server():
     """Return the fork server of a process outside pytest. It ends with that process."""
-    return ForkServer() if hasattr(os, "pidfd_open") else None
+    return ForkServer()
 
 
 def expect(is_right, rule, *details):
@@ -42,8 +40,6 @@ class Node(BrokerProcess):
         self.controls = open_controls(directory / "controls")
         self.environment = {CONTROLS_VARIABLE: str(directory / "controls")}
         self.fork_server = BrokerProcess.fork_server or _fork_server()
-        if self.fork_server is None:
-            self.program = [sys.executable, "-m", self.module]
 
     def start_with(self, *flags):
         self.environment[FLAGS_VARIABLE] = " ".join(flags)
