@@ -196,6 +196,14 @@ def no_cached_property(sources):
 
 
 @rule
+def no_nested_function(sources):
+    for source in sources:
+        for node in source.nodes(*FUNCTIONS) if source.is_compiled else []:
+            if enclosing(node, *FUNCTIONS):
+                yield source, node, "each call leaves a reference cycle; use a method and `partial`"
+
+
+@rule
 def no_class_variable_in_a_dataclass(sources):
     interpreted = {source.name for source in sources if not source.is_compiled}
     for source, node, kind in compiled_classes(sources):

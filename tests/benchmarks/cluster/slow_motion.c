@@ -91,6 +91,13 @@ int sem_clockwait(sem_t *semaphore, clockid_t clock, const struct timespec *slow
     return real_sem_clockwait(semaphore, clock, &deadline);
 }
 
+/* A Python that was built for an older C library uses this one. */
+int sem_timedwait(sem_t *semaphore, const struct timespec *slow_deadline) {
+    double left = seconds_of(slow_deadline) - now(CLOCK_REALTIME);
+    struct timespec deadline = timespec_of(now(CLOCK_MONOTONIC) + left * (control->began_at ? control->factor : 1));
+    return real_sem_clockwait(semaphore, CLOCK_MONOTONIC, &deadline);
+}
+
 int pthread_cond_timedwait(pthread_cond_t *condition, pthread_mutex_t *mutex, const struct timespec *slow_deadline) {
     if (slow_deadline->tv_sec >= WALL_CLOCK_FROM_S)
         return pthread_cond_clockwait(condition, mutex, CLOCK_REALTIME, slow_deadline);

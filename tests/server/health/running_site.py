@@ -53,7 +53,7 @@ class Site(ExitStack):
 
         monkeypatch.setattr(HealthWatch, "start", capture)
         monkeypatch.setattr(SystemClock, "monotonic", staticmethod(lambda: monotonic() + self._ahead_s))
-        monkeypatch.setattr(SystemClock, "now_ms", lambda clock: now_ms(clock) + self._ahead_s * 1000)
+        monkeypatch.setattr(SystemClock, "now_ms", lambda clock: now_ms(clock) + round(self._ahead_s * 1000))
         monkeypatch.setattr(SystemClock, "synchronised_ms", lambda _: None)
         monkeypatch.setattr("highway.server.health.problems.CALM_S", (0.1,))
         outlast_takeovers(monkeypatch.setattr)
