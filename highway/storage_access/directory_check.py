@@ -13,6 +13,7 @@ from highway.storage.checking.empty_folders import empty_mounts, require_disks
 from highway.storage.checkpoint.checkpoint import CheckpointSlots, are_of_backup
 from highway.storage.disk.filesystem import DISK
 from highway.storage.disk.layout import Layout, content_of
+from highway.storage.disk.mounts import is_mount_point
 
 _VOLATILE = ("tmpfs", "ramfs", "overlayfs")  # a boot or a new container empties these, and the files never return
 
@@ -47,7 +48,7 @@ def _mounts_and_links(layout: Layout) -> list[Path]:
     with suppress(OSError):
         parts += [layout.logs / name for name in content_of(DISK, layout.logs)]
     # Unlike the methods of `Path`, these functions raise no error for an entry that the disk can't read.
-    found = [part for part in parts if os.path.islink(part) or os.path.ismount(part)]  # noqa: PTH114
+    found = [part for part in parts if os.path.islink(part) or is_mount_point(part)]  # noqa: PTH114
     return [part for part in found if not _is_volatile(part, layout)]
 
 
@@ -57,4 +58,4 @@ def _is_volatile(part: Path, layout: Layout) -> bool:
 
 
 def _is_mounted(part: Path) -> bool:
-    return os.path.ismount(Path(os.path.realpath(part)))
+    return is_mount_point(Path(os.path.realpath(part)))

@@ -1,4 +1,4 @@
-"""Detecting whether a file system has stayed mounted, in which case even its unsynced writes are still there.
+"""Detecting mount points, and whether a file system has stayed mounted, so that even its unsynced writes are still there.
 
 Only Linux provides this information. Unsynced writes are lost when the machine restarts or the file system fails, and
 both lead to a new mount.
@@ -13,7 +13,15 @@ from highway.clock import boot_id
 
 _AT_FDCWD = -100
 _STATX_MNT_ID_UNIQUE = 0x4000  # since Linux 6.8; the older mount id is used again after an unmount
-_STATX = struct.Struct("=I140xQ104x")  # stx_mask and stx_mnt_id, see statx(2)
+_STATX_ATTR_MOUNT_ROOT = 0x2000  # since Linux 5.8
+_AT_SYMLINK_NOFOLLOW = 0x100
+_STATX = struct.Struct("=I4xQ128xQ104x")  # stx_mask, stx_attributes and stx_mnt_id, see statx(2)
+
+
+def is_mount_point(path: Path) -> bool:
+    """Return whether anything is mounted at `path`. `os.path.ismount` alone misses a bind mount within one disk."""
+    _, attributes, _ = _statx(path, _AT_SYMLINK_NOFOLLOW)
+    return bool(attributes & _STATX_ATTR_MOUNT_ROOT) or os.path.ismount(path)
 
 
 def mount_identity(path: Path) -> str:
@@ -41,10 +49,15 @@ def _superblock(path: Path) -> str:
 
 
 def _mount(path: Path) -> str:
-    """Identify a mount by its id. Python's os module lacks statx(2), and so do old C libraries."""
+    """Identify a mount by its id."""
+    mask, _, mount_id = _statx(path)
+    return f"mount/{mount_id}" if mask & _STATX_MNT_ID_UNIQUE else ""
+
+
+def _statx(path: Path, flags: int = 0) -> tuple[int, ...]:
+    """Return the fields of `_STATX`, or zeros after an error. Python 3.11 lacks statx(2), and so do old C libraries."""
     statx = getattr(ctypes.CDLL(None), "statx", None)
     buffer = ctypes.create_string_buffer(_STATX.size)
-    if statx is None or statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_MNT_ID_UNIQUE, buffer):
-        return ""
-    mask, mount_id = _STATX.unpack(buffer.raw)
-    return f"mount/{mount_id}" if mask & _STATX_MNT_ID_UNIQUE else ""
+    if statx is None or statx(_AT_FDCWD, os.fsencode(path), flags, _STATX_MNT_ID_UNIQUE, buffer):
+        return 0, 0, 0
+    return _STATX.unpack(buffer.raw)

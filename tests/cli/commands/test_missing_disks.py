@@ -3,6 +3,7 @@
 import asyncio
 import json
 import shutil
+import subprocess
 from contextlib import contextmanager
 
 import pytest
@@ -16,6 +17,7 @@ from highway.storage.disk.filesystem import FileSystem
 from highway.storage_access import directory_check
 from tests.cli.commands.sites import broker_on, files_in, payloads_in, publish
 from tests.harness.http import request
+from tests.harness.machine import needs_root
 
 pytestmark = pytest.mark.usefixtures("short_verification_pause")
 
@@ -56,6 +58,16 @@ def unmounted(part):
     disk.rename(folder)
 
 
+@contextmanager
+def bind_mounted(source, target):
+    if subprocess.run(["mount", "--bind", source, target], capture_output=True, check=False).returncode:
+        pytest.skip("this process may not mount")
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", target], check=True)
+
+
 def empty(part):
     shutil.rmtree(part.resolve())
     part.resolve().mkdir()
@@ -90,6 +102,20 @@ def test_a_start_remembers_a_mount_point_also_after_a_reload_without_its_disk(da
             assert request(data / "admin.sock", "/api/v1/reload", method="POST").status == 200
     with unmounted(data / "meta"):
         assert refusal_of_start(data).detail.startswith(f"{data}/meta is empty")
+
+
+@pytest.mark.slow
+@needs_root
+def test_a_start_waits_for_a_bind_mount_within_one_disk(data):
+    logs = data / "logs"
+    volume = logs.rename(data.with_name("volume"))
+    logs.mkdir()
+    with bind_mounted(volume, logs):
+        publish(data, b"2")
+    assert refusal_of_start(data).detail.startswith(f"{logs} is empty")
+    with bind_mounted(volume, logs):
+        publish(data, b"3")
+        assert payloads_in(data) == [b"1", b"2", b"3"]
 
 
 def test_a_folder_that_has_moved_back_from_its_disk_is_forgotten(data, mount_points):
