@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from highway.errors import DiskFullError
 from highway.storage import LogSettings
 from highway.storage.log.deletions import SIZE
 from tests.harness.depth import seeds
@@ -50,6 +51,11 @@ class Site:
         self.leave_free(harness.settings.reserve_bytes // UNIT - 5)
         harness.open()
 
+    def fill_disk(self):
+        """Let another program take the rest of the disk, and a write of the broker fail."""
+        self.leave_free(0)
+        self.harness.storage._space.hit(DiskFullError("no space", "free some space"))
+
     def cut_without_copy(self):
         self.harness.storage.maintainer.close()
         reap(self.harness)
@@ -79,16 +85,46 @@ def key(request):
     return request.param
 
 
-@pytest.mark.parametrize(("sizes", "kept"), [([70, 30], 30), ([100], 0)])
-def test_a_segment_without_space_for_its_copy_is_deleted_whole_as_previewed(key, sizes, kept, caplog):
+@pytest.mark.parametrize("sizes", [[70, 30], [100]])
+def test_a_segment_without_space_for_its_copy_stays_while_the_disk_takes_messages(key, sizes):
     site = Site({"a": sizes})
     site.limit(80, key)
     site.leave_free(10)
     planned = site.preview()["a"]
     site.wait()
+    assert site.kept() == 100
+    assert site.harness.storage.warnings == [planned.warning]
+    assert "log a stays above its size limit" in planned.warning
+
+    site.harness.free_disk()
+    site.wait()
+    assert 70 <= site.kept() <= site.size() <= 80
+    assert not site.harness.storage.warnings
+
+
+def test_a_waiting_copy_gets_the_space_of_the_reserve_when_the_disk_fills(key):
+    site = Site({"a": [100]}, reserve=60)
+    site.limit(40, key)
+    site.leave_free(10)
+    site.wait()
+    site.fill_disk()
+    site.wait()
+    assert 34 <= site.kept() <= site.size() <= 40
+    assert site.harness.storage.fault is None
+
+
+@pytest.mark.parametrize(("sizes", "kept"), [([70, 30], 30), ([100], 0)])
+def test_on_a_full_disk_such_a_segment_is_deleted_whole_as_previewed(key, sizes, kept, caplog):
+    site = Site({"a": sizes})
+    site.limit(80, key)
+    site.leave_free(10)
+    planned = site.preview()["a"]
+    site.fill_disk()
+    site.wait()
     assert site.kept() == int(site.size()) == 100 - planned.to_offset == kept
+    assert site.harness.storage.fault is None
     assert "whole segment" in planned.warning
-    assert planned.warning in caplog.text
+    assert "a size limit deletes a whole segment of log a" in caplog.text
     assert site.harness.storage.metrics()["deleted_messages_total"] == {("a", SIZE): planned.records}
 
 
@@ -130,6 +166,8 @@ def test_bytes_that_an_earlier_run_cut_but_did_not_free_still_count(key, free, l
     site.limit(limit, key)
     site.leave_free(free)
     site.wait()
+    site.fill_disk()
+    site.wait()
     assert site.kept() == kept
     assert site.size() <= limit
 
@@ -138,6 +176,8 @@ def test_a_copy_that_outgrows_the_free_space_is_not_repeated_for_ever(key):
     site = Site({"a": [70, 30]}, padding=UNIT)
     site.limit(80, key, compression="none")
     site.leave_free(60)
+    site.wait()
+    site.fill_disk()
     site.wait()
     assert site.kept() == int(site.size()) == 30
 
@@ -193,7 +233,7 @@ def test_a_segment_is_cut_again_as_the_log_grows(key):
 def test_other_logs_lose_nothing_if_one_whole_segment_meets_the_limit():
     site = Site({"a": [60], "b": [60]})
     site.limit(80)
-    site.leave_free(5)
+    site.fill_disk()
     site.wait()
     assert sorted([site.kept("a"), site.kept("b")]) == [0, 60]
 
@@ -206,6 +246,9 @@ def test_any_free_space_ends_within_the_limit_and_the_preview(seed):
     site.limit(limit)
     site.leave_free(rng.randrange(1, 25))
     planned = site.preview()
+    site.wait()
+    assert site.size() <= limit or site.harness.storage.warnings
+    site.fill_disk()
     site.wait()
     assert site.size() <= limit or planned[HISTORY].warning in site.harness.storage.warnings
     site.harness.power_cut()

@@ -30,6 +30,7 @@ class Trial(LimitedLog):
         self.events = [self.settings, self.message_bytes]
         self.violations = {}
         self.has_space = True
+        self.was_full = False  # whether the broker has refused messages since `has_space` ended
         self.is_spared = False  # whether the newest segment may be exempt from the limit
         self.old_frame_bytes = 0  # the largest frame that was written under a higher limit
         self.excused_below = 0  # current values below this offset may be gone
@@ -52,6 +53,8 @@ class Trial(LimitedLog):
         self.harness.open([self.settings]).before_retention = self._before_retention
 
     def _count_write(self, operation):
+        if not self.has_space and self.harness.storage.fault is not None:
+            self.was_full = True
         if "logs" in operation.path.parts and operation.kind.startswith("pwrite"):
             self.written_bytes += operation.length
             self.created_segments += operation.path.suffix == ".log" and operation.position == 0
@@ -156,7 +159,7 @@ class Trial(LimitedLog):
         self.settle()
         self.settle()
         self.check()
-        self.has_space = True
+        self.has_space, self.was_full = True, False
 
     def fail_to_read(self):
         """Let compaction meet a read error in a full segment. The error has passed when the next segments fill."""
@@ -197,14 +200,15 @@ class Trial(LimitedLog):
         file_bytes = sum(
             len(content) - SEGMENT_HEADER_BYTES for path, content in files.items() if path.suffix != ".idx"
         )
-        self.expect("ceiling", file_bytes <= self.ceiling or self.is_spared, file_bytes)
+        waits_for_space = not self.has_space and any("stays above" in text for text in self.harness.storage.warnings)
+        self.expect("ceiling", file_bytes <= self.ceiling or self.is_spared or waits_for_space, file_bytes)
         if self.is_compacted:
             lost = [offset for offset in self.current_offsets() if found.get(offset) != self.published[offset][1]]
             self.expect("values", all(offset < self.excused_below for offset in lost), lost)
         else:
             newest = {offset: payload for offset, (_, payload) in self.published.items() if offset >= start}
             self.expect("suffix", found == newest, sorted(found))
-            if start > self.checked_start and self.has_space:
+            if start > self.checked_start and not self.was_full:
                 kept_bytes = len(found) * self.message_bytes
                 self.expect("floor", found and kept_bytes >= self.limit * 3 // 4 - self.frame_bytes, kept_bytes)
         self.checked_start = start

@@ -40,16 +40,26 @@ class Cut(NamedTuple):
     def is_history(self) -> bool:
         return self.log.name.startswith(HISTORY_LOG_PREFIX)
 
-    def no_space_warning(self) -> str:
-        """Return the warning for a disk without space for the copy."""
-        entry = self.log.name.removeprefix(HISTORY_LOG_PREFIX).partition("/")[0]
+    @property
+    def _entry(self) -> str:
+        return self.log.name.removeprefix(HISTORY_LOG_PREFIX).partition("/")[0]
+
+    def waiting_warning(self) -> str:
+        """Return the warning for a cut that waits, because the disk has no space for its copy."""
         if self.is_history:
             return (
-                f"the history of log {entry} stays above its size limit, because the disk has no space to copy the "
+                f"the history of log {self._entry} stays above its size limit, because the disk has no space to copy the "
                 "remaining readings of a segment: free some disk space, or raise the limit"
             )
         return (
-            f"a size limit deletes a whole segment of log {entry}, including messages that fit within the limit, "
+            f"log {self._entry} stays above its size limit, because the disk has no space to copy the remaining messages "
+            "of a segment: free some disk space, or the limit may delete that whole segment once the disk is full"
+        )
+
+    def whole_segment_warning(self) -> str:
+        """Return the warning for a segment that is deleted whole on a full disk."""
+        return (
+            f"a size limit deletes a whole segment of log {self._entry}, including messages that fit within the limit, "
             "because the disk has no space to copy them"
         )
 

@@ -29,8 +29,13 @@ class Round(NamedTuple):
     meets_max_bytes: bool
     copied: list[Cut]  # the cuts whose copies fit on the disk, in the order in which to write them
     postponed: list[Cut]  # cuts whose copies don't fit, so no size limit may delete their parts yet
-    spared_histories: list[Cut]  # the postponed cuts that leave a history above a size limit
+    over_limit: list[Cut]  # the postponed cuts that leave their log above a size limit
     deleted_whole: list[Cut]  # cuts whose copies don't fit, so the plans include all their parts
+
+    def warnings(self) -> list[tuple[Log, str]]:
+        """Return a warning for each cut that lacks disk space, with the cut's log."""
+        deleted = [(cut.log, cut.whole_segment_warning()) for cut in self.deleted_whole]
+        return deleted + [(cut.log, cut.waiting_warning()) for cut in self.over_limit]
 
 
 def plan(
@@ -57,12 +62,18 @@ def plan(
 
 
 def plan_round(
-    own_plans: Sequence[Plan], retention_bytes: Mapping[Log, int | None], max_bytes: int | None, free_bytes: float
+    own_plans: Sequence[Plan],
+    retention_bytes: Mapping[Log, int | None],
+    max_bytes: int | None,
+    free_bytes: float,
+    *,
+    is_disk_full: bool,
 ) -> Round:
     """Extend each log's own plan to meet `max_bytes`, and decide which cuts fit into `free_bytes` of disk space.
 
-    A message segment is deleted whole if its copy doesn't fit, and the files would otherwise stay above a size limit.
-    That may free enough space for other copies, or meet `max_bytes`, so the round is then planned again.
+    A cut whose copy doesn't fit waits. Only a full disk, which refuses all new messages, costs a message log the whole
+    segment, and only if the files would otherwise stay above a size limit. That may free enough space for other copies,
+    or meet `max_bytes`, so the round is then planned again.
     """
     deleted_whole: list[Cut] = []
     while True:
@@ -72,10 +83,19 @@ def plan_round(
         is_total_over = _exceeds(left_bytes.total(), max_bytes)
         over = [cut for cut in postponed if is_total_over or _exceeds(left_bytes[cut.log], retention_bytes[cut.log])]
         smallest = next((cut for cut in over if not cut.is_history), None)
-        if smallest is None:
+        if smallest is None or not is_disk_full:
             return Round(plans, meets_max_bytes, copied, postponed, over, deleted_whole)
         deleted_whole.append(smallest)
         own_plans = [_with_whole_segment(own, smallest) for own in own_plans]
+
+
+def plans_at_worst(planned: Round) -> list[Plan]:
+    """Return the plans with the message segments that would be deleted whole if the disk became full."""
+    plans = planned.plans
+    for cut in planned.over_limit:
+        if not cut.is_history:
+            plans = [_with_whole_segment(own, cut) for own in plans]
+    return plans
 
 
 def _exceeds(size_bytes: int, limit: int | None) -> bool:

@@ -70,7 +70,7 @@ def test_each_preview_warns_if_a_full_disk_costs_a_whole_segment(broker, monkeyp
         ran = commands.highway(*words, "--data-dir", broker.data)
         return warning in ran.out.decode() + ran.err
 
-    warning = "deletes a whole segment of log a"
+    warning = "log a stays above its size limit"
     monkeypatch.setattr(retention, "space_for_copies", lambda *_: free_bytes)
     with highway.Broker(broker.config):
         if key == "max_bytes":
