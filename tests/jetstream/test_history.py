@@ -6,7 +6,7 @@ import random
 import re
 
 from highway.clock import SystemClock
-from highway.jetstream import JetStream
+from highway.jetstream import JetStream, retention
 from highway.jetstream.stream import EntryStream
 from highway.storage import LogSettings
 from tests.harness.broker_process import BrokerProcess, wait_until
@@ -95,7 +95,8 @@ def test_a_trim_says_that_it_takes_the_newest_history_and_retention_goes_on_afte
     assert chart(two) == [2]
 
 
-def test_a_size_limit_does_not_wait_for_the_history_and_the_loss_is_reported(new_node, server):
+def test_a_size_limit_that_has_waited_for_the_history_in_vain_reports_the_loss(new_node, server, monkeypatch):
+    monkeypatch.setattr(retention, "_HISTORY_S", 0)
     entry = ENTRY | {"retention_bytes": "1MiB"}
     one = new_node(topics=[entry]).start()
     publish_all(one.port, "plant/1", [b"1"])
