@@ -27,16 +27,14 @@ logger = logging.getLogger("highway.bridge")
 # Ends a loop that the tags don't show, for example because a broker on the way has garbled them.
 MOST_HOPS = 100
 
+_PRIVATE_DOMAINS = {"arpa", "internal", "local", "localhost"}
 _TOO_MANY_HOPS = "message not taken: it has crossed %d bridges; raise or remove max_hops if this is no loop"
 
 
-def _peer_tag(address: str, highway: str) -> str:
-    """Return the tag of the broker at an address. `highway` is its name, or "" for a third party."""
-    if highway:
-        return tag_of(highway)
-    host, _ = parse_address(address)
-    # Each machine has its own broker at a loopback address.
-    return tag_of(f"{socket.gethostname()} {address}" if is_loopback(host) else address)
+def _is_global_name(host: str) -> bool:
+    """Return whether a host is a domain name outside the domains that are reserved for private networks."""
+    rest, _, top_level = host.lower().rstrip(".").rpartition(".")
+    return bool(rest) and top_level.isalpha() and top_level not in _PRIVATE_DOMAINS
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -62,6 +60,7 @@ class Hops:
         self._max_hops = section.max_hops
         self._inbound_rules = [rule for rule in section.rules() if rule.inbound]
         self._addresses = section.addresses
+        self._has_tls = section.tls is not None
         self._peer_tag = ""  # that of the current or last connection
         self._is_third_party = False
         self._has_warned_of_hops = self._has_warned_of_third_parties = False
@@ -73,8 +72,22 @@ class Hops:
 
     def meet(self, address: str, highway: str) -> None:
         """Note the broker of a new connection. `highway` is its name, or "" for a third party."""
-        self._peer_tag = _peer_tag(address, highway)
+        self._peer_tag = self._tag_at(address, highway)
         self._is_third_party = not highway
+
+    def _tag_at(self, address: str, highway: str) -> str:
+        """Return the tag of the broker at an address. `highway` is its name, or "" for a third party.
+
+        MQTT doesn't identify a broker, and at each site an address such as `mosquitto:1883` may lead to another one. So
+        Highways share a third party's tag only if its certificate proves a global name.
+        """
+        if highway:
+            return tag_of(highway)
+        host, _ = parse_address(address)
+        if self._has_tls and _is_global_name(host):
+            return tag_of(address)
+        machine = socket.gethostname() if is_loopback(host) else ""  # the nodes of a cluster share `own_tag`
+        return tag_of(f"{self._links.own_tag} {machine} {address}")
 
     # What this bridge carries.
 
@@ -89,7 +102,7 @@ class Hops:
             for selector, from_ms, until_ms in positions.filters.periods
             if until_ms is None
         )
-        peers = sorted({self._peer_tag, *starmap(_peer_tag, known.items())} - {""})
+        peers = sorted({self._peer_tag, *starmap(self._tag_at, known.items())} - {""})
         granted = [rule for rule in self._inbound_rules if rule.topic_filter.decode() in memory.subscriptions]
         fetches = tuple(filter(None, (self._fetched_by(rule, peer, stored) for peer in peers for rule in granted)))
         brings = tuple(_selection(0, "", rule.rename(rule.topic_filter)) for rule in self._inbound_rules)
@@ -99,7 +112,7 @@ class Hops:
     def _recall_peer(self, known: dict[str, str], stored: Link | None) -> None:
         """Assume the broker of the last connection, if it is still among the bridge's addresses."""
         for address, highway in known.items():
-            if len(known) == 1 or (stored is not None and stored.peer == _peer_tag(address, highway)):
+            if len(known) == 1 or (stored is not None and stored.peer == self._tag_at(address, highway)):
                 self.meet(address, highway)
 
     def _fetched_by(self, rule: TopicRule, peer: str, stored: Link | None) -> Selection | None:

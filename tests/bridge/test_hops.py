@@ -335,6 +335,51 @@ async def test_third_parties_at_the_loopback_addresses_of_two_machines_are_two_b
     assert len(await b.send_to_third_party(local[b])) == 1
 
 
+# (address, whether the bridges use TLS, how many brokers two Highways must assume there)
+THIRD_PARTIES = [
+    ("mosquitto:1883", False, 2),
+    ("192.168.1.10:1883", False, 2),
+    ("mqtt.example.com:1883", False, 2),  # each site's DNS or proxy may lead to its own broker
+    ("mosquitto:8883", True, 2),
+    ("192.168.1.10:8883", True, 2),
+    ("mqtt.default.svc.cluster.local:8883", True, 2),
+    ("mqtt.example.com:8883", True, 1),
+]
+
+
+@pytest.mark.parametrize(("address", "has_tls", "brokers"), THIRD_PARTIES)
+@in_loop
+async def test_a_third_party_is_skipped_only_if_an_earlier_broker_certainly_sends_there(
+    sites, address, has_tls, brokers
+):
+    a, b, _ = sites
+    first, outer = await a.link(b, "t out 1"), {}
+    for site in a, b:
+        outer[site] = await site.link(address, "t out 1", name="outer", tls={} if has_tls else None)
+        await settled(site, outer[site]._begin(SimpleNamespace(version=V5, write=lambda _: None), Peer()))
+    say(a, "t", b"1")
+    await a.send(first, b)
+    assert len(await b.send_to_third_party(outer[b])) == brokers - 1
+
+
+@pytest.mark.parametrize(("address", "has_tls", "brokers"), THIRD_PARTIES)
+@in_loop
+async def test_a_third_partys_message_is_dropped_only_if_the_receiver_certainly_fetches_it(
+    sites, address, has_tls, brokers
+):
+    a, b, _ = sites
+    up, outer = await a.link(b, "t out 1"), {}
+    for site in a, b:
+        bridge = outer[site] = await site.link(address, "t in 1", name="outer", tls={} if has_tls else None)
+        bridge.positions.memory.subscriptions.append("t")
+        bridge._hops.meet(address, "")
+        bridge._hops.describe(bridge.positions)
+    pass_time(sites)
+    a.take_from_third_party(outer[a], of_third_party(b"1"))
+    await a.send(up, b)
+    assert len(b.payloads()) == brokers - 1
+
+
 @pytest.mark.parametrize("count", [1, 40])
 @pytest.mark.parametrize("is_live", [False, True])
 @pytest.mark.parametrize("third_party", ThirdParty)
