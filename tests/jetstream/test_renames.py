@@ -116,6 +116,23 @@ def test_after_a_rolling_restart_any_node_hands_over_the_backlog(new_cluster, we
     assert not problems(other)
 
 
+@pytest.mark.parametrize("first", ["owner", "other"])
+def test_a_sink_that_is_renamed_by_a_rolling_restart_repeats_nothing(new_cluster, web, first):
+    section = to_web(web)
+    nodes = new_cluster(sinks={"old": section})
+    publish(nodes[0], 0)
+    sent(nodes[0], "old")
+    edited, stale = nodes if first == "owner" else reversed(nodes)
+    assert advised(objection(edited, "start", sinks={"new": section})) == RENAME
+    stale.reload()  # its file still has the old name, which must not end the hold
+    publish(stale, 1)
+    sent(stale, "old")
+    follow(stale, objection(stale, "start", sinks={"new": section}))
+    publish(edited, 2)
+    wait_until(lambda: in_web(web)[-1] == 2)
+    assert in_web(web) == [0, 1, 2]
+
+
 @pytest.mark.parametrize("way", ["reload", "start"])
 @pytest.mark.parametrize("first", ["owner", "other"])
 def test_a_sink_that_keeps_up_is_removed_without_a_flag(new_cluster, web, way, first):

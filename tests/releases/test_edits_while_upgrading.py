@@ -4,6 +4,7 @@ import pytest
 
 from highway.config.last_run import LAST_GOOD
 from tests.harness.access import SiteBroker
+from tests.harness.broker_process import wait_until
 from tests.harness.publisher import publish_all
 from tests.releases.programs import LAST_RELEASE_COMMIT, program_of
 from tests.server.consent.renaming import (
@@ -15,6 +16,7 @@ from tests.server.consent.renaming import (
     in_web,
     leave_backlog,
     objection,
+    publish,
     sent,
     to_web,
 )
@@ -48,6 +50,16 @@ def test_a_renamed_sink_keeps_its_backlog(old_site, web):
     follow(site, text)
     sent(site, "new")
     assert in_web(web) == [0, 1, 2, 3]
+
+
+def test_a_renamed_sink_without_a_backlog_repeats_nothing(old_site, web):
+    site = old_site(sinks={"old": to_web(web)})
+    publish(site, 0)
+    sent(site, "old")
+    follow(site, objection(site, "start", sinks={"new": to_web(web)}))
+    publish(site, 1)
+    wait_until(lambda: in_web(web)[-1] == 1)
+    assert in_web(web) == [0, 1]
 
 
 def test_a_renamed_group_is_advised_its_own_successor(old_site):

@@ -1,5 +1,6 @@
 """The schema of a sink's `kafka` section."""
 
+from collections.abc import Sequence
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
@@ -56,6 +57,9 @@ class KafkaSection(TargetSection):
     @property
     def uses_tls(self) -> bool:
         return any((self.cafile, self.certfile, self.username)) if self.tls is None else self.tls
+
+    def destination(self) -> Sequence[str | None]:
+        return self.servers[0].rpartition(":")[0].lower(), self.topic
 
     def tls_files(self) -> tuple[str | None, str | None]:
         return self.cafile, self.certfile

@@ -1,5 +1,7 @@
 """What the declaration of a kind of sink consists of. `SinkSection` in `sinks.py` has one declaration for each kind."""
 
+import hashlib
+import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -28,6 +30,18 @@ class TargetSection(Section):
 
     def check(self, document: Document, path: KeyPath) -> None:
         """Report the problems that the keys' types don't reveal. `path` leads to this section."""
+
+    def destination(self) -> Sequence[str | None]:
+        """Return what tells this target from others of its kind, without the port, the login or any tuning.
+
+        A start recognises a renamed sink by this. Use only texts, because the section may not have been validated.
+        """
+        return ()
+
+    @property
+    def fingerprint(self) -> str:
+        """A hash of the kind and the `destination`, for LAST_RUN. It is short, because a URL may have a secret."""
+        return hashlib.sha256(json.dumps([type(self).__name__, *self.destination()]).encode()).hexdigest()[:8]
 
     def tls_files(self) -> tuple[str | None, str | None]:
         """Return `cafile` and `certfile`, whose expiry the broker watches."""

@@ -1,6 +1,7 @@
 """The schema of a sink's `unpack` section, including its topic template."""
 
 import re
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -91,6 +92,9 @@ class UnpackSection(TargetSection):
     # restarts the sink if the file has changed.
     _descriptor_set: bytes = PrivateAttr(b"")
     _why_unreadable: str = PrivateAttr("")
+
+    def destination(self) -> Sequence[str | None]:
+        return (self.to,)
 
     def model_post_init(self, _context: object, /) -> None:
         if self.descriptors is not None:

@@ -127,6 +127,20 @@ def test_a_sink_without_a_backlog_is_renamed_only_with_a_flag(new_site, web, way
 
 
 @pytest.mark.parametrize("way", WAYS)
+def test_a_sink_that_is_renamed_and_gets_a_token_repeats_nothing(new_site, web, way, tmp_path):
+    site = new_site(sinks={"old": to_web(web)})
+    publish(site, 0)
+    sent(site, "old")
+    (tmp_path / "token").touch(0o600)
+    (tmp_path / "token").write_text("secret")
+    target = {"url": web.url, "token": {"file": str(tmp_path / "token")}}
+    follow(site, objection(site, way, sinks={"new": to_web(web) | {"http": target}}))
+    publish(site, 1)
+    wait_until(lambda: in_web(web)[-1] == 1)
+    assert in_web(web) == [0, 1]
+
+
+@pytest.mark.parametrize("way", WAYS)
 def test_a_new_name_with_another_target_is_no_rename(new_site, web, way):
     site = new_site(sinks={"old": to_web(web)})
     publish(site, 0)

@@ -60,7 +60,6 @@ class Book:
         self.readings = set()  # the numbers that must be in a history
         self.owed = defaultdict(set)  # by role
         self.barred = defaultdict(dict)  # by role, why each message must not arrive
-        self.started_anew = set()  # the roles whose new name may have begun with the oldest message
         self.limits = {}  # the keys of each log's entry that may delete messages
         self.max_bytes = None
         self._trace = trace

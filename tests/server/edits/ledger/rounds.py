@@ -148,8 +148,6 @@ class Round:
         self._has_started = True
         for role in self._removed_readers():
             self._book.allow_repeats(role, Excuse.NEW_NAME_HAS_RUN)
-            if self._site.is_cluster and self._before.readers[role].kind in ("http", "influxdb"):
-                self._book.started_anew.add(role)  # while the other node still had the old name
 
     def _restart(self, _advice=None, *flags):
         self._note_start()

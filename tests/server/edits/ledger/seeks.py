@@ -28,8 +28,6 @@ def _backlog(book, role):
 def _skip(book, role, numbers):
     book.give_up(role, numbers, Excuse.SKIP)
     book.bar(role, numbers, "a seek has skipped")
-    if role in book.started_anew:  # for that name, the dead letter is an unsent message like any other
-        book.give_up(role, book.owed[role] - _backlog(book, role), Excuse.SKIP)
 
 
 def _follow_refusal(result, command):
