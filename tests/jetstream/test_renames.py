@@ -202,6 +202,19 @@ def test_a_rolling_restart_keeps_a_group_with_a_job(new_cluster):
     assert jobs_of(nodes[0], OLD) == [0]
 
 
+def test_a_group_on_hold_stays_ordered_at_every_node(new_cluster):
+    nodes = new_cluster(groups={"old": ALL | {"ordered": True}})
+    publish(nodes[0], 0, 1)
+    for node in (*nodes, nodes[0]):
+        objection(node, "start", groups={})
+        assert shown(node, OLD)["ordered"]
+        assert not [one for one in ask(node, "status")["attention"] if "is not ordered" in one["text"]]
+    with worker(nodes[0], group=OLD) as member:
+        member.message()
+        publish(nodes[0], 2, topic="plant/b")
+        assert member.message().topic == "plant/b"  # job 1 waits behind job 0
+
+
 def test_a_rolling_restart_removes_a_group_without_jobs_quietly(new_cluster):
     nodes = new_cluster(groups={"old": ALL})
     publish(nodes[0], 0)

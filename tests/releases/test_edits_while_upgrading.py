@@ -5,6 +5,7 @@ import pytest
 from highway.config.last_run import LAST_GOOD
 from tests.harness.access import SiteBroker
 from tests.harness.broker_process import wait_until
+from tests.harness.jobs import shown
 from tests.harness.publisher import publish_all
 from tests.releases.programs import LAST_RELEASE_COMMIT, program_of
 from tests.server.consent.renaming import (
@@ -68,6 +69,13 @@ def test_a_renamed_group_is_advised_its_own_successor(old_site):
     publish_all(site.port, "plant/a", [b"job"])
     text = objection(site, "start", groups={"new": {"topic": "plant/#"}, **others})
     assert advised(text) == ["reload", "--rename", "$share/old/plant/#", "$share/new/plant/#"]
+
+
+def test_a_group_on_hold_stays_ordered(old_site):
+    site = old_site(groups={"old": {"topic": "plant/#", "ordered": True}})
+    publish(site, 0)
+    objection(site, "start", groups={})
+    assert shown(site, "$share/old/plant/#")["ordered"]
 
 
 def test_an_upgrade_without_an_edit_asks_nothing(old_site, web):
