@@ -152,14 +152,15 @@ class Hops:
 
     def via_when_sent(self, trail: Trail, commit_ms: int, departure: Departure) -> Via:
         """Return the way that a stored message has behind it once this bridge has sent it."""
-        via, own_tag = trail.via, self._links.own_tag
+        via = trail.via
         if departure.is_plain and not trail.hops and via == NO_VIA:
             return via
         if trail.hops:
             # With `max_hops`, the operator wants the message there, even if that broker fetches it elsewhere too.
             via = via.relayed() if self._max_hops is None else via.distanced()
         promised = promises(departure.other_senders, commit_ms, trail.hops)
-        return self._across(via.after(own_tag, promised), is_renamed=departure.is_renamed)
+        via = via.after(self._links.tag_when_sent(commit_ms), promised)
+        return self._across(via, is_renamed=departure.is_renamed)
 
     def _across(self, via: Via, *, is_renamed: bool) -> Via:
         """Return a way, which ends with the sending broker, as it is on the other side of this bridge."""
@@ -205,7 +206,7 @@ class Hops:
         """Return whether this broker has had a message, or gets it on a shorter way."""
         if not trail.hops and trail.via == NO_VIA:
             return False
-        if trail.hops >= MOST_HOPS or trail.via.reaches(self._links.own_tag):
+        if trail.hops >= MOST_HOPS or self._links.is_reached_by(trail.via):
             return True
         if self._is_third_party and self.echoes.has(remote_name, trail.original_ms, payload):
             return True

@@ -266,6 +266,24 @@ async def test_a_bridge_with_a_new_address_promises_nothing_to_its_former_broker
     assert c.payloads() == [b"1"]
 
 
+@in_loop
+async def test_a_gateway_takes_the_message_of_its_clone_but_not_its_own(tmp_path_factory, sites):
+    centre, *_ = sites
+    original, clone = (Site(tmp_path_factory.mktemp("gateway"), "image") for _ in range(2))
+    fetching = {}
+    for site in original, clone:
+        site.broker.core.generations.begin()  # as at each start
+        fetching[site] = await site.link(centre, "t in 1", name=f"down{len(fetching)}")
+        await site.fetch(fetching[site], centre)
+    up = await original.link(centre, "t out 1")  # with two bridges for the topic, the gateway adds a tag
+    say(original, "t", b"1")
+    await original.send(up, centre)
+    original.broker.core.generations.begin()
+    for site, bridge in fetching.items():
+        await site.fetch(bridge, centre)
+    assert (original.payloads(), clone.payloads()) == ([b"1"], [b"1"])
+
+
 def test_an_unpacked_message_may_go_back_until_its_broker_unpacks_it_again():
     first = Via(passed=("gateway",), promised=("cloud",)).unpacked("centre")
     assert not first.reaches("gateway")

@@ -22,6 +22,7 @@ from highway.mqtt.topics import matches
 from highway.storage import KeyValues
 
 from .bridge_properties import Trail, own_trail, split_trail
+from .generations import Generations
 from .via import Via, tag_of
 
 _CACHED_TOPICS = 65_536
@@ -90,8 +91,15 @@ def promises(senders: Iterable[Carrier], commit_ms: int, hops: int) -> tuple[str
 class Links:
     """The links between this broker and others."""
 
-    def __init__(self, name: str, state: KeyValues, store: Callable[[list[tuple[bytes, bytes | None]]], None]) -> None:
+    def __init__(
+        self,
+        name: str,
+        generations: Generations,
+        state: KeyValues,
+        store: Callable[[list[tuple[bytes, bytes | None]]], None],
+    ) -> None:
         self.own_tag = tag_of(name)
+        self._generations = generations
         self.by_bridge: dict[str, Link] = {}
         self.revision = 0  # counts the changes, for the caches of callers
         self.senders = TopicCache(_CACHED_TOPICS, lambda topic_name: self._carriers(topic_name, is_outgoing=True))
@@ -140,6 +148,20 @@ class Links:
             self.revision += 1
 
     # Questions.
+
+    def tag_when_sent(self, commit_ms: int) -> str:
+        """Return the tag that this broker adds to a stored message.
+
+        Clones of a data directory have the same name, but their own generations. The name is needed only by visitors,
+        which know this broker by it.
+        """
+        return self.own_tag if self._has_visitors else self._generations.name_at(commit_ms)
+
+    def is_reached_by(self, via: Via) -> bool:
+        """Return whether this broker has had a message, or gets it directly from a broker that has."""
+        if self._has_visitors and via.reaches(self.own_tag):
+            return True
+        return any(tag in self._generations.names for tag in (*via.passed, *via.distant))
 
     def _carriers(self, topic_name: bytes, *, is_outgoing: bool) -> tuple[Carrier, ...]:
         return tuple(

@@ -4,7 +4,8 @@ A message crosses a further bridge unless the next broker has had it, or gets it
 So a chain passes everything on, and in a mesh only the direct copy arrives. `highway.bridge.hops` applies this rule, and
 `links` knows what each broker sends and fetches.
 
-The user property `highway-via` is a list of words. A tag is a short hash of a broker's name or address.
+The user property `highway-via` is a list of words. A tag is a short hash of a broker's name or address, or the
+name of one of its generations; see `Links.tag_when_sent`.
 
     TAG      a broker that has had the message. A plain gateway adds none, because nothing can return to it
     -TAG     the same, but a fetch from there is no substitute, for example because the topic has been renamed since
