@@ -20,7 +20,7 @@ from highway.errors import OffsetNotFoundError, StorageError
 from highway.foundations.coroutines import answer_to
 from highway.storage import FLAG_QOS_MASK, Columns, Log, Record, RecordBatch
 
-from .feed import Feed
+from .feed import NO_LIMIT, Feed
 
 MAX_NAMES = 250_000  # a read for many filters caches the matching filters of up to this many topic names
 _QOS_OF_FLAGS = bytes(flags & FLAG_QOS_MASK for flags in range(0x100))
@@ -47,7 +47,7 @@ class Wanted:
     end: int
     # Gets each message. Returns 0 if it has kept the message, and otherwise the offset from which it wants more.
     keep: Callable[[Record], Awaitable[int]]
-    with_qos_0: bool = False  # whether it gets the QoS 0 messages too
+    qos_0_from: int = NO_LIMIT  # from this offset on, it gets the QoS 0 messages too
 
 
 class SharedSearch:
@@ -57,7 +57,7 @@ class SharedSearch:
         # For each filter, the range in which it has kept all its messages. An unwanted QoS 0 message ends the range too.
         self.complete = {wanted.topic_filter: range(wanted.start, wanted.end) for wanted in all_wanted}
         self._without_loss = set(all_wanted)
-        self._wants_qos_0 = any(wanted.with_qos_0 for wanted in all_wanted)
+        self._wants_qos_0 = any(wanted.qos_0_from < wanted.end for wanted in all_wanted)
         self.left_out = 0  # an upper bound of the wanted messages that a filter has not kept
         self._feed = feed
         self._log = feed.log
@@ -120,18 +120,18 @@ class SharedSearch:
                 has_qos = columns.flags[index] & FLAG_QOS_MASK
                 for wanted in await self._matching_filters(columns.topics[index]):
                     is_due = self._next_offsets[wanted] <= columns.offsets[index] < wanted.end
-                    if is_due and (has_qos or wanted.with_qos_0):
+                    if is_due and (has_qos or columns.offsets[index] >= wanted.qos_0_from):
                         await self._hand_on(wanted, columns, index)
         await let_others_run()
 
     async def _sort_out_qos_0(self, topic_names: set[bytes], start: int) -> set[bytes]:
-        """Return the topics whose QoS 0 messages a filter still wants. The other matching filters lose them."""
+        """Return the topics whose QoS 0 messages a filter still wants. Note the loss for filters that may not."""
         wanted_topics = set()
         for topic_name in topic_names:
             for wanted in await self._matching_filters(topic_name):
-                if not wanted.with_qos_0:
+                if max(start, wanted.start) < wanted.qos_0_from:
                     self._note_loss(wanted, start)
-                elif self._next_offsets[wanted] < wanted.end:
+                if max(self._next_offsets[wanted], wanted.qos_0_from) < wanted.end:
                     wanted_topics.add(topic_name)
         return wanted_topics
 

@@ -7,7 +7,8 @@ from highway.broker.logs import backlog, shared_search
 from highway.broker.operations import administration
 from highway.errors import StorageError
 from highway.storage.log.search import Search
-from tests.broker.flood_protection.awaited_messages import STOPS, command, flood, sleep, start, wake
+from tests.broker.flood_protection.awaited_messages import STOPS, command, flood, sleep, start, wait, wake
+from tests.broker.workers import configure, work, worker
 from tests.harness import packets
 from tests.harness.timing import calls_of
 
@@ -53,6 +54,24 @@ def test_qos_0_messages_use_none_of_the_allowance(harness, caplog):
     flood(harness)
     assert wake(harness) == (numbered(LIMIT), True)
     assert "too many to keep" not in caplog.text
+
+
+@pytest.mark.parametrize("stop", STOPS)
+@pytest.mark.parametrize("readings", [LIMIT // 2, 3 * LIMIT], ids=["listed", "searched"])
+def test_qos_0_jobs_that_a_named_group_has_finished_use_none_of_a_sessions_allowance(harness, readings, stop):
+    configure(harness, named_groups={b"$share/g/door/#": None})
+    sleep(harness)
+    command(harness, *numbered(readings, 100), qos=0)
+    command(harness, *numbered(2))
+    member = worker(harness, group="$share/g/door/#")
+    assert len(work(member)) == readings + 2
+    member.drop()
+    wait(harness, 5)
+    command(harness, b"2", qos=0)
+    getattr(harness, stop)()
+    flood(harness)
+    assert wake(harness) == (numbered(3), True)
+    assert work(worker(harness, group="$share/g/door/#")) == [2]
 
 
 def test_each_session_of_a_filter_keeps_the_oldest_from_its_own_position(harness):
