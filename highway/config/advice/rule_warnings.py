@@ -6,6 +6,7 @@ A fleet may have a rule for each device, so rules are looked up by client and to
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
+from functools import cache
 from itertools import product
 from typing import TypeAlias
 
@@ -14,11 +15,12 @@ from highway.broker.access.claims import PLACEHOLDER, is_fit
 from highway.broker.topic_tables import TopicMap
 from highway.config.advice.findings import Finding
 from highway.config.advice.optional_topics import OptionalTopics
-from highway.mqtt.topics import levels_cover, split_levels
+from highway.mqtt.topics import intersection, levels_cover, split_levels
 
 # The clients that a rule applies to: (user, client id, listener, anonymous). None matches any value.
 _Clients: TypeAlias = tuple[object, ...]
 _Claims: TypeAlias = frozenset[tuple[str, str]]  # the (name, value) of each claim that a rule requires
+_READING = frozenset(Permission) - {Permission.PUBLISH}
 
 
 def rule_findings(
@@ -33,7 +35,7 @@ def rule_findings(
         elif rule.anonymous and (rule.user or (rule.allow and USERNAME in rule.topic_filter)):
             text = "never matches: anonymous clients have no user name; remove `anonymous: true`"
             yield number, Finding(text, is_void=True)
-        elif finding := table.hidden(number):
+        elif finding := table.hidden(number) or table.hidden_together(number, listeners) or table.useless(number):
             yield number, finding
         elif warning := table.open_to_replays(number):
             yield number, Finding(warning)
@@ -56,6 +58,9 @@ class _RuleTable:
         self._prefixes = {rule.user for rule in rules if isinstance(rule.user, UserPrefix)}
         self._by_clients: dict[tuple[_Clients, _Claims], TopicMap[list[int]]] = defaultdict(TopicMap)
         self._allow_replay: TopicMap[list[int]] = TopicMap()
+        self._allowing: dict[Permission, TopicMap[int]] = defaultdict(TopicMap)  # the last rule with each filter
+        self._last_allowing = cache(self._find_last_allowing)  # a fleet's denials may share one wide filter
+        self._depth = max((len(split_levels(_filter_of(rule))) for rule in rules), default=0)
         for number, rule in enumerate(rules):
             _add(self._by_clients[_clients_of(rule), frozenset(rule.claims)], _filter_of(rule), number)
             if not rule.allow and USERNAME in rule.topic_filter and _clients_of(rule)[-1] is not False:
@@ -65,6 +70,16 @@ class _RuleTable:
                 _add(self._by_clients[anonymous, frozenset()], b"/".join(levels), number)
             if rule.allow and Permission.REPLAY in rule.permissions:
                 _add(self._allow_replay, widest_filter(rule), number)
+            for permission in rule.permissions if rule.allow else ():
+                self._allowing[permission].set(widest_filter(rule), number)
+
+    def _tables_for(self, rule: AclRule) -> list[TopicMap[list[int]]]:
+        """Return the indexes of the rules that apply to all clients of `rule`, by topic filter."""
+        wider_users = {rule.user, None, *(prefix for prefix in self._prefixes if _includes(prefix, rule.user))}
+        wider_clients = product(wider_users, *({value, None} for value in _clients_of(rule)[1:]))
+        # Other subsets of the claims are left out, because their number grows exponentially.
+        fewer_claims = {frozenset(), frozenset(rule.claims), *(frozenset([claim]) for claim in rule.claims)}
+        return [self._by_clients[key] for key in product(wider_clients, fewer_claims) if key in self._by_clients]
 
     def _first_covering(self, rule: AclRule) -> dict[Permission, int]:
         """Return, for each permission, the index of the first rule that covers all clients and topics of `rule`."""
@@ -74,13 +89,8 @@ class _RuleTable:
         spellings = {tuple(levels), tuple(placeholders.get(level, level) for level in levels)}
         if rule.topic_filter == b"#":
             spellings.add((b"+", b"#"))  # it matches the same topics
-        wider_users = {rule.user, None, *(prefix for prefix in self._prefixes if _includes(prefix, rule.user))}
-        wider_clients = product(wider_users, *({value, None} for value in _clients_of(rule)[1:]))
-        # Other subsets of the claims are left out, because their number grows exponentially.
-        fewer_claims = {frozenset(), frozenset(rule.claims), *(frozenset([claim]) for claim in rule.claims)}
-        tables = [self._by_clients[key] for key in product(wider_clients, fewer_claims) if key in self._by_clients]
         numbers = []
-        for table, narrow in product(tables, spellings):
+        for table, narrow in product(self._tables_for(rule), spellings):
             for wide in table.find(b"/".join(narrow)):
                 if levels_cover(split_levels(wide), narrow):
                     numbers += table[wide]
@@ -111,6 +121,70 @@ class _RuleTable:
             return Finding(f"never matches: the rule at {other.where} comes first and says the same; remove it")
         return None
 
+    def hidden_together(self, number: int, listeners: Collection[str]) -> Finding | None:
+        """Return a finding if several earlier allow rules shadow a denial, each for some of its clients or topics."""
+        rule = self._rules[number]
+        if rule.allow:
+            return None
+        hiding: dict[Permission, set[int]] = {permission: set() for permission in sorted(rule.permissions)}
+        for part in _parts_of(rule, listeners, self._depth):
+            first = self._first_covering(part)
+            hiding = {one: found for one, found in hiding.items() if first.get(one, number) < number}
+            if not hiding:
+                return None
+            for permission, found in hiding.items():
+                if self._opens(part, permission, first[permission]):
+                    found.add(first[permission])
+        for permission, found in hiding.items():
+            others = [self._rules[index] for index in sorted(found)]
+            # As in `_is_void`, allowing some permissions for the same topics is meant as an exception.
+            is_exception = len(hiding) < len(rule.permissions) and all(_is_within(one, rule) for one in others)
+            # With a single rule, the denial is a precaution for a listener that the site doesn't have at present.
+            if len(others) > 1 and not is_exception:
+                text = (
+                    f"never matches for {permission.name.lower()}: the rules at {others[0].where} and "
+                    f"{others[1].where} come first and allow it; move this rule above them"
+                )
+                return Finding(text, is_void=True)
+        return None
+
+    def useless(self, number: int) -> Finding | None:
+        """Return a finding if a denial overrides no later rule, while an earlier one opens some of its topics.
+
+        An earlier rule that has only topics of the denial, or only some of its clients, is meant as an exception.
+        """
+        rule, topic_filter = self._rules[number], _filter_of(self._rules[number])
+        if rule.allow or topic_filter == b"#":  # `#` has only exceptions, and a fleet may deny it for each device
+            return None
+        # Denying `subscribe` also denies replays and fetches.
+        denied = rule.permissions | (_READING if Permission.SUBSCRIBE in rule.permissions else frozenset())
+        overlapping = {one for table in self._tables_for(rule) for one in table.find(topic_filter)} - {topic_filter}
+        if not overlapping or any(self._last_allowing(one, widest_filter(rule)) > number for one in denied):
+            return None
+        for other_filter in sorted(overlapping):
+            common = intersection(other_filter, topic_filter)
+            if common is None or common == other_filter:
+                continue
+            part = replace(rule, topic_filter=common)
+            for permission, index in sorted(self._first_covering(part).items()):
+                other = self._rules[index]
+                is_earlier = permission in rule.permissions and index < number
+                if is_earlier and not _is_within(other, rule) and self._opens(part, permission, index):
+                    text = (
+                        f"protects nothing: the rule at {other.where} comes first and allows "
+                        f"{part.topic_filter.decode()}; move this rule above it, or remove it"
+                    )
+                    return Finding(text, is_void=True)
+        return None
+
+    def _find_last_allowing(self, permission: Permission, topic_filter: bytes) -> int:
+        """Return the index of the last rule that grants any client a permission for a part of a filter, or -1."""
+        return max(self._allowing[permission].match(topic_filter), default=-1)
+
+    def _opens(self, denial: AclRule, permission: Permission, index: int) -> bool:
+        """Return whether the rule at `index`, which is the first to cover `denial`, really grants the permission."""
+        return self._rules[index].allow and not self._is_denied_anyway(denial, permission, index)
+
     def _is_void(self, rule: AclRule, opposed: list[Permission], first: dict[Permission, int]) -> bool:
         """Return whether the earlier rules that decide the `opposed` permissions defeat the purpose of `rule`."""
         lost = [permission for permission in opposed if not self._is_denied_anyway(rule, permission, first[permission])]
@@ -130,8 +204,7 @@ class _RuleTable:
             return False
         # Denying `subscribe` also denies replays and fetches, with the exception that `RuleSet.deciding` describes.
         earlier, later = denials[Permission.SUBSCRIBE], self._rules[allowing]
-        is_within = levels_cover(split_levels(_filter_of(earlier)), split_levels(_filter_of(later)))
-        return Permission.SUBSCRIBE in later.permissions or not is_within
+        return Permission.SUBSCRIBE in later.permissions or not _is_within(later, earlier)
 
     def open_to_replays(self, number: int) -> str:
         """Return a warning if clients can bypass this rule's `deny: subscribe` by requesting a replay, or ""."""
@@ -186,6 +259,26 @@ def _filter_of(rule: AclRule) -> bytes:
 def _clients_of(rule: AclRule) -> _Clients:
     anonymous = False if (rule.user or rule.claims) and rule.anonymous is None else rule.anonymous
     return rule.user, rule.client, rule.listener, anonymous
+
+
+def _parts_of(rule: AclRule, listeners: Collection[str], depth: int) -> Iterator[AclRule]:
+    """Split a rule by listener, anonymity and number of levels. No rule's filter has more than `depth` levels."""
+    *levels, last = split_levels(_filter_of(rule))
+    filters = [_filter_of(rule)]
+    if last == b"#":
+        counts = range(0 if levels else 1, depth - len(levels) + 2)
+        filters = [b"/".join([*levels, *[b"+"] * count]) for count in counts]
+    for listener, is_anonymous, topic_filter in product(
+        listeners if rule.listener is None else [rule.listener],
+        [False, True] if _clients_of(rule)[-1] is None else [bool(rule.anonymous)],
+        filters,
+    ):
+        yield replace(rule, listener=listener, anonymous=is_anonymous, topic_filter=topic_filter)
+
+
+def _is_within(rule: AclRule, other: AclRule) -> bool:
+    """Return whether `other` has all topics of `rule`."""
+    return levels_cover(split_levels(_filter_of(other)), split_levels(_filter_of(rule)))
 
 
 def _spelled_out(rule: AclRule) -> bytes:

@@ -21,6 +21,10 @@ ALL = {"allow": BOTH, "topic": "#"}
 DENY = {"deny": "subscribe", "topic": "payroll/#"}
 JWT = {"jwt": {"issuer": "https://login.example", "audience": "highway"}}
 GUESTS = DENY | {"claims": {"role": "guest"}}
+AT_A, AT_B = (ALL | {"listener": name} for name in "ab")
+TWO_LISTENERS = {"listeners": {"a": {}, "b": {"port": 1884}}}
+OWN = ALL | {"topic": "devices/%u/#"}
+FIRMWARE = {"deny": "publish", "topic": "devices/+/firmware"}
 TENANTS = {"port": 1884, "topic_prefix": "tenants/%u/"}
 
 
@@ -49,6 +53,11 @@ def load_last_good(settings, folder):
         ([ALL | {"allow": "subscribe"}, DENY | {"deny": BOTH}], {}, "never matches for subscribe"),
         ([ALL | {"allow": "publish"}, {"deny": BOTH, "topic": "#", "user": "a"}], {}, "never matches for publish"),
         ([DENY | {"user": "a"}, ALL | {"user": "b"}, DENY | {"user": ["a", "b"]}], {}, "user 'b': never matches"),
+        ([AT_A, AT_B, DENY], TWO_LISTENERS, "the rules at .*c.yaml:5:4 and .*c.yaml:13:4 come first"),
+        ([ALL | {"anonymous": False}, ALL | {"anonymous": True}, DENY], {"auth": {"anonymous": True}}, "come first"),
+        ([ALL | {"topic": "payroll"}, ALL | {"topic": "payroll/+/#"}, DENY], {}, "come first"),
+        ([OWN, FIRMWARE], {}, "protects nothing: the rule at .* comes first and allows devices/%u/firmware"),
+        ([ALL | {"topic": "a/#"}, ALL | {"topic": "b/#"}, DENY | {"topic": "+/secret"}], {}, "allows a/secret"),
         ([DENY | {"listener": "lokal"}], {}, "no listener 'lokal', only local; correct the name"),
         ([DENY | {"user": "a", "anonymous": True}], {}, "remove `anonymous: true`"),
         ([DENY | {"topic": "payroll/*"}], {}, "is not a wildcard"),
@@ -83,6 +92,15 @@ def test_a_void_denial_loads_only_as_written(load, tmp_path, rules, settings, ex
         ([ALL | {"allow": "publish"}, DENY | {"topic": "#"}, {"deny": BOTH, "topic": "#"}], {}),
         ([ALL | {"user": "boss"}, DENY, ALL], {}),
         ([DENY, ALL, DENY | {"user": "guest"}], {}),
+        ([AT_A, DENY, AT_B], TWO_LISTENERS),
+        ([ALL | {"listener": "local"}, DENY, ALL], {}),  # the other listener was closed
+        ([DENY, AT_A, AT_B, DENY], TWO_LISTENERS),
+        ([AT_A | {"allow": "publish"}, AT_B | {"allow": "publish"}, {"deny": BOTH, "topic": "#"}], TWO_LISTENERS),
+        ([OWN, ALL | {"topic": "+/status"}, {"deny": BOTH, "topic": "#"}], {}),
+        ([OWN, {"deny": BOTH, "topic": "devices/#"}], {}),
+        ([OWN, FIRMWARE, ALL | {"user": "office"}], {}),
+        ([OWN | {"user": "updater"}, FIRMWARE], {}),
+        ([FIRMWARE, OWN, FIRMWARE | {"user": "guest"}], {}),
         ([DENY | {"topic": "a/u"}, ALL, DENY | {"topic": "a/%u", "user": "u"}], {}),
         ([DENY | {"topic": "a/%u"}, ALL, DENY | {"topic": "a/b", "anonymous": True}], {}),
         ([DENY, {"allow": "replay", "topic": "payroll/#"}], {}),
@@ -170,6 +188,11 @@ def decisions(rules, denial, permission):
     return found
 
 
+def allowed(rules):
+    index = RuleIndex(rules)
+    return [index.permissions_of(*client).may(*asked) for client in CLIENTS for asked in product(Permission, TOPICS)]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2))
 def test_refusals_agree_with_the_evaluation_of_random_rules(seed):
@@ -184,11 +207,14 @@ def test_refusals_agree_with_the_evaluation_of_random_rules(seed):
         if any(found.is_void for found in findings):
             refusals += 1
             hidden = [set(deciding) for deciding in outcomes if all(rule is not denial for rule in deciding)]
+            if "protects nothing" in findings[0].text:
+                assert allowed(rules) == allowed(rules[:-1]), f"a denial that works is refused: {rules}"
+                assert any(rule.allow for deciding in outcomes for rule in deciding), f"nothing is open: {rules}"
+                continue
             assert hidden, f"a denial that works is refused: {rules}"
-            # The check doesn't add up several earlier rules, of which each covers only a part.
             is_repeated = all(len(winners) == 1 and not winners.pop().allow for winners in hidden)
             assert not is_repeated, f"a repeated denial is refused: {rules}"
         elif not any(b"%" in rule.topic_filter for rule in rules):
             winners = {rule for deciding in outcomes for rule in deciding}
-            assert len(winners) > 1 or not winners.pop().allow, f"a void denial is accepted: {rules}"
+            assert not all(rule.allow for rule in winners), f"a void denial is accepted: {rules}"
     assert refusals > 20
