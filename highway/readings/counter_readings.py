@@ -12,13 +12,17 @@ Reading: TypeAlias = tuple[int, float]  # Unix time in ms, value
 
 
 class Reach(NamedTuple):
-    """How much of a counter's past and future is kept beside a range. The nearest reading is always kept."""
+    """How much of a counter's past and future is kept beside a range.
+
+    The nearest reading is always kept. After the range, the distance counts from the counter's first change, because
+    only that change tells an idle counter from one in a long dropout.
+    """
 
     distance_ms: int
     readings: int
 
 
-NEAR = Reach(86_400_000, 8)  # enough to recognise a dropout that ends within a day
+NEAR = Reach(86_400_000, 8)  # enough to recognise most dropouts, and to suspect the others
 FAR = Reach(NO_END, 512)  # enough for an idle counter that has had a dropout every night for four months
 
 
@@ -82,10 +86,16 @@ class OutsideReadings:
 
     @property
     def limit_ms(self) -> int | None:
-        """The time beyond which no reading is needed; None until a reading is known. It only moves towards the range."""
+        """The time beyond which no reading is needed; None until that is known. It only moves towards the range."""
         if not self._nearest_first:
             return None
-        distance_ms = max(self._distance_ms(self._nearest_first[0]), self._reach.distance_ms)
+        nearest = self._nearest_first[0]
+        if self._direction < 0:
+            distance_ms = max(self._distance_ms(nearest), self._reach.distance_ms)
+        elif change := next((one for one in self._nearest_first if one[1] != nearest[1]), None):
+            distance_ms = self._distance_ms(change) + self._reach.distance_ms
+        else:
+            return None
         if len(self._nearest_first) == self._reach.readings:
             distance_ms = min(distance_ms, self._distance_ms(self._nearest_first[-1]))
         return self._edge_ms + self._direction * distance_ms
@@ -100,8 +110,10 @@ class OutsideReadings:
     def packed(self) -> PackedReadings:
         """Return the readings up to `limit_ms`. Beyond that time, the search may have skipped some."""
         packed = PackedReadings()
+        kept = self._nearest_first
         if (limit_ms := self.limit_ms) is not None:
-            kept = [one for one in self._nearest_first if self._distance_ms(one) <= abs(limit_ms - self._edge_ms)]
+            kept = [one for one in kept if self._distance_ms(one) <= abs(limit_ms - self._edge_ms)]
+        if kept:
             packed.add(*zip(*kept[:: self._direction], strict=True))
         return packed
 

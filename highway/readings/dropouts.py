@@ -110,7 +110,8 @@ class Drops:
         if third is not None and _is_drop(values[third], values[second]):
             return range(0)
         # A counter grows by at most 1% during a dropout. If that is less than a step, only the jump itself matters.
-        first = 0 if _is_small_step(_ASSUMED_STEP, values[second]) else second
+        step = _ASSUMED_STEP if third is None else min(_ASSUMED_STEP, abs(values[third] - values[second]))
+        first = 0 if _is_small_step(step, values[second]) else second
         return range(first, second + 1)
 
     def _next_change(self, row: int) -> Generator[None, None, int | None]:

@@ -88,6 +88,26 @@ def test_days_that_are_asked_for_one_by_one_add_up(aggregate, low_hours):
     assert {resets for _, resets in days} == {0}
 
 
+@pytest.mark.parametrize(
+    ("first", "hourly", "low"),
+    [
+        pytest.param(24_000, 1, 0, id="0"),
+        pytest.param(24_000, 1, 300, id="a low value that isn't 0"),
+        pytest.param(64, 1 / 512, 0, id="a counter below 100"),
+    ],
+)
+def test_each_day_within_a_long_dropout_gets_its_share_of_the_consumption(first, hourly, low):
+    readings = [(hour, low if 30 <= hour < 7 * DAY + 6 else first + hour * hourly) for hour in range(9 * DAY + 1)]
+    days = [report(readings, "consumption", hours) for hours in pairwise(range(0, 9 * DAY + 1, DAY))]
+    assert days == [(pytest.approx(DAY * hourly), 0)] * 9
+
+
+@pytest.mark.parametrize("after", [0, 1, 24_500], ids=["not back yet", "a new meter", "back above 1%"])
+def test_a_day_long_after_a_reset_has_no_consumption(after):
+    readings = [(0, 24_000), (1, 24_001), *((hour, 0) for hour in range(2, 8 * DAY)), (8 * DAY, after)]
+    assert report(readings, "consumption", (3 * DAY, 4 * DAY)) == (0, 0)
+
+
 @pytest.mark.parametrize("aggregate", ["increase", "consumption"])
 @pytest.mark.parametrize(("first", "expected"), [(499, (0, 0)), (0, (500, 1))])
 def test_the_last_change_decides_however_long_ago_it_was(aggregate, first, expected):
@@ -122,6 +142,9 @@ def test_a_zero_after_an_outage_is_no_start_of_an_increase():
     [
         pytest.param(lambda hour: 24_000 + hour, id="steady"),
         pytest.param(lambda hour: 24_000, id="idle"),
+        pytest.param(lambda hour: 0, id="unused"),
+        pytest.param(lambda hour: 24_000 + max(0, hour - 9 * DAY), id="idle until long after the range"),
+        pytest.param(lambda hour: max(0, hour - 9 * DAY) / 4, id="dry until long after the range"),
         pytest.param(lambda hour: hour % DAY, id="daily"),
         pytest.param(lambda hour: max(0, hour - 6 * DAY) / 4, id="first rain"),
         pytest.param(lambda hour: 0.2 * (hour > 7 * DAY + 5), id="one tip after the range"),

@@ -106,13 +106,10 @@ class Meters(Reports):
         resets = {one["topic"]: one["resets"] for one in answer["series"]}
         for topic in self.meters if topic_filter == "meter/+" else [topic_filter]:
             counts = self.meters[topic]
-            shared = truth.consumption(counts, question)
-            # Deep in a dropout, the broker may take the meter for idle. Any other answer must be the true one.
-            if truth.is_deep_in_dropout(counts, question, "consumption") and not any(consumed[topic].values()):
-                shared = dict.fromkeys(shared, 0)
-            compare(consumed[topic], shared, "consumption", topic, question.parameters)
+            compare(consumed[topic], truth.consumption(counts, question), "consumption", topic, question.parameters)
             used, true_resets = truth.increase(counts, question)
-            if truth.is_deep_in_dropout(counts, question, "increase") and increased[topic]:
+            # Deep in a dropout, a step may have an increase of 0 instead of no point. The total is the same.
+            if truth.is_deep_in_dropout(counts, question) and increased[topic]:
                 used = dict.fromkeys(truth.plain([count[:2] for count in counts], question, "max"), 0)
             compare(increased[topic], used, "increase", topic, question.parameters)
             assert resets.get(topic, 0) == true_resets, ("resets", topic, question.parameters)

@@ -22,16 +22,16 @@ def _used_at(counts, time_ms):
     return earlier.used + (later.used - earlier.used) * (time_ms - earlier.time_ms) / (later.time_ms - earlier.time_ms)
 
 
-def look_back_ms(question, aggregate):
-    return 100 * DAY_MS if aggregate == "consumption" else max(DAY_MS, question.step_ms)
+def look_back_ms(question):
+    return max(DAY_MS, question.step_ms)
 
 
-def is_deep_in_dropout(counts, question, aggregate):
+def is_deep_in_dropout(counts, question):
     """Return whether all readings in and near a range are one dropout, which then looks like an idle counter.
 
-    A reading is near if it is within a day, or is the nearest one within `look_back`.
+    A reading is near if it is within a day, or is the nearest one within the `look_back` of `increase`.
     """
-    margin_ms = look_back_ms(question, aggregate)
+    margin_ms = look_back_ms(question)
     counts = [one for one in counts if question.from_ms - margin_ms <= one.time_ms <= question.until_ms + margin_ms]
     times = [count.time_ms for count in counts]
     first = min(bisect_left(times, question.from_ms - DAY_MS), bisect_left(times, question.from_ms) - 1)
@@ -41,7 +41,7 @@ def is_deep_in_dropout(counts, question, aggregate):
 
 def increase(counts, question):
     """Return the usage by step, and the number of resets."""
-    has_earlier = any(0 < question.from_ms - count.time_ms <= look_back_ms(question, "increase") for count in counts)
+    has_earlier = any(0 < question.from_ms - count.time_ms <= look_back_ms(question) for count in counts)
     good = [one for one in counts if not one.is_dropout and (has_earlier or one.time_ms >= question.from_ms)]
     used, resets = defaultdict(int), 0
     for earlier, later in pairwise(good[:1] + good):
