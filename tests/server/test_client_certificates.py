@@ -115,20 +115,24 @@ def test_a_resumed_session_is_checked_again_exactly_when_a_date_has_passed(tmp_p
 
 
 @pytest.mark.slow
-def test_a_certificate_that_has_expired_resumes_no_session_and_ends_at_a_reload(tmp_path, root):
-    tls = {"certfile": str(root.server().both), "cafile": str(root.cafile)}
+@pytest.mark.parametrize("keys", [{}, {"login": "password", "require_certificate": True}])
+def test_a_certificate_that_has_expired_ends_its_connection_and_resumes_no_session(tmp_path, root, keys):
+    tls = {"certfile": str(root.server().both), "cafile": str(root.cafile), **keys}
     with SiteBroker(tmp_path, {"local": {"tls": tls}}) as broker:
+        lasting, _ = log_in(broker, showing(root.client("lasting")), "lasting")
         for lasts_s in (2, 8, 30):  # a busy machine may need longer for the login
             end = dt.datetime.now(dt.UTC) + dt.timedelta(seconds=lasts_s)
             context = showing(root.server("device", common_name="device", not_after=end))
             device, code = log_in(broker, context, "device")
             if code == 0:
                 break
+        ticket = device.socket.session
         time.sleep(max(0, end.timestamp() + 0.1 - time.time()))
-        assert log_in(broker, context, "again", ticket=device.socket.session)[1] == 5
-        broker.wait_for_line("refused: the client's certificate is invalid: certificate has expired")
-        broker.reload()
         device.expect_closed()
+        broker.wait_for_line("closed: the certificate has expired")
+        assert log_in(broker, context, "again", ticket=ticket)[1] == 5
+        broker.wait_for_line("refused: the client's certificate is invalid: certificate has expired")
+        lasting.ping()
 
 
 def test_the_check_says_what_a_handshake_says(tmp_path, root):

@@ -1,7 +1,7 @@
-"""Disconnect each client when the token of its login expires. Its session stays.
+"""Disconnect each client when the token or the certificate of its login expires. Its session stays.
 
-A token's expiry is a time of the wall clock, which may be set at any moment. So one timer looks at that clock every
-second, and only while a client with a token is connected.
+An expiry is a time of the wall clock, which may be set at any moment. So one timer looks at that clock every
+second, and only while such a client is connected.
 """
 
 import logging
@@ -18,11 +18,10 @@ from .client import Client
 logger = logging.getLogger("highway.broker")
 
 _LOOK_S = 1.0
-_WHY = "the token has expired"
 
 
 class TokenExpiry:
-    """The connected clients that have logged in with a token."""
+    """The connected clients that have logged in with a token or a certificate."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -61,5 +60,6 @@ class TokenExpiry:
 
 def _end(client: Client) -> None:
     if client.recipient is not None:
-        logger.info("closed: %s", _WHY, extra=about(client=client.client_id, user=client.identity.user))
-        serve(client, client.end, ReasonCode.MAXIMUM_CONNECT_TIME, _WHY)
+        why = f"the {'certificate' if client.identity.claims is None else 'token'} has expired"
+        logger.info("closed: %s", why, extra=about(client=client.client_id, user=client.identity.user))
+        serve(client, client.end, ReasonCode.MAXIMUM_CONNECT_TIME, why)

@@ -163,6 +163,15 @@ class ClientCertificates:
         )
 
 
+def expiry_ms_of(ssl_object: Any) -> int | None:
+    """Return the Unix time at which a client's own certificate expires, or None if it has none.
+
+    The dates of CAs and CRLs are left out on purpose: one forgotten file would disconnect a whole fleet.
+    """
+    own = ssl_object.getpeercert()
+    return int(ssl.cert_time_to_seconds(own["notAfter"])) * 1000 if own else None
+
+
 def _sent_chain(ssl_object: Any) -> list[Any]:
     """Return the certificates that a client has sent in a full handshake, its own first."""
     return ssl_object._sslobj.get_unverified_chain() or []  # noqa: SLF001  see `note_handshake`
