@@ -271,13 +271,31 @@ def test_a_reload_turns_tokens_on(start, issuer):
     assert site.code(issuer.token()) == 0
 
 
-def test_a_reload_fetches_the_keys_and_a_withdrawn_key_ends_no_connection(start, issuer):
+@pytest.mark.parametrize("cause", ["reload", "new key"])
+def test_a_fetch_ends_only_the_connections_of_a_withdrawn_key(start, issuer, cause):
+    kept, new = Key("kept"), Key("new")
+    issuer.published = [issuer.key, kept]
     site = start()
-    with site.page(issuer.token(), "earlier") as page:
-        issuer.published = [Key("second")]
-        site.reload()
-        wait_until(lambda: site.code(issuer.token(), client_id="") == REFUSED)
+    with site.page(issuer.token(), "earlier") as page, site.page(issuer.token(key=kept), "other") as other:
+        issuer.published = [kept, new]
+        if cause == "reload":
+            site.reload()
+        else:
+            assert site.code(issuer.token(key=new)) == 0
+        page.expect_disconnect(NOT_AUTHORIZED)
+        assert site.code(issuer.token()) == REFUSED
+        other.ping()
+
+
+def test_another_url_of_the_keys_ends_no_connection_before_it_has_answered(start, issuer):
+    site = start()
+    with site.page(issuer.token()) as page:
+        issuer.is_down = True
+        site.reload(auth=issuer.auth(jwks=issuer.origin + KEYS))
         page.ping()
+        issuer.is_down, issuer.published = False, [Key("second")]
+        site.reload()
+        page.expect_disconnect(NOT_AUTHORIZED)
 
 
 def test_a_reload_applies_an_edited_file_of_keys_at_once(start, issuer, tmp_path, monkeypatch):

@@ -2,7 +2,7 @@
 
 One task does all fetches: at the start, every ten minutes, after a reload, and when a login has an unknown key. It
 pauses after each fetch, so no flood of logins reaches the provider. A key set replaces all known keys, even if it is
-empty. A failed fetch changes no key.
+empty, and a key that it lacks is withdrawn. A failed fetch changes no key.
 
 The last fetched set is copied to a file in the data directory, with both storage engines:
 
@@ -46,6 +46,8 @@ class IssuerKeys:
         self.source = source
         self._copy = data_dir / KEYS_FILE
         self.known = self._read_copy() if source.file is None else parse_key_set(source.file_text)
+        self.on_withdrawal: Callable[[], None] = lambda: None  # called when `is_withdrawn` may be true for more keys
+        self._is_complete = source.file is not None  # before the first fetch, `known` may lack valid keys
         self.fault = ""  # why the last fetch failed; "" if it succeeded
         self.problem = ""  # what the operator should know about the last fetch; "" if it brought usable keys
         self._fetcher = KeyFetcher(source)
@@ -65,6 +67,10 @@ class IssuerKeys:
         self.fault = "the broker stops"  # after a reload, the broker repeats those logins instead
         self._fetch_ended.set()
 
+    def is_withdrawn(self, public_key: object) -> bool:
+        """Return whether the issuer's latest key set lacks a key."""
+        return self._is_complete and all(key.public_key != public_key for key in self.known.keys)
+
     def refresh_soon(self) -> None:
         """Fetch the keys as soon as the pause allows."""
         self._is_wanted.set()
@@ -82,12 +88,15 @@ class IssuerKeys:
 
     async def fetch(self) -> str | None:
         """Fetch the keys once, and return their JSON text. After a failure, set `fault` and return None."""
+        before = self.known
         try:
             self.known, text = await self._fetcher.fetch()
         except KeySetError as error:
             self.fault = str(error)
             return None
-        self.fault = ""
+        was_complete, self._is_complete, self.fault = self._is_complete, True, ""
+        if not was_complete or any(self.is_withdrawn(key.public_key) for key in before.keys):
+            self.on_withdrawal()
         return text
 
     async def _keep_current(self) -> None:
