@@ -71,11 +71,12 @@ def test_a_renamed_group_is_advised_its_own_successor(old_site):
     assert advised(text) == ["reload", "--rename", "$share/old/plant/#", "$share/new/plant/#"]
 
 
-def test_a_group_on_hold_stays_ordered(old_site):
-    site = old_site(groups={"old": {"topic": "plant/#", "ordered": True}})
+def test_a_group_on_hold_keeps_its_keys(old_site):
+    site = old_site(groups={"old": {"topic": "plant/#", "ordered": True, "max_deliveries": 3}})
     publish(site, 0)
     objection(site, "start", groups={})
-    assert shown(site, "$share/old/plant/#")["ordered"]
+    group = shown(site, "$share/old/plant/#")
+    assert (group["ordered"], group["max_deliveries"]) == (True, 3)
 
 
 def test_an_upgrade_without_an_edit_asks_nothing(old_site, web):

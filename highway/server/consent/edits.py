@@ -93,7 +93,7 @@ class Consent:
         self._narrowed.prepare(edit, answer)
         self._forwarders.prepare(edit, answer)
         await self._forwarders.settle(edit, answer, unproven=edit.removed)
-        groups = [name.encode() for name in last.groups]
+        groups = {name.encode(): last.max_deliveries.get(name) for name in last.groups}
         self._groups.restore_ordering(last.ordered)
         await self._groups.settle_start(groups, settings.broker.named_groups, allows_trim=allows_trim)
         for warning in self.waiting(settings).values():

@@ -22,6 +22,7 @@ class Left(NamedTuple):
     successors: list[str]  # the names that were added with its removal, or since
     followers: Sequence[str] = ()  # the successors that have had all its topics ever since they were added
     is_ordered: bool = False  # whether a group had the key `ordered`
+    max_deliveries: int | None = None  # a group's
 
 
 def left_backlogs(core: Core) -> dict[str, Left]:

@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from tests.harness.broker_process import PROGRAM, wait_until
-from tests.harness.jobs import shown, worker
+from tests.harness.jobs import crash, shown, worker
 from tests.server.consent.renaming import (
     WAYS,
     advised,
@@ -161,3 +161,16 @@ def test_a_group_on_hold_keeps_its_ordering_across_starts(new_site, is_ordered):
     assert shown(site, OLD)["ordered"] == is_ordered
     site.restart()
     assert shown(site, OLD)["ordered"] == is_ordered
+
+
+def test_a_group_on_hold_still_skips_a_job_by_max_deliveries(new_site):
+    site = new_site(groups={"old": ALL | {"max_deliveries": 2}})
+    publish(site, 0, 1)
+    text = objection(site, "start", groups={})
+    assert shown(site, OLD)["max_deliveries"] == 2
+    site.restart()
+    crash(site, 2, OLD)
+    assert jobs_of(site, OLD) == [1]
+    with worker(site, group=OLD):
+        follow(site, text)
+        assert shown(site, OLD)["max_deliveries"] is None  # it is an ordinary group now
