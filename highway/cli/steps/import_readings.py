@@ -1,14 +1,14 @@
 """The steps of `highway import readings`: check the file, compare it with stored readings, and send the new rows."""
 
 import base64
-import fcntl
 import hashlib
 import json
 import sqlite3
+import time
 from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
-from itertools import groupby, takewhile
+from itertools import count, groupby, takewhile
 from operator import itemgetter
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from highway.cli.console.exits import CommandError, Exit
 from highway.cli.console.output import Row, print_object, progress, remark, size, wants_json
 from highway.cli.console.terminal import say
 from highway.cli.steps.import_preview import preview_lines, preview_of, preview_of_removal
+from highway.cli.steps.output_file import writing_alone
 from highway.clock import SystemClock
 from highway.config.files.text_files import is_special_file, why_unreadable
 from highway.descriptions import Description
@@ -37,6 +38,7 @@ from highway.readings.selection import Period
 # Target size of an import request; one record may exceed it. The broker accepts 1 MiB, but does no other work while it
 # appends a request's records.
 _REQUEST_BYTES = 128 * 1024
+_RETRY_S = 0.1  # between attempts to get the lock of the imports
 _RUN_AGAIN = "run it again: the same command completes it, and stores nothing twice"
 
 
@@ -49,8 +51,11 @@ def period_between(start: From, until: From) -> Period:
 
 def import_readings(path: Path, options: Options, data_dir: Path, *, applies: bool) -> None:
     """Print a preview of a file's import, and store its readings if `applies` is set. Raises CommandError."""
-    with _explained_errors(path, applies=applies), _locked(path, options) as file_id, closing(Spool()) as spool:
+    with _explained_errors(path, applies=applies), closing(Spool()) as spool, ExitStack() as locks:
+        file_id = _file_id(path, options)
         file = _check(path, options, data_dir, spool)
+        if applies:
+            locks.enter_context(_one_at_a_time(data_dir))
         plan = ImportPlan(file, file_id, spool)
         _compare(plan, file, data_dir)
         _check_space(plan, file, data_dir)
@@ -66,7 +71,10 @@ def import_readings(path: Path, options: Options, data_dir: Path, *, applies: bo
 
 def remove_readings(path: Path, options: Options, data_dir: Path, *, applies: bool) -> None:
     """Print the readings imported from a file, and remove them if `applies` is set. Raises CommandError."""
-    with _explained_errors(path, applies=applies), _locked(path, options) as file_id:
+    with _explained_errors(path, applies=applies), ExitStack() as locks:
+        file_id = _file_id(path, options)
+        if applies:
+            locks.enter_context(_one_at_a_time(data_dir))
         topics = (
             {options.topic} if options.topic else topics_in(open_table(path, options, options.time_columns), options)
         )
@@ -109,8 +117,22 @@ def _explained_errors(path: Path, *, applies: bool) -> Iterator[None]:
 
 
 @contextmanager
-def _locked(path: Path, options: Options) -> Iterator[bytes]:
-    """Lock the file and yield its import id. Without the lock, concurrent imports would store its rows twice."""
+def _one_at_a_time(data_dir: Path) -> Iterator[None]:
+    """Wait for the broker's other imports, and keep them waiting. Two that compare at once would store rows twice."""
+    with ExitStack() as lock:
+        for attempt in count():
+            try:
+                lock.enter_context(writing_alone(data_dir / "import"))
+                break
+            except CommandError:
+                if not attempt:
+                    remark("waiting for another import to end")
+                time.sleep(_RETRY_S)
+        yield
+
+
+def _file_id(path: Path, options: Options) -> bytes:
+    """Return the id under which the selected rows of a file are stored. Raises CommandError."""
     if is_special_file(path):
         raise UnusableFileError("it is not a regular file", "save the readings to a file first")
     try:
@@ -119,19 +141,13 @@ def _locked(path: Path, options: Options) -> Iterator[bytes]:
         code = Exit.NOT_FOUND if isinstance(error, FileNotFoundError) else Exit.REFUSED
         raise CommandError(why_unreadable(path, error), code) from error
     with file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise CommandError(f"{path} is locked, as by another import; try again later", Exit.REFUSED) from None
-        except OSError:
-            pass  # continue without the lock: NFS locks only files that are open for writing
         digest = hashlib.file_digest(file, "sha256")
-        # The id includes the period, so that replacing one period of a file leaves its other periods alone.
-        digest.update(b"%d %d" % options.period)
-        if options.conditions:  # without --where, the id must equal the one that earlier releases stored
-            conditions = sorted((column.casefold().split(), value) for column, value in options.conditions)
-            digest.update(json.dumps(conditions).encode())
-        yield digest.digest()[:FILE_ID_BYTES]
+    # The id includes the period, so that replacing one period of a file leaves its other periods alone.
+    digest.update(b"%d %d" % options.period)
+    if options.conditions:  # without --where, the id must equal the one that earlier releases stored
+        conditions = sorted((column.casefold().split(), value) for column, value in options.conditions)
+        digest.update(json.dumps(conditions).encode())
+    return digest.digest()[:FILE_ID_BYTES]
 
 
 def _target_of(data_dir: Path, topic: str) -> TargetEntry:

@@ -8,6 +8,9 @@ import json
 import random
 import re
 import shlex
+import sys
+from contextlib import ExitStack
+from subprocess import DEVNULL, PIPE, Popen
 
 import pytest
 import yaml
@@ -277,8 +280,8 @@ def test_the_preview_shows_the_selection_and_the_spellings_that_it_leaves_out(ro
 
 def test_the_id_of_a_file_without_where_never_changes(room):
     room.write((1, 20))
-    with import_readings._locked(room.file, Options(period=Period(1, 2))) as file_id:
-        assert file_id == hashlib.sha256(room.file.read_bytes() + b"1 2").digest()[:8]
+    file_id = import_readings._file_id(room.file, Options(period=Period(1, 2)))
+    assert file_id == hashlib.sha256(room.file.read_bytes() + b"1 2").digest()[:8]
 
 
 @pytest.mark.slow
@@ -341,6 +344,36 @@ def test_replace_is_not_advised_where_it_would_delete_another_field(room):
     room.file.write_text("time,hum\n2025-01-01 5:00,56\n")
     assert b"--replace" not in room.run().out
     assert b"also deletes imported readings of temp" in room.run("--replace").out
+
+
+@pytest.mark.parametrize("is_same_file", [False, True])
+def test_imports_that_run_at_once_store_their_common_rows_once(room, monkeypatch, is_same_file):
+    room.write((1, 20), (2, 21))
+    other = room.file if is_same_file else room.file.with_name("other.csv")
+    if not is_same_file:
+        other.write_text("time,temp\n2025-01-01 2:00,21\n2025-01-01 3:00,22\n")
+    words = "import", "readings", other, "--topic", room.topic, "--apply", "--data-dir", room.broker.data
+    send = import_readings._send
+
+    with ExitStack() as stack:
+        others = []
+
+        def start_another_and_send(*given):
+            command = [sys.executable, "-m", "highway", *words]
+            others.append(stack.enter_context(Popen(command, stdout=DEVNULL, stderr=PIPE, text=True)))
+            others[0].stderr.readline()  # returns when the other command says that it waits, or has ended
+            send(*given)
+
+        monkeypatch.setattr(import_readings, "_send", start_another_and_send)
+        room.apply()
+        assert others[0].wait() == 0
+    assert room.readings() == [(1, 20), (2, 21), *([] if is_same_file else [(3, 22)])]
+
+
+def test_a_preview_does_not_wait_for_an_import(room):
+    room.write((1, 20))
+    with import_readings._one_at_a_time(room.broker.data):
+        assert b"1 new" in room.run().out
 
 
 def test_an_import_that_ctrl_c_interrupts_says_to_run_it_again(room, monkeypatch):
