@@ -4,6 +4,7 @@ import datetime as dt
 import socket
 import ssl
 import time
+from contextlib import suppress
 
 import pytest
 
@@ -11,7 +12,9 @@ from highway.config.tls.certificates import make_context
 from highway.server.access import client_certificates
 from highway.server.access.certificate_chains import chain_fault
 from highway.server.access.client_certificates import ClientCertificates, load_trust
+from tests.harness import packets
 from tests.harness.access import SiteBroker, return_code
+from tests.harness.broker_process import PATIENCE_S
 from tests.harness.certificates import Authority, tls_section
 from tests.harness.raw_client import RawClient
 from tests.harness.web_socket import WebSocket
@@ -133,6 +136,30 @@ def test_a_certificate_that_has_expired_ends_its_connection_and_resumes_no_sessi
         assert log_in(broker, context, "again", ticket=ticket)[1] == 5
         broker.wait_for_line("refused: the client's certificate is invalid: certificate has expired")
         lasting.ping()
+
+
+@pytest.mark.parametrize("asks_for_certificate", [False, True])
+def test_a_damaged_record_behind_connect_is_no_internal_error(tmp_path, root, asks_for_certificate):
+    tls = {"certfile": str(root.server().both)} | ({"cafile": str(root.cafile)} if asks_for_certificate else {})
+    context = showing(root.client("device"), ssl.TLSVersion.TLSv1_2)
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = context.wrap_bio(incoming, outgoing)
+    with SiteBroker(tmp_path, {"local": {"tls": tls}}) as broker:
+        with socket.create_connection(("127.0.0.1", broker.ports["local"]), PATIENCE_S) as below:
+            while True:
+                with suppress(ssl.SSLWantReadError):
+                    client.do_handshake()
+                    break
+                below.sendall(outgoing.read())
+                incoming.write(below.recv(65_536))
+            client.write(packets.connect("device"))
+            below.sendall(outgoing.read() + b"\x17\x03\x03\x00\x20" + bytes(32))
+            with suppress(ConnectionResetError):
+                while below.recv(65_536):
+                    pass
+        assert log_in(broker, context, "device")[1] == 0
+    assert not broker.lines("internal error")
+    assert bool(broker.lines("refused: the TLS connection has failed")) == asks_for_certificate
 
 
 def test_the_check_says_what_a_handshake_says(tmp_path, root):

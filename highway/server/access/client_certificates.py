@@ -166,9 +166,10 @@ class ClientCertificates:
 def expiry_ms_of(ssl_object: Any) -> int | None:
     """Return the Unix time at which a client's own certificate expires, or None if it has none.
 
-    The dates of CAs and CRLs are left out on purpose: one forgotten file would disconnect a whole fleet.
+    The dates of CAs and CRLs are left out on purpose: one forgotten file would disconnect a whole fleet. Raises
+    ValueError if OpenSSL no longer shows the certificate, as after a damaged record.
     """
-    own = ssl_object.getpeercert()
+    own = None if ssl_object.context.verify_mode == ssl.CERT_NONE else ssl_object.getpeercert()
     return int(ssl.cert_time_to_seconds(own["notAfter"])) * 1000 if own else None
 
 
