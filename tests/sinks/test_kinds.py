@@ -44,6 +44,8 @@ TOPIC = {"servers": ["kafka1:9092"], "topic": "readings"}
         ("postgresql", TABLE, {"table": "others"}, False),
         ("postgresql", TABLE, {"url": "postgresql://a@db/test"}, False),
         ("postgresql", TABLE, {"url": "postgresql://a@other/plant"}, False),
+        ("postgresql", TABLE, {"url": "postgresql:///plant?host=db"}, True),
+        ("postgresql", TABLE | {"url": "postgresql:///plant?host=/a"}, {"url": "postgresql:///plant?host=/b"}, False),
         ("influxdb", BUCKET, {"url": "https://influx/api/v2/write?org=a&bucket=plant", "tags": ["site"]}, True),
         ("influxdb", BUCKET, {"url": "http://influx:8086/write?db=test"}, False),
         ("influxdb", BUCKET, {"measurement": "other"}, False),
