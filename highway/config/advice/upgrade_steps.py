@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from highway.broker.special_topics import is_reserved
 from highway.config.files.secret_files import SecretError
-from highway.config.files.units import format_duration
+from highway.config.files.units import format_duration, format_size
 from highway.config.files.yaml_loader import Document
 from highway.config.forwarders.bridges import rules_of
 from highway.config.forwarders.sinks import NotifySection
@@ -83,7 +83,8 @@ def _of_other_log(now: TopicSection, last: LastRun, written_count: int) -> _Step
         yield ("defaults", "retention"), _OTHER_WITHOUT_SIZE
     elif now.has_built_in_retention and now.retention and before.retention_ms not in (None, now.retention):
         what = f"messages on topics without an entry now stay for {format_duration(now.retention)}"
-        entry = '{topic: "#", log: other, retention: 1d, retention_bytes: 256MiB}'
+        size = "unlimited" if now.retention_bytes is None else format_size(now.retention_bytes)
+        entry = f'{{topic: "#", log: other, retention: 1d, retention_bytes: {size}}}'
         # The filter "#" would hide the entries after it, such as those of conf.d.
         place: KeyPath = ("topics", written_count - 1) if written_count else ("topics",)
         yield place, f"{what}; if they must be deleted as before, add {entry} here, as the last topic entry"

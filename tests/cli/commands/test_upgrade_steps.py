@@ -115,6 +115,14 @@ def test_a_new_or_upgraded_site_gets_no_steps(steps_of, tmp_path):
     assert steps_of(text) == []
 
 
+@pytest.mark.parametrize(("size", "size_bytes"), [("256MiB", 256 << 20), ("10GiB", 10 << 30), ("unlimited", None)])
+def test_the_entry_for_other_keeps_its_size_limit(steps_of, tmp_path, size, size_bytes):
+    earlier = EARLIER_RUN | {"logs": {"other": [86_400_000, size_bytes, "delete"]}}
+    (tmp_path / "data" / "LAST_RUN").write_text(json.dumps(earlier))
+    (step,) = steps_of(f"defaults: {{retention_bytes: {size}}}")
+    assert f'add {{topic: "#", log: other, retention: 1d, retention_bytes: {size}}} here' in step
+
+
 def test_the_entry_for_other_goes_after_those_of_conf_d_which_it_would_hide(steps_of, tmp_path):
     (tmp_path / "conf.d").mkdir()
     (tmp_path / "conf.d" / "jobs.yaml").write_text("topics: [{topic: jobs, retention: 7d}]")
