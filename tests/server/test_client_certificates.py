@@ -162,6 +162,26 @@ def test_a_damaged_record_behind_connect_is_no_internal_error(tmp_path, root, as
     assert bool(broker.lines("refused: the TLS connection has failed")) == asks_for_certificate
 
 
+@pytest.mark.parametrize("version", VERSIONS)
+def test_a_client_without_a_certificate_keeps_its_message_if_an_invalid_record_follows(tmp_path, root, version):
+    with SiteBroker(tmp_path, {"local": {"tls": {"certfile": str(root.server().both)}}}) as broker:
+        reader, _ = log_in(broker, showing(None), "reader")
+        reader.subscribe(("t", 0))
+        up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+        sensor = showing(None, version).wrap_bio(down, up)
+        with socket.create_connection(("127.0.0.1", broker.ports["local"])) as below:
+            while True:
+                try:
+                    sensor.do_handshake()
+                    break
+                except ssl.SSLWantReadError:
+                    below.sendall(up.read())
+                    down.write(below.recv(65_536))
+            sensor.write(packets.connect("sensor") + packets.publish("t", b"21.5"))
+            below.sendall(up.read() + bytes.fromhex("15 0303 0002 0100"))  # close_notify, but not encrypted
+            assert reader.message().payload == b"21.5"
+
+
 def test_the_check_says_what_a_handshake_says(tmp_path, root):
     issuer, ended = Authority(tmp_path / "issuer", root), Authority(tmp_path / "ended", root)
     unlisted, late = Authority(tmp_path / "unlisted", root), Authority(tmp_path / "late", root)
