@@ -63,6 +63,9 @@ class Hops:
         self._has_tls = section.tls is not None
         self._peer_tag = ""  # that of the current or last connection
         self._is_third_party = False
+        # True for a third party without a global name. A clone of this broker has the same tag for its own third party,
+        # so that tag must not show a shorter way.
+        self._is_private = False
         self._has_warned_of_hops = self._has_warned_of_third_parties = False
 
     @property
@@ -74,6 +77,7 @@ class Hops:
         """Note the broker of a new connection. `highway` is its name, or "" for a third party."""
         self._peer_tag = self._tag_at(address, highway)
         self._is_third_party = not highway
+        self._is_private = not highway and self._peer_tag != tag_of(address)
 
     def _tag_at(self, address: str, highway: str) -> str:
         """Return the tag of the broker at an address. `highway` is its name, or "" for a third party.
@@ -97,8 +101,9 @@ class Hops:
         known = {address: memory.peers[address] for address in self._addresses if address in memory.peers}
         if not self._peer_tag:
             self._recall_peer(known, stored)
+        promised_peer = "" if self._is_private else self._peer_tag
         sends = tuple(
-            _selection(max(from_ms, memory.created_ms), self._peer_tag, *selector)
+            _selection(max(from_ms, memory.created_ms), promised_peer, *selector)
             for selector, from_ms, until_ms in positions.filters.periods
             if until_ms is None
         )
@@ -192,7 +197,11 @@ class Hops:
         needs_no_way = trail.via == NO_VIA and via.third_party is not ThirdParty.RELAYED
         if needs_no_way and self._links.is_plain_gateway(self._name, local_name):
             return Trail(trail.hops + 1, trail.original_ms, allowed_hops)
-        via = self._across(via.after(self._peer_tag, promised), is_renamed=local_name != remote_name)
+        if not self._is_private:
+            via = via.after(self._peer_tag, promised)
+        elif not via.reaches(self._peer_tag):
+            via = via._replace(distant=(*via.distant, self._peer_tag))
+        via = self._across(via, is_renamed=local_name != remote_name)
         return Trail(trail.hops + 1, trail.original_ms, allowed_hops, via=via)
 
     def _may_be_new(self, trail: Trail, local_name: bytes) -> bool:

@@ -398,6 +398,44 @@ async def test_a_third_partys_message_is_dropped_only_if_the_receiver_certainly_
     assert len(b.payloads()) == brokers - 1
 
 
+async def clones_with_own_third_parties(tmp_path_factory, topic):
+    """Return two gateways from one image, each with its bridge to a broker at `mosquitto:1883` of its own site."""
+    outer = {}
+    for _ in range(2):
+        site = Site(tmp_path_factory.mktemp("gateway"), "image")
+        site.broker.core.generations.begin()  # as at each start
+        bridge = outer[site] = await site.link("mosquitto:1883", topic, client_id=f"outer{len(outer)}")
+        bridge.positions.memory.subscriptions.append("t")
+        bridge._hops.meet("mosquitto:1883", "")
+        bridge._hops.describe(bridge.positions)
+    return outer
+
+
+@in_loop
+async def test_a_gateway_sends_the_message_of_its_clone_to_its_own_third_party(tmp_path_factory, sites):
+    centre, *_ = sites
+    original, clone = outer = await clones_with_own_third_parties(tmp_path_factory, "t out 1")
+    up, down = await original.link(centre, "t out 1"), await clone.link(centre, "t in 1", name="down")
+    await clone.fetch(down, centre)
+    say(original, "t", b"1")
+    await original.send(up, centre)
+    await clone.fetch(down, centre)
+    assert [packet.payload for packet in await clone.send_to_third_party(outer[clone])] == [b"1"]
+
+
+@in_loop
+async def test_a_gateway_takes_what_its_clone_has_fetched_from_another_third_party(tmp_path_factory, sites):
+    centre, *_ = sites
+    original, clone = outer = await clones_with_own_third_parties(tmp_path_factory, "t in 1")
+    up, down = await original.link(centre, "t out 1"), await clone.link(centre, "t in 1", name="down")
+    await clone.fetch(down, centre)
+    pass_time([centre, original, clone])
+    original.take_from_third_party(outer[original], of_third_party(b"1"))
+    await original.send(up, centre)
+    await clone.fetch(down, centre)
+    assert clone.payloads() == [b"1"]
+
+
 @pytest.mark.parametrize("count", [1, 40])
 @pytest.mark.parametrize("is_live", [False, True])
 @pytest.mark.parametrize("third_party", ThirdParty)

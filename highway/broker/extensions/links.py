@@ -32,7 +32,7 @@ class Selection(NamedTuple):
     """Topics that a bridge has carried to or from one broker since a certain time."""
 
     since_ms: int
-    peer: str  # that broker's tag; "" if the bridge has never connected
+    peer: str  # that broker's tag; "" if the bridge has never connected, or promises nothing about that broker
     topic_filter: str
     exclude: tuple[str, ...] = ()
 
