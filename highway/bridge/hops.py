@@ -27,12 +27,12 @@ logger = logging.getLogger("highway.bridge")
 # Ends a loop that the tags don't show, for example because a broker on the way has garbled them.
 MOST_HOPS = 100
 
-_PRIVATE_DOMAINS = {"arpa", "internal", "local", "localhost"}
+_PRIVATE_DOMAINS = {"arpa", "corp", "home", "internal", "lan", "local", "localdomain", "localhost", "svc"}
 _TOO_MANY_HOPS = "message not taken: it has crossed %d bridges; raise or remove max_hops if this is no loop"
 
 
 def _is_global_name(host: str) -> bool:
-    """Return whether a host is a domain name outside the domains that are reserved for private networks."""
+    """Return whether a host is a domain name outside the domains that are usual in private networks."""
     rest, _, top_level = host.lower().rstrip(".").rpartition(".")
     return bool(rest) and top_level.isalpha() and top_level not in _PRIVATE_DOMAINS
 

@@ -361,6 +361,8 @@ THIRD_PARTIES = [
     ("mosquitto:8883", True, 2),
     ("192.168.1.10:8883", True, 2),
     ("mqtt.default.svc.cluster.local:8883", True, 2),
+    ("mosquitto.default.svc:8883", True, 2),
+    ("mqtt.lan:8883", True, 2),
     ("mqtt.example.com:8883", True, 1),
 ]
 
