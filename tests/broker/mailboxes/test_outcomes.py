@@ -131,3 +131,13 @@ def test_a_persistent_session_keeps_its_resends_and_is_stuck_until_the_command_i
     assert stuck["remedies"].endswith(f"highway mailbox withdraw --id {command.id} -- cmd/d1/do")
     site.mailboxes.withdraw([command])
     assert not session_summary(site.broker.sessions["d1"])["is_stuck"]
+
+
+def test_a_large_command_waits_for_its_puback_although_the_memory_quota_is_used_up(site):
+    site.reload(max_held_bytes=1)
+    firmware = "x" * 100_000
+    site.send("cmd/valve/update", firmware)
+    (lost,) = site.wake("valve", persistent=True).messages()
+    assert (lost.qos, site.waiting()) == (1, [firmware])
+    assert got(site.wake("valve", persistent=True)) == [firmware]
+    assert site.waiting() == []
