@@ -163,3 +163,25 @@ def test_a_trial_names_each_target_and_its_result(tmp_path, web, mail, notify):
     assert trial("app") == (0, [{"target": web.url, "error": None}])
     assert [request.body for request in web.requests] == [b"[]"]
     assert (trial("files")[0], trial("other")[0]) == (2, 3)
+
+
+def test_recipients_that_missed_a_notification_learn_of_it_once_they_are_reached(new_sink, web, mail, notify):
+    def received(topic):
+        return [body["message"] for body in (json.loads(one.body) for one in web.taken) if body["topic"] == topic]
+
+    web.answer = lambda request: (500 if json.loads(request.body)["topic"] == "ben" else 200, {})
+    sink = new_sink(notify=notify(f"ntfy://{web.address}/anna/ben?mode=private", mail.url))
+    sink.publish("plant/a", b"1")
+    assert "not all recipients were reached" in sink.wait_for(lambda status: status["error"])["error"]
+
+    web.answer = lambda _: (200, {})
+    sink.publish("plant/a", b"2")
+    wait_until(lambda: len(received("ben")) == 2 and len(received("anna")) == len(mail.mails) == 3)
+    second, notice = received("ben")
+    assert second == "plant/a: 2"
+    assert "line 1 (ntfy): some recipients have missed notifications" in notice
+    assert received("anna") == mail.texts() == ["plant/a: 1", second, notice]
+
+    sink.publish("plant/a", b"3")
+    wait_until(lambda: "plant/a: 3" in received("ben"))
+    assert received("ben") == [second, notice, "plant/a: 3"]
