@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from highway.storage.backup.backup import create_backup
+from highway.storage.backup.manifest import MANIFEST
 from highway.storage.backup.restore import restore_backup
 from highway.storage.checking.offline_repair import repair
 from highway.storage.checking.verification import verify
@@ -242,6 +243,38 @@ def test_a_backup_of_a_restored_directory_keeps_its_skipped_offsets(monkeypatch)
         harness.open()
         offsets.append(harness.store("a", b"new"))
     assert offsets[1] > offsets[0]
+
+
+@pytest.mark.parametrize("lost", [None, MANIFEST, "CHECKPOINT.a"])
+def test_a_backup_of_a_backup_skips_the_offsets_used_since_the_first_one(lost, monkeypatch):
+    harness = filled()
+    filesystem = harness.filesystem
+    for module in ("backup", "restore"):
+        monkeypatch.setattr(f"highway.storage.backup.{module}.SystemClock", lambda: harness.clock)
+    create_backup(DIRECTORY, ROOT / "backup", filesystem=filesystem)
+    harness.clock.advance(86_400)
+    harness.directory = ROOT / "first"
+    restore_backup(ROOT / "backup", harness.directory, filesystem=filesystem)
+    harness.open()
+    used = harness.store("a", b"new")
+
+    harness.clock.advance(86_400)
+    if lost:
+        filesystem.unlink(ROOT / "backup" / lost)
+    create_backup(ROOT / "backup", ROOT / "rescued", filesystem=filesystem)
+    harness.directory = ROOT / "second"
+    restore_backup(ROOT / "rescued", harness.directory, filesystem=filesystem)
+    harness.open()
+    assert harness.store("a", b"newer") > used
+
+
+def test_a_backup_of_a_data_directory_is_not_dated_back_to_its_checkpoint(monkeypatch):
+    harness = filled()
+    monkeypatch.setattr("highway.storage.backup.backup.SystemClock", lambda: harness.clock)
+    harness.kill()
+    harness.clock.advance(86_400)
+    made = create_backup(DIRECTORY, ROOT / "backup", filesystem=harness.filesystem)
+    assert made.manifest.created_ms == harness.clock.now_ms()
 
 
 @pytest.mark.parametrize("slot", "ab")

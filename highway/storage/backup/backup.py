@@ -44,6 +44,7 @@ from highway.storage.checkpoint.checkpoint import (
     Checkpoint,
     CheckpointSlots,
     LogState,
+    are_of_backup,
     encode_checkpoint,
     encode_log_state,
 )
@@ -62,6 +63,7 @@ from highway.storage.segment.segment import INDEX_SUFFIX, SEGMENT_SUFFIX, segmen
 from .deferred_syncs import DeferredSyncs
 from .earlier_copies import HEAD_BYTES, EarlierCopies
 from .manifest import MANIFEST, BackupFile, BackupLog, Manifest, write_manifest
+from .protection import is_backup
 
 _PASSES = 100
 # Errors that mean a hard link is impossible here, so the file is copied. On macOS, ENOTSUP differs from EOPNOTSUPP.
@@ -474,4 +476,15 @@ class _Copier:
             for path, copied in sorted(files.items())
         ]
         source = str(self.source.directory.resolve())
-        return Manifest(SystemClock().now_ms(), source, checkpoint.sequence, [], listed)
+        return Manifest(self._created_ms(checkpoint), source, checkpoint.sequence, [], listed)
+
+    def _created_ms(self, checkpoint: Checkpoint) -> int:
+        """Return the time from which a restore skips offsets, because the original broker may have used them.
+
+        If the source is itself a backup, that broker has been ahead of it since the checkpoint. The source's manifest
+        isn't read, because it may be the damaged file.
+        """
+        now_ms = SystemClock().now_ms()
+        if are_of_backup(self._checkpoints()) or is_backup(self.source, self.filesystem):
+            return min(now_ms, checkpoint.written_ms)
+        return now_ms
