@@ -147,7 +147,7 @@ TOOLS = {
         ledgers.Written("out.csv", header=b"payload"), (1, r"rename .*\.partial")),
     "import readings": Program(
         f"highway import readings {{given}}/readings.csv -t meter/hall --apply {_DATA}", "admin-socket publishes prints",
-        ledgers.Imported(is_once=True, report=rb"imported \d+ readings\n"), (1, "POST .*/imports")),
+        ledgers.Imported(is_once=True, report=rb"imported \d+ readings\n"), (1, "POST .*/imports(?!/lock)")),
     "import mosquitto": Program(
         "highway import mosquitto {given}/mosquitto/mosquitto.conf --to site", "writes prints",
         ledgers.MovedIn("site", report=rb"imported .*\n"), (1, r"open \('site/.*\.log'")),

@@ -4,22 +4,20 @@ import base64
 import hashlib
 import json
 import sqlite3
-import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
-from itertools import count, groupby, takewhile
+from itertools import groupby, takewhile
 from operator import itemgetter
 from pathlib import Path
 
 from highway.broker.extensions.replay_requests import From, FromKind
-from highway.cli.clients.admin_socket import ask, listed
+from highway.cli.clients.admin_socket import ask, holding, listed
 from highway.cli.commands.query.source import Request, SelectedReadings
 from highway.cli.console.exits import CommandError, Exit
 from highway.cli.console.output import Row, print_object, progress, remark, size, wants_json
 from highway.cli.console.terminal import say
 from highway.cli.steps.import_preview import preview_lines, preview_of, preview_of_removal
-from highway.cli.steps.output_file import writing_alone
 from highway.clock import SystemClock
 from highway.config.files.text_files import is_special_file, why_unreadable
 from highway.descriptions import Description
@@ -38,7 +36,6 @@ from highway.readings.selection import Period
 # Target size of an import request; one record may exceed it. The broker accepts 1 MiB, but does no other work while it
 # appends a request's records.
 _REQUEST_BYTES = 128 * 1024
-_RETRY_S = 0.1  # between attempts to get the lock of the imports
 _RUN_AGAIN = "run it again: the same command completes it, and stores nothing twice"
 
 
@@ -54,8 +51,7 @@ def import_readings(path: Path, options: Options, data_dir: Path, *, applies: bo
     with _explained_errors(path, applies=applies), closing(Spool()) as spool, ExitStack() as locks:
         file_id = _file_id(path, options)
         file = _check(path, options, data_dir, spool)
-        if applies:
-            locks.enter_context(_one_at_a_time(data_dir))
+        has_lock = locks.enter_context(_one_at_a_time(data_dir)) if applies else lambda: False
         plan = ImportPlan(file, file_id, spool)
         _compare(plan, file, data_dir)
         _check_space(plan, file, data_dir)
@@ -63,7 +59,7 @@ def import_readings(path: Path, options: Options, data_dir: Path, *, applies: bo
         _show(preview)
         if applies:
             with progress("storing  ", plan.bytes_by_log.total()) as advance:
-                _send(spool.records(), data_dir, advance)
+                _send(spool.records(), data_dir, has_lock, advance)
     print_object(preview | {"applied": applies}, [f"imported {counted(plan.new, 'reading')}"] if applies else [])
     if not applies:
         remark("nothing was stored; add --apply to import")
@@ -73,8 +69,7 @@ def remove_readings(path: Path, options: Options, data_dir: Path, *, applies: bo
     """Print the readings imported from a file, and remove them if `applies` is set. Raises CommandError."""
     with _explained_errors(path, applies=applies), ExitStack() as locks:
         file_id = _file_id(path, options)
-        if applies:
-            locks.enter_context(_one_at_a_time(data_dir))
+        has_lock = locks.enter_context(_one_at_a_time(data_dir)) if applies else lambda: False
         topics = (
             {options.topic} if options.topic else topics_in(open_table(path, options, options.time_columns), options)
         )
@@ -89,7 +84,7 @@ def remove_readings(path: Path, options: Options, data_dir: Path, *, applies: bo
         preview = preview_of_removal(removal, options)
         _show(preview)
         if applies:
-            _send(removal.records(), data_dir, lambda _: None)
+            _send(removal.records(), data_dir, has_lock, lambda _: None)
     print_object(preview | {"applied": applies}, [f"removed {counted(removal.readings, 'reading')}"] if applies else [])
     if not applies:
         remark("nothing was removed; add --apply to remove these readings")
@@ -117,18 +112,19 @@ def _explained_errors(path: Path, *, applies: bool) -> Iterator[None]:
 
 
 @contextmanager
-def _one_at_a_time(data_dir: Path) -> Iterator[None]:
-    """Wait for the broker's other imports, and keep them waiting. Two that compare at once would store rows twice."""
+def _one_at_a_time(data_dir: Path) -> Iterator[Callable[[], bool]]:
+    """Wait for other imports, and keep them waiting. Yield a function that returns whether they still wait."""
     with ExitStack() as lock:
-        for attempt in count():
-            try:
-                lock.enter_context(writing_alone(data_dir / "import"))
-                break
-            except CommandError:
-                if not attempt:
-                    remark("waiting for another import to end")
-                time.sleep(_RETRY_S)
-        yield
+        try:
+            has_lock = lock.enter_context(holding(data_dir, "imports/lock", waits=False))
+        except CommandError as error:
+            if error.exit_code == Exit.NOT_FOUND:
+                raise CommandError("the broker runs an earlier release; restart it first", Exit.REFUSED) from error
+            if error.exit_code != Exit.REFUSED:
+                raise
+            remark("waiting for another import to end")
+            has_lock = lock.enter_context(holding(data_dir, "imports/lock", waits=True))
+        yield has_lock
 
 
 def _file_id(path: Path, options: Options) -> bytes:
@@ -211,8 +207,12 @@ def _check_space(plan: ImportPlan, file: CheckedFile, data_dir: Path) -> None:
             raise CommandError(f"{what}: {hint}; nothing was stored", Exit.REFUSED)
 
 
-def _send(records: Iterable[tuple[str, str, bytes]], data_dir: Path, advance: Advance) -> None:
+def _send(
+    records: Iterable[tuple[str, str, bytes]], data_dir: Path, has_lock: Callable[[], bool], advance: Advance
+) -> None:
     for log, body, byte_count in _requests(records):
+        if not has_lock():  # since the comparison, another import may have stored the same rows
+            raise CommandError(f"the broker has stopped or restarted\nthe change may be incomplete; {_RUN_AGAIN}")
         try:
             ask(data_dir, "POST", "imports", body=body, log=log)
         except CommandError as error:

@@ -56,6 +56,7 @@ ROWS = [
     on_all(f"GET series?topic=meter/busy&field=kwh&{_DAY}&step=1h&aggregate=mean", "meter/busy"),
     on_all(f"GET published?topic=meter/busy&field=kwh&{_DAY}", "meter/busy"),
     on_one("GET imports/target?topic=meter/1", "meters"),
+    on_one("POST imports/lock"),
     on_one("POST imports?log=meters < body", before=steps.a_record_of_an_import),
 
     on_all("GET alarms", "cold/"),

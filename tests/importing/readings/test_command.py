@@ -370,6 +370,23 @@ def test_imports_that_run_at_once_store_their_common_rows_once(room, monkeypatch
     assert room.readings() == [(1, 20), (2, 21), *([] if is_same_file else [(3, 22)])]
 
 
+@pytest.mark.slow
+def test_an_import_whose_broker_has_restarted_since_the_comparison_stores_nothing(room, broker, monkeypatch):
+    def restart_import_and_send(*given):
+        monkeypatch.setattr(import_readings, "_send", send)
+        broker.stop()
+        broker.start()
+        room.apply()
+        send(*given)
+
+    room.write((1, 20))
+    send = import_readings._send
+    monkeypatch.setattr(import_readings, "_send", restart_import_and_send)
+    ran = room.run("--apply")
+    assert (ran.code, "run it again" in ran.err) == (Exit.FAILURE, True)
+    assert room.readings() == [(1, 20)]
+
+
 def test_a_preview_does_not_wait_for_an_import(room):
     room.write((1, 20))
     with import_readings._one_at_a_time(room.broker.data):

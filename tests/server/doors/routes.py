@@ -87,6 +87,7 @@ ROUTES = {
     "DELETE /api/v1/users": Route(ADMIN, "name=none"),
     "POST /api/v1/config/plan": Route(SOCKET_ONLY),
     "POST /api/v1/imports": Route(SOCKET_ONLY),
+    "POST /api/v1/imports/lock": Route(SOCKET_ONLY),
     "GET /api/v1/imports/target": Route(SOCKET_ONLY),
     "POST /api/v1/reload": Route(SOCKET_ONLY),
     "POST /api/v1/retention/trim": Route(SOCKET_ONLY),

@@ -7,7 +7,7 @@ could bring back a user that is being removed.
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 
 from highway.errors import StorageError
@@ -15,6 +15,8 @@ from highway.server.http.api import Api
 from highway.server.http.problems import Problem
 from highway.storage import Cluster, Durability
 from highway.storage_access.callbacks import result_of
+
+from .cluster_locks import unlock
 
 _TASK = "=users"  # the name of the cluster-wide claim; no bridge or sink can have this name
 _LOCK_S = 25.0  # how long to wait for the claim; longer than the lease of a node that has died during a change
@@ -53,17 +55,4 @@ async def _among_nodes(cluster: Cluster | None, lock: asyncio.Lock) -> AsyncIter
         # Have the other nodes load the change now. A node that doesn't answer gets it from the NATS servers later.
         await result_of(partial(cluster.ask_any, "catch_up", None))
     finally:
-        try:
-            await cluster.unlock(_TASK)
-        except StorageError:
-            cluster.start(_unlock_later(cluster, lock))
-
-
-async def _unlock_later(cluster: Cluster, lock: asyncio.Lock) -> None:
-    """Retry releasing the lock until the NATS servers answer, so that other nodes can change users again."""
-    while True:
-        await asyncio.sleep(1)
-        with suppress(StorageError):
-            async with lock:
-                await cluster.unlock(_TASK)
-            return
+        await unlock(cluster, _TASK, lock)
