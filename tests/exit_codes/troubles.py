@@ -118,7 +118,8 @@ def second_copy(stage):
     second = stage.start()
 
     def is_under_way():
-        return second.code is not None or stage.relay.seen[TO_PROGRAM, CONNACK] > logins
+        has_logged_in = stage.relay.seen[TO_PROGRAM, CONNACK] > logins
+        return second.code is not None or has_logged_in or "waiting for another import" in second.said()
 
     stage.wait(is_under_way, "waits for its first copy")
     stage.ledger.add_work(stage)
