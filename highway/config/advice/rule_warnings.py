@@ -6,7 +6,7 @@ A fleet may have a rule for each device, so rules are looked up by client and to
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from itertools import product
 from typing import TypeAlias
 
@@ -59,7 +59,7 @@ class _RuleTable:
         self._by_clients: dict[tuple[_Clients, _Claims], TopicMap[list[int]]] = defaultdict(TopicMap)
         self._allow_replay: TopicMap[list[int]] = TopicMap()
         self._allowing: dict[Permission, TopicMap[int]] = defaultdict(TopicMap)  # the last rule with each filter
-        self._last_allowing = cache(self._find_last_allowing)  # a fleet's denials may share one wide filter
+        self._last_allowing = cache(partial(_last_allowing, self._allowing))  # a fleet's denials may share one filter
         self._depth = max((len(split_levels(_filter_of(rule))) for rule in rules), default=0)
         for number, rule in enumerate(rules):
             _add(self._by_clients[_clients_of(rule), frozenset(rule.claims)], _filter_of(rule), number)
@@ -177,10 +177,6 @@ class _RuleTable:
                     return Finding(text, is_void=True)
         return None
 
-    def _find_last_allowing(self, permission: Permission, topic_filter: bytes) -> int:
-        """Return the index of the last rule that grants any client a permission for a part of a filter, or -1."""
-        return max(self._allowing[permission].match(topic_filter), default=-1)
-
     def _opens(self, denial: AclRule, permission: Permission, index: int) -> bool:
         """Return whether the rule at `index`, which is the first to cover `denial`, really grants the permission."""
         return self._rules[index].allow and not self._is_denied_anyway(denial, permission, index)
@@ -259,6 +255,11 @@ def _filter_of(rule: AclRule) -> bytes:
 def _clients_of(rule: AclRule) -> _Clients:
     anonymous = False if (rule.user or rule.claims) and rule.anonymous is None else rule.anonymous
     return rule.user, rule.client, rule.listener, anonymous
+
+
+def _last_allowing(allowing: dict[Permission, TopicMap[int]], permission: Permission, topic_filter: bytes) -> int:
+    """Return the index of the last rule that grants any client a permission for a part of a filter, or -1."""
+    return max(allowing[permission].match(topic_filter), default=-1)
 
 
 def _parts_of(rule: AclRule, listeners: Collection[str], depth: int) -> Iterator[AclRule]:

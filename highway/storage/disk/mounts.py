@@ -11,6 +11,7 @@ from pathlib import Path
 
 from highway.clock import boot_id
 
+_LIBC = ctypes.CDLL(None)  # each instance is a reference cycle
 _AT_FDCWD = -100
 _STATX_MNT_ID_UNIQUE = 0x4000  # since Linux 6.8; the older mount id is used again after an unmount
 _STATX_ATTR_MOUNT_ROOT = 0x2000  # since Linux 5.8
@@ -56,7 +57,7 @@ def _mount(path: Path) -> str:
 
 def _statx(path: Path, flags: int = 0) -> tuple[int, ...]:
     """Return the fields of `_STATX`, or zeros after an error. Python 3.11 lacks statx(2), and so do old C libraries."""
-    statx = getattr(ctypes.CDLL(None), "statx", None)
+    statx = getattr(_LIBC, "statx", None)
     buffer = ctypes.create_string_buffer(_STATX.size)
     if statx is None or statx(_AT_FDCWD, os.fsencode(path), flags, _STATX_MNT_ID_UNIQUE, buffer):
         return 0, 0, 0
