@@ -37,6 +37,7 @@ SHARED = {
     "NO_NOTICES": "stays empty",
     "_ENDED": "stays empty",
     "_NOT_POSTPONED": "stays empty",
+    "_LIBC": "caches the functions that it has looked up, and a miss looks up its own",
     "VARINTS": "caches a pure function, and a miss returns its own result",
     "_positions": "caches a pure function, and a miss returns its own result",
     "_known": "caches a pure function, and a miss returns its own result",
