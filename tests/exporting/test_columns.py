@@ -17,11 +17,14 @@ from highway.readings.selection import Part
 
 
 def ask(statement, logs, *, sampled=None, fields=(), census=()):
-    """Return the rows and the warnings. `logs` has payloads by description; the first `sampled` are the sample."""
-    parts = [
-        Part("log", description, as_columns([(0, 0, 0, b"a", b"", payload.encode()) for payload in payloads]))
-        for description, payloads in (logs if isinstance(logs, dict) else {UNDESCRIBED: logs}).items()
-    ]
+    """Return the rows and the warnings. The first `sampled` payloads are the sample.
+
+    `logs` has payloads by description, or by description and topic.
+    """
+    parts = []
+    for key, payloads in (logs if isinstance(logs, dict) else {UNDESCRIBED: logs}).items():
+        description, topic = (key, b"a") if isinstance(key, Description) else key
+        parts.append(Part("log", description, as_columns([(0, 0, 0, topic, b"", one.encode()) for one in payloads])))
     sample = [(part.description, parse_payload(payload)) for part in parts for payload in part.messages.payloads][
         :sampled
     ]
@@ -211,8 +214,48 @@ def test_each_log_has_its_own_path_for_a_name_and_differences_are_named():
 
 def test_a_senml_name_with_several_units_is_named():
     logs = {Description(readings="senml"): ['[{"n":"v","u":"%RH","v":20}]', '[{"n":"v","u":"lat","v":60}]']}
-    assert ask("select avg(v) from readings", logs)[1].startswith("v mixes the units %RH and lat")
+    assert ask("select v from readings", logs, sampled=1)[1].startswith("v mixes the units %RH and lat")
+    with pytest.raises(SqlError, match="v mixes the units %RH and lat"):
+        ask("select avg(v) from readings", logs, sampled=1)
     assert ask("select count(*) from readings", logs)[1] == ""
+
+
+def senml_logs(*topics, **keys):
+    """Return a log for each (topic, unit, value)."""
+    return {
+        (Description(readings="senml", **keys), topic): [json.dumps([{"n": "v", "u": unit, "v": value}])]
+        for topic, unit, value in topics
+    }
+
+
+def test_topics_with_different_senml_units_are_computed_with_only_if_the_statement_can_separate_them():
+    logs = senml_logs((b"a", "Cel", 20), (b"b", "K", 293))
+    for statement in "select avg(v) from readings", "with r as (from readings) select count(*) from r where v > 30":
+        with pytest.raises(SqlError, match=r"v mixes the units Cel and K: b has K at .*group by topic"):
+            ask(statement, logs)
+    rows, warning = ask("select topic, avg(v) from readings group by topic order by topic", logs)
+    assert rows == [("a", 20), ("b", 293)]
+    assert warning.startswith("v mixes the units Cel and K")
+
+
+def test_grouping_by_topic_does_not_separate_the_units_of_one_topic():
+    logs = {Description(): ['[{"bu":"Cel","n":"v","v":20}]', '[{"bu":"K","n":"v","v":293}]']}
+    with pytest.raises(SqlError, match="v mixes the units Cel and K"):
+        ask("select topic, avg(v) from readings group by topic", logs)
+    assert ask("select avg(v) from readings where payload like '%Cel%'", logs)[0] == [(20,)]
+
+
+def test_the_units_of_a_described_field_are_those_at_its_paths():
+    described = Description((DescribedField("temp", ("t", "temperature"), "float"),))
+    logs = {described: ['[{"n":"t","u":"Cel","v":20}]', '[{"n":"temperature","u":"K","v":293}]']}
+    with pytest.raises(SqlError, match="temp mixes the units Cel and K"):
+        ask("select avg(temp) from readings", logs)
+
+
+def test_a_senml_unit_that_an_entry_converts_is_no_second_unit():
+    converted = DescribedField("v", "v", "float", "Cel", add=-273)
+    logs = senml_logs((b"a", "Cel", 22)) | senml_logs((b"b", "K", 293), fields=(converted,))
+    assert ask("select avg(v) from readings", logs) == ([(21,)], "")
 
 
 def test_a_described_name_hides_a_field_until_that_gets_another_name():
@@ -282,7 +325,9 @@ def test_thousands_of_spellings_of_a_name_do_not_all_become_columns():
 def test_a_part_with_many_cells_is_read_in_several_batches(monkeypatch):
     monkeypatch.setattr(sql, "_BATCH_CELLS", 6)
     sizes, decode = [], Decoder.decode
-    monkeypatch.setattr(Decoder, "decode", lambda self, part: sizes.append(len(part.offsets)) or decode(self, part))
+    monkeypatch.setattr(
+        Decoder, "decode", lambda self, part, parsed: sizes.append(len(part.offsets)) or decode(self, part, parsed)
+    )
     rows, _ = ask("select a, b from readings", [f'{{"a": {number}, "b": 1}}' for number in range(7)])
     assert (rows, sizes) == ([(number, 1) for number in range(7)], [3, 3, 1])
 

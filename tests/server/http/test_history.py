@@ -247,8 +247,9 @@ def test_a_backlog_does_not_replace_the_last_value_or_the_answer_says_so(sensors
     assert (answer["values"][0]["value"], answer["complete"]) == (10, False)
 
 
-def test_a_senml_series_has_one_unit_and_counts_the_others():
-    with Broker({"topics": [{"topic": "#", "log": "all", "readings": "senml"}]}) as broker:
+@pytest.mark.parametrize("keys", [{"readings": "senml"}, {}], ids=["senml", "default"])
+def test_a_senml_series_has_one_unit_and_counts_the_others(keys):
+    with Broker({"topics": [{"topic": "#", "log": "all", **keys}]}) as broker:
         publish_all(broker.port, "car", [b'[{"n":"0","u":"%RH","v":20}]', b'[{"n":"0","u":"lat","v":60}]'])
         (series,) = request(broker.data_dir / "admin.sock", "/api/v1/series?topic=car&aggregate=mean").json()["series"]
     assert (series["points"][0]["value"], series["unit"], series["unconverted"]) == (20, "%RH", 1)
