@@ -64,12 +64,22 @@ class Period(NamedTuple):
         return first_ms < self.until_ms and last_ms >= self.from_ms
 
 
-def searched(start: From, end: From, time_field: str | None, lead_ms: int = MAX_LEAD_MS) -> tuple[From, From]:
+def first_commit_ms(from_ms: int, now_ms: int, lead_ms: int = MAX_LEAD_MS) -> int:
+    """Return the commit time from which to search for readings dated `from_ms` or later.
+
+    For a time in the future, the lead counts from now, because a forecast has been stored already.
+    """
+    return max(0, min(from_ms, now_ms) - lead_ms)
+
+
+def searched(
+    start: From, end: From, time_field: str | None, now_ms: int, lead_ms: int = MAX_LEAD_MS
+) -> tuple[From, From]:
     """Return the log positions to scan for the readings between `start` and `end`, allowing for early and late arrivals."""
     if time_field == COMMIT_TIME or start.kind is FromKind.LAST:  # a count selects its records itself
         return start, end
     if start.kind is FromKind.TIME:
-        start = From(FromKind.TIME, max(0, start.value - lead_ms))
+        start = From(FromKind.TIME, first_commit_ms(start.value, now_ms, lead_ms))
     return start, From(FromKind.LATEST) if end.kind is FromKind.TIME else end
 
 

@@ -2,10 +2,13 @@
 
 import asyncio
 import json
+from unittest.mock import patch
 
 import pytest
 
-from tests.history.answers import chart
+from highway.clock import SystemClock
+from tests.harness.commands import highway
+from tests.history.answers import chart, copy_files, query
 from tests.history.held_site import HOUR_MS, running_site
 from tests.history.simulated_site import LOG
 
@@ -41,3 +44,27 @@ def test_values_hold_in_a_range_that_is_mostly_over():
 def test_values_hold_on_request_and_never_beyond_now():
     assert means(-4, 720, hold="true") == pytest.approx({"site/price": 15, "site/oven": 65})
     assert means(24, 48, hold="true") == {}
+
+
+@pytest.mark.parametrize("history", [None, "3650d"])
+@pytest.mark.parametrize("only_changes", [False, True])
+def test_each_day_of_a_forecast_for_a_week_is_found(tmp_path, history, only_changes):
+    async def run():
+        async with running_site(history, only_changes=only_changes) as site:
+            now_ms = site.clock.now_ms()
+            for day in range(7):
+                times = range(now_ms + 24 * day * HOUR_MS, now_ms + 24 * (day + 1) * HOUR_MS, HOUR_MS // 12)
+                site.store(LOG, *(json.dumps({"ts": ts, "v": day}).encode() for ts in times), topic=b"site/forecast")
+            if history:
+                await site.write_all()
+            copy_files(site, tmp_path / "data")
+            period = {"from": f"@{now_ms + 120 * HOUR_MS}", "until": f"@{now_ms + 144 * HOUR_MS}"}
+            asked = {"topic": "site/+", "field": "v", **period}
+            return now_ms, period, [await chart(site, aggregate=one, **asked) for one in ("count", "mean", "increase")]
+
+    now_ms, period, charts = asyncio.run(run())
+    assert [[one["points"][0]["value"] for one in found["series"]] for found in charts] == [[288], [5], [1]]
+    words = "--from", period["from"], "--until", period["until"]
+    with patch.object(SystemClock, "now_ms", return_value=now_ms):
+        assert query(tmp_path / "data", "select count(*), avg(v) from readings", *words)[0] == [(288, 5)]
+        assert len(highway("export", "jsonl", LOG, "--data-dir", tmp_path / "data", *words).out.splitlines()) == 288

@@ -17,6 +17,7 @@ from highway.cli.commands.query.logs import DirectoryLog, Faults, QueriedLog, Qu
 from highway.cli.console.exits import CommandError, Exit
 from highway.cli.installation.cluster_copy import cluster_of
 from highway.cli.installation.data_directory import check_logs, view_of, warn_of_missing_offsets
+from highway.clock import SystemClock
 from highway.config.last_run import descriptions_of
 from highway.descriptions import UNDESCRIBED, Description, entry_of
 from highway.foundations.ranges import subtract
@@ -65,7 +66,7 @@ class _Log:
         self._log, self._history, self._faults = log, history, faults
         self._topic = request.topic
         self._period = Period.between(request.start, request.until)
-        start, until = searched(request.start, request.until, self.description.time_field)
+        start, until = searched(request.start, request.until, self.description.time_field, SystemClock().now_ms())
         self._offsets = offsets_between(log, start, until, request.topic)
         self._coverage, self._first_block = Coverage(), 0
         # Offset ranges to skip because they have no reading in the period: in the message log, and in the history log.
