@@ -32,19 +32,19 @@ class Copy:
     To save memory, the content exists only in `value`, the same bytes object that the storage holds.
     """
 
-    __slots__ = ("offset", "size", "topic_filters", "value")
+    __slots__ = ("flags", "offset", "size", "topic_filters", "value")
 
     def __init__(self, record: Record, topic_filters: frozenset[bytes]) -> None:
-        self.offset, flags, commit_ms, topic_name, properties, payload = record
+        self.offset, self.flags, commit_ms, topic_name, properties, payload = record
         self.topic_filters = topic_filters
-        head = _HEAD.pack(flags, commit_ms, len(topic_name), len(properties), len(payload))
+        head = _HEAD.pack(self.flags, commit_ms, len(topic_name), len(properties), len(payload))
         self.value = b"".join((head, topic_name, properties, payload, b"\0".join(sorted(topic_filters))))
         self.size = _size_of(self)
 
     @classmethod
     def load(cls, offset: int, value: bytes) -> "Copy":
         copy = cls.__new__(cls)
-        _, _, *lengths = _HEAD.unpack_from(value)
+        copy.flags, _, *lengths = _HEAD.unpack_from(value)
         copy.offset, copy.value = offset, value
         copy.topic_filters = frozenset(value[_HEAD.size + sum(lengths) :].split(b"\0")) - {b""}
         copy.size = _size_of(copy)

@@ -40,14 +40,14 @@ async def batches_at(log: Log, offset: int, topic_filters: frozenset[bytes]) -> 
 
 @dataclass(slots=True, eq=False)
 class Wanted:
-    """The QoS 1 and 2 messages of one filter in [start, end)."""
+    """The QoS 1 and 2 messages of one filter in [start, end), and its QoS 0 messages in [qos_0_from, end)."""
 
     topic_filter: bytes
     start: int
     end: int
-    # Gets each message. Returns 0 if it has kept the message, and otherwise the offset from which it wants more.
+    # Gets each message. Returns 0 if it has kept it, and otherwise the offset from which it wants more of that kind.
     keep: Callable[[Record], Awaitable[int]]
-    qos_0_from: int = NO_LIMIT  # from this offset on, it gets the QoS 0 messages too
+    qos_0_from: int = NO_LIMIT
 
 
 class SharedSearch:
@@ -57,17 +57,19 @@ class SharedSearch:
         # For each filter, the range in which it has kept all its messages. An unwanted QoS 0 message ends the range too.
         self.complete = {wanted.topic_filter: range(wanted.start, wanted.end) for wanted in all_wanted}
         self._without_loss = set(all_wanted)
-        self._wants_qos_0 = any(wanted.qos_0_from < wanted.end for wanted in all_wanted)
+        self._wants_qos_0 = False  # whether a filter still wants QoS 0 messages
         self.left_out = 0  # an upper bound of the wanted messages that a filter has not kept
         self._feed = feed
         self._log = feed.log
-        starts = (wanted.start for wanted in all_wanted)
+        starts = (min(wanted.start, wanted.qos_0_from) for wanted in all_wanted)
         ends = (wanted.end for wanted in all_wanted)
         self._start = min(starts, default=0)
         self._length = max(ends, default=0) - self._start
         self._log_end_before = feed.log.log_end_offset
         self._received_before = sum(feed.counts.received)
+        # Where each filter wants its next message with QoS 1 or 2, and its next one with QoS 0.
         self._next_offsets = {wanted: wanted.start for wanted in all_wanted}
+        self._next_qos_0 = {wanted: wanted.qos_0_from for wanted in all_wanted}
         filters: TopicMap[Wanted] = TopicMap()
         for wanted in all_wanted:
             filters.set(wanted.topic_filter, wanted)
@@ -91,7 +93,8 @@ class SharedSearch:
     async def _read(self) -> None:
         offset = 0
         selection = frozenset[bytes]()
-        while active := {one: at for one, at in self._next_offsets.items() if max(offset, at) < one.end}:
+        while active := self._active(offset):
+            self._wants_qos_0 = any(self._next_qos_0[one] < one.end for one in active)
             if not selection or 2 * len(active) <= len(selection):  # a new set repeats all look-ups in the index
                 selection = frozenset(wanted.topic_filter for wanted in active)
             offset = max(offset, min(active.values()))
@@ -105,6 +108,11 @@ class SharedSearch:
                     await self._examine(batch.columns(), offset, end)
                 offset = batch.end_offset
 
+    def _active(self, offset: int) -> dict[Wanted, int]:
+        """Return the filters that want more from `offset` on, and where."""
+        starts = {one: min(at, self._next_qos_0[one]) for one, at in self._next_offsets.items()}
+        return {one: at for one, at in starts.items() if max(offset, at) < one.end}
+
     async def _examine(self, columns: Columns, start: int, end: int) -> None:
         indexes = range(bisect_left(columns.offsets, start), bisect_left(columns.offsets, end))
         levels = bytes(columns.flags[indexes.start : indexes.stop]).translate(_QOS_OF_FLAGS)
@@ -117,11 +125,10 @@ class SharedSearch:
                 chosen = [level or name in wanted_topics for level, name in zip(levels, topics, strict=True)]
         if any(chosen):
             for index in compress(indexes, chosen):
-                has_qos = columns.flags[index] & FLAG_QOS_MASK
+                next_offsets = self._next_offsets if columns.flags[index] & FLAG_QOS_MASK else self._next_qos_0
                 for wanted in await self._matching_filters(columns.topics[index]):
-                    is_due = self._next_offsets[wanted] <= columns.offsets[index] < wanted.end
-                    if is_due and (has_qos or columns.offsets[index] >= wanted.qos_0_from):
-                        await self._hand_on(wanted, columns, index)
+                    if next_offsets[wanted] <= columns.offsets[index] < wanted.end:
+                        await self._hand_on(wanted, columns, index, next_offsets)
         await let_others_run()
 
     async def _sort_out_qos_0(self, topic_names: set[bytes], start: int) -> set[bytes]:
@@ -131,7 +138,7 @@ class SharedSearch:
             for wanted in await self._matching_filters(topic_name):
                 if max(start, wanted.start) < wanted.qos_0_from:
                     self._note_loss(wanted, start)
-                if max(self._next_offsets[wanted], wanted.qos_0_from) < wanted.end:
+                if self._next_qos_0[wanted] < wanted.end:
                     wanted_topics.add(topic_name)
         return wanted_topics
 
@@ -145,10 +152,10 @@ class SharedSearch:
             await let_others_run()  # a look-up may take a millisecond
         return self._matching[topic_name]
 
-    async def _hand_on(self, wanted: Wanted, columns: Columns, index: int) -> None:
+    async def _hand_on(self, wanted: Wanted, columns: Columns, index: int, next_offsets: dict[Wanted, int]) -> None:
         (record,) = columns.select([index]).records()
         if next_offset := await wanted.keep(record):
-            self._next_offsets[wanted] = next_offset
+            next_offsets[wanted] = next_offset
             self._note_loss(wanted, columns.offsets[index])
             self.left_out += min(next_offset, wanted.end) - columns.offsets[index]
         await let_others_run()

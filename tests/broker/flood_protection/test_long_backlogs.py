@@ -74,6 +74,56 @@ def test_qos_0_jobs_that_a_named_group_has_finished_use_none_of_a_sessions_allow
     assert work(worker(harness, group="$share/g/door/#")) == [2]
 
 
+@pytest.mark.parametrize("stop", STOPS)
+@pytest.mark.parametrize("rounds", [1, 2], ids=["one deletion", "two deletions"])
+def test_qos_0_jobs_of_a_stalled_named_group_displace_no_message_of_a_session(harness, rounds, stop):
+    configure(harness, named_groups={b"$share/g/door/#": None})
+    sleep(harness)
+    command(harness, *numbered(3 * LIMIT, 100), qos=0)
+    if rounds == 2:
+        flood(harness)
+    command(harness, *numbered(LIMIT + 1))
+    getattr(harness, stop)()
+    flood(harness)
+    kept = numbered(LIMIT, 100) + numbered(LIMIT)
+    assert wake(harness) == (kept, True)
+    assert work(worker(harness, group="$share/g/door/#")) == list(map(int, kept))
+
+
+@pytest.mark.parametrize("stop", STOPS)
+@pytest.mark.parametrize("topic_filter", ["door/#", "$share/g/door/#"])
+@pytest.mark.parametrize("count", [LIMIT - 1, 3 * LIMIT], ids=["listed", "searched"])
+def test_qos_0_messages_stay_too_if_min_qos_raises_them(harness, caplog, count, topic_filter, stop):
+    harness.change_entries("other", min_qos=1)
+    sleep(harness, topic_filter=topic_filter)
+    command(harness, *numbered(count), qos=0)
+    command(harness, b"last")
+    getattr(harness, stop)()
+    flood(harness)
+    assert wake(harness) == ([*numbered(min(count, LIMIT)), b"last"], count > LIMIT)
+    assert ("too many to keep" in caplog.text) == (count > LIMIT)
+
+
+@pytest.mark.parametrize("stop", ["restart", "kill"])
+def test_an_unacknowledged_message_that_min_qos_has_raised_stays(harness, stop):
+    harness.change_entries("other", min_qos=1)
+    sleep(harness)
+    door = harness.connect("door", clean=False)
+    command(harness, b"1", qos=0)
+    assert [message.qos for message in door.messages()] == [1]
+    flood(harness)
+    getattr(harness, stop)()
+    assert wake(harness) == ([b"1"], False)
+
+
+def test_min_qos_copies_nothing_for_a_subscription_with_qos_0(harness):
+    harness.change_entries("other", min_qos=1)
+    sleep(harness, qos=0)
+    command(harness, b"1", qos=0)
+    flood(harness)
+    assert wake(harness) == ([], True)
+
+
 def test_each_session_of_a_filter_keeps_the_oldest_from_its_own_position(harness):
     for name, first in ("early", 0), ("late", 100):
         sleep(harness, name)

@@ -27,7 +27,10 @@ class Deletions:
         self._trimmed_below = defaultdict(int)  # an offset, by log
         self._pushed_out = set()  # the messages that have left their log, and may have a copy
         self._unprotected = set()  # those of them that need not have one
-        self._has_been_named = False  # only a named group gets copies of QoS 0 messages
+        self._has_been_named = False  # a named group gets copies of QoS 0 messages
+        self._has_been_upgraded = False  # and so does everybody under `min_qos`
+        self._upgraded_from = 0  # the number of the first message since `min_qos` last changed
+        self._upgraded = set()  # the QoS 0 messages that left their log while it surely had `min_qos: 1`
         self._named_from = 0  # the number of the first message since the group last got its name
         self._delivered_below = 0  # the messages below this number use up nobody's allowance
 
@@ -40,6 +43,10 @@ class Deletions:
     def group_named(self):
         self._has_been_named = True
         self._named_from = len(self._ledger.published)
+
+    def min_qos_changed(self):
+        self._has_been_upgraded = True
+        self._upgraded_from = len(self._ledger.published)
 
     def all_delivered(self):
         self._delivered_below = len(self._ledger.published)
@@ -67,12 +74,15 @@ class Deletions:
         assert may_be_pushed_out or self._is_given_up(message), f"deleted without a cause: {message}"
         if may_be_pushed_out and self._may_be_copied(message) and not message.is_lost:
             self._pushed_out.add(message)
+            if message.number >= self._upgraded_from and self._ledger.min_qos(message) == {1}:
+                self._upgraded.add(message)
             # The README of the broker names the first exception: a message whose delay hasn't passed isn't copied.
             if not self._ledger.schedule.is_due(message) or harness.failed_reads > RETRIED_READS:
                 self._unprotected.add(message)
 
     def _may_be_copied(self, message):
-        return message.qos or (self._has_been_named and fleet.matches(fleet.SHARE, message.topic))
+        is_job = self._has_been_named and fleet.matches(fleet.SHARE, message.topic)
+        return message.qos or is_job or self._has_been_upgraded
 
     def _is_job_of_named_group(self, claim):
         ledger, number = self._ledger, claim.message.number
@@ -94,7 +104,8 @@ class Deletions:
         message = claim.message
         if message not in self._pushed_out or message in self._unprotected or self._is_given_up(message):
             return False
-        has_qos = (message.qos and 0 not in claim.levels) or self._is_job_of_named_group(claim)
+        is_upgraded = message in self._upgraded and message.number >= self._upgraded_from
+        has_qos = ((message.qos or is_upgraded) and 0 not in claim.levels) or self._is_job_of_named_group(claim)
         return claim.is_awaited and has_qos and self._is_within_allowance(claim)
 
     def _is_within_allowance(self, claim):
@@ -104,6 +115,7 @@ class Deletions:
             return False
         message = claim.message
         earlier = self._ledger.published[self._delivered_below : message.number]
-        topics = [one.topic for one in earlier if self._may_be_copied(one) and one.log == message.log]
+        alike = [one for one in earlier if one.log == message.log and bool(one.qos) == bool(message.qos)]
+        topics = [one.topic for one in alike if self._may_be_copied(one)]
         charged = sum(any(fleet.matches(name, topic) for name in claim.reader_filters) for topic in topics)
         return charged < bounds.get("MAX_WAITING", MAX_WAITING)
