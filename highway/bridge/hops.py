@@ -27,14 +27,7 @@ logger = logging.getLogger("highway.bridge")
 # Ends a loop that the tags don't show, for example because a broker on the way has garbled them.
 MOST_HOPS = 100
 
-_PRIVATE_DOMAINS = {"arpa", "corp", "home", "internal", "lan", "local", "localdomain", "localhost", "svc"}
 _TOO_MANY_HOPS = "message not taken: it has crossed %d bridges; raise or remove max_hops if this is no loop"
-
-
-def _is_global_name(host: str) -> bool:
-    """Return whether a host is a domain name outside the domains that are usual in private networks."""
-    rest, _, top_level = host.lower().rstrip(".").rpartition(".")
-    return bool(rest) and top_level.isalpha() and top_level not in _PRIVATE_DOMAINS
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -60,10 +53,13 @@ class Hops:
         self._max_hops = section.max_hops
         self._inbound_rules = [rule for rule in section.rules() if rule.inbound]
         self._addresses = section.addresses
-        self._has_tls = section.tls is not None
+        # The addresses that were global at their last connection. The stored tags show that after a restart.
+        stored = self._links.stored(name) or Link()
+        tags = {stored.peer, *(one.peer for one in stored.fetches)}
+        self._global_addresses = {address for address in section.addresses if tag_of(address) in tags}
         self._peer_tag = ""  # that of the current or last connection
         self._is_third_party = False
-        # True for a third party without a global name. A clone of this broker has the same tag for its own third party,
+        # True for a third party without a global address. A clone of this broker has the same tag for its own third party,
         # so that tag must not show a shorter way.
         self._is_private = False
         self._has_warned_of_hops = self._has_warned_of_third_parties = False
@@ -73,8 +69,12 @@ class Hops:
         """A number that changes whenever earlier results of `departure` become outdated."""
         return self._links.revision
 
-    def meet(self, address: str, highway: str) -> None:
+    def meet(self, address: str, highway: str, *, is_global: bool = False) -> None:
         """Note the broker of a new connection. `highway` is its name, or "" for a third party."""
+        if is_global:
+            self._global_addresses.add(address)
+        else:
+            self._global_addresses.discard(address)
         self._peer_tag = self._tag_at(address, highway)
         self._is_third_party = not highway
         self._is_private = not highway and self._peer_tag != tag_of(address)
@@ -83,13 +83,13 @@ class Hops:
         """Return the tag of the broker at an address. `highway` is its name, or "" for a third party.
 
         MQTT doesn't identify a broker, and at each site an address such as `mosquitto:1883` may lead to another one. So
-        Highways share a third party's tag only if its certificate proves a global name.
+        Highways share a third party's tag only if its address is global; see `global_addresses`.
         """
         if highway:
             return tag_of(highway)
-        host, _ = parse_address(address)
-        if self._has_tls and _is_global_name(host):
+        if address in self._global_addresses:
             return tag_of(address)
+        host, _ = parse_address(address)
         machine = socket.gethostname() if is_loopback(host) else ""  # the nodes of a cluster share `own_tag`
         return tag_of(f"{self._links.own_tag} {machine} {address}")
 
@@ -118,7 +118,7 @@ class Hops:
         """Assume the broker of the last connection, if it is still among the bridge's addresses."""
         for address, highway in known.items():
             if len(known) == 1 or (stored is not None and stored.peer == self._tag_at(address, highway)):
-                self.meet(address, highway)
+                self.meet(address, highway, is_global=address in self._global_addresses)
 
     def _fetched_by(self, rule: TopicRule, peer: str, stored: Link | None) -> Selection | None:
         """Return what a granted filter fetches from a broker, and since when; None if it isn't subscribed there yet."""

@@ -1,6 +1,7 @@
 """Which messages cross a further bridge, in the situations that `topologies` doesn't generate."""
 
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -8,7 +9,7 @@ from highway.bridge.handshake import Peer
 from highway.bridge.messages import Producer
 from highway.broker.extensions.bridge_properties import Trail
 from highway.broker.extensions.via import NO_VIA, ThirdParty, Via
-from highway.mqtt import V5, PublishPacket, encode_publish, publish_first_byte
+from highway.mqtt import V5, ConnackPacket, PublishPacket, encode_publish, publish_first_byte
 from highway.mqtt.client import ClientProtocol
 from tests.bridge.commands import in_loop
 from tests.bridge.in_process import Fetching, forward, new_bridge, publish, settled
@@ -17,6 +18,7 @@ from tests.broker.harness import BrokerHarness
 from tests.harness import packets5
 
 LIKE_A_BRIDGE = packets5.option(1, no_local=True, retain_as_published=True)
+THIRD_PARTY = Peer()
 
 
 class Site(BrokerHarness):
@@ -39,12 +41,12 @@ class Site(BrokerHarness):
         await connection.begin()
         connection.end()
 
-    async def send_to_third_party(self, bridge):
+    async def send_to_third_party(self, bridge, peer=THIRD_PARTY):
         """Return the packets that a bridge sends to a third party."""
         written = []
         link = SimpleNamespace(version=V5, write=written.append)
-        await settled(self, bridge._begin(link, Peer()))
-        outbound = bridge._new_outbound(link, Peer())
+        await settled(self, bridge._begin(link, peer))
+        outbound = bridge._new_outbound(link, peer)
         (track,) = bridge.positions.logs.values()
         (reader,), records = track.ranges, list(self.storage.logs["other"].read(0).records())
         encoded, _ = outbound._encode(reader, records, Producer())
@@ -353,51 +355,92 @@ async def test_third_parties_at_the_loopback_addresses_of_two_machines_are_two_b
     assert len(await b.send_to_third_party(local[b])) == 1
 
 
-# (address, whether the bridges use TLS, how many brokers two Highways must assume there)
+TLS = {"tls": {}}
+LAN, CLOUD = ("192.168.1.2", "192.168.1.10"), ("192.168.1.2", "52.1.1.1")
+# (address, the bridges' settings, the two ends of their TCP connections, how many brokers two Highways must assume)
 THIRD_PARTIES = [
-    ("mosquitto:1883", False, 2),
-    ("192.168.1.10:1883", False, 2),
-    ("mqtt.example.com:1883", False, 2),  # each site's DNS or proxy may lead to its own broker
-    ("mosquitto:8883", True, 2),
-    ("192.168.1.10:8883", True, 2),
-    ("mqtt.default.svc.cluster.local:8883", True, 2),
-    ("mosquitto.default.svc:8883", True, 2),
-    ("mqtt.lan:8883", True, 2),
-    ("mqtt.example.com:8883", True, 1),
+    ("mosquitto:1883", {}, LAN, 2),
+    ("192.168.1.10:1883", {}, LAN, 2),
+    ("mqtt.example.com:1883", {}, CLOUD, 2),  # each site's DNS or proxy may lead to its own broker
+    ("mosquitto:8883", TLS, LAN, 2),
+    ("mosquitto:8883", TLS, CLOUD, 2),
+    ("192.168.1.10:8883", TLS, LAN, 2),
+    ("52.1.1.1:8883", TLS, CLOUD, 2),  # some plants use public addresses that aren't theirs
+    ("mqtt.default.svc.cluster.local:8883", TLS, LAN, 2),
+    ("mosquitto.default.svc:8883", TLS, LAN, 2),
+    ("mqtt.lan:8883", TLS, LAN, 2),
+    ("mqtt.plant:8883", TLS, LAN, 2),
+    ("mqtt.example.com:8883", TLS, LAN, 2),
+    ("mqtt.example.com:8883", TLS, ("100.64.0.2", "100.99.0.1"), 2),
+    ("mqtt.example.com:8883", TLS, ("52.1.7.2", "52.1.1.1"), 2),
+    ("mqtt.example.com:8883", TLS, ("2a02:1:2:3::2", "2a02:1:2:4::10"), 2),
+    ("mqtt.example.com:8883", TLS, ("fe80::2%eth0", "fe80::10%eth0"), 2),
+    ("mqtt.example.com:8883", TLS, (None, None), 2),  # the socket has been closed
+    ("mqtt.example.com:8883", {**TLS, "proxy": {"url": "http://proxy.example.com:3128"}}, CLOUD, 2),
+    ("mqtt.example.com:8883", TLS, CLOUD, 1),
+    ("mqtt.example.com:8883", TLS, ("2a02:1:2:3::2", "2600:1f00::10"), 1),
 ]
 
 
-@pytest.mark.parametrize(("address", "has_tls", "brokers"), THIRD_PARTIES)
+async def log_in(site, bridge, ends):
+    """Let a bridge log in to a mock of a third party, with `ends` as the local and the remote IP address."""
+    info = {name: end and (end, 8883) for name, end in zip(("sockname", "peername"), ends, strict=True)}
+    stream = SimpleNamespace(get_extra_info=info.get)
+    connection = SimpleNamespace(version=V5, write=lambda _: None, stream=stream, round_trip_s=0)
+    with patch("highway.bridge.handshake.connect", AsyncMock(return_value=(connection, ConnackPacket()))):
+        _, peer = await bridge._handshake.connect(bridge.address, bridge._connect_packet())
+    await settled(site, bridge._begin(connection, peer))
+    return peer
+
+
+@pytest.mark.parametrize(("address", "settings", "ends", "brokers"), THIRD_PARTIES)
 @in_loop
 async def test_a_third_party_is_skipped_only_if_an_earlier_broker_certainly_sends_there(
-    sites, address, has_tls, brokers
+    sites, address, settings, ends, brokers
 ):
     a, b, _ = sites
     first, outer = await a.link(b, "t out 1"), {}
     for site in a, b:
-        outer[site] = await site.link(address, "t out 1", name="outer", tls={} if has_tls else None)
-        await settled(site, outer[site]._begin(SimpleNamespace(version=V5, write=lambda _: None), Peer()))
+        outer[site] = await site.link(address, "t out 1", name="outer", **settings)
+        peer = await log_in(site, outer[site], ends)
     say(a, "t", b"1")
     await a.send(first, b)
-    assert len(await b.send_to_third_party(outer[b])) == brokers - 1
+    assert len(await b.send_to_third_party(outer[b], peer)) == brokers - 1
 
 
-@pytest.mark.parametrize(("address", "has_tls", "brokers"), THIRD_PARTIES)
+@pytest.mark.parametrize(("address", "settings", "ends", "brokers"), THIRD_PARTIES)
 @in_loop
 async def test_a_third_partys_message_is_dropped_only_if_the_receiver_certainly_fetches_it(
-    sites, address, has_tls, brokers
+    sites, address, settings, ends, brokers
 ):
     a, b, _ = sites
     up, outer = await a.link(b, "t out 1"), {}
     for site in a, b:
-        bridge = outer[site] = await site.link(address, "t in 1", name="outer", tls={} if has_tls else None)
+        bridge = outer[site] = await site.link(address, "t in 1", name="outer", **settings)
+        await log_in(site, bridge, ends)
         bridge.positions.memory.subscriptions.append("t")
-        bridge._hops.meet(address, "")
         bridge._hops.describe(bridge.positions)
     pass_time(sites)
     a.take_from_third_party(outer[a], of_third_party(b"1"))
     await a.send(up, b)
     assert len(b.payloads()) == brokers - 1
+
+
+@pytest.mark.parametrize(
+    ("connections", "copies"), [([CLOUD], 0), ([LAN], 1), ([LAN, CLOUD], 0), ([CLOUD, LAN], 1)], ids=str
+)
+@in_loop
+async def test_a_restarted_bridge_assumes_the_third_party_of_its_last_connection(sites, connections, copies):
+    a, b, _ = sites
+    first = await a.link(b, "t out 1")
+    for ends in connections:
+        await log_in(a, await a.link("mqtt.example.com:8883", "t out 1", name="outer", **TLS), ends)
+    await a.link("mqtt.example.com:8883", "t out 1", name="outer", **TLS)
+    outer = await b.link("mqtt.example.com:8883", "t out 1", name="outer", **TLS)
+    other_front_end = await log_in(b, outer, ("10.0.0.2", "18.2.2.2"))
+    say(a, "t", b"1")
+    await a.send(first, b)
+    assert len(await b.send_to_third_party(outer, other_front_end)) == copies
 
 
 async def clones_with_own_third_parties(tmp_path_factory, topic):
