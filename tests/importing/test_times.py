@@ -47,6 +47,7 @@ def state_at(ms):
         b"O/\0DISK\0": [ms, {"mail": ms}],
         b"O/+\0DISK\0": [ms, {"mail": ms}],
         b"O/pending": {"0": [7, 7]},
+        b"O/alerted": [["all-clear", "mail", False]],
         b"X/a": Decision(limits, Hold(limits, 7, ms)),
         b"X/b": Decision(limits, None),
         b"b/up": asdict(memory),

@@ -52,6 +52,7 @@ class HealthProblem:
     told: dict[tuple[Hashable, str, bool], float] = field(default_factory=dict)
     # Sink name -> when its last delivered alert was queued. Used only for site-wide problems.
     delivered: dict[str, float] = field(default_factory=dict)
+    alerted: dict[str, bool] = field(default_factory=dict)  # sink name -> whether any of its alerts was urgent
     is_forwarded: bool = False  # a bridge has sent it as an alarm
 
     def has_lasted(self, now: float) -> bool:
@@ -146,6 +147,7 @@ class HealthProblems:
                     continue
                 text += f" (reminder, after {_roughly(now - problem.began_at)})"
             problem.told[key, row.level, row.is_urgent] = now
+            problem.alerted[listener.name] = row.is_urgent or problem.alerted.get(listener.name, False)
             on_sent = partial(self._note_delivery, problem, listener.name, now)
             listener.tell(f"{sender}: {text}", urgent=row.is_urgent, on_sent=on_sent)
 

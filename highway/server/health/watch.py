@@ -12,6 +12,7 @@ from highway.tasks import Regular
 
 from .findings import Health
 from .gateway_reports import GatewayReports
+from .owed_all_clears import OwedAllClears
 from .pending import PendingProblems
 from .problems import AlertListener, HealthProblems
 from .receipts import Receipts
@@ -30,6 +31,7 @@ class HealthWatch:
         self._receipts = Receipts(self._core)
         # The nodes of a cluster share their stored state, but each node has its own problems.
         self._pending = PendingProblems(self._core, LOOK_S) if self._core.storage.cluster is None else None
+        self._owed = OwedAllClears(self._core) if self._core.storage.cluster is None else None
         self._is_in_charge: bool | None = None  # whether this node reported site-wide problems at the last check
         self._looks: Regular | None = None
         self._reports: GatewayReports | None = None  # None unless this node runs a bridge that forwards the problems
@@ -79,6 +81,8 @@ class HealthWatch:
         else:
             self._problems.update(found, listeners, now, self._sender, self._pending.take_earlier_s)
             self._pending.store(self._problems.pending_s(now))
+        if self._owed is not None:
+            self._owed.update(self._problems.open, listeners, self._sender)
         if bridges:
             self._reports = self._reports or GatewayReports(now)
             self._reports.update(self._problems.open, bridges, now)
