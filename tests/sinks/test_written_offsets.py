@@ -8,9 +8,10 @@ import pytest
 
 from highway.broker.extensions import generations
 from highway.config.forwarders.sinks import SinkSection
+from highway.forwarding.policy import SendFailure
 from highway.sinks import database
 from highway.sinks.database import DatabaseSink
-from highway.sinks.sink import TargetError
+from highway.sinks.sink import RefusedError, TargetError
 from highway.sinks.target import MarkedTarget
 from highway.sinks.timeouts import MAX_FACTOR, Patience
 from tests.bridge.in_process import delete_everything, publish, remove_topic_logs, settled
@@ -40,6 +41,8 @@ class Table(MarkedTarget):
         self.batches += [len(rows)] * bool(rows)
         if len(rows) > self.most:
             raise TargetError("timed out")
+        if any(row.record[5] == b"unfit" for row in rows):
+            raise RefusedError("violates a constraint", SendFailure.UNFIT)
         assert all(before in (None, self.stored.get(key, 0)) for key, (before, _) in changes.items())
         self.payloads += [row.record[5] for row in rows]
         self.stored |= {key: after for key, (_, after) in changes.items()}
@@ -94,6 +97,15 @@ def test_a_restored_database_gets_the_messages_that_have_reused_offsets_since_a_
     write(restored, table)
     write(restored, backup)
     assert backup.payloads == table.payloads == [b"1", b"2", b"3", b"4", b"5", b"6"]
+
+
+def test_a_restored_broker_finds_the_dead_letters_that_the_database_has_refused_since_the_backup(harness, tmp_path):
+    publish(harness, "a", b"1", b"unfit", b"2")
+    harness.restart()
+    shutil.copytree(harness.directory, tmp_path / "saved")
+    assert write(harness, table := Table())["set_aside"] == 1
+    assert write(Restarting(tmp_path / "saved"), table)["set_aside"] == 1
+    assert table.payloads == [b"1", b"2"]
 
 
 def test_what_a_restored_database_lacks_and_the_log_no_longer_has_is_lost(harness):
