@@ -21,6 +21,8 @@ from .cluster_locks import unlock
 _TASK = "=users"  # the name of the cluster-wide claim; no bridge or sink can have this name
 _LOCK_S = 25.0  # how long to wait for the claim; longer than the lease of a node that has died during a change
 _RETRY_S = 0.1
+_CONFIRM_S = 25.0  # how long to wait for the other nodes; longer than the lease of a silent one
+_ASK_AGAIN_S = 0.5
 
 
 @asynccontextmanager
@@ -28,7 +30,7 @@ async def changing_users(api: Api) -> AsyncIterator[None]:
     """Serialise a change of the stored users across requests and nodes.
 
     The `with` block starts once this node has loaded all earlier changes. On exit, wait until the block's changes are
-    durable, then ask the other nodes to load them.
+    durable, and in effect at all nodes.
     """
     storage = api.broker.core.storage
     async with api.users_lock, _among_nodes(storage.cluster, api.users_lock):
@@ -52,7 +54,20 @@ async def _among_nodes(cluster: Cluster | None, lock: asyncio.Lock) -> AsyncIter
                 raise Problem(503, "another node is busy", "another node is changing users; try again")
             await asyncio.sleep(_RETRY_S)
         yield
-        # Have the other nodes load the change now. A node that doesn't answer gets it from the NATS servers later.
-        await result_of(partial(cluster.ask_any, "catch_up", None))
+        await _confirm(cluster)
     finally:
         await unlock(cluster, _TASK, lock)
+
+
+async def _confirm(cluster: Cluster) -> None:
+    """Wait until each node has applied the change, or has left the cluster. Raises Problem.
+
+    A silent node may still have connections. When it continues, it would deliver by the former permissions.
+    """
+    try:
+        async with asyncio.timeout(_CONFIRM_S):
+            while await result_of(partial(cluster.collect, "catch_up", None)) is None:  # noqa: ASYNC110
+                await asyncio.sleep(_ASK_AGAIN_S)
+    except TimeoutError as error:
+        why = "the change is stored, but a node that doesn't answer may not have applied it; repeat it later"
+        raise Problem(503, "a node is silent", why) from error
