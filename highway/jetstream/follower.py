@@ -106,6 +106,8 @@ class FollowedStream(ABC):
                 messages = await self._node.link.read(f"HW_{self.stream}", missing, seq=before.sequence + 1)
                 if messages and messages[0].sequence <= self.position.sequence + 1:
                     self._take(messages)
+                    if self.position == before:  # a fenced node doesn't pass its marker
+                        self._node.check()
                     continue
                 await asyncio.sleep(REPUBLISHED_S)
                 if self.position == before:
