@@ -2,6 +2,7 @@
 
 import pytest
 
+from highway.config.last_run import LAST_GOOD, LAST_RUN
 from tests.harness.broker_process import wait_until
 from tests.harness.http import ask
 from tests.harness.jobs import shown, worker
@@ -74,6 +75,48 @@ def test_a_rename_at_one_node_stops_the_old_name_at_both(new_cluster, database, 
     sent(stale, "new")
     assert in_table(database) == [*range(6)]
     assert not problems(stale)
+
+
+def restart_as_new_machine(node, **changes):
+    assert node.stop() == 0
+    for name in LAST_RUN, LAST_GOOD:
+        (node.data / name).unlink()
+    node.edit(**changes)
+    node.start()
+
+
+def test_a_new_machine_runs_an_old_name_only_once_no_node_has_the_new_one(new_cluster, web):
+    section = to_web(web)
+    edited, stale = new_cluster(sinks={"old": section})
+    publish(edited, 0)
+    sent(edited, "old")
+    edited.edit(sinks={"new": section})
+    command(edited, *RENAME)
+    publish(edited, 1)
+    sent(edited, "new")
+    restart_as_new_machine(stale)
+    assert "has renamed old to new" in "".join(problems(stale))
+    assert in_web(web) == [0, 1]
+
+    restart_as_new_machine(edited, sinks={"old": section})  # the edit is taken back
+    publish(edited, 2)
+    wait_until(lambda: in_web(web)[-1] == 2)
+
+
+def test_a_new_machine_with_an_old_name_does_not_end_the_hold_of_a_rename(new_cluster, web):
+    section = to_web(web)
+    stale, edited = new_cluster(sinks={"old": section})
+    publish(stale, 0)
+    sent(stale, "old")
+    text = objection(edited, "start", sinks={"new": section})
+    restart_as_new_machine(stale)
+    publish(stale, 1)
+    sent(stale, "old")
+    assert advised("".join(problems(edited))) == RENAME
+    follow(edited, text)
+    publish(edited, 2)
+    wait_until(lambda: in_web(web)[-1] == 2)
+    assert in_web(web) == [0, 1, 2]
 
 
 def test_a_sink_that_is_renamed_while_it_writes_repeats_nothing(new_cluster, database):

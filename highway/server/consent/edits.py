@@ -89,7 +89,9 @@ class Consent:
     async def start(self, last: LastRun, settings: Settings, *, allows_trim: bool) -> None:
         """Keep what the start's edit would skip. Call this before clients connect, and before bridges and sinks run."""
         self.change_logs(last.logs, settings.logs)
-        edit, answer = Edit(last.forwarders, last.targets, settings), Answer(allows_trim)
+        is_known = last.file is not None or last.forwarders
+        before = last.forwarders if is_known else await self._forwarders.outdated_names(settings)
+        edit, answer = Edit(before, last.targets, settings), Answer(allows_trim)
         self._narrowed.prepare(edit, answer)
         self._forwarders.prepare(edit, answer)
         await self._forwarders.settle(edit, answer, unproven=edit.removed)
