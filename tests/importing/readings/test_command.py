@@ -387,6 +387,14 @@ def test_an_import_whose_broker_has_restarted_since_the_comparison_stores_nothin
     assert room.readings() == [(1, 20)]
 
 
+def test_an_import_works_at_a_node_that_is_not_upgraded_yet(room, monkeypatch):
+    holding = import_readings.holding
+    monkeypatch.setattr(import_readings, "holding", lambda data, _, waits: holding(data, "unknown", waits=waits))
+    room.write((1, 20))
+    room.apply()
+    assert room.readings() == [(1, 20)]
+
+
 def test_a_preview_does_not_wait_for_an_import(room):
     room.write((1, 20))
     with import_readings._one_at_a_time(room.broker.data):
