@@ -32,6 +32,7 @@ MIB = 1024 * 1024
 PASSWORD = b"right"
 USERS = 500
 STORED = 300_000  # messages stored before an attack begins
+NEW_TOPICS, NEW_NAME_BYTES = 2000, 480  # in one attack of `new_topics`
 PING_EVERY_S = 0.02
 # The limits for the effects on the well-behaved client.
 MAX_PING_P99_S, MAX_GROWTH_MIB = 0.2, 100
@@ -82,7 +83,7 @@ def unacknowledged_replies(attacker: Attacker) -> None:
 
 def new_topics(attacker: Attacker) -> None:
     """Publish to new topics with the longest names that the broker caches."""
-    names = (f"{attacker.rng.randrange(1 << 60)}/" + "n" * 480 for _ in range(2000))
+    names = (f"{attacker.rng.randrange(1 << 60)}/" + "n" * NEW_NAME_BYTES for _ in range(NEW_TOPICS))
     attacker.attack("topics", b"".join(packets.publish(name, b"") for name in names))
 
 

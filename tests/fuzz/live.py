@@ -28,7 +28,8 @@ from pathlib import Path
 
 import psutil
 
-from tests.fuzz.attacks import ATTACKS, MAX_PING_P99_S, PING_EVERY_S, Attacker
+from highway.broker.logs.router import MAX_ROUTE_BYTES, ROUTE_BYTES
+from tests.fuzz.attacks import ATTACKS, MAX_PING_P99_S, NEW_NAME_BYTES, NEW_TOPICS, PING_EVERY_S, Attacker, new_topics
 from tests.fuzz.streams import StreamMaker, pieces
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.raw_client import RawClient
@@ -129,6 +130,8 @@ class _Run:
 
     def go(self) -> Outcome:
         with self.broker:
+            if self.seconds >= LONG_S:
+                self.fill_topic_tables()
             self.end = time.monotonic() + self.seconds
             seeds = random.Random(self.out.seed)
             tasks: list[Callable[[], None]] = [self.honest, self.ping, self.keep_secrets, self.measure]
@@ -153,6 +156,12 @@ class _Run:
         )
         self.out.faults += [f"the log says {line!r}" for line in wrong[:5]]
         return self.out
+
+    def fill_topic_tables(self) -> None:
+        """Reach the limits that no setting lowers. Otherwise the memory grows until then, which takes minutes."""
+        attacker = Attacker(self.broker.port, random.Random(self.out.seed))
+        for _ in range(2 * MAX_ROUTE_BYTES // (NEW_TOPICS * (ROUTE_BYTES + NEW_NAME_BYTES))):
+            new_topics(attacker)
 
     def guarded(self, task: Callable[[], None]) -> None:
         try:
