@@ -67,3 +67,13 @@ def test_a_change_that_a_silent_node_may_lack_is_not_reported_as_done(monkeypatc
         asyncio.run(change_users())
     assert raised.value.status == 503
     cluster.unlock.assert_awaited_once()
+
+
+def test_new_secrets_are_answered_before_a_dead_node_is_taken_over(new_node, tmp_path):
+    one, two = (new_node(auth=auth_in(tmp_path), topics=[ENTRY]).start() for _ in range(2))
+    two.kill()
+    login = create(one, anna="pump")["anna"]
+    assert ask_users(one, "POST users/rotate", ["anna"]).json()[0]["secret"] != login["password"]
+    assert "taking over from another node" not in "".join(one.stderr)
+    with one.client("anna", **login) as anna:
+        anna.subscribe(("d/pump/#", 1))

@@ -26,14 +26,15 @@ _ASK_AGAIN_S = 0.5
 
 
 @asynccontextmanager
-async def changing_users(api: Api) -> AsyncIterator[None]:
+async def changing_users(api: Api, *, insists: bool = True) -> AsyncIterator[None]:
     """Serialise a change of the stored users across requests and nodes.
 
     The `with` block starts once this node has loaded all earlier changes. On exit, wait until the block's changes are
-    durable, and in effect at all nodes.
+    durable, and in effect at all nodes. Without `insists`, silent nodes are skipped: an answer that has the only copy
+    of new secrets must not be late, or fail.
     """
     storage = api.broker.core.storage
-    async with api.users_lock, _among_nodes(storage.cluster, api.users_lock):
+    async with api.users_lock, _among_nodes(storage.cluster, api.users_lock, insists=insists):
         yield
         try:
             await result_of(partial(storage.after, Durability.SAFE))
@@ -43,7 +44,7 @@ async def changing_users(api: Api) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def _among_nodes(cluster: Cluster | None, lock: asyncio.Lock) -> AsyncIterator[None]:
+async def _among_nodes(cluster: Cluster | None, lock: asyncio.Lock, *, insists: bool = True) -> AsyncIterator[None]:
     if cluster is None:
         yield
         return
@@ -54,7 +55,10 @@ async def _among_nodes(cluster: Cluster | None, lock: asyncio.Lock) -> AsyncIter
                 raise Problem(503, "another node is busy", "another node is changing users; try again")
             await asyncio.sleep(_RETRY_S)
         yield
-        await _confirm(cluster)
+        if insists:
+            await _confirm(cluster)
+        else:
+            await result_of(partial(cluster.ask_any, "catch_up", None))
     finally:
         await unlock(cluster, _TASK, lock)
 
