@@ -17,7 +17,7 @@ from highway.descriptions import entry_of
 from highway.foundations.record_fields import TOPIC
 from highway.foundations.stored_keys import MESSAGE_COPY
 from highway.mqtt.topics import matches
-from highway.storage import KeyValues, Record
+from highway.storage import FLAG_QOS_MASK, KeyValues, Record
 
 from .feed import Feed
 
@@ -58,6 +58,10 @@ class Copy:
         return self.offset, flags, commit_ms, topic_name, properties, payload
 
     @property
+    def has_qos(self) -> bool:
+        return bool(self.flags & FLAG_QOS_MASK)
+
+    @property
     def commit_ms(self) -> int:
         commit_ms: int = _HEAD.unpack_from(self.value)[1]
         return commit_ms
@@ -83,6 +87,16 @@ class Amount(NamedTuple):
 NO_COPIES = Amount()
 
 
+class Siblings(NamedTuple):
+    """A filter's copies in the other logs of a `per_topic` entry."""
+
+    with_qos: Amount = NO_COPIES
+    qos_0: Amount = NO_COPIES
+
+
+NO_SIBLINGS = Siblings()
+
+
 @dataclass(slots=True)
 class _OfLog:
     copies: dict[int, Copy] = field(default_factory=dict)  # offset -> copy
@@ -95,8 +109,8 @@ class MessageCopies:
     def __init__(self, meta: KeyValues, feeds: Mapping[str, Feed]) -> None:
         self.size = 0  # total size of all copies, in bytes
         self._logs: dict[Feed, _OfLog] = {}
-        # The copies in the single-topic logs of each `per_topic` entry, by entry and topic filter.
-        self._of_entries: dict[tuple[str, bytes], Amount] = {}
+        # The copies in the single-topic logs of each `per_topic` entry, by entry, topic filter and `has_qos`.
+        self._of_entries: dict[tuple[str, bytes, bool], Amount] = {}
         self._feeds = feeds
         for key, value in meta.items(MESSAGE_COPY):
             self.merge(key, value)
@@ -133,17 +147,23 @@ class MessageCopies:
         """Return the sorted offsets of a filter's copies. The result is valid only until the copies change."""
         return self._logs[feed].offsets.get(topic_filter, ()) if feed in self._logs else ()
 
-    def in_sibling_logs(self, feed: Feed, topic_filter: bytes) -> Amount:
+    def in_sibling_logs(self, feed: Feed, topic_filter: bytes) -> Siblings:
         """Return a filter's copies in the other logs of a log's `per_topic` entry."""
-        total = self._of_entries.get((entry_of(feed.log.name), topic_filter)) if feed.topic_name else None
+        if not feed.topic_name:
+            return NO_SIBLINGS
+        return Siblings(*[self._in_siblings(feed, topic_filter, has_qos=has_qos) for has_qos in (True, False)])
+
+    def _in_siblings(self, feed: Feed, topic_filter: bytes, *, has_qos: bool) -> Amount:
+        total = self._of_entries.get((entry_of(feed.log.name), topic_filter, has_qos))
         if total is None:
             return NO_COPIES
-        own = [self.in_log(feed)[offset].size for offset in self.of_filter(feed, topic_filter)]
+        copies = self.in_log(feed)
+        own = [copies[at].size for at in self.of_filter(feed, topic_filter) if copies[at].has_qos == has_qos]
         return Amount(total.copies - len(own), total.size - sum(own))
 
     def _count_in_entry(self, feed: Feed, copy: Copy, sign: int) -> None:
         for topic_filter in copy.topic_filters if feed.topic_name else ():
-            key = entry_of(feed.log.name), topic_filter
+            key = entry_of(feed.log.name), topic_filter, copy.has_qos
             before = self._of_entries.pop(key, NO_COPIES)
             if before.copies + sign:
                 self._of_entries[key] = Amount(before.copies + sign, before.size + sign * copy.size)

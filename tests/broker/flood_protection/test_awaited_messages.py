@@ -216,6 +216,26 @@ def test_an_abandoned_subscription_has_one_allowance_in_all_logs_of_an_entry(tmp
     assert is_told
 
 
+@pytest.mark.parametrize("stop", STOPS)
+def test_qos_0_copies_in_other_logs_of_an_entry_displace_no_command(tmp_path, monkeypatch, stop):
+    monkeypatch.setattr(copy_costs, "MAX_WAITING", 10)
+    harness = BrokerHarness(tmp_path, ((b"#", "other", Durability.SAFE),), per_topic={"other": 100})
+    harness.logs = [replace(harness.logs[0], retention_ms=HOUR_S * 1000, retention_is_built_in=True)]
+    harness.restart()
+    harness.change_entries("other", min_qos=1)
+    sleep(harness)
+    for number in range(15):
+        command(harness, b"reading", b"reading", topic=f"door/meter/{number}", qos=0)
+    wait(harness, HOUR_S)
+    getattr(harness, stop)()
+    command(harness, b"open")
+    for _ in range(4):
+        wait(harness, HOUR_S)
+    payloads, is_told = wake(harness)
+    assert (payloads.count(b"open"), is_told) == (1, True)
+    assert payloads.count(b"reading") <= 11
+
+
 def test_only_one_log_of_an_entry_has_a_filters_first_few_copies():
     waiters, copy = [copy_costs.Waiter(0, 0)], Copy((0, 1, 0, b"t", b"", b"x"), frozenset([b"#"]))
     allowances = [copy_costs.Allowance(waiters, 0, Amount(count, count * 200)) for count in (0, 100)]
