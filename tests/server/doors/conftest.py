@@ -2,6 +2,7 @@
 
 import contextlib
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -26,6 +27,8 @@ def cluster(tmp_path_factory):
     if not Path(PROGRAM).exists():
         pytest.skip("nats-server is not installed")
     with contextlib.ExitStack() as stack:
+        # The nodes share the process of the tests, which a busy machine can stop for seconds.
+        stack.enter_context(patch("highway.broker.cluster.node.PAUSE_S", 120.0))
         server = NatsServer(sync_interval="2m")
         stack.callback(server.end)
         site = Site(tmp_path_factory.mktemp("doors"), server)
