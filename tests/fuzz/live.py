@@ -28,9 +28,11 @@ from pathlib import Path
 
 import psutil
 
+from highway.broker.devices import MAX_TOPICS
 from highway.broker.logs.router import MAX_ROUTE_BYTES, ROUTE_BYTES
 from tests.fuzz.attacks import ATTACKS, MAX_PING_P99_S, NEW_NAME_BYTES, NEW_TOPICS, PING_EVERY_S, Attacker, new_topics
 from tests.fuzz.streams import StreamMaker, pieces
+from tests.harness import packets
 from tests.harness.broker_process import BrokerProcess
 from tests.harness.raw_client import RawClient
 from tests.harness.timing import PATIENCE_S
@@ -158,8 +160,11 @@ class _Run:
         return self.out
 
     def fill_topic_tables(self) -> None:
-        """Reach the limits that no setting lowers. Otherwise the memory grows until then, which takes minutes."""
+        """Fill the device list and the routes, whose limits no setting lowers. The attacks fill them too slowly."""
         attacker = Attacker(self.broker.port, random.Random(self.out.seed))
+        for first in range(0, MAX_TOPICS, NEW_TOPICS):
+            names = (f"own/{first + number}/" + "a/" * 11 + "x" for number in range(NEW_TOPICS))
+            attacker.attack("devices", b"".join(packets.publish(name, b"x") for name in names))
         for _ in range(2 * MAX_ROUTE_BYTES // (NEW_TOPICS * (ROUTE_BYTES + NEW_NAME_BYTES))):
             new_topics(attacker)
 
