@@ -158,6 +158,10 @@ def test_will_grace_outlasts_the_session_of_a_device_that_returns_to_another_nod
 # The servers.
 
 
+def test_a_batch_may_expire_while_all_nodes_are_dead():
+    repeat({}, ("publish", ["s/0/a", "s/0/b", "s/1/a", "s/1/b"], "plain"), ("stop", "kill", "NOTHING", 120))
+
+
 def test_messages_that_expire_during_a_refresh_are_no_outage(site, monkeypatch):
     select, emptied = Stream.select, []
 
