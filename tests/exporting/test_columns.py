@@ -238,10 +238,91 @@ def test_topics_with_different_senml_units_are_computed_with_only_if_the_stateme
     assert warning.startswith("v mixes the units Cel and K")
 
 
+ROOMS = (b"room/a", "Cel", 20), (b"room/b", "Cel", 22), (b"lab/c", "K", 293)
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "select avg(v) from readings where topic like '%/%'",
+        "select avg(v) from readings where topic in ('room/a', 'lab/c') and v > 0",
+        "select avg(v) from readings where topic = 'room/a' or v > 0",
+        "select count(*) from readings where topic <> 'room/b' and v > 30",
+        "select avg(v::double) from readings",
+        "select geomean(v), mode(v) from readings",
+        "select avg(columns('^v$')), count(topic) from readings",
+        "select count(distinct topic), avg(v) from readings",
+        "select log, count(topic), avg(v) from readings group by all",
+        "select avg(v) filter (where topic <> 'room/b') from readings",
+        "select avg(v) from readings where length(topic) > random()",
+        "set variable wanted = '%'; select avg(v) from readings where topic like getvariable('wanted')",
+        "select length(topic) > 0 as any_topic, avg(v) from readings group by any_topic",
+        "select topic, avg(v) from readings group by rollup(topic)",
+        "select topic, avg(v) over () from readings",
+        "select avg(mean) from (select topic, avg(v) as mean from readings group by topic)",
+        "select topic from readings where v > (select avg(v) from readings) and topic = 'room/a'",
+        "copy (select avg(v) from readings where topic like '%') to '/dev/null'",
+    ],
+)
+def test_mentioning_the_topic_or_casting_does_not_separate_units(statement):
+    with pytest.raises(SqlError, match="v mixes the units Cel and K"):
+        ask(statement, senml_logs(*ROOMS))
+
+
+@pytest.mark.parametrize(
+    ("statement", "rows"),
+    [
+        ("select avg(v) from readings where topic like 'room/%'", [(21,)]),
+        ("select avg(v) from readings r where v > 0 and r.Topic in ('lab/c', 'lab/d') and log = 'log'", [(293,)]),
+        ("with rooms as (from readings where starts_with(topic, 'room')) select max(v) from rooms", [(22,)]),
+        ("select avg(b.v - a.v) from readings a, readings b where a.topic = 'room/a' and b.topic = 'room/b'", [(2,)]),
+        ("select sum(v) from readings a join readings b using (v) where a.topic = 'x' and b.topic = 'y'", [(None,)]),
+    ],
+)
+def test_the_units_of_topics_that_a_statement_leaves_out_do_not_count(statement, rows):
+    changing = (b"shed", "Cel", 20), (b"shed", "K", 293)
+    logs = senml_logs(*ROOMS, changing[0]) | senml_logs(changing[1], time_field="bt")
+    assert ask(statement, logs) == (rows, "")
+
+
+@pytest.mark.parametrize(
+    ("statement", "first"),
+    [
+        ("select avg(v::double), topic from readings group by all order by 1", 20),
+        ("select avg(v), topic from readings group by 2 order by 1", 20),
+        ("select avg(v), topic as sensor from readings group by sensor, time order by 1", 20),
+        ("select avg(v) from readings group by split_part(topic, '/', 1) order by 1", 21),
+        ("with r as (select topic[:3] as site, v from readings) select avg(v) from r group by site order by 1", 21),
+        ("with r as (from readings) select avg(v) from r where topic like 'room/%'", 21),
+        ("select avg(v) from readings where topic = 'room/a' and (v > 0 or topic::int > 0) group by topic", 20),
+        ("select avg(v) over (partition by topic) from readings order by 1", 20),
+        ("select avg(v) filter (where topic like 'room/%') from readings", 21),
+        ("select min(case when topic = 'lab/c' then v - 283 else v end) from readings", 10),
+        ("select v, topic from readings where time = (select max(time) from readings) order by 1", 20),
+        ("select count(v), last(v) from readings", 3),
+    ],
+)
+def test_a_statement_that_keeps_the_units_apart_is_answered(statement, first):
+    assert ask(statement, senml_logs(*ROOMS))[0][0][0] == first
+
+
+@pytest.mark.parametrize(
+    ("payload", "field"),
+    [
+        ('{"e": [{"n": "t", "u": "%s", "v": 1}]}', "e.t"),
+        ('{"a.b": {"packs": [[{"bn": "d:", "bu": "%s", "n": "t", "v": 1}]]}}', "a.b.packs.0.d:t"),
+    ],
+)
+def test_the_units_of_a_nested_pack_are_checked(payload, field):
+    with pytest.raises(SqlError, match="v mixes the units Cel and K"):
+        ask("select avg(v) from readings", [payload % "Cel", payload % "K"], fields=[f"v={field}"])
+
+
 def test_grouping_by_topic_does_not_separate_the_units_of_one_topic():
     logs = {Description(): ['[{"bu":"Cel","n":"v","v":20}]', '[{"bu":"K","n":"v","v":293}]']}
-    with pytest.raises(SqlError, match="v mixes the units Cel and K"):
-        ask("select topic, avg(v) from readings group by topic", logs)
+    for mean in "avg(v)", "avg(v::double)", "geomean(v)":
+        with pytest.raises(SqlError, match="v mixes the units Cel and K"):
+            ask(f"select topic, {mean} from readings group by topic", logs)
     assert ask("select avg(v) from readings where payload like '%Cel%'", logs)[0] == [(20,)]
 
 

@@ -44,3 +44,22 @@ def test_a_change_of_unit_is_not_averaged(tmp_path, monkeypatch, readings, histo
     selected = f"""{MEAN} where pack like '%"Cel"%'"""
     assert query(tmp_path / "data", selected, "--field", "pack=.:text")[0] == [(21,)]
     assert query(tmp_path / "data", "select avg(other0) from readings") == ([(3,)], "")
+
+
+@pytest.mark.parametrize("other_records", [1, 70])
+@pytest.mark.parametrize("history", [None, "3650d"])
+def test_a_change_of_unit_in_a_nested_pack_is_not_averaged(tmp_path, history, other_records):
+    async def run():
+        async with running_site(history, time_field=None) as site:
+            for unit, value in ("Cel", 20), ("K", 293), ("Cel", 22):
+                site.store(LOG, *[b'{"e": %b}' % pack(unit, value, other_records)] * 30, topic=b"room/a")
+                site.pass_time(1)
+            if history:
+                await site.write_all()
+            copy_files(site, tmp_path / "data")
+            return await chart(site, topic="room/a", field="e.temp", aggregate="mean")
+
+    (series,) = asyncio.run(run())["series"]
+    assert (series["points"][0]["value"], series["unconverted"]) == (21, 30)
+    refused = highway("query", MEAN, "--field", "temp=e.temp", "--data-dir", tmp_path / "data")
+    assert "temp mixes the units Cel and K: room/a has K at " in refused.err
