@@ -2,7 +2,8 @@
 
 Each bridge has TLS and an emulated link of its own, on which all IP packets of both directions are counted. All bridges
 run at once and in real time: five minutes to settle, and then ten that count. A run fails if too few messages arrive.
-The gateway has the topic entries of docs/metered-links.md, and the bridge with both loads is the guide's own.
+Each of Highway's bridges has its own gateway, because several bridges for one topic would add `highway-via` to its messages.
+The gateways have the topic entries of docs/metered-links.md, and the bridge with both loads is the guide's own.
 `--scale` shortens all times, and so changes how TCP fills its packets. It needs Linux, /dev/net/tun, `unshare` and `ip`.
 """
 
@@ -80,6 +81,11 @@ class Setup(NamedTuple):
             return TOPICS[self.load] * COUNTED_S / self.interval_s
         return MESSAGES_PER_S[self.load] * COUNTED_S
 
+    @property
+    def loads(self):
+        """The loads that its gateway gets."""
+        return {BOTH: ["sensors", "solar"], "one sensor": ["sensors"], "idle": []}.get(self.load, [self.load])
+
     def items(self, site):
         """Return the `topics` of the bridge."""
         if self.load == BOTH:
@@ -128,7 +134,7 @@ def solar_messages(step):
     return {f"plant/solar/c0619ab12345/charger/{device}/{name}": {"value": value} for name, value in values.items()}
 
 
-def publish(load, ports, scale):
+def publish(load, ports, scale, has_ended):
     """Publish a load at each gateway, for the whole run."""
     messages_of = sensor_messages if load == "sensors" else solar_messages
     with ExitStack() as stack:
@@ -137,7 +143,8 @@ def publish(load, ports, scale):
             client.login(load)
         started = time.monotonic()
         for step in range(int((SETTLING_S + COUNTED_S) / STEP_S[load])):
-            time.sleep(max(0, started + step * STEP_S[load] * scale - time.monotonic()))
+            if has_ended.wait(max(0, started + step * STEP_S[load] * scale - time.monotonic())):
+                return
             encoded = [
                 packets.publish(topic, json.dumps(value).encode(), qos=1, packet_id=number)
                 for number, (topic, value) in enumerate(messages_of(step).items(), 10 * step + 1)
@@ -150,7 +157,7 @@ def publish(load, ports, scale):
 
 
 class Sites:
-    """A gateway and a central broker of each kind, with a bridge for each setup."""
+    """A central broker of each kind, and a bridge for each setup."""
 
     def __init__(self, folder, stack, scale):
         self._folder = folder
@@ -171,13 +178,15 @@ class Sites:
         self._certfile = Certificate(folder, "centre", authority.issue_cert(*self._hosts.values())).both
 
     def start(self):
-        """Start all brokers, and return the ports of the gateways."""
+        """Start all brokers, and return the loads of each gateway, by its port."""
         self._watch(self._highway_centre())
-        if not self._mosquitto:
-            return [self._highway_gateway()]
-        listener = f"listener {self._tls_ports['mosquitto']}\n" + peers.MOSQUITTO_TLS.format(certificate=self._certfile)
-        self._watch(self._start_mosquitto("mosquitto-centre", listener))
-        return [self._highway_gateway(), self._mosquitto_gateway()]
+        loads = {}
+        if self._mosquitto:
+            tls = peers.MOSQUITTO_TLS.format(certificate=self._certfile)
+            self._watch(self._start_mosquitto("mosquitto-centre", f"listener {self._tls_ports['mosquitto']}\n{tls}"))
+            loads[self._mosquitto_gateway()] = list(STEP_S)
+        own = {site: setup for site, setup in self.setups.items() if setup.gateway == "Highway"}
+        return loads | {self._highway_gateway(site, setup): setup.loads for site, setup in own.items()}
 
     def lacking(self):
         """Describe the sites of which too few messages have arrived."""
@@ -208,22 +217,18 @@ class Sites:
         centre.write_config({"listeners": listeners, "auth": {"anonymous": True}, "insecure": True})
         return self._stack.enter_context(centre).port
 
-    def _highway_gateway(self):
+    def _highway_gateway(self, site, setup):
         shipped = yaml.safe_load((ROOT / "config" / "gateway.yaml").read_text("utf-8"))
         entries = GUIDE_ENTRIES + shipped["topics"]
-        bridges = {
-            site: {
-                "addresses": [self._address(site)],
-                "tls": {"cafile": str(self._cafile)},
-                "client_id": site,
-                "send_interval": f"{round(setup.interval_s * self._scale * 1000)}ms",
-                "keepalive": GUIDE_BRIDGE["keepalive"] if setup.interval_s else "1m",
-                "topics": setup.items(site),
-            }
-            for site, setup in self.setups.items()
-            if setup.gateway == "Highway"
+        bridge = {
+            "addresses": [self._address(site)],
+            "tls": {"cafile": str(self._cafile)},
+            "client_id": site,
+            "send_interval": f"{round(setup.interval_s * self._scale * 1000)}ms",
+            "keepalive": GUIDE_BRIDGE["keepalive"] if setup.interval_s else "1m",
+            "topics": setup.items(site),
         }
-        gateway = self._new_highway("gateway", topics=entries, storage=shipped["storage"], bridges=bridges)
+        gateway = self._new_highway(site, topics=entries, storage=shipped["storage"], bridges={site: bridge})
         return self._stack.enter_context(gateway).port
 
     def _mosquitto_gateway(self):
@@ -263,8 +268,10 @@ async def measure(scale):
     """Print the result of `megabytes` as JSON. The process must be in a private network namespace."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         sites = Sites(Path(folder), stack, scale)
-        ports = await asyncio.to_thread(sites.start)
-        loads = asyncio.gather(*(asyncio.to_thread(publish, load, ports, scale) for load in STEP_S))
+        gateways = await asyncio.to_thread(sites.start)
+        ports = {load: [port for port, wanted in gateways.items() if load in wanted] for load in STEP_S}
+        has_ended = threading.Event()
+        loads = asyncio.gather(*(asyncio.to_thread(publish, load, ports[load], scale, has_ended) for load in STEP_S))
         await asyncio.sleep(SETTLING_S * scale)
         sites.arrived.clear()
         sites.network.carried_bytes.clear()
@@ -276,6 +283,7 @@ async def measure(scale):
         for site, setup in sites.setups.items():
             month_bytes = sites.network.carried_bytes[site] * MONTH_S / COUNTED_S
             figures.setdefault(setup.gateway, {})[setup.name] = round(month_bytes / 1e6, 1)
+        has_ended.set()
         await loads
         await asyncio.to_thread(stack.close)  # the links must keep working, for the gateway's last round
     json.dump(figures, sys.stdout)
