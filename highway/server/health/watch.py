@@ -10,8 +10,10 @@ from highway.errors import StorageError
 from highway.server.reloader import Reloader
 from highway.tasks import Regular
 
+from .finding import HealthFinding
 from .findings import Health
 from .gateway_reports import GatewayReports
+from .other_nodes import ProblemsAtNodes
 from .owed_all_clears import OwedAllClears
 from .pending import PendingProblems
 from .problems import AlertListener, HealthProblems
@@ -29,9 +31,11 @@ class HealthWatch:
         self._problems = problems
         self._core = reloader.broker.core
         self._receipts = Receipts(self._core)
+        cluster = self._core.storage.cluster
         # The nodes of a cluster share their stored state, but each node has its own problems.
-        self._pending = PendingProblems(self._core, LOOK_S) if self._core.storage.cluster is None else None
-        self._owed = OwedAllClears(self._core) if self._core.storage.cluster is None else None
+        self._pending = PendingProblems(self._core, LOOK_S) if cluster is None else None
+        nodes = None if cluster is None else ProblemsAtNodes(self._core.clock, cluster, self._findings_for_nodes)
+        self._owed = OwedAllClears(self._core, nodes, health.place)
         self._is_in_charge: bool | None = None  # whether this node reported site-wide problems at the last check
         self._looks: Regular | None = None
         self._reports: GatewayReports | None = None  # None unless this node runs a bridge that forwards the problems
@@ -61,6 +65,9 @@ class HealthWatch:
             self._looks.cancel()
             self._looks = None
 
+    def _findings_for_nodes(self) -> list[HealthFinding] | None:
+        return None if self._looks is None else self._health.to_notify()
+
     def _look(self) -> None:
         reloader = self._reloader
         # Include a sink's settings in its key, so that a changed sink counts as a new listener. A reload may have given
@@ -81,8 +88,7 @@ class HealthWatch:
         else:
             self._problems.update(found, listeners, now, self._sender, self._pending.take_earlier_s)
             self._pending.store(self._problems.pending_s(now))
-        if self._owed is not None:
-            self._owed.update(self._problems.open, listeners, self._sender)
+        self._owed.update(self._problems.open, listeners, self._sender)
         if bridges:
             self._reports = self._reports or GatewayReports(now)
             self._reports.update(self._problems.open, bridges, now)
