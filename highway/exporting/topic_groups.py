@@ -1,8 +1,9 @@
 """Determine which topics' values a statement computes with together.
 
 Expressions that depend only on `topic` and `log` are taken from the statement, and DuckDB evaluates them for each topic.
-So `where topic like 'room/%'` and `group by split_part(topic, '/', 1)` count with their real effect. Any other condition
-is assumed to be true, and any other key to separate nothing. As in `statements`, a name stands for all columns with it.
+So `where topic like 'room/%'` and `group by split_part(topic, '/', 1)` count with their real effect. A statement that
+matches topics in another way, as in a join, is trusted to keep them apart. As in `statements`, a name stands for all
+columns with it.
 """
 
 import json
@@ -12,7 +13,7 @@ from typing import Any, TypeAlias
 
 import duckdb
 
-from .statements import PASSING, TABLE, Node, Use, Uses, parsed
+from .statements import PASSING, PASSING_FIRST, TABLE, Node, Use, Uses, parsed
 
 Topic: TypeAlias = tuple[str, str]  # the log and the topic name
 
@@ -20,9 +21,10 @@ _TOPIC_COLUMNS = frozenset(("log", "topic"))
 _ANY_COLUMN = "*"
 _NOT_COMPUTING = frozenset(("count", "count_star", "approx_count_distinct", "string_agg", "group_concat", "listagg"))
 _TOPICS = "(select unnest($1::varchar[]) as log, unnest($2::varchar[]) as topic)"
+# DuckDB's catalogue doesn't list its macros and WITHIN GROUP functions as aggregates.
 _AGGREGATES = """
     select function_name from duckdb_functions() where function_type = 'aggregate'
-    union select unnest(['geomean', 'geometric_mean', 'wavg', 'weighted_avg'])  -- these are macros
+    union select unnest(['geomean', 'geometric_mean', 'wavg', 'weighted_avg', 'percentile_cont', 'percentile_disc'])
 """
 
 
@@ -54,7 +56,7 @@ class TopicGroups:
             [one for one in self._conditions(select["where_clause"]) if _qualifiers(one) <= {"", _name_of(table)}]
             for select in self._selects
             for table in _own_nodes(select["from_table"])
-            if table.get("table_name", "").lower() == TABLE
+            if _is_table(table)
         ]
 
     @cached_property
@@ -64,51 +66,78 @@ class TopicGroups:
 
     def _groupings_of(self, name: str) -> Iterator[str]:
         """Yield SQL for a topic's group in each computation with a column. It is NULL for a topic that takes no part."""
-        if Use.COMPUTED in self._uses.of(name):
-            # A statement that shows or tests the topic can tell what `v > 30` means for each.
-            mentions = _count_topic_columns(self._uses.trees) - _count_topic_columns(self._scans)
-            yield "topic" if mentions > 0 else "'all'"
+        use = self._uses.of(name)
+        if use == Use.READ:
+            return
+        if self._matches_topics():
+            yield "topic"
+            return
+        mentions = _count_topic_columns(self._uses.trees)
+        if Use.COMPUTED in use:
+            # A statement that shows the topic, or reads each in its own way, can tell what `v > 30` means for each.
+            is_one_selection = len(self._scans) == 1 and mentions == _count_topic_columns(self._scans)
+            yield "'all'" if is_one_selection or not mentions else "topic"
         for select in self._selects:
+            may_be_of_any_scan = mentions and len(self._scans) > 1 and not _is_table(select["from_table"])
             for call in _own_nodes(list(select.values())):
-                if call.get("function_name", "").lower() in self._aggregates and self._reads(call["arguments"], name):
-                    yield self._grouping(call, select)
+                if self._is_aggregate_of(call, name):
+                    yield "topic" if may_be_of_any_scan else self._grouping(call, select)
+
+    def _matches_topics(self) -> bool:
+        """Return whether a join uses the topic, or a condition that can't be evaluated for each topic."""
+        for node in _nodes(self._uses.trees):
+            if node.get("type") == "JOIN":
+                names = self._sources(node["condition"]) | set(map(str.lower, node["using_columns"]))
+            else:
+                conditions = _conjuncts(node.get("where_clause") or node.get("filter") or node.get("filter_expr"))
+                names = self._sources([one for one in conditions if not self._is_of_topic(one)])
+            if names & _TOPIC_COLUMNS:
+                return True
+        return False
+
+    def _is_aggregate_of(self, node: Node, name: str) -> bool:
+        function = node.get("function_name", "").lower()
+        if function not in self._aggregates or function in _NOT_COMPUTING or PASSING.fullmatch(function):
+            return False
+        arguments = node["arguments"][1:] if PASSING_FIRST.fullmatch(function) else node["arguments"]
+        # WITHIN GROUP has its argument in the ORDER BY.
+        return not self._sources([arguments, node.get("order_bys")]).isdisjoint((name.lower(), _ANY_COLUMN))
 
     def _grouping(self, call: Node, select: Node) -> str:
         conditions = self._conditions(call.get("filter") or call.get("filter_expr"))
-        if select["from_table"]["type"] != "JOIN":
-            conditions += self._conditions(select["where_clause"])
+        conditions += self._conditions(select["where_clause"])
         keys = [self._resolved(key) for key in (call["partitions"] if "partitions" in call else _group_keys(select))]
         texts = [self._sql(key) for key in keys if self._is_of_topic(key)]
-        if _count_topic_columns(call["arguments"]):  # such as a CASE that converts the values of some topics
+        others = [key for key in keys if not self._is_of_topic(key) and not self._has_aggregate(key)]
+        if self._sources([call["arguments"], others]) & _TOPIC_COLUMNS:  # such as a CASE that converts some topics
             texts = ["topic"]
         return f"case when {self._all_of(conditions)} then row({', '.join(['0', *texts])})::varchar end"
 
     @cached_property
     def _aggregates(self) -> set[str]:
-        names = {name for (name,) in self._connection.execute(_AGGREGATES).fetchall()}
-        return {name for name in names - _NOT_COMPUTING if not PASSING.fullmatch(name)}
+        return {name for (name,) in self._connection.execute(_AGGREGATES).fetchall()}
 
-    def _reads(self, expressions: Any, name: str) -> bool:
-        """Return whether expressions may depend on a column, directly or through aliases."""
+    def _has_aggregate(self, expression: Node) -> bool:
+        return any(node.get("function_name", "").lower() in self._aggregates for node in _own_nodes(expression))
+
+    def _sources(self, expressions: Any) -> set[str]:
+        """Return the names that expressions depend on, directly or through aliases."""
         names: set[str] = set()
         found = _names_in(expressions)
         while found - names:
             names |= found
             found = _names_in([item for item in self._aliased if item["alias"].lower() in names])
-        return not names.isdisjoint((name.lower(), _ANY_COLUMN))
+        return names
 
     def _conditions(self, condition: Node | None) -> list[Node]:
-        """Return the parts of a condition that must all be true, and depend only on the topic."""
-        if condition is None:
-            return []
-        if condition["type"] == "CONJUNCTION_AND":
-            return [one for part in condition["children"] for one in self._conditions(part)]
-        return [condition] if self._is_of_topic(condition) else []
+        return list(filter(self._is_of_topic, _conjuncts(condition)))
 
     def _is_of_topic(self, expression: Node) -> bool:
         """Return whether an expression has one value for each topic, unlike `count(topic)` or `random() < 0.5`."""
         names = _names_in(expression)
-        if not names or not names <= _TOPIC_COLUMNS or "getvariable" in json.dumps(expression).lower():
+        if not names or not names <= _TOPIC_COLUMNS or len(_qualifiers(expression)) > 1:
+            return False
+        if "getvariable" in json.dumps(expression).lower():  # variables belong to the statement's connection
             return False
         try:
             self._connection.execute(f"from {_TOPICS} where {self._sql(expression)} is null", [[], []])
@@ -160,13 +189,28 @@ def _group_keys(select: Node) -> list[Node]:
     ]
 
 
+def _conjuncts(condition: Node | None) -> list[Node]:
+    """Return the parts of a condition that must all be true."""
+    if condition is not None and condition["type"] == "CONJUNCTION_AND":
+        return [one for part in condition["children"] for one in _conjuncts(part)]
+    return [] if condition is None else [condition]
+
+
 def _names_in(tree: Any) -> set[str]:
     """Return the names of the columns in expressions. A subquery or a star can bring in any."""
-    return {
-        node["column_names"][-1].lower() if node["class"] == "COLUMN_REF" else _ANY_COLUMN
-        for node in _own_nodes(tree)
-        if node.get("class") in ("COLUMN_REF", "STAR", "POSITIONAL_REFERENCE", "SUBQUERY")
-    }
+    names = set()
+    for node in _own_nodes(tree):
+        if node.get("class") == "COLUMN_REF":
+            names.add(node["column_names"][-1].lower())
+        elif node.get("class") in ("STAR", "POSITIONAL_REFERENCE", "SUBQUERY"):
+            names.add(_ANY_COLUMN)
+        elif node.get("schema") not in (None, "", "main"):  # DuckDB parses the `v` in `v.avg()` as a schema
+            names.add(node["schema"].lower())
+    return names
+
+
+def _is_table(node: Node) -> bool:
+    return bool(node.get("table_name", "").lower() == TABLE)
 
 
 def _count_topic_columns(tree: Any) -> int:

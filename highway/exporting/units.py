@@ -54,8 +54,8 @@ class Units:
         self._seen: defaultdict[str, set[str]] = defaultdict(set)
         self._selected: defaultdict[str, set[str]] = defaultdict(set)  # those of the topics that the statement selects
 
-    def check(self, log: str, description: Description, topics: Iterable[bytes], run: Run) -> None:
-        """Check readings, and their topics. Raises SqlError."""
+    def add(self, log: str, description: Description, topics: Iterable[bytes], run: Run) -> None:
+        """Note the units of readings, for the next `check`. `topics` has the topic of each."""
         readers, paths = self._readers_for(description)
         if not run.source.may_have_units(paths):
             return
@@ -66,6 +66,9 @@ class Units:
                 key = column.name, log, topic
                 if unit and unit != self._of_topics.get(key):
                     self._note(column, description, key, unit, time_ms)
+
+    def check(self) -> None:
+        """Raise SqlError if the statement would compute with different units, among the readings so far."""
         for name in list(self._unjudged):
             if len(self._seen[name] | self._configured.get(name, set())) > 1:
                 self._judge(name, self._unjudged.pop(name))
@@ -89,16 +92,15 @@ class Units:
         # An entry that names or converts the unit makes its topics comparable, but can't follow a change within one.
         if first == unit and field is not None and (field.unit or field.is_corrected):
             return
-        _add(self._seen[name], first, unit)
+        _extend(self._seen[name], first, unit)
         self._unjudged[name].append(_Sighting((log, topic.decode(errors="replace")), first, unit, time_ms))
 
     def _judge(self, name: str, sightings: list[_Sighting]) -> None:
-        """Raise SqlError if the statement computes with two units of a column together."""
         groups = self._groups.of(name, list({one.topic for one in sightings}))
         for topic, first, unit, time_ms in sightings:
             if topic not in groups:
                 continue
-            _add(self._selected[name], first, unit)
+            _extend(self._selected[name], first, unit)
             for group in () if self._sees_units else groups[topic]:
                 other = first if first != unit else self._of_groups.setdefault((name, group), unit)
                 if other != unit:
@@ -121,7 +123,7 @@ def _names_in(content: Any) -> Iterable[str]:
     return (isinstance(content, list) and senml.by_name(content)) or dict(fields_of(content))
 
 
-def _add(units: set[str], *more: str) -> None:
+def _extend(units: set[str], *more: str) -> None:
     if len(units) < _MAX_UNITS:
         units.update(more)
 
