@@ -179,14 +179,17 @@ class Sites:
 
     def start(self):
         """Start all brokers, and return the loads of each gateway, by its port."""
-        self._watch(self._highway_centre())
+        centres = [self._highway_centre()]
         loads = {}
         if self._mosquitto:
             tls = peers.MOSQUITTO_TLS.format(certificate=self._certfile)
-            self._watch(self._start_mosquitto("mosquitto-centre", f"listener {self._tls_ports['mosquitto']}\n{tls}"))
+            centres.append(self._start_mosquitto("mosquitto-centre", f"listener {self._tls_ports['mosquitto']}\n{tls}"))
             loads[self._mosquitto_gateway()] = list(STEP_S)
         own = {site: setup for site, setup in self.setups.items() if setup.gateway == "Highway"}
-        return loads | {self._highway_gateway(site, setup): setup.loads for site, setup in own.items()}
+        loads |= {self._highway_gateway(site, setup): setup.loads for site, setup in own.items()}
+        for port in centres:  # last, because a watcher gives up after a long silence
+            self._watch(port)
+        return loads
 
     def lacking(self):
         """Describe the sites of which too few messages have arrived."""
