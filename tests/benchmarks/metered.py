@@ -1,7 +1,7 @@
 """Measure what a gateway's link carries in a month, beside a mosquitto bridge: `python -m tests.benchmarks.metered`.
 
 Each bridge has TLS and an emulated link of its own, on which all IP packets of both directions are counted. All bridges
-run at once and in real time: five minutes to settle, and then ten that count. A run fails if too few messages arrive.
+run at once and in real time: eight minutes to settle, and then ten that count. A run fails if too few messages arrive.
 Each of Highway's bridges has its own gateway, because several bridges for one topic would add `highway-via` to its messages.
 The gateways have the topic entries of docs/metered-links.md, and the bridge with both loads is the guide's own.
 `--scale` shortens all times, and so changes how TCP fills its packets. It needs Linux, /dev/net/tun, `unshare` and `ip`.
@@ -38,7 +38,7 @@ from tests.harness.guides import blocks
 from tests.harness.raw_client import RawClient
 
 MONTH_S = 30 * 86_400
-SETTLING_S = 310
+SETTLING_S = 490  # until the first round, which is incomplete, has ended even on the slowest bridge
 COUNTED_S = 600  # a multiple of each interval
 STEP_S = {"sensors": 3, "solar": 0.2}  # the time between two devices that publish
 UNREAD_STEPS = 20  # acknowledgements are read this much later, so that a delayed one doesn't slow the load
