@@ -66,7 +66,8 @@ class OwedAllClears:
         rows = sorted([*key, is_urgent] for key, is_urgent in owed.items())
         self._store(self._key, json.dumps(rows).encode() if rows else None)
         if self._nodes is not None:
-            self._nodes.ask({all_clear for all_clear, _ in self._earlier})
+            moved = {all_clear for all_clear, one in own.items() if one.may_have_moved}
+            self._nodes.ask(moved.union(all_clear for all_clear, _ in self._earlier))
             self._forget_absent_nodes(now)
 
     def _forget_absent_nodes(self, now: float) -> None:

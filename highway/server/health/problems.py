@@ -19,6 +19,7 @@ from typing import Protocol, TypeAlias
 from highway.config.files.units import format_duration
 
 from .finding import HealthFinding
+from .pending import RETURN_S
 
 # How long a problem must be gone before its all-clear: the first time, the second time, and from then on.
 CALM_S = (10.0, 600.0, 3600.0)
@@ -54,6 +55,12 @@ class HealthProblem:
     delivered: dict[str, float] = field(default_factory=dict)
     alerted: dict[str, bool] = field(default_factory=dict)  # sink name -> whether any of its alerts was urgent
     is_forwarded: bool = False  # a bridge has sent it as an alarm
+    may_have_moved: bool = False  # this node has lost its lease or rejoined since it last found the problem
+
+    @property
+    def is_known(self) -> bool:
+        """Whether anyone has been alerted, and so awaits the all-clear."""
+        return bool(self.told or self.delivered or self.is_forwarded)
 
     def has_lasted(self, now: float) -> bool:
         """Return whether the problem has outlasted the notification delay of its kind."""
@@ -85,6 +92,12 @@ class HealthProblems:
                 problem.told.clear()
                 problem.delivered.clear()
 
+    def give_up_work(self) -> None:
+        """Note that this node's bridges, sinks and clients may have left, so that it can't see their problems end."""
+        for problem in self._open.values():
+            if problem.gone_at is None and problem.is_known and problem.finding.kind.may_move:
+                problem.may_have_moved = True
+
     def update(
         self,
         found: Iterable[HealthFinding],
@@ -92,11 +105,13 @@ class HealthProblems:
         now: float,
         sender: str,
         earlier_s: Callable[[str], float] = lambda _: 0.0,
+        absent_s: Callable[[str], float] = lambda _: 0.0,
     ) -> None:
         """Send the alerts, reminders and all-clears that are due, given the current findings `found`.
 
         A listener with a new key is also alerted to this broker's problems that are already open. `earlier_s` is called
         with the all-clear text of each new problem, and returns how long that problem has lasted in earlier runs.
+        `absent_s` returns for how long no node has found a problem that may have moved.
         """
         current: dict[str, list[HealthFinding]] = {}
         for finding in found:
@@ -110,12 +125,15 @@ class HealthProblems:
                 self._open[all_clear] = HealthProblem(findings[0], began_at=now - earlier_s(all_clear))
             problem = self._open[all_clear]
             problem.finding = findings[0]
-            problem.gone_at = None
+            problem.gone_at, problem.may_have_moved = None, False
             if self._is_due(problem, now):
                 self._notify(problem, findings, listeners, now, sender)
 
         for all_clear in [all_clear for all_clear in self._open if all_clear not in current]:
-            self._note_absence(self._open[all_clear], listeners, now, sender)
+            problem = self._open[all_clear]
+            if problem.may_have_moved:
+                problem.gone_at = now - absent_s(all_clear)
+            self._note_absence(problem, listeners, now, sender)
 
     @property
     def open(self) -> list[HealthProblem]:
@@ -167,11 +185,11 @@ class HealthProblems:
         if problem.gone_at is None:
             problem.gone_at = now
         _, count = self._ended.get(all_clear, (now, 0))
-        is_known = bool(problem.told or problem.delivered or problem.is_forwarded)
+        is_known = problem.is_known
         # An unreported problem also stays open for a while, so a bridge that keeps reconnecting counts as one long
         # failure.
         calm_s = CALM_S[min(count, len(CALM_S) - 1)] if is_known else CALM_S[0]
-        if now - problem.gone_at < calm_s:
+        if now - problem.gone_at < max(calm_s, RETURN_S if problem.may_have_moved else 0.0):
             return
 
         del self._open[all_clear]

@@ -34,8 +34,9 @@ class HealthWatch:
         cluster = self._core.storage.cluster
         # The nodes of a cluster share their stored state, but each node has its own problems.
         self._pending = PendingProblems(self._core, LOOK_S) if cluster is None else None
-        nodes = None if cluster is None else ProblemsAtNodes(self._core.clock, cluster, self._findings_for_nodes)
-        self._owed = OwedAllClears(self._core, nodes, health.place)
+        self._nodes = None if cluster is None else ProblemsAtNodes(self._core.clock, cluster, self._findings_for_nodes)
+        self._owed = OwedAllClears(self._core, self._nodes, health.place)
+        self._had_lease = False  # at the last check; False at first, because `problems` may be from before a rejoin
         self._is_in_charge: bool | None = None  # whether this node reported site-wide problems at the last check
         self._looks: Regular | None = None
         self._reports: GatewayReports | None = None  # None unless this node runs a bridge that forwards the problems
@@ -66,7 +67,11 @@ class HealthWatch:
             self._looks = None
 
     def _findings_for_nodes(self) -> list[HealthFinding] | None:
-        return None if self._looks is None else self._health.to_notify()
+        return self._health.to_notify() if self._looks is not None and self._has_lease() else None
+
+    def _has_lease(self) -> bool:
+        cluster = self._core.storage.cluster
+        return cluster is None or cluster.has_lease
 
     def _look(self) -> None:
         reloader = self._reloader
@@ -83,9 +88,12 @@ class HealthWatch:
         self._follow_leader()
         found = self._health.to_notify()
         now = self._core.clock.monotonic()
-        if self._pending is None:
-            self._problems.update(found, listeners, now, self._sender)
-        else:
+        if self._nodes is not None:
+            had_lease, self._had_lease = self._had_lease, self._has_lease()
+            if not (had_lease and self._had_lease):
+                self._problems.give_up_work()
+            self._problems.update(found, listeners, now, self._sender, absent_s=self._nodes.absent_s)
+        elif self._pending is not None:
             self._problems.update(found, listeners, now, self._sender, self._pending.take_earlier_s)
             self._pending.store(self._problems.pending_s(now))
         self._owed.update(self._problems.open, listeners, self._sender)
