@@ -3,36 +3,15 @@
 import json
 import re
 from itertools import product
-from types import SimpleNamespace
 
 import pytest
 
 from highway.descriptions import UNDESCRIBED, DescribedField, Description
 from highway.exporting import sql
 from highway.exporting.columns import MAX_FOUND_COLUMNS, SqlError
-from highway.exporting.rows import parse_columns
-from highway.exporting.sql import run_query
-from highway.readings.decoding import Decoder, as_columns, parse_payload
-from highway.readings.selection import Part
+from highway.readings.decoding import Decoder
 
-
-def ask(statement, logs, *, sampled=None, fields=(), census=()):
-    """Return the rows and the warnings. The first `sampled` payloads are the sample.
-
-    `logs` has payloads by description, or by description and topic.
-    """
-    parts = []
-    for key, payloads in (logs if isinstance(logs, dict) else {UNDESCRIBED: logs}).items():
-        description, topic = (key, b"a") if isinstance(key, Description) else key
-        parts.append(Part("log", description, as_columns([(0, 0, 0, topic, b"", one.encode()) for one in payloads])))
-    sample = [(part.description, parse_payload(payload)) for part in parts for payload in part.messages.payloads][
-        :sampled
-    ]
-    source = SimpleNamespace(
-        descriptions={}, has_period=False, read=lambda **_: iter(parts), sample=lambda: sample, census=lambda: census
-    )
-    with run_query(statement, source, parse_columns(fields), 1 << 28) as result:
-        return [row for batch in result.batches for row in batch], "\n".join(result.take_warnings())
+from .asking import ask
 
 
 def with_v(*values):
@@ -218,144 +197,6 @@ def test_a_senml_name_with_several_units_is_named():
     with pytest.raises(SqlError, match="v mixes the units %RH and lat"):
         ask("select avg(v) from readings", logs, sampled=1)
     assert ask("select count(*) from readings", logs)[1] == ""
-
-
-def senml_logs(*topics, **keys):
-    """Return a log for each (topic, unit, value)."""
-    return {
-        (Description(readings="senml", **keys), topic): [json.dumps([{"n": "v", "u": unit, "v": value}])]
-        for topic, unit, value in topics
-    }
-
-
-def test_topics_with_different_senml_units_are_computed_with_only_if_the_statement_can_separate_them():
-    logs = senml_logs((b"a", "Cel", 20), (b"b", "K", 293))
-    for statement in "select avg(v) from readings", "with r as (from readings) select count(*) from r where v > 30":
-        with pytest.raises(SqlError, match=r"v mixes the units Cel and K: b has K at .*group by topic"):
-            ask(statement, logs)
-    rows, warning = ask("select topic, avg(v) from readings group by topic order by topic", logs)
-    assert rows == [("a", 20), ("b", 293)]
-    assert warning.startswith("v mixes the units Cel and K")
-
-
-ROOMS = (b"room/a", "Cel", 20), (b"room/b", "Cel", 22), (b"lab/c", "K", 293)
-
-
-@pytest.mark.parametrize(
-    "statement",
-    [
-        "select avg(v) from readings where topic like '%/%'",
-        "select avg(v) from readings where topic in ('room/a', 'lab/c') and v > 0",
-        "select avg(v) from readings where topic = 'room/a' union all select avg(v) from readings",
-        "select percentile_cont(0.5) within group (order by v) from readings",
-        "select avg(v) from readings where time >= (select min(time) from readings)",
-        "select count(*) from readings where topic <> 'room/b' and v > 30",
-        "select avg(v::double) from readings",
-        "select geomean(v), mode(v) from readings",
-        "select avg(columns('^v$')), count(topic) from readings",
-        "select count(distinct topic), avg(v) from readings",
-        "select log, count(topic), avg(v) from readings group by all",
-        "select avg(v) filter (where topic <> 'room/b') from readings",
-        "select length(topic) > 0 as any_topic, avg(v) from readings group by any_topic",
-        "select topic, avg(v) from readings group by rollup(topic)",
-        "select topic, avg(v) over () from readings",
-        "select avg(mean) from (select topic, avg(v) as mean from readings group by topic)",
-        "select topic from readings where v > (select avg(v) from readings) and topic = 'room/a'",
-        "copy (select avg(v) from readings where topic like '%') to '/dev/null'",
-    ],
-)
-def test_mentioning_the_topic_or_casting_does_not_separate_units(statement):
-    with pytest.raises(SqlError, match="v mixes the units Cel and K"):
-        ask(statement, senml_logs(*ROOMS))
-
-
-@pytest.mark.parametrize(
-    ("statement", "rows"),
-    [
-        ("select avg(v) from readings where topic like 'room/%'", [(21,)]),
-        ("select avg(v) from readings r where v > 0 and r.Topic in ('lab/c', 'lab/d') and log = 'log'", [(293,)]),
-        ("with rooms as (from readings where starts_with(topic, 'room')) select max(v) from rooms", [(22,)]),
-        ("select avg(b.v - a.v) from readings a, readings b where a.topic = 'room/a' and b.topic = 'room/b'", [(2,)]),
-        ("select sum(v) from readings a join readings b using (v) where a.topic = 'x' and b.topic = 'y'", [(None,)]),
-    ],
-)
-def test_the_units_of_topics_that_a_statement_leaves_out_do_not_count(statement, rows):
-    changing = (b"shed", "Cel", 20), (b"shed", "K", 293)
-    logs = senml_logs(*ROOMS, changing[0]) | senml_logs(changing[1], time_field="bt")
-    assert ask(statement, logs) == (rows, "")
-
-
-@pytest.mark.parametrize(
-    ("statement", "first"),
-    [
-        ("select avg(v::double), topic from readings group by all order by 1", 20),
-        ("select avg(v), topic from readings group by 2 order by 1", 20),
-        ("select avg(v), topic as sensor from readings group by sensor, time order by 1", 20),
-        ("select avg(v) from readings group by split_part(topic, '/', 1) order by 1", 21),
-        ("with r as (select topic[:3] as site, v from readings) select avg(v) from r group by site order by 1", 21),
-        ("with r as (from readings) select avg(v) from r where topic like 'room/%'", 21),
-        ("select avg(v) from readings where topic = 'room/a' and (v > 0 or topic::int > 0) group by topic", 20),
-        ("select avg(v) over (partition by topic) from readings order by 1", 20),
-        ("select avg(v) filter (where topic like 'room/%') from readings", 21),
-        ("select min(case when topic = 'lab/c' then v - 283 else v end) from readings", 10),
-        ("select v, topic from readings where time = (select max(time) from readings) order by 1", 20),
-        ("select count(v), last(v) from readings", 3),
-        ("select arg_max(v, time) is null from readings", False),
-        ("select (select avg(v) from readings b where b.topic = a.topic) from readings a order by 1", 20),
-        (
-            "with r as (select topic[:3] as site, v from readings) select min(v) from r group by upper(site) order by 1",
-            20,
-        ),
-        ("select count_if(v is null) from readings", 0),
-        ("select max(n) from (select count(v) as n from readings group by topic)", 1),
-        ("select avg(v) from readings where topic in (select 'room/a')", 20),
-        ("select avg(v) from readings where topic.starts_with('room')", 21),
-        ("select avg(v) from readings where topic like 'room/%' and length(topic) > random()", 21),
-        ("set variable wanted = 'room/%'; select avg(v) from readings where topic like getvariable('wanted')", 21),
-        ("with r as (select topic as sensor, v from readings) select avg(v) from r where sensor = 'room/a'", 20),
-        ("select avg(v) from readings join (values ('room/a'), ('room/b')) rooms(topic) using (topic)", 21),
-        ("select avg(a.v), avg(c.v) from readings a, readings c where a.topic = 'room/a' and c.topic = 'lab/c'", 20),
-        (
-            "select max(v), (select max(v) from readings where topic = 'lab/c') from readings where topic < 'room/b' and topic > 'r'",
-            20,
-        ),
-    ],
-)
-def test_a_statement_that_keeps_the_units_apart_is_answered(statement, first):
-    assert ask(statement, senml_logs(*ROOMS))[0][0][0] == first
-
-
-@pytest.mark.parametrize(
-    ("payload", "field"),
-    [
-        ('{"e": [{"n": "t", "u": "%s", "v": 1}]}', "e.t"),
-        ('{"a.b": {"packs": [[{"bn": "d:", "bu": "%s", "n": "t", "v": 1}]]}}', "a.b.packs.0.d:t"),
-    ],
-)
-def test_the_units_of_a_nested_pack_are_checked(payload, field):
-    with pytest.raises(SqlError, match="v mixes the units Cel and K"):
-        ask("select avg(v) from readings", [payload % "Cel", payload % "K"], fields=[f"v={field}"])
-
-
-def test_grouping_by_topic_does_not_separate_the_units_of_one_topic():
-    logs = {Description(): ['[{"bu":"Cel","n":"v","v":20}]', '[{"bu":"K","n":"v","v":293}]']}
-    for mean in "avg(v)", "avg(v::double)", "geomean(v)":
-        with pytest.raises(SqlError, match="v mixes the units Cel and K"):
-            ask(f"select topic, {mean} from readings group by topic", logs)
-    assert ask("select avg(v) from readings where payload like '%Cel%'", logs)[0] == [(20,)]
-
-
-def test_the_units_of_a_described_field_are_those_at_its_paths():
-    described = Description((DescribedField("temp", ("t", "temperature"), "float"),))
-    logs = {described: ['[{"n":"t","u":"Cel","v":20}]', '[{"n":"temperature","u":"K","v":293}]']}
-    with pytest.raises(SqlError, match="temp mixes the units Cel and K"):
-        ask("select avg(temp) from readings", logs)
-
-
-def test_a_senml_unit_that_an_entry_converts_is_no_second_unit():
-    converted = DescribedField("v", "v", "float", "Cel", add=-273)
-    logs = senml_logs((b"a", "Cel", 22)) | senml_logs((b"b", "K", 293), fields=(converted,))
-    assert ask("select avg(v) from readings", logs) == ([(21,)], "")
 
 
 def test_a_described_name_hides_a_field_until_that_gets_another_name():
