@@ -107,6 +107,7 @@ class ClusterBridges(Bridges):
                 await self._lock_wanted()
             else:  # this node's lease has expired, so another node is about to take over its bridges and sinks
                 self._locked.clear()
+                self.lapses += 1
             await self._start_and_stop()
             # Other nodes change the descriptions of the bridges that they run.
             self._broker.core.links.load(name for name, one in self._sections.items() if isinstance(one, BridgeSection))

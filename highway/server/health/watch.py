@@ -36,7 +36,9 @@ class HealthWatch:
         self._pending = PendingProblems(self._core, LOOK_S) if cluster is None else None
         self._nodes = None if cluster is None else ProblemsAtNodes(self._core.clock, cluster, self._findings_for_nodes)
         self._owed = OwedAllClears(self._core, self._nodes, health.place)
-        self._had_lease = False  # at the last check; False at first, because `problems` may be from before a rejoin
+        # Whether the lease has lasted between the last two checks. False at first, for problems from before a rejoin.
+        self._has_kept_lease = False
+        self._lapses = 0
         self._is_in_charge: bool | None = None  # whether this node reported site-wide problems at the last check
         self._looks: Regular | None = None
         self._reports: GatewayReports | None = None  # None unless this node runs a bridge that forwards the problems
@@ -75,6 +77,7 @@ class HealthWatch:
 
     def _look(self) -> None:
         reloader = self._reloader
+        self._follow_lease()
         # Include a sink's settings in its key, so that a changed sink counts as a new listener. A reload may have given
         # the sink different recipients.
         listeners: dict[Hashable, AlertListener] = {
@@ -89,9 +92,6 @@ class HealthWatch:
         found = self._health.to_notify()
         now = self._core.clock.monotonic()
         if self._nodes is not None:
-            had_lease, self._had_lease = self._had_lease, self._has_lease()
-            if not (had_lease and self._had_lease):
-                self._problems.give_up_work()
             self._problems.update(found, listeners, now, self._sender, absent_s=self._nodes.absent_s)
         elif self._pending is not None:
             self._problems.update(found, listeners, now, self._sender, self._pending.take_earlier_s)
@@ -100,6 +100,12 @@ class HealthWatch:
         if bridges:
             self._reports = self._reports or GatewayReports(now)
             self._reports.update(self._problems.open, bridges, now)
+
+    def _follow_lease(self) -> None:
+        had_kept_lease, lapses = self._has_kept_lease, self._reloader.bridges.lapses
+        self._has_kept_lease, self._lapses = self._has_lease() and lapses == self._lapses, lapses
+        if not (had_kept_lease and self._has_kept_lease):  # the last check may have found a sink that was stopping
+            self._problems.give_up_work()
 
     def _follow_leader(self) -> None:
         cluster = self._core.storage.cluster

@@ -115,6 +115,15 @@ def test_a_sink_that_stops_for_lack_of_a_lease_gets_the_all_clear_only_once_it_w
     assert len(alerted.settled_mails("Sink rows")) == 2
 
 
+def test_a_lapse_of_the_lease_counts_even_if_no_health_check_sees_it(alerted):
+    with (
+        alerted.patched(alerted.watch, "_has_lease", lambda: True),
+        alerted.patched("highway.jetstream.nodes.LEASE_S", 0),
+    ):
+        wait_until(lambda: "rows" not in alerted.reloader.bridges.by_name)
+        assert all_clears_after(alerted, RETURN_S / 2, ANY) == []
+
+
 def test_a_node_that_rejoins_sends_the_all_clear_only_once_the_sink_works_at_another_node(alerted):
     second = start_second(alerted)
     with alerted.patched("highway.server.lifecycle.HealthProblems", lambda: problems):
