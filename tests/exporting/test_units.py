@@ -88,6 +88,9 @@ ROOMS = (b"room/a", "Cel", 20), (b"room/b", "Cel", 22), (b"lab/c", "K", 293)
         "select avg(v) from readings where topic not in (select 'room/a')",
         "select avg(v) from query_table('readings')",
         "select v.avg() from readings",
+        "select avg(v) from readings where payload is not null",
+        "select sum(v * a) / sum(a) from readings join (values ('room/a', 20), ('lab/c', 50)) m(topic, a) using (topic)",
+        "select avg(v) from (select v * 2 as v from readings where topic > 'm' union select v * 2 from readings where topic < 'm')",
     ],
 )
 def test_a_statement_that_mixes_units_is_refused(statement):
@@ -108,6 +111,31 @@ def test_a_statement_that_the_check_can_not_follow_is_refused_only_for_several_u
     assert ask(statement, senml_logs(*ROOMS[:2])) == ([(21,)], "")
     filtered = statement.replace("from readings", "from readings where pack like '%Cel%'")
     assert ask(filtered, senml_logs(*ROOMS), fields=["pack=.:text"])[0] == [(21,)]
+
+
+def test_a_variable_that_is_read_from_the_table_is_not_followed():
+    statement = "set variable t = (select max(topic) from readings); select avg(v) from readings where topic <> getvariable('t')"
+    with pytest.raises(SqlError, match="v mixes the units Cel and K, and the statement has a part"):
+        ask(statement, senml_logs(*ROOMS))
+
+
+def test_a_column_that_such_a_statement_does_not_name_causes_no_error():
+    statement = "create table t(a bigint); insert into t select count(*) from readings; from t"
+    assert ask(statement, senml_logs(*ROOMS))[0] == [(3,)]
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "select min(if(topic = 'lab/c', v - 273, v)) from readings",
+        "select min(v) from readings where pack like '%Cel%'",
+        "select min(v) from readings group by pack like '%Cel%' order by 1",
+    ],
+)
+def test_a_statement_that_converts_or_separates_the_units_itself_gets_a_warning(statement):
+    rows, warning = ask(statement, senml_logs(*ROOMS), fields=["pack=.:text"])
+    assert rows[0] == (20,)
+    assert warning.startswith("v mixes the units Cel and K")
 
 
 def test_a_topic_without_the_column_can_be_the_partner_in_a_join():
@@ -174,17 +202,15 @@ def test_the_units_of_topics_that_a_statement_leaves_out_do_not_count(statement,
         ("select list_avg(list(v)) from readings group by topic order by 1", 20),
         ("select max(x) from (select v / max(v) over (partition by topic) as x from readings)", 1),
         ("select a.v * c.v from readings a, readings c where a.topic = 'room/a' and c.topic = 'lab/c'", 5860),
-        (
-            "select min(v - x) from readings join (values ('room/a', 0), ('lab/c', 273.5)) m(topic, x) using (topic)",
-            19.5,
-        ),
+        ("select avg(v) from readings anti join (values ('lab/c')) m(topic) using (topic)", 21),
+        ("select avg(v) from readings where topic not in (select topic from readings where topic like 'lab%')", 21),
+        ("begin; select avg(v) from readings where topic like 'room/%'", 21),
         (
             "select avg(v) from readings left join (values ('lab/c', 1)) m(topic, x) using (topic) group by x order by 1",
             21,
         ),
         ("select avg(v) from readings where topic = any(['room/a', 'room/b'])", 21),
         ("select avg(v) from readings where topic collate nocase = 'ROOM/A'", 20),
-        ("select avg(v) from readings group by payload like '%Cel%' order by 1", 21),
         ("pivot readings on topic using avg(v) group by log order by all", "log"),
         ("from (select topic, v from readings) pivot (avg(v) for topic in ('room/a', 'lab/c'))", 20),
         ("create table t as select topic, v from readings; select avg(v) from t group by topic order by 1", 20),
@@ -224,7 +250,7 @@ def test_grouping_by_topic_does_not_separate_the_units_of_one_topic():
     for mean in "avg(v)", "avg(v::double)", "geomean(v)":
         with pytest.raises(SqlError, match="v mixes the units Cel and K"):
             ask(f"select topic, {mean} from readings group by topic", logs)
-    assert ask("select avg(v) from readings where payload like '%Cel%'", logs)[0] == [(20,)]
+    assert ask("select avg(v) from readings where pack like '%Cel%'", logs, fields=["pack=.:text"])[0] == [(20,)]
 
 
 def test_the_units_of_a_described_field_are_those_at_its_paths():

@@ -36,6 +36,9 @@ DECIDED_BY_TOPICS = [
     "select coalesce(name, 'rest') as topic, n, v from {rows} left join (values ('lab/a', 'x')) m(topic, name) using (topic)",
 ]
 DECIDED_BY_MORE = [
+    "from {rows} anti join {other} using (topic)",
+    "from {rows} where topic not in (select topic from {other} where topic is not null)",
+    "select b.topic, a.n, a.v from {rows} a left join {other} b using (topic)",
     "from {rows} where n = 1 or {condition}",
     "select topic, n, v + lag(v, 1, 0) over (partition by {key} order by n, topic) as v from {rows}",
     "select {key} as topic, 0 as n, first(v order by topic) + last(v order by topic) as v from {rows} group by 1",

@@ -38,7 +38,7 @@ class Units:
         self._statement = statement
         self._columns = [column for column in columns if uses.of(column.name)]
         self._configured = configured
-        self._packs = ["payload", *(one.name for one in columns if one.path[-1:] in ((), ("u",), ("bu",)))]
+        self._packs = [one.name for one in columns if one.path[-1:] in ((), ("u",), ("bu",))]
         self._readers: dict[Description, tuple[_Readers, set[FieldPath]]] = {}
         self._first: dict[tuple[str, str, bytes], Sighting] = {}  # by column name, log and topic
         self._changed: set[tuple[str, str, bytes]] = set()  # the keys of `_first` that have had a second unit
@@ -64,8 +64,8 @@ class Units:
     def check(self, *, is_last: bool = False) -> None:
         """Raise SqlError if the statement would mix units. Only with `is_last` do all readings so far count."""
         for name, sightings in self._sightings.items():
-            # A judgement goes through all sightings, so during a scan it waits until they have doubled.
-            is_due = len(sightings) > self._judged[name] * (1 if is_last else 2)
+            # A judgement goes through all sightings, so during a scan it waits until they have grown tenfold.
+            is_due = len(sightings) > self._judged[name] * (1 if is_last else 10)
             if is_due and len(self._seen[name]) > 1 and self._uses.of(name) != Use.READ:
                 self._judged[name] = len(sightings)
                 self._judge(name, sightings)
@@ -112,7 +112,9 @@ class Units:
             place = f"{later.topic.decode(errors='replace')} has {later.unit} at {rfc3339(later.time_ms)}"
             raise SqlError(f"{_mixture(name, {earlier.unit, later.unit})}: {place}", remedy) from None
         except OpaqueError:
-            if self._uses.spellings.keys().isdisjoint(map(str.lower, self._packs)):
+            named = self._uses.spellings.keys()
+            is_used = name.lower() in named or self._statement.may_compute_with_any
+            if is_used and named.isdisjoint(map(str.lower, self._packs)):
                 part = "a part in which they can't be told apart, such as a CSV file, an INSERT or a recursion"
                 raise SqlError(f"{_mixture(name, self._seen[name])}, and the statement has {part}", _SELECT) from None
 

@@ -50,6 +50,16 @@ def references(node: Node) -> Iterator[Node]:
         yield from references(operand)
 
 
+def has_arithmetic(node: Node) -> bool:
+    """Return whether an expression adds, subtracts, multiplies or divides."""
+    return function_name(node) in ("+", "-", "*", "/", "//") or any(map(has_arithmetic, operands(node)))
+
+
+def contains(plan: Node, *endings: str) -> bool:
+    """Return whether a plan has an operator whose type has one of some endings."""
+    return plan["type"].endswith(endings) or any(contains(child, *endings) for child in plan["children"])
+
+
 def conjuncts(nodes: Sequence[Node | None]) -> Iterator[Node]:
     """Yield the parts of conditions that must all be true."""
     for node in filter(None, nodes):

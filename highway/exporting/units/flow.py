@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from highway.exporting.statements import TABLE, Node
 
-from .expressions import join_conditions
+from .expressions import contains, join_conditions
 from .plans import OpaqueError
 from .shadows import NO_MARK, OTHER, Column, Kind, Scratch, Shadow
 
@@ -36,7 +36,10 @@ class Flow:
         result = self._shadow(plan["children"][0] if is_wrapped else plan)
         # The reader can tell what `v > 30` means in a row only if the row shows where it is from.
         verdicts = [column for column in result.columns if column.kind is Kind.VERDICT]
-        return result.units_in([*result.columns, *result.pooled([*verdicts, *result.chosen_by], result.columns)])
+        units = result.units_in([*result.columns, *result.pooled([*verdicts, *result.chosen_by], result.columns)])
+        if plan["type"] == "LOGICAL_SET" and contains(plan, "LOGICAL_GET"):  # later plans have a wrong constant for it
+            raise OpaqueError
+        return units
 
     def _shadow(self, node: Node, *, is_cut: bool = False) -> Shadow:
         """Return the shadow of an operator's rows. With `is_cut`, their order decides which of them are kept."""
@@ -73,7 +76,9 @@ class Flow:
             table = self._created[name]
         else:
             columns = [self._columns.get(column, OTHER) if name == TABLE else OTHER for column in node["names"]]
-            table = Shadow(self._scratch, self._readings if name == TABLE else _ONE_ROW, columns)
+            table = Shadow(
+                self._scratch, self._readings if name == TABLE else _ONE_ROW, columns, is_exact=name == TABLE
+            )
         positions = [one["index"] for one in node["column_indexes"]]  # a row's id has a position beyond the columns
         return table.projected([table.columns[at] if at < len(table.columns) else OTHER for at in positions])
 
@@ -100,7 +105,8 @@ class Flow:
         return Shadow(self._scratch, source, columns, chosen_by, all(side.is_exact for side in sides))
 
     def _join(self, node: Node, left: Shadow, right: Shadow) -> Shadow:
-        left, right = left.projected(left.columns), right.projected(right.columns)
+        # Tables, because each side is read twice, which would double the work with each further join.
+        left, right = left.projected(left.columns, "table"), right.projected(right.columns, "table")
         conditions = join_conditions(node, len(left.columns))
         columns, chosen_by = [*left.columns, *right.columns], [*left.chosen_by, *right.chosen_by]
         pairs = Shadow(self._scratch, f"{left.source}, {right.source}", columns, chosen_by)
@@ -108,6 +114,7 @@ class Flow:
         # Whether a left row has a partner is certain only if nothing about the right side is ignored.
         is_certain = right.is_exact and None not in known
         has_partner = f"exists (from {right.source} where {' and '.join(['true', *filter(None, known)])})"
+        unmatched = f"from {left.source} where not {has_partner if is_certain else 'false'}"
         pairs = _filtered(pairs, conditions)
 
         kind = node.get("join_type", "INNER")
@@ -115,13 +122,16 @@ class Flow:
             return replace(pairs, columns=left.columns)
         if kind in ("MARK", "ANTI"):
             pairs.units_in(pairs.pooled(pairs.chosen_by[len(left.chosen_by) :], []))
+        if kind == "ANTI":
+            return replace(left, source=self._scratch.create(unmatched), is_exact=False)
+        if kind == "MARK":
             mark = Column(Kind.KNOWN, left.add(has_partner)) if is_certain else OTHER
-            return replace(left, columns=left.columns + ([mark] if kind == "MARK" else []), is_exact=False)
+            return replace(left, columns=[*left.columns, mark], is_exact=False)
         if kind not in ("INNER", "LEFT", "SINGLE", "RIGHT", "FULL"):
             raise OpaqueError
         queries = [f"from {pairs.source}"]
         if kind in ("LEFT", "SINGLE", "FULL"):
-            queries.append(f"from {left.source} where not {has_partner if is_certain else 'false'}")
+            queries.append(unmatched)
         if kind in ("RIGHT", "FULL"):
             queries.append(f"from {right.source}")
         columns = _kept(left, node.get("left_projection_map")) + _kept(right, node.get("right_projection_map"))
@@ -160,8 +170,9 @@ def _after(kind: str, node: Node, rows: Shadow, *, is_cut: bool) -> Shadow:
 
 def _filtered(rows: Shadow, conditions: Sequence[Node]) -> Shadow:
     # First apply what is known, so that the other conditions are checked on few rows.
-    known = " and ".join(["true", *filter(None, map(rows.known, conditions))])
-    rows = replace(rows, source=rows.scratch.create(f"from {rows.source} where {known}"), is_exact=False)
+    known = [rows.known(condition) for condition in conditions]
+    source = rows.scratch.create(f"from {rows.source} where {' and '.join(['true', *filter(None, known)])}")
+    rows = replace(rows, source=source, is_exact=rows.is_exact and None not in known)
     guard, verdicts = rows.narrowed(conditions)
     source = rows.scratch.create(f"from {rows.source} where {guard}")
     return replace(rows, source=source, chosen_by=rows.chosen_by + verdicts)

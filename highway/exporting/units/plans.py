@@ -42,7 +42,7 @@ def plans_of(statements: str, schema: pa.Schema, database: duckdb.DuckDBPyConnec
     database.execute("set pivot_filter_threshold = 1_000_000")  # so that each column of a PIVOT is an aggregate
     for statement in database.extract_statements(statements):
         is_setting = statement.type == duckdb.StatementType.SET and "variable" not in statement.query.lower()
-        if is_setting or statement.type == duckdb.StatementType.EXPLAIN:
+        if is_setting or statement.type in (duckdb.StatementType.EXPLAIN, duckdb.StatementType.TRANSACTION):
             continue
         plan = _plan(database, statement.query) or _plan(database, _PIVOT.sub(_as_grouping, statement.query))
         if plan is None:

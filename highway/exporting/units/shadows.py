@@ -17,7 +17,7 @@ import duckdb
 
 from highway.exporting.statements import Node
 
-from .expressions import as_sql, conjuncts, function_name, operands, references
+from .expressions import as_sql, conjuncts, function_name, has_arithmetic, operands, references
 
 # `is_mixed` comes first, so that a mixture is the greatest mark. `one` and `other` are the numbers of sightings.
 _MACROS = """
@@ -30,7 +30,6 @@ NO_MARK = "mark(null::varchar, 0::bigint)"
 
 _COUNTING = frozenset(("count", "approx_count_distinct", "string_agg", "group_concat", "listagg"))
 _PICKING = re.compile(r"(first|last|any|nth)(_value)?|arbitrary|lag|lead|arg_?(min|max)\w*|(min|max)_by")
-_ARITHMETIC = ("+", "-", "*", "/", "//")
 
 
 class MixtureError(Exception):
@@ -62,6 +61,7 @@ class Scratch:
 
     def __init__(self, connection: duckdb.DuckDBPyConnection) -> None:
         self.connection = connection
+        self.has_trusted = False  # whether the statement converts or separates units in a way that can't be checked
         self._numbers = count()
         connection.execute(_MACROS)
 
@@ -83,14 +83,14 @@ class Shadow:
     source: str  # what follows FROM
     columns: list[Column]
     chosen_by: list[Column] = field(default_factory=list)  # the verdicts that have selected these rows
-    is_exact: bool = False  # whether these are exactly the real rows, as for VALUES
+    is_exact: bool = False  # whether no condition has been ignored
 
-    def projected(self, columns: Sequence[Column]) -> "Shadow":
+    def projected(self, columns: Sequence[Column], kind: str = "view") -> "Shadow":
         """Return a shadow with other columns, under new names."""
         both = [*columns, *self.chosen_by]
         named = [Column(column.kind, self.scratch.new_name()) for column in both]
         items = ", ".join(f"{old.sql} as {new.sql}" for old, new in zip(both, named, strict=True))
-        source = self.scratch.create(f"select distinct {items or 'null'} from {self.source}")
+        source = self.scratch.create(f"select distinct {items or 'null'} from {self.source}", kind)
         return Shadow(self.scratch, source, named[: len(columns)], named[len(columns) :], self.is_exact)
 
     def add(self, sql: str, kind: str = "view") -> str:
@@ -113,6 +113,7 @@ class Shadow:
         """Return the guard of the rows that may meet all conditions, and the verdicts among the conditions."""
         parts = list(conjuncts(conditions))
         if any(Kind.PACK in self._kinds_in(part) for part in parts):
+            self.scratch.has_trusted = True
             return "false", []
         guard = " and ".join([guard, *filter(None, map(self.known, parts))])
         return guard, _having(Kind.VERDICT, [self.evaluate(part, guard) for part in parts])
@@ -121,6 +122,7 @@ class Shadow:
         """Return what an expression stands for."""
         kinds = self._kinds_in(node)
         if Kind.PACK in kinds:
+            self.scratch.has_trusted = True
             return Column(Kind.PACK)
         if kinds.isdisjoint((Kind.VALUE, Kind.VERDICT)):
             sql = self.known(node)
@@ -182,13 +184,17 @@ class Shadow:
         return {self.columns[reference["index"]].kind for reference in references(node)}
 
     def _case(self, parts: list[Node], guard: str) -> Column:
-        results = []
-        for when, then in zip(parts[::2], parts[1::2], strict=False):
+        results, is_by_topic = [], any(map(self.known, parts[:-1:2]))
+        for when, then in zip([*parts[:-1:2], None], [*parts[1::2], parts[-1]], strict=True):
             reached, verdicts = self.narrowed([when], guard)
-            results += [_only(reached, column) for column in (self.evaluate(then, reached), *verdicts)]
-            if known := self.known(when):
+            result = self.evaluate(then, reached)
+            if is_by_topic and result.kind is Kind.VALUE and has_arithmetic(then):  # a conversion
+                self.scratch.has_trusted = True
+                result = Column(Kind.VALUE, self._unless_alone(result, [], reached))
+            results += [_only(reached, column) for column in (result, *verdicts)]
+            if when and (known := self.known(when)):
                 guard += f" and {known} is not true"
-        return self._merged([*results, _only(guard, self.evaluate(parts[-1], guard))])
+        return self._merged(results)
 
     def _function(self, node: Node, arguments: list[Column], guard: str) -> Column:
         values, constants = _having(Kind.VALUE, arguments), _having(Kind.KNOWN, arguments)
@@ -203,12 +209,15 @@ class Shadow:
             is_ratio = f"({left}).unit = ({right}).unit" if name == "/" else "false"
             return Column(Kind.VALUE, self.add(f"if({is_ratio}, mixture({mark}), {mark})"))
         value = self._merged(arguments)
-        if constants and (is_comparison or name in _ARITHMETIC):
-            # A constant that applies to only one unit was chosen for it, so the result fits other topics' results.
-            (pool,) = self.pooled([value], constants, guard)
-            mark = self.add(f"if({pool.sql}.is_mixed, {value.sql}, null)")
-            return Column(Kind.VERDICT if is_comparison else Kind.VALUE, mark)
-        return Column(Kind.VERDICT, f"mixture({value.sql})") if is_comparison else value
+        if not is_comparison:
+            return value
+        mark = self._unless_alone(value, constants, guard) if constants else f"mixture({value.sql})"
+        return Column(Kind.VERDICT, mark)
+
+    def _unless_alone(self, value: Column, keys: Sequence[Column], guard: str) -> str:
+        """Return a value's mark, or none if its group has one unit, for which a threshold or a factor was chosen."""
+        (pool,) = self.pooled([value], keys, guard)
+        return self.add(f"if({pool.sql}.is_mixed, {value.sql}, null)")
 
     def _merged(self, columns: Sequence[Column]) -> Column:
         """Return what is computed from columns of one row."""

@@ -1,5 +1,6 @@
 """Judge a statement, given the topics and units of one column. All work waits until a column has several units."""
 
+import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from typing import NamedTuple
@@ -7,8 +8,7 @@ from typing import NamedTuple
 import duckdb
 import pyarrow as pa
 
-from highway.exporting.statements import Node
-
+from .expressions import contains
 from .flow import Flow
 from .plans import OpaqueError, plans_of, scratch_database
 from .shadows import Column, Kind, Scratch
@@ -32,13 +32,14 @@ class Statement:
         self, text: str, schema: pa.Schema, memory_bytes: int, topics: Callable[[], Iterable[tuple[str, bytes]]]
     ) -> None:
         """`schema` is that of the table. `topics` reads the log and the topic of all readings."""
+        self.may_compute_with_any = re.search(r"summarize|unpivot|columns\s*\(", text, re.IGNORECASE) is not None
         self._text = text
         self._schema = schema
         self._memory_bytes = memory_bytes
         self._topics = cache(lambda: set(topics()))
 
     def units_shown(self, name: str, packs: Iterable[str], sightings: Sequence[Sighting]) -> set[str]:
-        """Return the units of a column that reach the result. `packs` names the columns that have packs or units.
+        """Return the units of a column that may reach the result. `packs` names the columns that have packs or units.
 
         Raises MixtureError with two positions in `sightings`, or OpaqueError.
         """
@@ -47,10 +48,12 @@ class Statement:
         try:
             with scratch_database(self._memory_bytes) as planner, scratch_database(self._memory_bytes) as database:
                 plans = list(plans_of(self._text, self._schema, planner))
-                database.register("sightings", self._table(sightings, has_join=any(map(_has_join, plans))))
+                has_join = any(contains(plan, "JOIN", "CROSS_PRODUCT") for plan in plans)
+                database.register("sightings", self._table(sightings, has_join=has_join))
                 scratch = Scratch(database)
                 flow = Flow(scratch, scratch.create(_READINGS, "table"), columns)
-                return {unit for plan in plans for unit in flow.units_of_result(plan)}
+                units = {unit for plan in plans for unit in flow.units_of_result(plan)}
+                return {one.unit for one in sightings} if scratch.has_trusted else units
         except (duckdb.Error, RecursionError) as error:
             raise OpaqueError from error
 
@@ -61,7 +64,3 @@ class Statement:
         logs, topics, units = zip(*rows, strict=True)
         texts = [topic.decode(errors="replace") for topic in topics]
         return pa.table({"log": logs, "topic": texts, "unit": units, "number": range(len(rows))})
-
-
-def _has_join(node: Node) -> bool:
-    return node["type"].endswith(("JOIN", "CROSS_PRODUCT")) or any(map(_has_join, node["children"]))
