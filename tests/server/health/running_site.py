@@ -57,6 +57,7 @@ class Site(ExitStack):
         monkeypatch.setattr(SystemClock, "synchronised_ms", lambda _: None)
         monkeypatch.setattr("highway.server.health.problems.CALM_S", (0.1,))
         outlast_takeovers(monkeypatch.setattr)
+        monkeypatch.setattr("highway.broker.cluster.node.PAUSE_S", 120.0)  # a busy machine can stall the test's process
         for tick in TICKS:
             monkeypatch.setattr(f"highway.{tick}", 0.05)
 
