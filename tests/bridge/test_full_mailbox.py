@@ -38,4 +38,5 @@ def test_the_commands_wait_at_the_gateway_and_hold_up_nothing_else(tmp_path, is_
         assert pump.waiting_messages() == []
         assert [command["payload"] for command in waiting_at(centre)] == ["open"]
         wait_until(lambda: len(outcomes_at(centre)) >= len(COMMANDS))
-        assert outcomes_at(centre) == [(command.decode(), "acknowledged") for command in COMMANDS]
+        # The receipts of commands that have just arrived can be stored before those of older ones.
+        assert sorted(outcomes_at(centre)) == [(command.decode(), "acknowledged") for command in COMMANDS]

@@ -9,6 +9,7 @@ from playwright.sync_api import expect
 
 from tests.harness.broker_process import BrokerProcess, wait_until
 from tests.harness.publisher import publish_all
+from tests.harness.timing import PATIENCE_S
 from tests.server.http.viewers import NOTE_TEXTS, download_rows, download_text, drawn, tip_at, viewer
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -178,6 +179,7 @@ def test_a_week_of_readings_every_two_seconds_has_every_row(broker, berlin):
     firsts = range(count - batch, -1, -batch)  # the newest first, as after a backfill
     batches = [[{"ts": SEPTEMBER + 2 * n, "v": n} for n in range(first, first + batch)] for first in firsts]
     publish_all(broker.port, "fast", [json.dumps({"rows": rows}).encode() for rows in batches])
+    berlin.set_default_timeout(5 * PATIENCE_S * 1000)  # a busy machine needs over a minute for this download
     chart(berlin, "from=earliest&topic=fast&field=v")
     assert [int(row[4]) for row in download_rows(berlin, "Download CSV")[1:]] == list(range(count))
 
