@@ -106,7 +106,7 @@ def test_a_statement_that_mixes_units_is_refused(statement):
     ],
 )
 def test_a_statement_that_the_check_can_not_follow_is_refused_only_for_several_units(statement):
-    with pytest.raises(SqlError, match="v mixes the units Cel and K, and the statement has a part"):
+    with pytest.raises(SqlError, match="v mixes the units Cel and K, and Highway can't check them"):
         ask(statement, senml_logs(*ROOMS))
     assert ask(statement, senml_logs(*ROOMS[:2])) == ([(21,)], "")
     filtered = statement.replace("from readings", "from readings where pack like '%Cel%'")
@@ -115,7 +115,7 @@ def test_a_statement_that_the_check_can_not_follow_is_refused_only_for_several_u
 
 def test_a_variable_that_is_read_from_the_table_is_not_followed():
     statement = "set variable t = (select max(topic) from readings); select avg(v) from readings where topic <> getvariable('t')"
-    with pytest.raises(SqlError, match="v mixes the units Cel and K, and the statement has a part"):
+    with pytest.raises(SqlError, match="v mixes the units Cel and K, and Highway can't check them"):
         ask(statement, senml_logs(*ROOMS))
 
 
@@ -136,6 +136,19 @@ def test_a_statement_that_converts_or_separates_the_units_itself_gets_a_warning(
     rows, warning = ask(statement, senml_logs(*ROOMS), fields=["pack=.:text"])
     assert rows[0] == (20,)
     assert warning.startswith("v mixes the units Cel and K")
+
+
+def test_a_field_called_u_is_not_taken_for_a_unit():
+    packs = [[{"n": "v", "u": unit, "v": 1}, {"n": "u", "u": "V", "v": 230}] for unit in ("W", "kW")]
+    logs = {Description(readings="senml"): list(map(json.dumps, packs))}
+    with pytest.raises(SqlError, match="v mixes the units W and kW: "):
+        ask("select avg(v) from readings where u > 0", logs)
+
+
+def test_a_warning_does_not_advise_the_field_that_the_statement_has():
+    statement = "select avg(v) from readings where pack like '%Cel%'"
+    warning = ask(statement, senml_logs(*ROOMS), fields=["pack=.:text"])[1]
+    assert warning == "v mixes the units Cel and K; make sure that the statement selects or converts them"
 
 
 def test_a_topic_without_the_column_can_be_the_partner_in_a_join():

@@ -38,7 +38,7 @@ class Units:
         self._statement = statement
         self._columns = [column for column in columns if uses.of(column.name)]
         self._configured = configured
-        self._packs = [one.name for one in columns if one.path[-1:] in ((), ("u",), ("bu",))]
+        self._packs = [one.name for one in columns if _has_units(one.path)]
         self._readers: dict[Description, tuple[_Readers, set[FieldPath]]] = {}
         self._first: dict[tuple[str, str, bytes], Sighting] = {}  # by column name, log and topic
         self._changed: set[tuple[str, str, bytes]] = set()  # the keys of `_first` that have had a second unit
@@ -72,8 +72,9 @@ class Units:
 
     def warnings(self) -> list[str]:
         """Return a warning for each column with several units. Call this after the last `check`."""
+        advice = "make sure that the statement selects or converts them" if self._packs else _SELECT
         return [
-            f"{_mixture(name, units)}; {_SELECT if self._seen[name] else 'select one with --topic'}"
+            f"{_mixture(name, units)}; {advice if self._seen[name] else 'select one with --topic'}"
             for name in (column.name for column in self._columns)
             if len(units := self._shown.get(name, self._seen[name]) | self._configured.get(name, set())) > 1
         ]
@@ -115,8 +116,13 @@ class Units:
             named = self._uses.spellings.keys()
             is_used = name.lower() in named or self._statement.may_compute_with_any
             if is_used and named.isdisjoint(map(str.lower, self._packs)):
-                part = "a part in which they can't be told apart, such as a CSV file, an INSERT or a recursion"
-                raise SqlError(f"{_mixture(name, self._seen[name])}, and the statement has {part}", _SELECT) from None
+                why = "Highway can't check them in a statement with a CSV file, an INSERT, a recursive CTE or the like"
+                raise SqlError(f"{_mixture(name, self._seen[name])}, and {why}", _SELECT) from None
+
+
+def _has_units(path: FieldPath) -> bool:
+    """Return whether a path is the whole payload or a record's unit, such as `0.u`. A plain `u` may be a voltage."""
+    return not path or (len(path) > 1 and path[-2].isdecimal() and path[-1] in ("u", "bu"))
 
 
 def _names_in(content: Any) -> Iterable[str]:

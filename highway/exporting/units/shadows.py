@@ -1,4 +1,4 @@
-"""Follow the units of one column through the expressions of a plan.
+"""Follow the units of one column through the expressions of a plan, by abstract interpretation.
 
 A *shadow* stands for the rows at one step of a plan. It has a row for each topic and unit that can get there, or for each
 combination of them after a join. It ignores conditions that depend on more than the topic, so it may have too many
