@@ -2,5 +2,5 @@ apiVersion: v2
 name: highway
 description: An MQTT broker that stores every message in a durable log
 type: application
-version: 0.18.0
-appVersion: 0.18.0
+version: 0.19.0
+appVersion: 0.19.0
