@@ -1,5 +1,6 @@
 """Print the libraries of this environment with their licences, for the file `copyright` of the package."""
 
+import platform
 import re
 import sys
 import sysconfig
@@ -20,5 +21,8 @@ def describe(library: Distribution) -> str:
 
 
 if __name__ == "__main__":
+    sys.stdout.write(
+        f"\nPython {platform.python_version()} (PSF-2.0)\n  {FOLDER.removesuffix('site-packages')}LICENSE.txt\n"
+    )
     for found in sorted(distributions(), key=lambda library: library.name.lower()):
         sys.stdout.write(f"\n{describe(found)}\n")
