@@ -2,7 +2,6 @@
 
 import re
 import tomllib
-from itertools import product
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
@@ -11,8 +10,11 @@ from tests.harness.broker_process import ROOT
 from tests.harness.constraints import pins, unpinned
 
 SYSTEMS = [
-    {"sys_platform": "linux", "platform_machine": cpu, "python_version": python, "python_full_version": f"{python}.0"}
-    for cpu, python in product(["x86_64", "aarch64", "armv7l", "i686"], ["3.11", "3.12", "3.13", "3.14", "3.15"])
+    {
+        "sys_platform": "linux",
+        "platform_machine": cpu,
+    }
+    for cpu in ("x86_64", "aarch64", "armv7l")
 ]
 
 

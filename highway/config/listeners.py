@@ -15,7 +15,7 @@ from highway.config.problems import KeyPath, Mark
 from highway.config.schema import HttpSection, ListenerSection, TlsSection
 from highway.config.sections import Section
 from highway.config.tls.certificates import check_files
-from highway.config.tls.preshared_keys import KeyFileError, python_fault, read_key_file
+from highway.config.tls.preshared_keys import KeyFileError, read_key_file
 
 S = TypeVar("S", bound=Section)
 
@@ -162,8 +162,6 @@ def _check_tls(document: Document, path: KeyPath, tls: TlsSection, *, refuses_ex
 
 
 def _check_keys(document: Document, path: KeyPath, file: Path) -> None:
-    if fault := python_fault():
-        document.add(path, fault, document.key_mark_of(path))
     key = (*path, "file")
     try:
         for warning in read_key_file(file).warnings():

@@ -24,7 +24,7 @@ class Durability(enum.IntEnum):
     SAFE = 2  # journal synced and read back: survives the loss of power
 
 
-# Aliases for code that runs for each message: in Python 3.11, looking up an enum member takes as long as a call.
+# Aliases for code that runs for each message: looking up an enum member takes longer.
 FAST, BALANCED, SAFE = Durability
 
 

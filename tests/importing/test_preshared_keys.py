@@ -5,11 +5,10 @@ from pathlib import Path
 import pytest
 
 from highway.config import Source
-from highway.errors import ConfigError
 from highway.importing.mosquitto.installation import import_mosquitto
 from highway.importing.mosquitto.lines import Report
 from highway.importing.mosquitto.translation import admits_everyone
-from tests.harness.preshared_keys import KEYS, lacks_psk, needs_psk, write_keys
+from tests.harness.preshared_keys import KEYS, write_keys
 
 SITE = """psk_file keys
 allow_anonymous true
@@ -49,7 +48,6 @@ def sections_of(file):
     return [(Path(one.psk.file).name, one.psk.hint, one.psk.login) for one in file.listeners.values()]
 
 
-@needs_psk
 def test_listeners_share_a_private_copy_of_the_key_file():
     file, notes = imported(SITE)
     assert sections_of(file) == [("psk", "plant 1", "identity"), ("psk", "0815", "password")]
@@ -62,7 +60,6 @@ def test_listeners_share_a_private_copy_of_the_key_file():
     assert KEYS["d1"] not in notes + Path("new/highway.yaml").read_text()
 
 
-@needs_psk
 def test_each_listener_keeps_its_own_key_file():
     write_keys(Path("other"), {"desk": KEYS["d1"]})
     file, notes = imported(PER_LISTENER)
@@ -76,10 +73,3 @@ def test_a_key_file_without_a_hint_has_no_effect_as_in_mosquitto():
     file, notes = imported("psk_file keys\nallow_anonymous true\nlistener 1883 127.0.0.1")
     assert file.listeners["port-1883"].psk is None
     assert "m.conf:1: psk_file: left out" in notes
-
-
-@lacks_psk
-def test_the_import_says_which_python_it_needs():
-    with pytest.raises(ConfigError, match=r"m.conf:3: listener: .* need Python 3.13"):
-        imported(SITE)
-    assert not Path("new").exists()

@@ -6,11 +6,9 @@ import pytest
 
 from tests.harness.broker_process import free_port
 from tests.harness.guides import blocks
-from tests.harness.preshared_keys import needs_psk
 from tests.integration.page_terminal import Terminal
 
 
-@needs_psk
 def test_the_guide_to_access_admits_a_device_with_a_preshared_key(tmp_path):
     if not (shutil.which("openssl") and shutil.which("mosquitto_pub")):
         pytest.skip("openssl or mosquitto_pub is not installed")

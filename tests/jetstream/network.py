@@ -6,7 +6,6 @@ to the machine's network. So the kernel removes them, with their addresses and r
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import os
 import random
@@ -19,18 +18,10 @@ import time
 from collections import Counter, deque
 from contextlib import contextmanager, suppress
 
-_CLONE_NEWNET = 0x4000_0000
 _TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x4004_54CA, 0x0001, 0x1000
 _SOURCE, _DESTINATION = slice(12, 16), slice(16, 20)  # in the header of IPv4
 _MAX_PACKET_BYTES = 1500
 _IDLE_S = 0.1
-
-_libc = ctypes.CDLL(None, use_errno=True)  # `os` has unshare and setns only from Python 3.12 on
-
-
-def _check(result):
-    if result != 0:
-        raise OSError(ctypes.get_errno(), f"can't change the network namespace: {os.strerror(ctypes.get_errno())}")
 
 
 def _open_namespace():
@@ -44,7 +35,7 @@ def _returning():
     try:
         yield
     finally:
-        _check(_libc.setns(before, _CLONE_NEWNET))
+        os.setns(before, os.CLONE_NEWNET)
         os.close(before)
 
 
@@ -54,7 +45,7 @@ class Host:
     def __init__(self, address):
         self.address = address
         with _returning():
-            _check(_libc.unshare(_CLONE_NEWNET))
+            os.unshare(os.CLONE_NEWNET)
             self._namespace = _open_namespace()
             self.device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
             fcntl.ioctl(self.device, _TUNSETIFF, struct.pack("16sH22x", b"tun0", _IFF_TUN | _IFF_NO_PI))
@@ -65,7 +56,7 @@ class Host:
     def entered(self):
         """Put the sockets, threads and processes that the calling thread creates in the block on this host."""
         with _returning():
-            _check(_libc.setns(self._namespace, _CLONE_NEWNET))
+            os.setns(self._namespace, os.CLONE_NEWNET)
             yield
 
     def close(self):

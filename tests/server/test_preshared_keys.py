@@ -15,11 +15,11 @@ from highway.server.access.preshared_keys import PresharedKeys, used_key
 from tests.harness import packets
 from tests.harness.access import SiteBroker, add_users, ask_users, return_code
 from tests.harness.commands import output_of
-from tests.harness.preshared_keys import KEYS, device_context, needs_psk, write_keys
+from tests.harness.preshared_keys import KEYS, device_context, write_keys
 from tests.harness.raw_client import RawClient
 from tests.harness.timing import PATIENCE_S
 
-pytestmark = [needs_psk, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 PSK = {"file": "keys", "hint": "plant"}
 LONGEST = {"ü" * 127 + "x": "4d" * 512}  # the ssl module's client can't send the 256th byte

@@ -56,8 +56,6 @@ def write_example(harness):
 
 def unpacked(version, tmp_path):
     with tarfile.open(FORMATS / f"{version}.tar.xz") as archive:
-        # Python 3.11.2 of Debian 12 has no filters yet; newer versions warn without one.
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(tmp_path)
     return StorageHarness(FileSystem(), directory=tmp_path / DIRECTORY.name)
 

@@ -7,7 +7,7 @@ from highway.config.changes.plan import exposed_listeners, in_force, make_plan
 from highway.config.files.yaml_output import to_yaml
 from highway.config.tls.preshared_keys import KeyFileError, read_key_file
 from highway.errors import ConfigError
-from tests.harness.preshared_keys import KEYS, lacks_psk, needs_psk, write_keys
+from tests.harness.preshared_keys import KEYS, write_keys
 
 KEY = KEYS["d1"]
 LISTENER = "listeners:\n  devices: {bind: 0.0.0.0, psk: {file: keys}}\n"
@@ -50,12 +50,6 @@ def test_a_wrong_line_is_named_but_not_quoted(keys, line, fault):
     assert KEY not in str(caught.value)
 
 
-@lacks_psk
-def test_an_older_python_refuses_the_section_and_says_why(load):
-    with pytest.raises(ConfigError, match=r"c.yaml:2:\d+: listeners.devices.psk: pre-shared keys need Python 3.13"):
-        load(LISTENER)
-
-
 @pytest.mark.parametrize(
     ("keys_of_listener", "fault"),
     [
@@ -86,7 +80,6 @@ def test_a_stored_configuration_omits_the_section_if_it_is_unused(load):
     assert "psk" not in to_yaml(load("listeners: {local: {}}")).replace(str(load("{}").data_dir), "")
 
 
-@needs_psk
 @pytest.mark.parametrize(
     ("content", "warning"),
     [
@@ -101,7 +94,6 @@ def test_doubtful_keys_get_a_warning(load, keys, content, warning):
     assert warning in found
 
 
-@needs_psk
 @pytest.mark.parametrize(
     "text",
     [
@@ -118,7 +110,6 @@ def test_a_listener_with_keys_counts_as_checking_its_clients(load, text):
     assert settings.restricts_clients
 
 
-@needs_psk
 def test_a_key_gives_no_user_name_with_login_password(load):
     with pytest.raises(ConfigError, match="no client could connect"):
         load(WITH_PASSWORD + "auth: {anonymous: false}")
@@ -126,7 +117,6 @@ def test_a_key_gives_no_user_name_with_login_password(load):
     assert "trusts a user name that nothing checks" in warning
 
 
-@needs_psk
 def test_adding_or_removing_keys_waits_for_a_restart(load, keys):
     write_keys(keys.with_name("passwd"), {})
     plain = load("listeners:\n  devices: {bind: 0.0.0.0}\nauth: {password_file: passwd}")

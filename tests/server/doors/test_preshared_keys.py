@@ -2,12 +2,11 @@
 
 import pytest
 
-from tests.harness.preshared_keys import needs_psk
 from tests.server.doors.logins import PresharedKey
 from tests.server.doors.rounds import rounds_of
 from tests.server.doors.trial import try_doors
 
-pytestmark = [pytest.mark.slow, needs_psk]
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(("site", "how", "pairs"), rounds_of({PresharedKey}), indirect=["site"])

@@ -14,7 +14,7 @@ from tests.harness.broker_process import free_port, wait_until
 from tests.harness.certificates import Authority
 from tests.harness.commands import highway
 from tests.harness.http import Events, request
-from tests.harness.preshared_keys import needs_psk, write_keys
+from tests.harness.preshared_keys import write_keys
 
 RULES = {"anonymous": True, "acl": [{"allow": ["subscribe"], "topic": "#"}]}
 HEALTH_CHECKS = ("/livez", "/readyz")
@@ -92,9 +92,7 @@ def load(tmp_path_factory):
     return load
 
 
-@pytest.mark.parametrize(
-    "site", [pytest.param(name, marks=[needs_psk] if name.startswith("keys") else []) for name in RESTRICTED]
-)
+@pytest.mark.parametrize("site", RESTRICTED)
 def test_every_login_and_rule_locks_a_port_without_a_token(load, site):
     locked = load(f"{RESTRICTED[site]}\nhttp: {{}}")
     assert locked.locks_http
