@@ -98,7 +98,7 @@ def test_a_missing_extra_is_named_with_its_command(load, monkeypatch):
     monkeypatch.setitem(sys.modules, "asyncpg", None)
     (warning,) = (warning for warning in load(EVERY_OPTION).warnings if "extra" in warning)
     assert "sinks.warehouse.postgresql: the extra `postgresql` is missing" in warning
-    assert warning.endswith("'asyncpg>=0.30'")
+    assert warning.endswith("'asyncpg>=0.32'")
 
 
 def test_a_sink_for_people_starts_with_the_next_message_and_has_no_columns(load, tmp_path):
